@@ -27,7 +27,8 @@ RUN cd /src && mkdir -p /inputs/crate /inputs/package \
         && cp -r broker /inputs/package; \
     fi \
     && python3 scripts/image_inputs.py /inputs \
-    && tr -d '\r' < broker/runtime/healthcheck.sh > /inputs/healthcheck && chmod 755 /inputs/healthcheck
+    && tr -d '\r' < broker/runtime/healthcheck.sh > /inputs/healthcheck && chmod 755 /inputs/healthcheck \
+    && tr -d '\r' < broker/runtime/line.sh > /inputs/line && chmod 755 /inputs/line
 
 # --- The Rust extension, unless a wheel has it. The cargo command is the one that maturin would run ---------------------
 FROM toolchain AS extension
@@ -49,7 +50,7 @@ RUN python3 -m pip install --quiet --no-cache-dir --no-compile --target /opt/bro
 FROM toolchain AS build
 COPY --from=extension /extension /opt/broker/broker
 COPY --from=sources /inputs/package /opt/broker
-# `broker lab run` uses the packet router, and the image has no compiler.
+# The lab uses the packet router, and the image has no compiler.
 RUN cc -O2 -o /opt/broker/broker/lab/wan_router /opt/broker/broker/lab/wan_router.c \
     && python3 -m compileall -q -j 0 /opt/broker && chmod -R a+rX /opt/broker
 
@@ -57,15 +58,20 @@ RUN cc -O2 -o /opt/broker/broker/lab/wan_router /opt/broker/broker/lab/wan_route
 # pip installs into /opt/venv, where the image's user may write. What it installs there comes before /opt/broker.
 FROM ${BASE_IMAGE} AS base
 RUN apt-get update -qq \
-    && apt-get install -y -qq --no-install-recommends ca-certificates openssl python3 python3-venv tini \
+    && apt-get install -y -qq --no-install-recommends ca-certificates iproute2 openssl python3 python3-venv tini \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/cache/debconf/*-old /usr/share/doc /usr/share/man \
     && useradd --system --uid 10001 --home-dir /data --shell /usr/sbin/nologin broker \
-    && mkdir -m 1777 /data /tickets /invites \
+    && mkdir -m 1777 /data /tickets /invites && mkdir -m 777 /lines \
     && python3 -m venv --system-site-packages /opt/venv \
     && chown -R broker: /data /tickets /invites /opt/venv \
     && echo /opt/broker > "$(python3 -c 'import site; print(site.getsitepackages()[0])')/broker.pth" \
     && printf '#!/bin/sh\nexec python3 -m broker "$@"\n' > /usr/local/bin/broker && chmod +x /usr/local/bin/broker
+# For the testbed's emulated lines (docs/decisions/0019-the-compose-testbed.md). The kernel refuses to run this copy in a
+# container that was not given NET_ADMIN.
+RUN install -D /usr/bin/setpriv /usr/local/libexec/setpriv-line \
+    && setcap cap_net_admin,cap_mknod=ep /usr/local/libexec/setpriv-line
 COPY --from=dependencies /opt/broker /opt/broker
+COPY --from=sources /inputs/line /usr/local/bin/broker-line
 COPY --from=sources /inputs/healthcheck /usr/local/bin/broker-healthcheck
 # BROKER_CONTAINER turns on the image's defaults (broker/cli/image.py).
 ENV PATH=/opt/venv/bin:$PATH BROKER_CONTAINER=1 PIP_NO_CACHE_DIR=1 PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
@@ -74,7 +80,7 @@ USER broker
 VOLUME ["/data", "/tickets"]
 EXPOSE 4433/udp 9464/tcp
 HEALTHCHECK --interval=5s --timeout=2s --start-period=10s --retries=3 CMD ["broker-healthcheck"]
-ENTRYPOINT ["tini", "--", "python3", "-m", "broker"]
+ENTRYPOINT ["tini", "--", "/usr/local/bin/broker-line", "python3", "-m", "broker"]
 CMD ["--help"]
 
 # --- The runtime image ------------------------------------------------------------------------------------------------
@@ -85,7 +91,7 @@ COPY --from=build /opt/broker /opt/broker
 FROM base AS tools
 USER root
 RUN apt-get update -qq \
-    && apt-get install -y -qq --no-install-recommends iproute2 nftables \
+    && apt-get install -y -qq --no-install-recommends nftables \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/cache/debconf/*-old /usr/share/doc /usr/share/man \
     && mkdir -m 1777 /targets
 COPY --from=build /opt/broker /opt/broker

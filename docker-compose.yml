@@ -21,16 +21,41 @@ x-broker: &broker
   pull_policy: never
   networks: [lab]
 
+# What a container needs for an emulated line (docs/bad-networks.md). Only the emulator gets capabilities: the image's
+# `broker-line` starts it on demand, and runs the container's command without capabilities and with no-new-privileges.
+x-line: &line
+  tmpfs: [/tmp, "/dev/net:dev"]
+  cap_add: [NET_ADMIN, MKNOD]
+  security_opt: []
+  device_cgroup_rules: ["c 10:200 rw"]  # TUN
+  sysctls: {net.ipv4.ip_forward: "1", net.ipv4.ip_early_demux: "0"}
+
+x-spoke-line: &spoke-line
+  TESTBED_LINE: SPOKE
+  SPOKE_DELAY: ${SPOKE_DELAY:-}
+  SPOKE_LOSS: ${SPOKE_LOSS:-}
+  SPOKE_UPLINK: ${SPOKE_UPLINK:-}
+
 # Unused volumes of the image are replaced with a tmpfs. Otherwise each new container would leave a volume behind.
 x-node: &node
-  <<: *broker
-  tmpfs: [/tmp, /data]
-  volumes: ["tickets:/tickets:ro"]
+  <<: [*line, *broker]
+  environment: *spoke-line
+  tmpfs: [/tmp, /data, "/dev/net:dev"]
+  volumes: ["tickets:/tickets:ro", "lines:/lines"]
   depends_on: {hub1: {condition: service_healthy}}
 
 x-hub: &hub
-  <<: *broker
+  <<: [*line, *broker]
   environment:
+    # Everything waits for hub1, which therefore also checks the variables of the other lines before it starts.
+    <<: *spoke-line
+    TESTBED_LINE: HUB
+    HUB_DELAY: ${HUB_DELAY:-}
+    HUB_LOSS: ${HUB_LOSS:-}
+    HUB_UPLINK: ${HUB_UPLINK:-}
+    GUEST_DELAY: ${GUEST_DELAY:-}
+    GUEST_LOSS: ${GUEST_LOSS:-}
+    GUEST_UPLINK: ${GUEST_UPLINK:-}
     BROKER_CONFIG: /tmp/hub.toml
     HUB_TOML: |
       [web]  # a browser on the host arrives from Docker's gateway, without TLS
@@ -51,7 +76,7 @@ x-hub: &hub
     - |
       echo "$$HUB_TOML" > /tmp/hub.toml
       if [ -e /data/topics.db ]; then sed -i '/^.store/,$$d' /tmp/hub.toml; fi
-      exec tini -- python3 -m broker lab supervise -- python3 -m broker "$$@"
+      exec tini -- broker-line python3 -m broker lab supervise -- python3 -m broker "$$@"
     - broker
   healthcheck: &frequent {interval: 1s, retries: 60}
 
@@ -72,11 +97,11 @@ x-router: &router
   healthcheck: {disable: true}
   depends_on: [relay]
 
-# A service behind a router. It sets its default route as root, then drops all privileges before it starts.
+# A service behind a router. It sets its default route as root, then drops its privileges before it starts.
 x-behind: &behind
-  <<: *tools
+  <<: [*line, *tools]
   profiles: [nat]
-  cap_add: [NET_ADMIN, SETUID, SETGID, SETPCAP]
+  cap_add: [NET_ADMIN, MKNOD, SETUID, SETGID, SETPCAP]
   entrypoint:
     - bash
     - -ec
@@ -84,8 +109,8 @@ x-behind: &behind
       ip route replace default via "$$(getent hosts $$ROUTER | cut -d ' ' -f 1)";
       BROKER_RELAYS=$$(cat /tickets/relay.url);
       export BROKER_RELAYS BROKER_RELAY_CA=/tickets/relay.pem;
-      exec setpriv --reuid broker --regid broker --clear-groups --inh-caps=-all --bounding-set=-all
-      tini -- python3 -m broker "$$@"
+      exec setpriv --reuid broker --regid broker --clear-groups --inh-caps=-all --bounding-set=-all,+net_admin,+mknod
+      tini -- broker-line python3 -m broker "$$@"
     - broker
 
 x-cluster: &cluster
@@ -115,7 +140,7 @@ services:
         BASE_IMAGE: ${BASE_IMAGE:-debian:bookworm-slim}
         BUILD_IMAGE: ${BUILD_IMAGE:-rust:1.95-slim-bookworm}
     command: [hub, --open, --name, hub1, --advertise, "hub1:4433", --data, /data, --bind, "0.0.0.0:4433", --http, "0.0.0.0:9464", --ticket-file, /tickets/hub1]
-    volumes: ["hub1:/data", "tickets:/tickets"]
+    volumes: ["hub1:/data", "tickets:/tickets", "lines:/lines"]
     ports: ["127.0.0.1:${HUB_PORT:-9464}:9464"]
     depends_on: {redis: {condition: service_healthy}}
 
@@ -137,7 +162,7 @@ services:
   hub2:
     <<: *hub
     command: [hub, --open, --name, hub2, --advertise, "hub2:4433", --join, "@/invites/hub2", --data, /data, --bind, "0.0.0.0:4433", --http, "0.0.0.0:9464", --ticket-file, /tickets/hub2]
-    volumes: ["hub2:/data", "tickets:/tickets", "invites:/invites:ro"]
+    volumes: ["hub2:/data", "tickets:/tickets", "invites:/invites:ro", "lines:/lines"]
     depends_on: {invite: {condition: service_completed_successfully}}
 
   # Each of these nodes publishes on a topic of its own, calls other nodes, and reads the broadcast.
@@ -243,7 +268,7 @@ services:
     command: [lab, havoc, hub1, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --rounds, "${CHAOS_ROUNDS:-0}", --scenario-file, /scenarios.toml, --shared, /targets]
     environment: {BROKER_LAB_SCENARIOS: "${CHAOS_SCENARIOS:-}", BROKER_LAB_STRICT: "${CHAOS_STRICT:-0}"}
     healthcheck: {disable: true}
-    volumes: ["targets:/targets", {type: bind, source: "${CHAOS_FILE:-/dev/null}", target: /scenarios.toml, read_only: true}]
+    volumes: ["targets:/targets", "lines:/lines", {type: bind, source: "${CHAOS_FILE:-/dev/null}", target: /scenarios.toml, read_only: true}]
     depends_on: {<<: *built, hub1: {condition: service_healthy}, hub2: {condition: service_healthy}}
 
   chaos2:
@@ -330,14 +355,18 @@ services:
     depends_on: [cluster-hub]
 
   cluster-spoke:
-    <<: *cluster
+    <<: [*line, *cluster]
+    tmpfs: [/tmp, /data, /tickets, "/dev/net:dev"]
+    environment: *spoke-line
     command: [lab, node, "ws://cluster-proxy:8080/ws", --rate, "${SPOKE_RATE:-5}", --size, "${SPOKE_SIZE:-0}", --calls, "${SPOKE_CALLS:-1}", --http, "0.0.0.0:9464"]
     depends_on: &proxied {cluster-hub: {condition: service_healthy}, cluster-proxy: {condition: service_started}}
     deploy:
       replicas: ${CLUSTER_SPOKES:-6}
 
   cluster-observer:
-    <<: *cluster
+    <<: [*line, *cluster]
+    tmpfs: [/tmp, /data, /tickets, "/dev/net:dev"]
+    environment: *spoke-line
     command: [lab, observer, "ws://cluster-proxy:8080/ws", "lab.>", --http, "0.0.0.0:9464"]
     depends_on: *proxied
 
@@ -374,8 +403,7 @@ services:
   home-hub:
     <<: *behind
     networks: [home]
-    tmpfs: [/tmp]
-    environment: {ROUTER: home-router}
+    environment: {ROUTER: home-router, TESTBED_LINE: HUB, HUB_DELAY: "${HUB_DELAY:-}", HUB_LOSS: "${HUB_LOSS:-}", HUB_UPLINK: "${HUB_UPLINK:-}"}
     command: [hub, --open, --name, home-hub, --data, /data, --bind, "0.0.0.0:4433", --http, "0.0.0.0:9464", --ticket-file, /tickets/home-hub]
     volumes: ["home-hub:/data", "tickets:/tickets"]
     healthcheck: *frequent
@@ -384,8 +412,8 @@ services:
   away-spoke:
     <<: *behind
     networks: [away]
-    tmpfs: [/tmp, /data]
-    environment: {ROUTER: away-router}
+    tmpfs: [/tmp, /data, "/dev/net:dev"]
+    environment: {<<: *spoke-line, ROUTER: away-router}
     command: [lab, node, "@/tickets/home-hub", --rate, "${SPOKE_RATE:-5}", --size, "${SPOKE_SIZE:-0}", --calls, "${SPOKE_CALLS:-1}", --http, "0.0.0.0:9464"]
     volumes: ["tickets:/tickets:ro"]
     depends_on: {home-hub: {condition: service_healthy}, away-router: {condition: service_started}}
@@ -395,8 +423,8 @@ services:
   away-observer:
     <<: *behind
     networks: [away]
-    tmpfs: [/tmp, /data]
-    environment: {ROUTER: away-router}
+    tmpfs: [/tmp, /data, "/dev/net:dev"]
+    environment: {<<: *spoke-line, ROUTER: away-router}
     command: [lab, observer, "@/tickets/home-hub", "lab.>", --http, "0.0.0.0:9464"]
     volumes: ["tickets:/tickets:ro"]
     depends_on: {home-hub: {condition: service_healthy}, away-router: {condition: service_started}}
@@ -414,6 +442,7 @@ volumes:
   tickets:
   invites:
   targets:
+  lines:
   relay:
   home-hub:
   cluster-redis:

@@ -23,10 +23,10 @@ import psutil
 from benchmarks.delivery import ERRORS, percentile
 from benchmarks.fleet_rows import BASIC_ROWS, ROWS, SLOW_UP_MBIT, Scenario
 from benchmarks.processes import AGAINST_VARIABLE
-from broker.lab.sites import add_routers
 from broker.errors import UsageError
 from broker.lab.deployment import BROKER, HUB_PORT, POLL_SECONDS, START_SECONDS, Deployment
 from broker.lab.fleet import Fleet, FleetError, FleetSubscriberReport
+from broker.lab.sites import add_routers
 from broker.lab.wan import HUB, PUBLISHER, Firewall, Wan, address, check_requirements, spoke_hosts
 
 __all__ = [

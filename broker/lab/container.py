@@ -21,6 +21,7 @@ from typing import Final
 
 from broker.errors import UsageError
 from broker.lab.chaos import StepContext, draw_spokes
+from broker.lab.line import LineRequests
 from broker.lab.scenario import GUEST, Scenario, Step
 
 __all__ = ["ContainerFaults", "HubProcess", "guest_process", "hub_process", "paused_pids"]
@@ -37,6 +38,8 @@ RESTART_TIMEOUT: Final = 15.0
 """Seconds within which the container must have restarted a killed process."""
 COMMAND_TIMEOUT: Final = 20.0
 TABLE: Final = "inet chaos"
+LINES: Final = Path("/lines")
+"""The volume through which a scenario reaches the emulated lines of all containers (line.py)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +108,7 @@ class ContainerFaults:
         self.target, self.seed, self.prometheus = target, seed, prometheus
         self._find = guest_process if target == GUEST else hub_process
         self._supervisor = 0
+        self._lines = LineRequests(LINES)
 
     def check(self, scenario: Scenario) -> None:
         if scenario.nat:
@@ -115,7 +119,7 @@ class ContainerFaults:
 
     def _supports(self, step: Step) -> bool:
         match step.action:
-            case "see" | "wait" | "mend":
+            case "see" | "wait" | "mend" | "shape":
                 return True
             case "kill" | "start" | "pause" | "resume" | "lose":
                 return bool(getattr(step, step.action) == self.target)
@@ -141,8 +145,10 @@ class ContainerFaults:
                 _nft(f'add rule {TABLE} arriving iifname != "lo" numgen random mod 100 < {step.percent} drop')
             case "cut":
                 self._cut(step)
+            case "shape":
+                self._shape(step)
             case _:
-                self._reset_firewall()
+                self._mend()
 
     def _require_process(self) -> HubProcess:
         if (found := self._find()) is None:
@@ -176,7 +182,7 @@ class ContainerFaults:
         """Partition the network with firewall rules: drop the packets from the hosts ``step.cut`` to the hosts
         ``step.from_``, and in the other direction too unless ``step.one_way``."""
         sends = step.cut == self.target
-        others = ", ".join(self._members(step.from_ if sends else str(step.cut)))
+        others = ", ".join(set(self._members(step.from_ if sends else str(step.cut))) - set(_own_addresses()))
         if not others:
             raise UsageError(f"cannot run the step `{step}`: no container matches")
         if not (step.one_way and not sends):
@@ -184,27 +190,38 @@ class ContainerFaults:
         if not (step.one_way and sends):
             _nft(f"add rule {TABLE} arriving ip saddr {{ {others} }} drop")
 
+    def _shape(self, step: Step) -> None:
+        """Change the lines of any containers, not only the target's. ``all`` means the hubs and the built-in nodes."""
+        if not LINES.is_mount():
+            raise UsageError(f"cannot run the step `{step}`: add lines:{LINES} to the volumes of this service")
+        if step.shape == self.target:
+            addresses = _own_addresses()[:1]
+        else:
+            selectors = ("hubs", "spokes", "observer") if step.shape == "all" else (str(step.shape),)
+            addresses = [address for selector in selectors for address in self._members(selector)]
+        if not addresses:
+            raise UsageError(f"cannot run the step `{step}`: no container matches")
+        self._lines.send(addresses, step.options)
+        self._lines.wait(addresses)
+
     def _members(self, selector: str) -> list[str]:
-        """Return the IP addresses of the containers that a fault scenario's target, such as "spokes" or "half", stands
-        for. They never include this container."""
+        """Return the IP addresses of the containers that a step's MEMBERS, such as "spokes" or "half", stand for."""
         drawn = draw_spokes(sorted(_addresses("spoke")), self.seed)
         if selector == "all":
-            found = [address for name in SERVICES for address in _group(name)]
-        else:
-            found = drawn[selector] if selector in drawn else _group(selector)
-        own = _addresses(socket.gethostname())  # a shared network namespace comes with its container's host name
-        return [address for address in found if address not in own]
+            return [address for name in SERVICES for address in _group(name)]
+        return drawn[selector] if selector in drawn else _group(selector)
 
     def restore(self) -> None:
         """Undo all faults injected into the target, including any that an earlier, killed run left behind."""
-        self._reset_firewall()
+        self._mend()
         if self._supervisor:
             self._start()
         for pid in paused_pids():
             _signal(pid, signal.SIGCONT)
 
-    def _reset_firewall(self) -> None:
-        """Replace the nftables table of injected faults with an empty one."""
+    def _mend(self) -> None:
+        """Withdraw the changes to lines, and replace the nftables table of injected faults with an empty one."""
+        self._lines.release()
         _nft(f"add table {TABLE}", f"delete table {TABLE}", f"add table {TABLE}")
         for chain, hook in (("arriving", "input"), ("leaving", "output")):
             _nft(f"add chain {TABLE} {chain} {{ type filter hook {hook} priority 0; }}")
@@ -213,6 +230,10 @@ class ContainerFaults:
 def _group(name: str) -> list[str]:
     """Return the IP addresses of a group in SERVICES, or of the single Compose service with this name."""
     return [address for service in SERVICES.get(name, (name,)) for address in _addresses(service)]
+
+
+def _own_addresses() -> list[str]:
+    return _addresses(socket.gethostname())  # a shared network namespace comes with its container's host name
 
 
 def _addresses(name: str) -> list[str]:

@@ -129,7 +129,9 @@ class Plan:
         if not self.sites and (self.site_uplink or self.site_downlink):
             raise UsageError("--site-uplink and --site-downlink limit the lines of sites; add --sites N")
         if self.sites and self.node_uplink:
-            raise UsageError("with --sites the nodes have no uplinks of their own; use --site-uplink, not --node-uplink")
+            raise UsageError(
+                "with --sites the nodes have no uplinks of their own; use --site-uplink, not --node-uplink"
+            )
         if self.sites and self.nat:
             raise UsageError("with --sites every node is behind its site's NAT router; leave out --nat")
         for carrier in self.carriers:

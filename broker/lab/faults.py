@@ -7,14 +7,18 @@ from __future__ import annotations
 
 import shutil
 import signal
+import subprocess
+import sys
 import time
 from pathlib import Path
 from typing import Any, Final
 
 from broker.errors import UsageError
 from broker.lab.chaos import RECOVERY_TIMEOUT, StepContext, draw_spokes
+from broker.lab.line import LineRequests
 from broker.lab.process_lab import ProcessLab
 from broker.lab.scenario import Scenario, Step
+from broker.lab.wan import check_requirements
 
 __all__ = ["LabFaults"]
 
@@ -30,6 +34,8 @@ class LabFaults:
             raise UsageError("scenarios need Prometheus for their checks; as root, run: apt-get install prometheus")
         self.prometheus = lab.members["prometheus"].http
         self._added: list[str] = []
+        self._requests = LineRequests(lab.directory / "data")
+        self._lines: dict[str, subprocess.Popen[bytes]] = {}
         self._drawn = draw_spokes([member.name for member in lab.with_role("spoke")], seed)
 
     def check(self, scenario: Scenario) -> None:
@@ -41,6 +47,8 @@ class LabFaults:
                 if scenario.nat
                 else f"{scenario.name} needs a lab that was started without --nat"
             )
+        if any(step.shape for step in scenario.steps):
+            check_requirements()
         if scenario.needs and shutil.which(scenario.needs) is None:
             raise UsageError(f"{scenario.name} needs {scenario.needs}; as root, run: apt-get install {scenario.needs}")
 
@@ -87,12 +95,36 @@ class LabFaults:
             network.add_loss([name for name in self._members(what) if name != "prometheus"], step.percent)
         elif action == "slow":
             network.limit_rate(self._members(what), step.kbit)
+        elif action == "shape":
+            self._shape([name for name in self._members(what) if name != "prometheus"], step)
         elif action == "rebind":
             assert self._lab.internet is not None
             for router in self._lab.internet.routers(self._members(what)):
                 self._lab.internet.lans[router].rebind()
         else:
             network.heal()
+            self._end_lines()
+
+    def _shape(self, names: list[str], step: Step) -> None:
+        """Give these members emulated lines. Each is a process that ends when its request is withdrawn."""
+        network = self._lab.network
+        assert network is not None
+        addresses = [network.address(name) for name in names]
+        self._requests.send(addresses, step.options)
+        for name in set(names) - self._lines.keys():
+            command = network.command(
+                name, sys.executable, "-P", "-m", "broker.lab.line", str(self._requests.directory)
+            )
+            self._lines[name] = subprocess.Popen(command, process_group=0)
+        self._requests.wait(addresses)
+
+    def _end_lines(self) -> None:
+        ended = [name for name, line in self._lines.items() if line.poll() is not None]
+        self._requests.release()
+        while self._lines:
+            self._lines.popitem()[1].wait()
+        if ended:
+            raise UsageError(f"the emulated line of {', '.join(ended)} ended early, so the scenario proves nothing")
 
     def _add_nodes(self, step: Step) -> None:
         for number in range(step.add or 0):
@@ -149,6 +181,7 @@ class LabFaults:
                 member.environment = {}
             if not lab.is_running(member.name):
                 lab.start(member.name)
+        self._end_lines()
 
     def _members(self, selector: str) -> list[str]:
         lab = self._lab

@@ -35,14 +35,18 @@ KILL_WITH_PARENT: Final = ("setpriv", "--pdeathsig", "KILL", "--")
 
 
 class Namespace:
-    """An unnamed network namespace. ``directory`` is the working directory of its processes and receives their logs."""
+    """An unnamed network namespace. ``directory`` is the working directory of its processes and receives their logs.
 
-    def __init__(self, directory: Path) -> None:
+    Without ``isolate``, it is the caller's own namespace.
+    """
+
+    def __init__(self, directory: Path, *, isolate: bool = True) -> None:
         self.directory = directory
         self._processes: list[subprocess.Popen[bytes]] = []
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="namespace")
         try:
-            self.call(_isolate_thread)
+            if isolate:
+                self.call(_isolate_thread)
         except BaseException:
             self._thread.shutdown()
             raise

@@ -151,7 +151,7 @@ class Network:
     def add_loss(self, hosts: Iterable[str], percent: int) -> None:
         """Drop ``percent`` percent of the packets that arrive at each of these hosts."""
         for host in hosts:
-            self._nft(host, f"add rule {TABLE} arriving iifname eth0 numgen random mod 100 < {percent} drop")
+            self._nft(host, f"add rule {TABLE} arriving iifname != lo numgen random mod 100 < {percent} drop")
 
     def limit_rate(self, hosts: Iterable[str], kbit: int) -> None:
         """Limit the incoming traffic of each of these hosts to ``kbit`` kbit/s, with a queue of 400 ms."""

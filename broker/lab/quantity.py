@@ -25,6 +25,7 @@ __all__ = [
     "format_bandwidth",
     "parse_bandwidth",
     "parse_delay",
+    "parse_line",
     "parse_share",
 ]
 
@@ -107,6 +108,17 @@ def parse_share(name: str, text: str) -> float:
 def parse_bandwidth(name: str, text: str) -> float | None:
     """Return the rate of a line in bit/s, or None if it is unlimited."""
     return None if text.lower() == UNLIMITED else BANDWIDTH.parse(name, text, 1e3, 100e9)
+
+
+def parse_line(texts: Mapping[str, str], name: Callable[[str], str] = str) -> tuple[float, float, float]:
+    """Return a line's ``delay``, ``loss`` and ``uplink`` in bytes a second; 0 for each that ``texts`` lacks.
+
+    Raises:
+        UsageError: A value is invalid. ``name`` returns what the message calls a key.
+    """
+    uplink = parse_bandwidth(name("uplink"), texts.get("uplink", UNLIMITED)) or 0
+    delay, loss = texts.get("delay", "0"), texts.get("loss", "0")
+    return parse_delay(name("delay"), delay), parse_share(name("loss"), loss), uplink / 8
 
 
 def format_bandwidth(bits: float | None) -> str:

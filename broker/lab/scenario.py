@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
 
 from broker.errors import UsageError
+from broker.lab.quantity import parse_line
 from broker.protocol.values import as_utf8
 
 __all__ = ["ACTIONS", "GUEST", "GUEST_FILE", "Scenario", "Step", "scenarios"]
@@ -23,18 +24,13 @@ GUEST: Final = "guest"
 ACTIONS: Final = {
     "kill": (), "stop": (), "start": (), "pause": (), "resume": (), "fill": (), "bad": (), "wait": (), "mend": (),
     "see": ("within",), "clock": ("by",), "cut": ("from_", "one_way"), "lose": ("percent",), "slow": ("kbit",),
-    "add": ("rate", "size"), "rebind": (),
+    "add": ("rate", "size"), "rebind": (), "shape": ("delay", "loss", "uplink"),
 }  # fmt: skip
 """The actions that a step of a fault scenario can have, with the additional fields that each accepts."""
 BEGAN: Final = "$began"
 """The placeholder for a fault scenario's start time, in Unix seconds, in the Prometheus query of a ``see`` step, as in
 ``METRIC @ $began``."""
-RESTARTING_ACTIONS: Final = ("kill", "stop", "clock")
-"""Scenario actions that replace a process, which resets its counters."""
-NON_PUBLISHERS: Final = ("hub1", "hub2", "hubs", "relay", "prometheus", GUEST)
-"""The testbed processes that neither publish events nor count received ones, so that restarting them does not reset the
-event counts."""
-LINK_ACTIONS: Final = ("cut", "lose", "slow", "mend", "rebind")
+LINK_ACTIONS: Final = ("cut", "lose", "slow", "shape", "mend", "rebind")
 """Scenario actions that change network links, and so need network namespaces."""
 
 Strict = ConfigDict(extra="forbid", frozen=True, populate_by_name=True)
@@ -69,10 +65,19 @@ class Step(BaseModel):
     rate: float = Field(default=1, ge=0)
     size: int = Field(default=0, ge=0, le=900_000)
     rebind: str | None = None
+    shape: str | None = None
+    delay: str | None = None
+    loss: str | None = None
+    uplink: str | None = None
 
     @property
     def action(self) -> str:
         return next(name for name in ACTIONS if getattr(self, name) is not None)
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """The action's additional fields that have a value."""
+        return {name: value for name in ACTIONS[self.action] if (value := getattr(self, name)) is not None}
 
     @model_validator(mode="after")
     def _check_one_action(self) -> Step:
@@ -84,10 +89,17 @@ class Step(BaseModel):
             raise ValueError(f"{given[0]} does not accept {', '.join(sorted(more))}")
         if self.see is not None and "== 0" in self.see:
             raise ValueError("a query with the value 0 counts as false; write == bool 0")
+        if self.shape is not None:
+            if not self.options:
+                raise ValueError("shape changes nothing; add delay, loss or uplink")
+            try:
+                parse_line(self.options)
+            except UsageError as error:
+                raise ValueError(str(error)) from None
         return self
 
     def __str__(self) -> str:
-        more = [f"{name.rstrip('_')} {getattr(self, name)}" for name in ACTIONS[self.action]]
+        more = [f"{name.rstrip('_')} {value}" for name, value in self.options.items()]
         return " ".join([self.action, str(getattr(self, self.action)), *more])
 
 
@@ -141,16 +153,6 @@ class Scenario(BaseModel):
     def targets_guest(self) -> bool:
         """Whether the fault scenario injects a fault into a user's service."""
         return any(GUEST in (getattr(step, step.action), step.from_) for step in self.steps)
-
-    @property
-    def keeps_publishers(self) -> bool:
-        """Whether the fault scenario neither adds nor restarts a publisher or the observing subscriber, so that
-        published and received counts can be compared."""
-        return all(
-            step.action != "add"
-            and (step.action not in RESTARTING_ACTIONS or getattr(step, step.action) in NON_PUBLISHERS)
-            for step in self.steps
-        )
 
 
 def scenarios(file: Path = FILE) -> dict[str, Scenario]:

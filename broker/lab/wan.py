@@ -24,12 +24,14 @@ from typing import Final, Self
 
 from broker.errors import UsageError
 from broker.lab.namespace import Namespace
-from broker.lab.wan_router import DEVICE, TUN, RouterState, is_prebuilt, start_router
+from broker.lab.wan_router import DEVICE, TUN, RouterState, count_overruns, is_prebuilt, start_router
 
 __all__ = [
+    "DEVICE_QUEUE_PACKETS",
     "HUB",
     "MAX_SPOKE_HOSTS",
     "PUBLISHER",
+    "QUEUE_SECONDS",
     "RELAY",
     "UNBOUND",
     "Firewall",
@@ -37,6 +39,7 @@ __all__ = [
     "Wan",
     "address",
     "check_requirements",
+    "run_ip",
     "spoke_hosts",
 ]
 
@@ -55,6 +58,8 @@ BYTES_PER_MBIT: Final = 125_000
 DEVICE_QUEUE_PACKETS: Final = 20_000
 """The queue length of the emulated network's TUN device: packets that can wait while the router process is not
 scheduled."""
+QUEUE_SECONDS: Final = 0.1
+"""The seconds of traffic that a rate-limited link holds by default."""
 PROGRAMS: Final = {"ip": "iproute2", "cc": "gcc", "setpriv": "util-linux"}
 """The programs that the emulated wide-area network needs, and the Debian package of each."""
 
@@ -150,7 +155,7 @@ class Wan:
             for host in ALL_HOSTS:
                 # A stride of 7 gives even a few consecutive hosts both short and long delays.
                 extra = 0.002 * (7 * host % 16) if FIRST_SPOKE <= host < UNBOUND else 0
-                self.configure(host, delay=0.010 + extra, jitter=0.002, queue=0.1, uplink=host)
+                self.configure(host, delay=0.010 + extra, jitter=0.002, queue=QUEUE_SECONDS, uplink=host)
             self.configure([HUB, RELAY], server=True)
             self.namespace.call(_route_through_device)
             cleanup.callback(self.namespace.call, _restore_routing)
@@ -242,10 +247,7 @@ class Wan:
     def overruns(self) -> int:
         """Count the packets lost because the emulated network's router process could not keep up. Above 0, a
         measurement is distorted."""
-        devices = self.namespace.call(Path("/proc/thread-self/net/dev").read_text)
-        columns = devices.partition(f"{DEVICE}:")[2].split()
-        transmit_drops = columns[11]
-        return int(self._state.overruns) + int(transmit_drops)
+        return count_overruns(self.namespace, self._state)
 
     def open_socket(self, host: int, kind: socket.SocketKind = socket.SOCK_DGRAM, port: int = 0) -> socket.socket:
         """Return a socket that is bound to a host's address. The caller closes it."""
@@ -287,16 +289,17 @@ def _route_through_device() -> None:
         "rule add priority 3 lookup local",
         "rule delete priority 0",
     ]
-    _run_ip(commands)
+    run_ip(commands)
 
 
 def _restore_routing() -> None:
     """Undo the rules of :func:`_route_through_device`, for a namespace that outlives the network, as a container's
     does. The addresses and the route disappear with the device."""
-    _run_ip(["rule add priority 0 lookup local", *(f"rule delete priority {number}" for number in (1, 2, 3))])
+    run_ip(["rule add priority 0 lookup local", *(f"rule delete priority {number}" for number in (1, 2, 3))])
 
 
-def _run_ip(commands: list[str]) -> None:
+def run_ip(commands: list[str]) -> None:
+    """Run ``ip`` commands in this thread's network namespace. Raises UsageError if one fails."""
     # A separate process group keeps Ctrl-C from interrupting the change halfway.
     result = subprocess.run(
         ["ip", "-batch", "-"], input="\n".join(commands), capture_output=True, text=True, process_group=0

@@ -1,12 +1,14 @@
 /* The packet router of the emulated wide-area network (wan.py).
  *
- * Usage: wan_router TUN_FD STATE_FD SEED
+ * Usage: wan_router TUN_FD STATE_FD SEED [OWN_ADDRESS...]
  *
  * Reads IPv4 packets from a TUN device and writes them back when they are due. A host is the last byte of its address.
+ * For the line of one host (line.py), its own addresses are host 1 and all others are host 0.
  * A packet passes, in this order: the sender's uplink, partitions, random loss, the receiver's firewall, the delay of
  * both hosts, and the receiver's downlink. Settings and counters are in memory shared with wan_router.py.
  */
 #define _GNU_SOURCE
+#include <arpa/inet.h>
 #include <errno.h>
 #include <poll.h>
 #include <stdint.h>
@@ -51,6 +53,8 @@ typedef struct {
 } Packet;
 
 static State *state;
+static in_addr_t own[HOSTS];
+static int own_count;
 static double uplink_busy_until[HOSTS], downlink_busy_until[HOSTS];
 static double last_due[HOSTS][HOSTS], firewall_open_until[HOSTS][HOSTS]; /* [from][to] */
 
@@ -145,9 +149,15 @@ static int cross_network(int from, int to, int size, double *time) {
     return 1;
 }
 
+static int host_of(const unsigned char *address) {
+    for (int n = 0; n < own_count; n++)
+        if (!memcmp(address, &own[n], sizeof own[n])) return 1;
+    return own_count ? 0 : address[3];
+}
+
 static void route(const unsigned char *data, int size, double now) {
     if (size < 20 || data[0] >> 4 != 4) return; /* not IPv4 */
-    const int from = data[15], to = data[19];
+    const int from = host_of(data + 12), to = host_of(data + 16);
     const int same_site = state->links[from].uplink == state->links[to].uplink;
     double due = now;
     if (!same_site && !cross_network(from, to, size, &due)) return;
@@ -184,8 +194,8 @@ static void deliver_due_packets(int tun, double now) {
 }
 
 int main(int argc, char **argv) {
-    if (argc != 4) {
-        fprintf(stderr, "usage: %s TUN_FD STATE_FD SEED\n", argv[0]);
+    if (argc < 4 || argc > 4 + HOSTS) {
+        fprintf(stderr, "usage: %s TUN_FD STATE_FD SEED [OWN_ADDRESS...]\n", argv[0]);
         return 2;
     }
     const int tun = atoi(argv[1]);
@@ -195,6 +205,7 @@ int main(int argc, char **argv) {
         return 1;
     }
     srand48(atol(argv[3]));
+    for (; own_count < argc - 4; own_count++) own[own_count] = inet_addr(argv[4 + own_count]);
 
     for (;;) {
         unsigned char data[MAX_PACKET_BYTES];

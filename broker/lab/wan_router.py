@@ -14,13 +14,24 @@ import os
 import struct
 import subprocess
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
 from broker.errors import UsageError
 from broker.lab.namespace import Namespace
 
-__all__ = ["DEVICE", "IFF_NO_PI", "TUN", "TUNSETIFF", "RouterState", "create_device", "is_prebuilt", "start_router"]
+__all__ = [
+    "DEVICE",
+    "IFF_NO_PI",
+    "TUN",
+    "TUNSETIFF",
+    "RouterState",
+    "count_overruns",
+    "create_device",
+    "is_prebuilt",
+    "start_router",
+]
 
 SOURCE: Final = Path(__file__).with_suffix(".c")
 PREBUILT: Final = SOURCE.with_suffix("")
@@ -60,15 +71,27 @@ def is_prebuilt() -> bool:
     return os.access(PREBUILT, os.X_OK)
 
 
-def start_router(namespace: Namespace, seed: int) -> tuple[subprocess.Popen[bytes], RouterState]:
-    """Create the emulated network's TUN device in ``namespace``, and start the packet router there."""
+def start_router(
+    namespace: Namespace, seed: int, own: Iterable[str] = ()
+) -> tuple[subprocess.Popen[bytes], RouterState]:
+    """Create the emulated network's TUN device in ``namespace``, and start the packet router there.
+
+    With ``own`` addresses it serves one host's line: these are host 1, and all others are host 0.
+    """
     program = PREBUILT if is_prebuilt() else _compile(namespace.directory)
     with open(_memory_file(), "r+b") as memory, open(namespace.call(create_device), "rb") as device:
         memory.truncate(ctypes.sizeof(RouterState))
         state = RouterState.from_buffer(mmap.mmap(memory.fileno(), 0))
         descriptors = device.fileno(), memory.fileno()
-        command = [str(program), *map(str, descriptors), str(seed)]
+        command = [str(program), *map(str, descriptors), str(seed), *own]
         return namespace.start(command, log="router", pass_fds=descriptors), state
+
+
+def count_overruns(namespace: Namespace, state: RouterState) -> int:
+    """Count the packets that the router, or the queue of its device, dropped because it could not keep up."""
+    devices = namespace.call(Path("/proc/thread-self/net/dev").read_text)
+    transmit_drops = devices.partition(f"{DEVICE}:")[2].split()[11]
+    return int(state.overruns) + int(transmit_drops)
 
 
 def _memory_file() -> int:

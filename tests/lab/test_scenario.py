@@ -22,12 +22,12 @@ def _read(tmp_path: Path, text: str) -> None:
 
 
 def test_the_bundled_scenarios_each_have_a_check() -> None:
-    known = scenarios()
+    known = scenarios() | scenarios(ROOT / "examples/service/scenarios.toml")
     assert len(known) >= 20
     assert any(one.links for one in known.values())
     assert all(any(step.action == "see" for step in one.steps) for one in known.values())
     for one in known.values():
-        if any(step.action in ("cut", "lose", "slow") for step in one.steps):
+        if any(step.action in ("cut", "lose", "slow", "shape") for step in one.steps):
             assert one.steps[-1].action == "mend", one.name
     assert set(LINK_ACTIONS) <= {step.action for one in known.values() for step in one.steps}
 
@@ -86,7 +86,7 @@ def test_a_file_from_windows_is_read(tmp_path: Path, encoding: str) -> None:
 
 def test_a_users_file_replaces_the_built_in_scenarios_unless_they_are_named() -> None:
     listing = ("lab", "chaos", "--list", "--scenario-file", ROOT / "examples/service/scenarios.toml")
-    assert [row["scenario"] for row in rows(cli(*listing).stdout)] == ["reads-again-after-kill"]
+    assert [row["scenario"] for row in rows(cli(*listing).stdout)] == ["reads-again-after-kill", "reads-on-a-bad-line"]
     assert [row["scenario"] for row in rows(cli(*listing, "--scenario", "kill-hub").stdout)] == ["kill-hub"]
 
 

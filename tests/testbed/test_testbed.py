@@ -282,13 +282,14 @@ def _wait_for_chaos(bed: Testbed, *services: str) -> tuple[list[int], str]:
 
 
 def test_faults_in_the_example_service_are_injected_and_checked(guest: Testbed) -> None:
-    names = "reads-again-after-kill", "pause-guest", "cut-guest"
+    names = "reads-again-after-kill", "pause-guest", "cut-guest", "reads-on-a-bad-line"
     file = "./examples/service/scenarios.toml"
-    _start_chaos(guest, "chaos-mine", CHAOS_ROUNDS="3", GUEST_SCENARIOS=" ".join(names), GUEST_FILE=file)
+    _start_chaos(guest, "chaos-mine", CHAOS_ROUNDS="4", GUEST_SCENARIOS=" ".join(names), GUEST_FILE=file)
     statuses, log = _wait_for_chaos(guest, "chaos-mine")
     assert statuses == [0], log
     assert all(f"{name}: passed" in log for name in names), log
     assert "python3 was killed; restarting" in guest.compose("logs", "mine")
+    assert "line: no longer emulated" in guest.compose("logs", "mine")
 
 
 def test_faults_in_the_hubs_are_injected_and_checked_despite_the_example_service(guest: Testbed) -> None:
@@ -312,6 +313,32 @@ def test_a_failed_scenario_of_the_users_ends_both_chaos_services_with_status_1(g
     statuses, log = _wait_for_chaos(guest, "chaos1", "chaos2")
     assert statuses == [1, 1], log
     assert "FAILED: not seen within 0.1 s: no_such_metric" in log
+
+
+def test_variables_give_a_node_and_a_service_in_any_image_a_bad_line(testbed: Testbed) -> None:
+    probe = "python3", "-c", (ROOT / "tests/lab/line_probe.py").read_text()
+    env = testbed.env | {"COMPOSE_FILE": f"{ROOT}/docker-compose.yml:{ROOT}/examples/service/any-image.override.yml"}
+    for prefix in ("SPOKE", "GUEST"):
+        env |= {f"{prefix}_DELAY": "100ms", f"{prefix}_LOSS": "10%", f"{prefix}_UPLINK": "1Mbit"}
+    plain = "docker", "run", "--rm", "--cap-drop", "ALL", "--no-healthcheck", "--entrypoint", ""
+    once, image = (testbed.program, "run", "--no-deps", "-T"), env["BROKER_IMAGE"]
+    far = run(*plain, "-d", "--network", f"{testbed.project}_lab", image, *probe).strip()
+    line = run(*once, "-d", "line", env=env).strip()
+    try:
+        address = run("docker", "exec", far, "hostname", "-i").strip()
+        node = run(*once, "--rm", "--entrypoint", "tini -- broker-line", "spoke", *probe, address, env=env)
+        until(lambda: run("docker", "inspect", "--format", "{{.State.Health.Status}}", line) == "healthy\n", "a line")
+        for found in map(json.loads, (node, run(*plain, "--network", f"container:{line}", image, *probe, address))):
+            assert found["rtt"] >= 0.2
+            assert 0.1 < found["lost"] < 0.3, "a round trip can be lost in both directions: 19%"
+            assert found["mbit"] < 1.5
+    finally:
+        run("docker", "rm", "--force", far, line)
+
+
+def test_the_first_hub_refuses_a_bad_variable_of_any_line(testbed: Testbed) -> None:
+    with pytest.raises(AssertionError, match=r"(?s)ended with 2.*SPOKE_LOSS must be at most 100%"):
+        run(testbed.program, "run", "--rm", "--no-deps", "-T", "hub1", env=testbed.env | {"SPOKE_LOSS": "150%"})
 
 
 def test_the_experiment_service_passes_on_its_status(testbed: Testbed) -> None:
@@ -361,6 +388,13 @@ def test_containers_have_no_rights_they_do_not_need(testbed: Testbed) -> None:
     (hub,) = testbed.compose("ps", "-q", "hub1").split()
     inspected = run("docker", "inspect", "--format", "{{.HostConfig.ReadonlyRootfs}} {{.Config.User}}", hub)
     assert inspected.split() == ["true", "broker"]
+    for container in (hub, testbed.container("spoke")):
+        rows = [row for row in run("docker", "top", container, "-o", "pid,comm").splitlines() if "python3" in row]
+        assert rows
+        for row in rows:
+            status = Path("/proc", row.split()[0], "status").read_text()
+            assert "CapPrm:\t0000000000000000" in status
+            assert "NoNewPrivs:\t1" in status
     for service in ("redis", "prometheus"):
         assert run("docker", "exec", testbed.container(service), "id", "-u").strip() != "0"
     with pytest.raises(AssertionError, match="Read-only file system"):
@@ -384,7 +418,7 @@ def test_the_image_is_small(testbed: Testbed) -> None:
         int(run("docker", "image", "inspect", "--format", "{{.Size}}", testbed.env[name]).strip())
         for name in ("BROKER_IMAGE", "BASE_IMAGE")
     ]
-    assert sizes[0] - sizes[1] <= 135_000_000
+    assert sizes[0] - sizes[1] <= 141_000_000
 
 
 def test_down_leaves_nothing(testbed: Testbed) -> None:

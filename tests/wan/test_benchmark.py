@@ -8,9 +8,9 @@ import pytest
 from benchmarks import fleet, fleet_report, report
 from benchmarks.delivery import describe_errors
 from benchmarks.fleet_rows import BURST
-from broker.lab.sites import add_routers
 from benchmarks.thousand import deployment
 from benchmarks.thousand import measure as thousand
+from broker.lab.sites import add_routers
 from broker.lab.wan import HUB, Wan, address
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
