@@ -81,7 +81,7 @@ async def measure(spokes: int, rounds: int, emit: Callable[[dict[str, Any]], Non
             async with await browser.new_page() as page:
                 await visit(page, "spokes", "[role=cell]")
                 await change_every_row(page, "frame_ms")
-                await page.evaluate("document.querySelector('.more').click()")
+                await page.evaluate("document.querySelector('[aria-label=Spokes] + .more').click()")
                 await change_every_row(page, "unfolded_frame_ms")
     medians = {key: round(median(all), 3) for key, all in samples.items()}
     emit(

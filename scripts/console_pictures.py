@@ -1,7 +1,8 @@
 """``python -m scripts.console_pictures [FOLDER]`` takes the screenshots of the console in docs/images.
 
-The screenshots show a small simulated shop whose mailer is a slow subscriber. With FOLDER, every page is saved there
-instead, in light, dark and phone layout.
+One shows a broadcast to a chain of shops on the emulated network, some of whose devices were killed, and needs root.
+The other shows a small web shop whose mailer is a slow subscriber. With FOLDER, every page is saved there instead, in
+light, dark and phone layout.
 """
 
 from __future__ import annotations
@@ -13,18 +14,25 @@ from contextlib import AsyncExitStack
 from itertools import count, product
 from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 from typing import Literal
 
-from playwright.async_api import Page
+from playwright.async_api import Browser, Page, expect
 
 from broker import Hub, HubConfig, Spoke, SpokeOptions, connect
+from broker.lab.wan import spoke_hosts
 from scripts.chromium import chromium
+from scripts.console_fleet import broadcast, emulated_hub, start_devices, wait_for_swarm
 
 IMAGES = Path(__file__).resolve().parents[1] / "docs/images"
-SHOWN = {"console-now": ("now", "light"), "console-spokes": ("spokes", "dark")}
+LAYOUTS = ("light", "dark", "phone")
 PAGES = ("now", "spokes", "topics", "operations/stock.get", "tail/orders.*", "access")
 WARM_UP = 70
 """The seconds to wait until the console shows charts and alerts."""
+SHOPS, KIOSKS = 7, 18
+PROCESSES = 2
+KILLED = ("shop-5-", "shop-4-till-2", "kiosk-17", "kiosk-8")
+"""The beginnings of the names of the devices that are killed before the broadcast."""
 
 
 async def stock(sku: str, warehouse: Literal["north", "south"] = "north", reserved: bool = False) -> dict[str, object]:
@@ -67,7 +75,11 @@ async def open_shop(hub: Hub, stack: AsyncExitStack) -> None:
 
 async def take_screenshot(page: Page, route: str, layout: str, path: Path) -> None:
     await page.emulate_media(color_scheme="dark" if layout == "dark" else "light")
-    await page.set_viewport_size({"width": 375, "height": 900} if layout == "phone" else {"width": 1200, "height": 740})
+    await page.set_viewport_size(
+        {"width": 375, "height": 900}
+        if layout == "phone"
+        else {"width": 1200, "height": 914 if route == "spokes" else 740}
+    )
     await page.evaluate("route => location.hash = route", route)
     if route.startswith("operations"):
         await page.get_by_label("sku").fill("a1")
@@ -76,18 +88,46 @@ async def take_screenshot(page: Page, route: str, layout: str, path: Path) -> No
     await page.screenshot(path=path)
 
 
-async def main(folder: Path | None) -> None:
+async def show_broadcast(browser: Browser, folder: Path | None) -> None:
+    lines = iter(spoke_hosts(SHOPS + KIOSKS))
+    hosts = {f"kiosk-{number + 1}": next(lines) for number in range(KIOSKS)}
+    for shop, line in enumerate(lines, 1):
+        hosts |= {f"shop-{shop}-till-{till + 1}": line for till in range(4 + shop * 3 % 5)}
+    doomed = {name: host for name, host in hosts.items() if name.startswith(KILLED)}
+    with TemporaryDirectory() as directory:
+        async with emulated_hub(Path(directory)) as (lab, url):
+            living = [one for one in hosts.items() if one[0] not in doomed]
+            for first in range(PROCESSES):
+                start_devices(lab, dict(living[first::PROCESSES]))
+            victims = start_devices(lab, doomed)
+            await wait_for_swarm(lab, len(hosts))
+            victims.kill()
+            await wait_for_swarm(lab, len(living))
+            await broadcast(lab)
+            async with await browser.new_page(device_scale_factor=1.5) as page:
+                await page.goto(f"{url}/#spokes")
+                await expect(page.locator(".map .received")).to_have_count(len(living), timeout=60_000)
+                for layout in LAYOUTS if folder else ["dark"]:
+                    path = folder / f"{layout}-broadcast.png" if folder else IMAGES / "console-spokes.png"
+                    await take_screenshot(page, "spokes", layout, path)
+
+
+async def show_shop(browser: Browser, folder: Path | None) -> None:
     config = {"name": "shop", "open": True, "http": "127.0.0.1:0", "topics": {"ring_events": 256}}
-    every = {
-        f"{layout}-{PAGES.index(one)}": (one, layout) for layout, one in product(("light", "dark", "phone"), PAGES)
-    }
-    async with Hub(HubConfig.model_validate(config)) as hub, AsyncExitStack() as stack, chromium() as browser:
+    every = {f"{layout}-{PAGES.index(one)}": (one, layout) for layout, one in product(LAYOUTS, PAGES)}
+    async with Hub(HubConfig.model_validate(config)) as hub, AsyncExitStack() as stack:
         await open_shop(hub, stack)
         page = await browser.new_page()
         await page.goto(str(hub.console_link()))
         await asyncio.sleep(WARM_UP)
-        for name, (route, layout) in (every if folder else SHOWN).items():
+        for name, (route, layout) in (every if folder else {"console-now": ("now", "light")}).items():
             await take_screenshot(page, route, layout, (folder or IMAGES) / f"{name}.png")
+
+
+async def main(folder: Path | None) -> None:
+    async with chromium() as browser:
+        await show_broadcast(browser, folder)
+        await show_shop(browser, folder)
 
 
 if __name__ == "__main__":

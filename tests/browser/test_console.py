@@ -193,7 +193,7 @@ async def test_the_tail_counts_a_flood_and_filters(page):
 async def test_the_console_shows_a_disconnect_and_reconnects(page, tmp_path):
     async with console(page, data=tmp_path) as hub, spokes(hub.ticket, "before"):
         await go(page, "spokes")
-        await shows(page, "before")
+        await expect(rows(page, "Spokes").first).to_contain_text("before")
     await shows(page, "The data shown is out of date")
     async with a_hub(data=tmp_path, http=hub.http_address) as hub, spokes(hub.ticket, "after"):
         await expect(rows(page, "Spokes")).to_have_text([re.compile("^after"), re.compile("^console")])
@@ -209,7 +209,8 @@ async def test_a_table_of_a_thousand_spokes_updates_only_changed_rows(page):
         await run(page, """
             window.moves = 0;
             new MutationObserver(all => moves += all.length)
-                .observe(document.querySelector("[role=rowgroup]"), { childList: true });""")  # fmt: skip
+                .observe(document.querySelector("[aria-label=Spokes] [role=rowgroup]"),
+                    { childList: true });""")  # fmt: skip
         await sockets[500].close()
         await expect(rows(page, "Spokes")).to_have_count(1_000)
         await expect(rows(page, "Departures")).to_contain_text("worker-500")

@@ -27,6 +27,8 @@ async def test_a_released_hub_is_named_as_unanswered(tmp_path):
             event = await admin.publish("news", 1)
             for operation, input in [
                 ("hub.spokes", {}),
+                ("hub.watch", {"list": "broadcasts"}),
+                ("hub.watch", {"list": "broadcast", "topic": "news"}),
                 ("hub.kick", {"node_id": "0" * 64}),
                 ("hub.receipts", {"topic": "news", "epoch": event.epoch, "seq": event.seq}),
             ]:

@@ -13,10 +13,9 @@ const SHAPES = { // of those who lack the event
 };
 const LINKS = { stream: "by stream", standby: "standby link", gossip: "gossip link", cluster: "cluster link" };
 const lacks = one => one.status in SHAPES;
-const total = (counts, statuses) => statuses.reduce((sum, status) => sum + (counts[status] ?? 0), 0);
-const missing = ({ counts }) => total(counts, Object.keys(SHAPES));
-const expected = row => missing(row) + total(row.counts, ["received", "unreported"]);
-const score = row => `${count(row.counts.received ?? 0)} of ${count(expected(row))}`;
+const total = (...statuses) => ({ counts }) => statuses.reduce((sum, status) => sum + (counts[status] ?? 0), 0);
+const received = total("received"), missing = total(...Object.keys(SHAPES)), unknown = total("unreported"), everybody = total(...Object.keys(STATUSES));
+const score = row => `${count(received(row))} of ${count(received(row) + missing(row))}`; // as on the Overview dashboard
 
 function svg(tag, attributes, ...children) {
   const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
@@ -47,7 +46,7 @@ export function broadcast({ hub, signal, watch }, search) {
     if (topic) watch("broadcast", { show: all => draw((members = all)), fail }, { topic }, following.signal);
   }
   function showTopics(all) {
-    const [worst] = [...(topics = all).values()].sort((a, b) => missing(b) - missing(a) || expected(b) - expected(a));
+    const [worst] = [...(topics = all).values()].sort((a, b) => missing(b) - missing(a) || everybody(b) - everybody(a));
     const stays = topics.has(topic) ? isChosen || search.value || missing(topics.get(topic)) : isChosen && !topic;
     if (!stays) follow(worst?.topic ?? "");
     options([...[...topics].map(([name, row]) => [name, [name, `${name}: ${score(row)}`]]), ["", ["", "Connected spokes"]]]);
@@ -67,7 +66,8 @@ export function broadcast({ hub, signal, watch }, search) {
     }
     if (!hubs.has(hub.hubId)) return;
     const absent = [...hubs.values()].filter(one => one.reason).map(one => `${one.name} (${one.reason})`).join(", ");
-    const hint = topics.size ? "" : ". No broadcast yet on a topic to which you may publish.", scope = absent && ", at the hubs that answered";
+    const hint = topics.size ? "" : ". No broadcast yet on a topic to which you may publish.";
+    const scope = `${summary && unknown(summary) ? `, and ${count(unknown(summary))} may` : ""}${absent && ", at the hubs that answered"}`;
     set(headline, summary ? `${topic}: ${score(summary)} have it${scope}` : `${count(spokes.size)} connected${hint}`, summary && missing(summary) ? "bad" : "");
     set(note, [absent && `These hubs did not answer, so their spokes are left out: ${absent}.`, list.cut && `Only ${count(spokes.size)} spokes are drawn.`].filter(Boolean).join(" "));
     if (drawn === (drawn = JSON.stringify([topic, search.value, picture.clientWidth, ...hubs, ...spokes]))) return;

@@ -3,6 +3,7 @@ const TURN = 2 * Math.PI, GOLDEN_ANGLE = 2.39996;
 const MAX_RING = 10; // a larger site is a spiral
 const MAX_CHURN = 0.2; // the share of groups that may come or move before all are placed anew
 const HUB_SIZE = 2.5;
+const MARGIN = 20, MAX_UNIT = 22; // in pixels
 const collator = new Intl.Collator("en", { numeric: true });
 const tenth = pixels => Math.round(pixels * 10) / 10;
 const spread = count => (count < 2 ? 0 : count > MAX_RING ? 0.62 * Math.sqrt(count) : 0.5 / Math.sin(Math.PI / count));
@@ -61,12 +62,14 @@ function firstFree({ size }, x, y, placed) {
  * A group stays where the previous call put it, unless it has grown or has a new parent.
  */
 export function layout() {
-  let before = new Map(), churn = 0, shape, reach;
+  let before = new Map(), churn = 0, shape, box;
   return (hubs, spokes, width, height) => {
     const levels = fanOut(grow(hubs, spokes)), groups = levels.flat(), aspect = width / height;
     const stays = ({ key, size, gateway, parent }, old = before.get(key)) => old?.size >= size && (!gateway || old.above === parent.key);
     churn += groups.filter(one => !stays(one)).length + before.size - groups.filter(one => before.has(one.key)).length;
-    if (churn > MAX_CHURN * groups.length || shape !== aspect || !levels[0].every(one => stays(one))) [before, churn, shape, reach] = [new Map(), 0, aspect, [1, 1]];
+    if (churn > MAX_CHURN * groups.length || shape !== aspect || !levels[0].every(one => stays(one))) {
+      [before, churn, shape, box] = [new Map(), 0, aspect, [0, 0, 0, 0]];
+    }
     const placed = groups.filter(one => stays(one)).map(one => Object.assign(one, before.get(one.key)));
     const room = level => level.reduce((sum, one) => sum + (2 * one.size ** 2) / aspect, 0); // as the square of a radius
     const gap = Math.max(Math.sqrt(room(groups)) / levels.length / 2, 1.2);
@@ -79,9 +82,9 @@ export function layout() {
       inner = Math.max(ring, Math.sqrt(inner ** 2 + room(level)));
     });
     before = new Map(groups.map(({ key, x, y, size, above }) => [key, { x, y, size, above }]));
-    for (const { x, y, size } of groups) reach = [Math.max(reach[0], Math.abs(x) + size), Math.max(reach[1], Math.abs(y) + size)];
-    const scale = [(width / 2 - 16) / reach[0], (height / 2 - 20) / reach[1]], unit = Math.min(...scale, 22);
-    const centres = groups.map(({ members, x, y }) => ({ members, x: width / 2 + x * scale[0], y: height / 2 + y * scale[1], radius: (spread(members.length) + 0.7) * unit }));
+    for (const { x, y, size } of groups) box = [Math.min(box[0], x - size), Math.min(box[1], y - size), Math.max(box[2], x + size), Math.max(box[3], y + size)];
+    const scale = [(width - 2 * MARGIN) / (box[2] - box[0]), (height - 2 * MARGIN) / (box[3] - box[1])], unit = Math.min(...scale, MAX_UNIT);
+    const centres = groups.map(({ members, x, y }) => ({ members, x: MARGIN + (x - box[0]) * scale[0], y: MARGIN + (y - box[1]) * scale[1], radius: (spread(members.length) + 0.7) * unit }));
     const spots = new Map(centres.flatMap(({ members, x, y }) => members.map((one, at) => {
       const [far, angle] = members.length > MAX_RING ? [0.62 * Math.sqrt(at + 0.5), at * GOLDEN_ANGLE] : [spread(members.length), (at / members.length) * TURN];
       return [one.node_id, { x: tenth(x + Math.cos(angle) * far * unit), y: tenth(y + Math.sin(angle) * far * unit) }];
