@@ -11,6 +11,7 @@ import math
 import tempfile
 import threading
 from collections.abc import Callable, Iterable
+from functools import partial
 from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -291,10 +292,9 @@ async def _take_turns(
         async with take_turn(shared):
             if results.refresh() == finished and await asyncio.to_thread(rounds.is_due):
                 stop = threading.Event()
-                result = await in_thread(rounds.begin(results.names, note, stop).run, stop)
-                rounds.end(result)
-                results.append(result)
-                await _report_result(result, writer, json)
+                if result := await in_thread(partial(rounds.run, results.names, note, stop), stop):
+                    results.append(result)
+                    await _report_result(result, writer, json)
         idle = idle + 1 if len(results.names) == finished else 0
         finished = len(results.names)
         if shared and math.isfinite(count) and idle > MAX_IDLE_POLLS:

@@ -36,6 +36,7 @@ __all__ = [
     "RECOVERY_TIMEOUT",
     "Chaos",
     "Faults",
+    "OtherHubChosen",
     "ScenarioResult",
     "ScenarioStopped",
     "StepContext",
@@ -79,6 +80,10 @@ class CheckFailed(Exception):
 
 class ScenarioStopped(Exception):
     """A fault scenario was asked to stop before its end. Its faults have been undone."""
+
+
+class OtherHubChosen(Exception):
+    """A fault scenario has not begun, because it is for a hub that the fault injector cannot reach."""
 
 
 class StepContext(Protocol):
@@ -154,8 +159,8 @@ def _query(prometheus: str, expression: str) -> list[tuple[dict[str, str], float
 class Chaos:
     """Runs one fault scenario on a running testbed that has Prometheus.
 
-    ``report`` receives a line of text as each step begins. Setting ``stop`` ends the scenario early. ``hub`` is the hub
-    to target, if the caller has chosen one.
+    ``report`` receives a line of text as each step begins. Setting ``stop`` ends the scenario early. ``hub`` is the
+    only hub that ``faults`` can reach, if there is such a limit.
     """
 
     def __init__(
@@ -175,7 +180,7 @@ class Chaos:
 
     def run(self) -> ScenarioResult:
         """Run the scenario and return its result. Faults are always undone. Raises ScenarioStopped if
-        ``stop`` is set."""
+        ``stop`` is set, and OtherHubChosen if ``hub`` is not the one with the most spokes."""
         self._check_health()
         if not self._result.passed:
             self.note("no fault was injected, because the testbed is not healthy")
@@ -186,9 +191,11 @@ class Chaos:
             self.expect("(sum(broker_spokes_connected) <= sum(broker_spoke_connected))", DEAD_SPOKE_TIMEOUT)
         with contextlib.suppress(CheckFailed):
             self.expect("(sum(broker_spokes_silent) or vector(0)) == bool 0", SILENT_SPOKE_TIMEOUT)
-        hub, before = self._hub or busiest_hub(self._faults.prometheus), time.time()
-        self._scenario = self._scenario.for_hub(hub).with_start_time(before)
+        hub, before = busiest_hub(self._faults.prometheus), time.time()  # spokes may have moved until now
         self.note(f"the hub with the most spokes is {hub}")
+        if self._hub not in (None, hub):
+            raise OtherHubChosen
+        self._scenario = self._scenario.for_hub(hub).with_start_time(before)
         try:
             self._faults.check(self._scenario)
             self._check_not_yet_true()

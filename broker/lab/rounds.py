@@ -21,7 +21,7 @@ from typing import IO, Final
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from broker.errors import UsageError
-from broker.lab.chaos import Chaos, ScenarioResult, busiest_hub
+from broker.lab.chaos import Chaos, OtherHubChosen, ScenarioResult, busiest_hub
 from broker.lab.container import ContainerFaults
 from broker.lab.scenario import GUEST, Scenario
 
@@ -77,8 +77,8 @@ class Rounds:
                 self._ended.labels(one.name, judgement)
 
     def is_due(self) -> bool:
-        """Return whether this container runs its team's next scenario. Of the hubs, that is the one with the most
-        spokes."""
+        """Return whether this container should try its team's next scenario. Of the hubs, that is the one that seems to
+        have the most spokes. The scenario makes the choice, once the testbed is healthy."""
         return self._target == GUEST or busiest_hub(self._prometheus) == self.service
 
     def draw(self, finished: Sequence[str]) -> Scenario:
@@ -89,17 +89,23 @@ class Rounds:
         done = finished[len(finished) - index :]
         return min(order, key=lambda one: done.count(one.name))
 
-    def begin(self, finished: Sequence[str], report: Callable[[str], None], stop: threading.Event) -> Chaos:
-        """Mark the next fault scenario as active in the metrics, and return the object that runs it."""
+    def run(
+        self, finished: Sequence[str], report: Callable[[str], None], stop: threading.Event
+    ) -> ScenarioResult | None:
+        """Run the next fault scenario, or return None if it falls to the other hub's container."""
         one = self.draw(finished)
         report(f"{one.name}: {one.text}")
-        self._active.labels(one.name).set(1)
         faults = ContainerFaults(self._target, self._seed + len(finished), self._prometheus)
-        return Chaos(faults, one, report, stop=stop, hub=None if self._target == GUEST else self.service)
-
-    def end(self, result: ScenarioResult) -> None:
-        self._active.labels(result.scenario).set(0)
-        self._ended.labels(result.scenario, "passed" if result.passed else "failed").inc()
+        try:
+            with self._active.labels(one.name).track_inprogress():
+                result = Chaos(
+                    faults, one, report, stop=stop, hub=None if self._target == GUEST else self.service
+                ).run()
+        except OtherHubChosen:
+            report("that hub's container takes over")
+            return None
+        self._ended.labels(one.name, "passed" if result.passed else "failed").inc()
+        return result
 
 
 class Results:

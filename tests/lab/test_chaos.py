@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker.lab.chaos import Chaos, draw_spokes
+from broker.lab.chaos import Chaos, OtherHubChosen, draw_spokes
 from broker.lab.faults import LabFaults
 from broker.lab.process_lab import ProcessLab, build
 from broker.lab.scenario import Scenario, Step, scenarios
@@ -63,10 +63,15 @@ def test_a_query_that_never_becomes_true_fails_the_scenario(lab: ProcessLab) -> 
 
 def test_a_query_that_is_true_from_the_start_fails_the_scenario(lab: ProcessLab) -> None:
     always = Scenario(name="always", text="t", steps=(Step(see="up"),))
-    result = Chaos(LabFaults(lab, 1), always, lambda _: None, hub="hub2").run()
-    said = [text for _, text in result.log]
-    assert "FAILED: already true before any fault was injected: up" in said
-    assert "the hub with the most spokes is hub2" in said, "the caller's choice stands"
+    result = Chaos(LabFaults(lab, 1), always, lambda _: None).run()
+    assert "FAILED: already true before any fault was injected: up" in [text for _, text in result.log]
+
+
+def test_no_fault_is_injected_if_the_busiest_hub_is_out_of_reach(lab: ProcessLab) -> None:
+    pids = [member.pid for member in lab.members.values()]
+    with pytest.raises(OtherHubChosen):
+        Chaos(LabFaults(lab, 1), scenarios()["kill-hub"], lambda _: None, hub="hub3").run()
+    assert [member.pid for member in lab.members.values()] == pids
 
 
 def test_the_seed_selects_the_affected_spokes() -> None:

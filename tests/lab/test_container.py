@@ -14,7 +14,7 @@ import pytest
 
 from broker.cli.lab_chaos import _run_havoc
 from broker.errors import UsageError
-from broker.lab.chaos import ScenarioResult
+from broker.lab.chaos import OtherHubChosen, ScenarioResult
 from broker.lab.container import ContainerFaults, HubProcess, guest_process, hub_process, paused_pids
 from broker.lab.rounds import Results, Rounds, register_scrape_target, take_turn
 from broker.lab.scenario import GUEST_FILE, Scenario, scenarios
@@ -175,6 +175,9 @@ def busiest(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     def chaos(faults: ContainerFaults, scenario: Scenario, *_: object, hub: str, **__: object) -> Mock:
         assert faults.target == hub == hubs[-1]
+        if hubs == ["hub2"]:  # the spokes move to hub1 while the scenario waits for a healthy testbed
+            hubs[0] = "hub1"
+            raise OtherHubChosen
         if scenario.name == "impossible":
             raise UsageError("no container matches")
         hubs.append("hub2" if hubs[-1] == "hub1" else "hub1")
@@ -201,6 +204,12 @@ async def test_both_hubs_containers_end_with_the_status_of_all_rounds(
     assert await asyncio.gather(_havoc("hub1", names, tmp_path), _havoc("hub2", names, tmp_path)) == [status, status]
     records = map(json.loads, (tmp_path / "results-hubs").read_text().splitlines())
     assert sorted(record[1] for record in records if record[0] == "result") == sorted(names)
+
+
+async def test_the_other_container_takes_over_if_the_spokes_have_moved(busiest: list[str], tmp_path: Path) -> None:
+    busiest[0] = "hub2"
+    assert await asyncio.gather(*(_havoc(hub, {"kill-hub"}, tmp_path) for hub in ("hub1", "hub2"))) == [0, 0]
+    assert busiest == ["hub1", "hub2"]
 
 
 async def test_a_container_that_starts_after_the_last_round_has_its_status(
