@@ -15,30 +15,34 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from functools import partial
 from statistics import median
+from tempfile import TemporaryDirectory
 
 import orjson
 
 from broker import Hub, HubConfig, connect, run
+from broker.hub.reports.coverage import SAVE_INTERVAL
 from broker.monitoring.exposition import encode
 
-SCRAPES, SCRAPE_PAUSE = 100, 0.05
+SCRAPES, SCRAPE_PAUSE = 60, 0.25
 AT_ONCE = 20
 SCRAPE_INTERVAL = 15.0
 TIMEOUT = 180.0
 
 
 class Meter:
-    """Times a hub's scrapes, and the updates of its coverage."""
+    """Times a hub's scrapes, and the timers that update and save its coverage."""
 
     def __init__(self, hub: Hub) -> None:
         self._registry, self._coverage = hub.router.metrics.registry, hub.router.coverage
-        self.updating, self._tick = 0.0, self._coverage.tick
-        self._coverage.tick = self._timed_tick  # type: ignore[method-assign]
+        self.updating = 0.0
+        for component in (self._coverage, hub.router.receipts):  # the latter saves the subscribers
+            component.tick = partial(self._timed, component.tick)  # type: ignore[method-assign]
 
-    def _timed_tick(self, now: float) -> None:
+    def _timed(self, tick: Callable[[float], None], now: float) -> None:
         began = time.thread_time()
-        self._tick(now)
+        tick(now)
         self.updating += time.thread_time() - began
 
     async def _scrape(self) -> float:
@@ -77,10 +81,11 @@ async def subscribe(url: str, count: int) -> None:
         await asyncio.Event().wait()
 
 
-async def measure(spokes: int, topics: int) -> None:
+async def measure(spokes: int, topics: int, data: str) -> None:
     """Print one line of JSON for the healthy fleet, and one for the fleet that is half dead."""
     half = spokes // 2
-    config = HubConfig.model_validate({"open": True, "http": "127.0.0.1:0", "web": {"connections_per_address": spokes}})
+    web = {"connections_per_address": spokes}
+    config = HubConfig.model_validate({"open": True, "http": "127.0.0.1:0", "data": data, "web": web})
     async with Hub(config) as hub, connect(hub.ticket) as publisher, AsyncExitStack() as stack:
         url = f"ws://{hub.http_address}/ws"
         command = sys.executable, "-m", "benchmarks.coverage", "--spokes", str(half), "--subscribe-at", url
@@ -95,6 +100,7 @@ async def measure(spokes: int, topics: int) -> None:
             for number in range(topics):
                 await publisher.publish(f"fleet.{number}")
             await _until(lambda: (len(subscriptions), meter.count(status)) == (count, count * topics))  # noqa: B023
+            await asyncio.sleep(SAVE_INTERVAL + 5)
             costs = {"broadcast_ms": (time.thread_time() - began) * 1e3, "its_updates_ms": meter.updating * 1e3}
             row = {name: round(value, 2) for name, value in (await meter.scrapes() | costs).items()}
             sys.stdout.write(orjson.dumps({"fleet": fleet, **row}).decode() + "\n")
@@ -122,7 +128,8 @@ def main() -> None:
     if given.subscribe_at:
         run(subscribe(given.subscribe_at, given.spokes))
     elif 4 <= given.spokes <= 10_000 and 1 <= given.topics <= 20:
-        run(measure(given.spokes, given.topics))
+        with TemporaryDirectory() as data:
+            run(measure(given.spokes, given.topics, data))
     else:
         parser.error(f"--spokes {given.spokes} or --topics {given.topics} is out of range; see --help")
 

@@ -25,7 +25,9 @@ from broker.runtime.clock import Clock
 __all__ = ["Handover"]
 
 POLL_INTERVAL: Final = 5.0
-"""The least seconds between two searches for successors."""
+"""The least seconds between two checks whether any hub's subscribers have changed."""
+RETRY_INTERVAL: Final = 60.0
+"""Seconds after which the search for successors is repeated without a change, in case a query has failed."""
 MAX_TAKEN: Final = 40
 """The most NodeIds in one ``take``, which must fit into the smallest frame limit."""
 MAX_PATTERNS: Final = 200
@@ -44,6 +46,8 @@ class Handover:
     def __init__(self, receipts: ReceiptService, queries: ClusterQueries, clock: Clock) -> None:
         self._receipts, self._table, self._queries = receipts, receipts.coverage, queries
         self._due = clock.monotonic()
+        self._searched: object = None
+        """What the last search for successors depended on."""
         self.shares: set[Share] = set()
         """The patterns of the other hubs' subscribers."""
         queries.serve("offline", self._list_offline)
@@ -53,7 +57,14 @@ class Handover:
         """Search for successors, if that is due."""
         if now >= self._due and (self._table.offline or self.shares or self._queries.other_hubs()):
             self._due = now + POLL_INTERVAL
-            self._queries.ask("offline", None, self._on_offline, **_ALL_ROWS)
+            self._queries.ask("offline", {"rows": False}, self._on_versions)
+
+    def _on_versions(self, answers: Answers) -> None:
+        self.shares = {tuple(share) for one in answers.by_hub.values() for share in one.info["shares"]}
+        versions = {hub: one.info["version"] for hub, one in answers.by_hub.items()}
+        if (state := (self._table.version, versions, self._due // RETRY_INTERVAL)) != self._searched:
+            self._searched = state
+            self._queries.ask("offline", {"rows": True}, self._on_offline, **_ALL_ROWS)
 
     def on_late(self, nodes: Iterable[str]) -> None:
         """Fetch the standings of subscribers that seem to be new, in case another hub has had them."""
@@ -70,13 +81,12 @@ class Handover:
         return {(len(nodes), pattern, min(nodes)) for pattern, nodes in self._table.patterns.items()}
 
     def _list_offline(self, input: Any, after: str) -> tuple[Row, KeyedRows]:
-        offline = sorted(one for one in self._table.offline.items() if one[0] > after)
+        offline = sorted(one for one in self._table.offline.items() if one[0] > after) if input["rows"] else ()
         rows = ((node_id, listing._asdict()) for node_id, listing in offline)
-        return {"shares": nlargest(MAX_PATTERNS, self._own_shares())}, rows
+        return {"shares": nlargest(MAX_PATTERNS, self._own_shares()), "version": self._table.version}, rows
 
     def _on_offline(self, answers: Answers) -> None:
         own = self._queries.own_id
-        self.shares = {tuple(share) for one in answers.by_hub.values() for share in one.info["shares"]}
         offline = {own: dict(self._table.offline)}
         for hub, answer in answers.by_hub.items():
             offline[hub] = {node_id: Listing(**row | {"visit": Visit(**row["visit"])}) for node_id, row in answer.rows}

@@ -118,6 +118,8 @@ class CoverageTable:
         self._names = TopicTrie()
         self.listings: dict[str, list[Listing]] = {}
         """The subscribers that this hub counts, by NodeId. Of those that match a topic, the last listing applies."""
+        self.version = 0
+        """A number that grows with each change of the listings."""
         self.offline: dict[str, Listing] = {}
         """Those of them that have no connection."""
         self.patterns: dict[str, set[str]] = {}
@@ -132,6 +134,7 @@ class CoverageTable:
 
     def set_listings(self, node_id: str, listings: list[Listing]) -> None:
         """Replace what a subscriber is counted for."""
+        self.version += 1
         for pattern in _counted(self.listings.pop(node_id, ())):
             self.patterns[pattern].remove(node_id)
             if not self.patterns[pattern]:
