@@ -118,7 +118,7 @@ async def test_a_cluster_counts_each_device_once_wherever_it_goes(devices, tmp_p
         await devices.start(b, "keyless", has_key=False, since="last")
         await devices.stop("closes")
         await devices.start(b, "skips", "had")
-        await reaches(a, b, received=4, missed=1)
+        await reaches(b, received=4, missed=1)
         assert counts(a) == {}
         await devices.kill(b, "moves")
         await publish(a)
