@@ -174,7 +174,7 @@ async def test_a_device_that_has_been_off_for_days_is_taken_over_and_listed_on_r
     a, b = await hubs.cluster(2)
     with monkeypatch.context() as patch:
         restore = Departures.restore
-        patch.setattr(Departures, "restore", lambda *args: restore(*args[:-1], args[-1] - 2 * DAY))
+        patch.setattr(Departures, "restore", lambda *args: restore(*args[:4], args[4] - 2 * DAY, *args[5:]))
         await visit(b, "far")
         await until(lambda: len(b.router.sessions) == 1)
     async with at(a) as operator, device(a, "near"):
