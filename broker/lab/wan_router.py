@@ -90,7 +90,8 @@ def start_router(
 def count_overruns(namespace: Namespace, state: RouterState) -> int:
     """Count the packets that the router, or the queue of its device, dropped because it could not keep up."""
     devices = namespace.call(Path("/proc/thread-self/net/dev").read_text)
-    transmit_drops = devices.partition(f"{DEVICE}:")[2].split()[11]
+    columns = devices.partition(f"{DEVICE}:")[2].split()
+    transmit_drops = columns[11] if columns else 0  # the device ends with the router
     return int(state.overruns) + int(transmit_drops)
 
 
