@@ -45,7 +45,7 @@ class Quantity:
     """
 
     read: Callable[[str], float]
-    units: Mapping[str, float]
+    units: dict[str, float]
     example: str
     allows_bare: bool = False
 
