@@ -44,7 +44,7 @@ __all__ = [
     "draw_spokes",
 ]
 
-POLL_INTERVAL: Final = 0.25
+POLL_INTERVAL: Final = 0.5
 RECOVERY_TIMEOUT: Final = 120.0
 """Seconds within which a testbed must pass its checks, before and after a fault scenario."""
 DIRECT_PATH_TIMEOUT: Final = 90.0

@@ -156,8 +156,10 @@ CHECKS: Final = (
         vital="observer",
     ),
     Check(
-        "{spoke} has lacked an event of {topic} for {n} s, according to its receipts",
-        'broker_coverage_missing_subscriber_seconds{status="behind"} unless on (spoke) broker_lab_rate{node!="guest"}',
+        "{spoke} has lacked an event of {topic} for {n} s (receipt status: {status})",
+        "broker_coverage_missing_subscriber_seconds < time() - $before "
+        'unless on (spoke) broker_lab_rate{node!="guest"}',
+        applies=lambda scenario: not scenario.targets_guest,  # a killed service may return as another subscriber
     ),
     # Calls and jobs.
     Check(

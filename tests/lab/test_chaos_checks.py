@@ -18,7 +18,7 @@ import pytest
 from broker.lab import chaos, process_lab
 from broker.lab.chaos import Chaos, ScenarioResult, StepContext
 from broker.lab.faults import LabFaults
-from broker.lab.process_lab import ProcessLab
+from broker.lab.process_lab import LabProcess, ProcessLab
 from broker.lab.scenario import Scenario, Step
 from tests.cli.processes import broker, cli
 from tests.hub.gossip.rig import event
@@ -58,6 +58,8 @@ def lab(tmp_path_factory: pytest.TempPathFactory, redis: RedisServer) -> Iterato
             for name, (hub, rate, *options) in NODES.items():
                 lab.add_node(name, hub, rate=rate, size=0, calls=5 * (name == "spoke1")).command += options
             lab.add_observer("observer", "hub1")
+            unscraped = ["lab", "node", f"@{lab.ticket('hub1')}", "--name", "unscraped", "--rate", "0", "--calls", "0"]
+            lab.add(LabProcess("unscraped", "misfit", "", [*unscraped, "--subscribe", "lab.broadcast"]))
             lab.add_prometheus()
             yield lab
         finally:
@@ -136,8 +138,10 @@ def _lose_two_events(lab: ProcessLab, context: StepContext) -> None:
 
 def test_nodes_that_do_not_do_their_work_are_named(lab: ProcessLab, run: Run) -> None:
     def damage(context: StepContext) -> None:
+        context.expect('sum(broker_coverage_subscribers{topic="lab.broadcast", status="received"}) == 5', 60)
+        lab.send("unscraped", signal.SIGSTOP)
         _switch_on(lab, "worker.stuck", "worker.idle", "guest.stuck", "spoke1.mute", "spoke1.skips")
-        _switch_on(lab, "publisher.unready", *(f"{name}.raises" for name in NODES))
+        _switch_on(lab, "publisher.unready", *(f"{name}.raises" for name in lab.members))
         _lose_two_events(lab, context)
         _switch_on(lab, "observer.gaps")
         key = lab.directory / "admin.key"
@@ -145,8 +149,12 @@ def test_nodes_that_do_not_do_their_work_are_named(lab: ProcessLab, run: Run) ->
         purged = broker("purge", f"@{lab.ticket('hub1')}", "lab.jobs", "--key", key, "--force")
         assert purged.returncode == 0, purged.stderr
         context.expect("broker_spoke_events_dropped_total and on () broker_name_lost_total > 0", 60)
+        context.expect('broker_coverage_missing_subscriber_seconds{spoke="unscraped"}', 60)
 
-    result = run(damage)
+    try:
+        result = run(damage)
+    finally:
+        lab.send("unscraped", signal.SIGCONT)
     assert not result.passed
     _assert_said(
         result,
@@ -164,7 +172,9 @@ def test_nodes_that_do_not_do_their_work_are_named(lab: ProcessLab, run: Run) ->
         r"the group workers has left a job unacknowledged for \d+ s",
         r"the group workers lost \d+ jobs",
     )
-    _assert_said(result, "WARNING", r"guest dropped \d+ unread events?")
+    _assert_said(
+        result, "WARNING", r"guest dropped \d+ unread events?", r"unscraped has lacked an event of lab\.broadcast .*"
+    )
     assert not [line for line in _said(result, "FAILED") if re.match("guest|the store|hub. is not|spoke1 lacks", line)]
 
 
@@ -191,18 +201,16 @@ def test_a_broken_cluster_fails_and_gets_no_further_fault(lab: ProcessLab, redis
     def damage(context: StepContext) -> None:
         lab.send("guest", signal.SIGSTOP)
         _switch_on(lab, "observer.stuck")
-        for name in ("observer", "hub2"):
+        for name in ("observer", "spoke1", "worker", "unscraped", "hub2"):
             lab.stop(name)
         lab.start("observer")
         context.expect('broker_spoke_connected{node="observer"} unless on (node) broker_lab_read_sequence', 60)
-        context.expect("broker_coverage_missing_subscriber_seconds", 60)
         redis.process.send_signal(signal.SIGSTOP)
         context.expect('broker_store_commit_age_seconds{node="hub1"} > 2', 60)
 
     try:
-        result = run(damage, target="guest", nat=True)
-        lab.stop("hub1", signal.SIGKILL)
-        following = run(lambda _: pytest.fail("a fault was injected"))
+        result = run(damage, nat=True)
+        following = run(lambda _: pytest.fail("a fault was injected"), target="guest")
     finally:
         redis.process.send_signal(signal.SIGCONT)
         lab.send("guest", signal.SIGCONT)
@@ -211,20 +219,24 @@ def test_a_broken_cluster_fails_and_gets_no_further_fault(lab: ProcessLab, redis
         "FAILED",
         r"Prometheus cannot scrape \d of the testbed's processes",
         "hub2 is down",
-        "guest is not connected to a hub",
+        "the hubs count only . spokes",
+        "the hub has a direct path to only . spokes",
         "hub1 is not linked to every other hub",
         "the store of hub1 is failing",
-        r"observer has read no event of lab\.spoke1\.load",
+        r"observer has read no event of lab\.broadcast",
     )
     _assert_said(result, "WARNING", "guest is down", "guest has stopped receiving events")
-    _assert_said(result, "WARNING", r"guest has lacked an event of lab\.broadcast for \d+ s.*")
-    _assert_said(following, "FAILED", "hub1 is down")
+    _assert_said(following, "FAILED", "the store of hub1 is failing", "guest is not connected to a hub")
 
 
 def test_a_lost_store_gives_the_verdict_unknown(lab: ProcessLab, redis: RedisServer, run: Run) -> None:
     def damage(context: StepContext) -> None:
+        assert broker("pub", f"@{lab.ticket('hub1')}", "lab.once", "1").returncode == 0
         redis.client.flushall()
-        context.expect("broker_lab_unknown", 30)
+        context.expect('broker_lab_unknown{node="observer"}', 60)
+        for hub in ("hub1", "hub2"):
+            lab.stop(hub)
 
     result = run(damage)
-    _assert_said(result, "FAILED", "observer has the verdict unknown")
+    _assert_said(result, "FAILED", "observer has the verdict unknown", "observer is not connected to a hub")
+    _assert_said(result, "FAILED", r"observer has the verdict unknown for \d+ sequences?")
