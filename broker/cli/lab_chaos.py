@@ -11,6 +11,7 @@ import math
 import tempfile
 import threading
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
@@ -38,7 +39,7 @@ MAX_IDLE_POLLS = 60
 """The number of times in a row that ``broker lab havoc --rounds`` finds that the other hub's container should be
 running a scenario and is not, before it gives up."""
 MAX_JOIN_POLLS = 30
-"""The number of times that ``broker lab havoc``, after its last round, checks whether the other hub's container has
+"""The number of times that ``broker lab havoc``, before it ends, checks whether the other hub's container has
 started."""
 try:
     DIRECTORY = Path(tempfile.gettempdir()) / "broker-lab"
@@ -146,8 +147,13 @@ def havoc(
     from broker.lab.rounds import Rounds
     from broker.lab.scenario import scenarios
 
-    chosen = _select_scenarios(scenario, scenario_file, strict=strict, guest=guest)
-    plan = Rounds(service, chosen, seed, prometheus, guest=guest)
+    try:
+        chosen = _select_scenarios(scenario, scenario_file, strict=strict, guest=guest)
+        plan = Rounds(service, chosen, seed, prometheus, guest=guest)
+    except UsageError as error:
+        if shared and rounds and not guest:
+            run(_fail_with_other_hub(shared, error))
+        raise
     if scenario or (scenario_file and scenarios(scenario_file)):  # most built-in ones cannot run here, which is no news
         for reason in plan.skipped:
             note(f"skipped: {reason}")
@@ -254,8 +260,7 @@ async def _report_result(result: ScenarioResult, writer: LineWriter, json: bool)
 async def _run_havoc(rounds: Rounds, count: int, rest: float, http: str, shared: Path | None, json: bool) -> int:
     """Take part in ``count`` fault injection scenarios (0: without end) while serving metrics, and return the exit
     status: 1 if any failed."""
-    from broker.lab.container import SERVICES
-    from broker.lab.rounds import Results, register_scrape_target
+    from broker.lab.rounds import HUBS, Results, register_scrape_target
     from broker.monitoring.http import serve_http
 
     with Results.join(shared, rounds.team) as results:
@@ -266,12 +271,8 @@ async def _run_havoc(rounds: Rounds, count: int, rest: float, http: str, shared:
             ) as address:
                 with register_scrape_target(shared, rounds.service, address.rpartition(":")[2]):
                     await _take_turns(rounds, results, count or math.inf, rest, shared, json)
-            # If the other hub's container has yet to start, it would otherwise begin a run of its own.
-            for _ in range(MAX_JOIN_POLLS if shared and rounds.team == "hubs" else 0):
-                results.refresh()
-                if results.members >= len(SERVICES["hubs"]):
-                    break
-                await asyncio.sleep(IDLE_POLL_INTERVAL)
+            if shared and rounds.team == HUBS:
+                await _wait_for_other_hub(results)
         except asyncio.CancelledError:
             # Compose's --exit-code-from stops this container as soon as the other hub's has finished the run.
             if results.refresh() < (count or math.inf):
@@ -279,6 +280,28 @@ async def _run_havoc(rounds: Rounds, count: int, rest: float, http: str, shared:
         warned = f"; {results.warned} of the passed had warnings" if results.warned else ""
         note(f"scenarios: {len(results.names) - results.failed} passed, {results.failed} failed{warned}")
         return 1 if results.failed else 0
+
+
+async def _wait_for_other_hub(results: Results) -> None:
+    """Wait until the other hub's container has joined the run.
+
+    If this one ended first, that one would begin a run of its own, or Compose would kill it before it has a status.
+    """
+    for _ in range(MAX_JOIN_POLLS):
+        results.refresh()
+        if results.members > 1:
+            return
+        await asyncio.sleep(IDLE_POLL_INTERVAL)
+
+
+async def _fail_with_other_hub(shared: Path, error: UsageError) -> int:
+    """Raise an error that prevents any scenario, so that both hubs' containers end with it."""
+    from broker.lab.rounds import HUBS, Results
+
+    with Results.join(shared, HUBS) as results:
+        with suppress(asyncio.CancelledError):
+            await _wait_for_other_hub(results)
+        raise error
 
 
 async def _take_turns(

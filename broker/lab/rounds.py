@@ -25,10 +25,12 @@ from broker.lab.chaos import Chaos, OtherHubChosen, ScenarioResult, busiest_hub
 from broker.lab.container import ContainerFaults
 from broker.lab.scenario import GUEST, Scenario
 
-__all__ = ["Results", "Rounds", "register_scrape_target", "take_turn"]
+__all__ = ["HUBS", "Results", "Rounds", "register_scrape_target", "take_turn"]
 
 LOCK_POLL_INTERVAL: Final = 0.5
 """Seconds between attempts to take the file lock that allows only one fault scenario at a time."""
+HUBS: Final = "hubs"
+"""The team of the hubs' containers."""
 TURN_FILE: Final = "turn"
 
 
@@ -41,7 +43,7 @@ class Rounds:
     ) -> None:
         self.service, self._seed, self._prometheus = service, seed, prometheus
         self._target = GUEST if guest else service
-        self.team = service if guest else "hubs"
+        self.team = service if guest else HUBS
         """The name under which containers count their rounds together. The hubs' containers take over from each other
         as the spokes fail over."""
         self.registry = CollectorRegistry()

@@ -48,6 +48,8 @@ async def faulty_sleep(seconds):
 
 
 def faulty_on_event(self, topic, publisher, epoch, seq, *arguments, **options):
+    if switch("doubts").exists():
+        self.doubt_all(())
     is_ignored = seq % 5 == 0 and switch("gaps").exists()
     return [] if is_ignored else on_event(self, topic, publisher, epoch, seq, *arguments, **options)
 

@@ -231,7 +231,7 @@ def test_a_broken_cluster_fails_and_gets_no_further_fault(lab: ProcessLab, redis
 
 def test_a_lost_store_gives_the_verdict_unknown(lab: ProcessLab, redis: RedisServer, run: Run) -> None:
     def damage(context: StepContext) -> None:
-        assert broker("pub", f"@{lab.ticket('hub1')}", "lab.once", "1").returncode == 0
+        _switch_on(lab, "observer.doubts")
         redis.client.flushall()
         context.expect('broker_lab_unknown{node="observer"}', 60)
         for hub in ("hub1", "hub2"):

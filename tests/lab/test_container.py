@@ -18,6 +18,7 @@ from broker.lab.chaos import OtherHubChosen, ScenarioResult
 from broker.lab.container import ContainerFaults, HubProcess, guest_process, hub_process, paused_pids
 from broker.lab.rounds import Results, Rounds, register_scrape_target, take_turn
 from broker.lab.scenario import GUEST_FILE, Scenario, scenarios
+from tests.cli.processes import cli
 from tests.rig import until
 
 SUPPORTED = {"kill-hub", "pause-hub", "cut-hub", "cut-half-from-hub", "deaf-hub", "lossy-hub"}
@@ -237,3 +238,11 @@ async def test_an_error_in_one_container_is_the_error_of_both(tmp_path: Path) ->
 async def test_a_container_does_not_wait_forever_for_the_other_hubs(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="start both chaos1 and chaos2"):
         await _havoc("hub1", SUPPORTED, tmp_path)
+
+
+def test_an_invalid_scenario_is_reported_to_the_other_container(tmp_path: Path) -> None:
+    with Results.join(tmp_path, "hubs") as other:
+        done = cli("lab", "havoc", "hub2", "--scenario", "sunshine", "--rounds", 1, "--shared", tmp_path)
+        assert done.returncode == 2
+        with pytest.raises(UsageError, match="there is no scenario sunshine"):
+            other.refresh()
