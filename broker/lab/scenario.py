@@ -165,7 +165,8 @@ def scenarios(file: Path = FILE) -> dict[str, Scenario]:
             raise UsageError(f"the scenario file {file} is larger than {MAX_FILE_BYTES >> 20} MiB; split it up")
         tables = tomllib.loads(b"\n".join(as_utf8(content).splitlines()).decode())
     except OSError as error:
-        raise UsageError(f"the scenario file {file} cannot be read: {error.strerror}") from None
+        hint = "; Docker makes one if the file that it should mount is missing" if file.is_dir() else ""
+        raise UsageError(f"the scenario file {file} cannot be read: {error.strerror}{hint}") from None
     except (ValueError, RecursionError) as error:
         raise UsageError(f"the scenario file {file} is not valid TOML: {error}") from None
     found = {}

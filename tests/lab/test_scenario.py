@@ -67,6 +67,11 @@ def test_a_faulty_file_is_named(tmp_path: Path, text: str | None, fault: str) ->
         scenarios(file)
 
 
+def test_a_directory_is_explained(tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match="Is a directory; Docker makes one if the file"):
+        scenarios(tmp_path)
+
+
 def test_an_oversized_file_is_refused_without_being_read_whole(tmp_path: Path) -> None:
     with (file := tmp_path / "s.toml").open("wb") as stream:
         stream.truncate(1 << 40)
