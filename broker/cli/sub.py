@@ -247,7 +247,11 @@ def sub(
             spoke.subscribe(*topics, since=start, policy=policy, max_block=max_block, carrier=carrier) as events,
         ):
             log.info("subscribed to %s", ", ".join(topics))
-            return await _EventPrinter(common, events, count, seconds, carrier).run(check)
+            try:
+                return await _EventPrinter(common, events, count, seconds, carrier).run(check)
+            except* BrokenPipeError as error:  # as in `broker sub | head`, which the hub must not take for a crash
+                reader_gone = error
+        raise reader_gone
 
     async def member(name: str, since: Any) -> int:
         writer = LineWriter()

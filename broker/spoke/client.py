@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import atexit
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Iterable
@@ -25,6 +26,7 @@ from broker.protocol.ticket import Ticket
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.blocking.methods import Blocking, SyncAccess
 from broker.spoke.blocking.thread import LoopThread
+from broker.spoke.groups.presence import is_crash
 from broker.spoke.options import SpokeOptions
 from broker.spoke.spoke import Spoke
 
@@ -76,7 +78,15 @@ def _on_discard(key: object) -> None:
     _process.stop(key)
 
 
+def _note_error(error: BaseException | None, *keys: object) -> None:
+    """Have these clients tell their hubs, when they close, if ``error`` is a crash."""
+    for spoke in filter(None, map(_process.spokes.get, keys)):
+        spoke._runtime.presence.crashed |= error is not None and is_crash(error)
+
+
 def _on_exit() -> None:
+    if not hasattr(sys, "ps1"):  # an interactive session goes on after an exception
+        _note_error(getattr(sys, "last_value", None), *_process.spokes)
     threads = list(_process.threads.values())
     for thread in threads:
         thread.stop()
@@ -150,7 +160,8 @@ class Client(Blocking):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _type: object = None, error: BaseException | None = None, _traceback: object = None) -> None:
+        _note_error(error, self._key)
         self.close()
 
     def _check_open(self) -> None:

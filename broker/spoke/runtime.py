@@ -16,7 +16,7 @@ from broker.errors import BrokerError
 from broker.protocol.groups.messages import Presence
 from broker.protocol.messages import AccessMessage, HubError, ReplayMessage
 from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, GossipAddress, Registration, to_detail
-from broker.protocol.reports.message import REPORTS
+from broker.protocol.reports.message import KEYLESS, REPORTS
 from broker.protocol.text import format_count
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.publication import ACK_LISTS
@@ -123,6 +123,7 @@ class SpokeRuntime:
         secret: bytes,
         options: SpokeOptions,
         name: Callable[[], str | None],
+        is_keyless: Callable[[], bool],
         offers: Mapping[str, Offer],
         listeners: TopicListeners,
         call_observers: list[CallEndedListener],
@@ -131,7 +132,7 @@ class SpokeRuntime:
         clock: Clock,
         rng: Random,
     ) -> None:
-        self._name, self._offers, self.listeners = name, offers, listeners
+        self._name, self._is_keyless, self._offers, self.listeners = name, is_keyless, offers, listeners
         self.owner = OwnerLoop("this spoke")
         self.link: Link = Link(self, secret=secret, options=options, network=network, clock=clock, rng=rng)
         link = self.link
@@ -340,7 +341,7 @@ class SpokeRuntime:
             if not flushed:
                 self.link.abort()
             try:
-                await self.link.close()
+                await self.link.close(self.presence.close_reason)
             finally:
                 self.closing -= 1
                 self.closed.set()
@@ -351,7 +352,8 @@ class SpokeRuntime:
     def registration(self, *, offering: bool = True) -> dict[str, Any]:
         link, options = self.link, self.link.options
         offers = list(self._offers.values()) if offering and (self.offers_again or not self._draining) else []
-        chosen = dict.fromkeys((GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP), options.gossip) | {DIRECT: options.introduced}
+        chosen = dict.fromkeys((GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP), options.gossip)
+        chosen |= {DIRECT: options.introduced, KEYLESS: self._is_keyless()}
         gossip, endpoint = None, link.endpoint
         addrs = () if endpoint is None else tuple(endpoint.addrs())[:MAX_ADDRS]
         if options.gossip and endpoint is not None:

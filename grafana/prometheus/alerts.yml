@@ -275,6 +275,14 @@ groups:
             broker_coverage_subscribers{status=~"behind|offline|missed"}
           )
           and on (job, cluster, namespace, environment, env, service, app, topic) broker_coverage_missing_seconds > 5
+          or 0 * max without (instance) (bottomk by (job, cluster, namespace, environment, env, service, app, topic) (1,
+            last_over_time(process_start_time_seconds[2m]) + on (job, instance) group_right () 0 * last_over_time(broker_coverage_missing_seconds[2m])
+          ))
+          + on (job, cluster, namespace, environment, env, service, app, topic) group_left () sum by (job, cluster, namespace, environment, env, service, app, topic) (
+            last_over_time(broker_coverage_subscribers{status=~"behind|offline|missed"}[2m])
+          )
+          and on (job, cluster, namespace, environment, env, service, app, topic) last_over_time(broker_coverage_missing_seconds[2m]) > 5
+          unless on (job, cluster, namespace, environment, env, service, app, topic) broker_coverage_missing_seconds
         for: 1m
         labels: {severity: warn, product: broker}
         annotations:

@@ -10,7 +10,6 @@ from benchmarks import fleet_plot
 from broker.monitoring.boards.panel import Board, Panel
 from grafana.boards import BOARDS
 from grafana.pictures import FOLDER, colour_of, format_value, legend, step
-from scripts.console_pictures import SHOWN as CONSOLE
 
 PAGE = Path(__file__).parents[2] / "docs/dashboards.md"
 
@@ -24,7 +23,7 @@ def test_readers_without_grafana_see_a_picture(board: Board) -> None:
 
 
 def test_no_picture_is_left_over() -> None:
-    drawn = {board.name for board in BOARDS} | set(CONSOLE) | {fleet_plot.PICTURE.stem}
+    drawn = {board.name for board in BOARDS} | {"console-now", "console-spokes", fleet_plot.PICTURE.stem}
     assert {path.stem for path in FOLDER.iterdir()} == drawn
 
 

@@ -70,7 +70,9 @@ def current_compose() -> str:
 def old_compose() -> str:
     """Return the path of Compose 1.29, which is Debian 12's."""
     program = shutil.which("docker-compose")
-    assert program, "docker-compose is not installed. As root, type: apt-get install --no-install-recommends docker-compose"
+    assert program, (
+        "docker-compose is not installed. As root, type: apt-get install --no-install-recommends docker-compose"
+    )
     return program
 
 

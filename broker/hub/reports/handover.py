@@ -116,12 +116,13 @@ class Handover:
     def _namesakes(self, offline: Mapping[str, Listing]) -> dict[str, str]:
         """Return, for offline NodeIds, the subscriber of this hub that has since appeared under their name.
 
-        A name proves nothing if several subscribers have had it at the same time.
+        A name proves nothing if a subscriber has a key of its own, or if several have had the name at the same time.
         """
         by_name: dict[str, dict[str, Listing]] = {}
         own = ((node_id, listings[-1]) for node_id, listings in self._table.listings.items())
         for node_id, listing in chain(offline.items(), own) if offline else ():
-            by_name.setdefault(listing.name, {})[node_id] = listing
+            if listing.visit.is_keyless:
+                by_name.setdefault(listing.name, {})[node_id] = listing
         heirs: dict[str, str] = {}
         for found in (found for found in by_name.values() if len(found) > 1):
             *earlier, (heir, last) = runs = sorted(found.items(), key=lambda one: one[1].visit.began)

@@ -37,7 +37,7 @@ from broker.protocol.registration import (
     parse,
     to_detail,
 )
-from broker.protocol.reports.message import REPORTS
+from broker.protocol.reports.message import COVERAGE, REPORTS
 from broker.protocol.shortcuts import SHORTCUT
 from broker.protocol.ticket import is_host
 from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS
@@ -90,6 +90,7 @@ CAPABILITIES = (
     SINCE_TIME,
     REMOVED,
     REPORTS,
+    COVERAGE,
     LEAVING,
 )
 GOSSIP_CAPABILITIES = (GOSSIP, MANAGED_GOSSIP)

@@ -15,6 +15,7 @@ from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.state import Resend, TopicState, begin_frame, lost_frame
 from broker.protocol.messages import PendingMessage, ProgressMessage
+from broker.protocol.reports.message import CRASHED
 from broker.protocol.topics.positions import SequenceStart
 from broker.protocol.topics.verdict import Repair
 from broker.protocol.wire import CloseCode
@@ -30,7 +31,7 @@ RETURN_TIMEOUT: Final = 900.0
 given them up does not deliver them when they arrive."""
 MAX_INTERRUPTED: Final = 20_000
 """The most failed connections that are remembered: as many as a hub can have."""
-LEAVING_REASONS: Final = ("closed by the spoke", "the spoke is stopping")
+LEAVING_REASONS: Final = ("closed by the spoke", "the spoke is stopping", CRASHED)
 """The reasons with which a spoke closes its connection for good. With any other, it is about to reconnect."""
 
 

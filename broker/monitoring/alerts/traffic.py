@@ -31,16 +31,23 @@ def _count(name: str, *without: str) -> Increase:
 def _incomplete_broadcasts(selector: str) -> str:
     """Return PromQL for the number of subscribers that lack a broadcast, with one series for all hubs of a group.
 
-    That series has the labels of the oldest hub, so that a site's labels reach the alert.
+    That series has the labels of the oldest hub, so that a site's labels reach the alert. While no hub has the topic,
+    as during a restart, the last scrapes count, so that the alert does not resolve.
     """
     same, seconds = ", ".join((*GROUP_LABELS, "topic")), select("broker_coverage_missing_seconds", selector)
     missing = select("broker_coverage_subscribers", 'status=~"behind|offline|missed"', selector)
-    started = f"{select('process_start_time_seconds', selector)} + on (job, instance) group_right () 0 * {seconds}"
-    return (
-        f"0 * max without (instance) (bottomk by ({same}) (1,\n  {started}\n))\n"
-        f"+ on ({same}) group_left () sum by ({same}) (\n  {missing}\n)\n"
-        f"and on ({same}) {seconds} > {MAX_MISSING_SECONDS}"
-    )
+    started = select("process_start_time_seconds", selector)
+
+    def count(started: str, seconds: str, missing: str) -> str:
+        return (
+            f"0 * max without (instance) (bottomk by ({same}) (1,\n"
+            f"  {started} + on (job, instance) group_right () 0 * {seconds}\n))\n"
+            f"+ on ({same}) group_left () sum by ({same}) (\n  {missing}\n)\n"
+            f"and on ({same}) {seconds} > {MAX_MISSING_SECONDS}"
+        )
+
+    last = (f"last_over_time({series}[2m])" for series in (started, seconds, missing))
+    return f"{count(started, seconds, missing)}\nor {count(*last)}\nunless on ({same}) {seconds}"
 
 
 _failed, _failed_lately = (Increase(FAILED_CALLS, window, from_zero=True) for window in (WINDOW, FAILURE_WINDOW))
@@ -90,10 +97,11 @@ RULES: Final = (
             on their `status`:
 
             - `offline`: the device is off or has no network. The alert resolves when it has returned and caught up. If
-              it will not return, run `broker forget TICKET NODE_ID` with an administrator's key, or ban it.
+              it will not return, run `broker forget TICKET NODE_ID` with an administrator's key, or ban it. A
+              program that was stopped on purpose is listed if it did not [close its spoke](lifecycle.md) on SIGTERM.
             - `behind`: it is connected, and its program does not read or its link is too slow. See SlowConsumer.
-            - `missed`: it has lost the event, or reconnected without asking for it. Publish the event again, and let
-              the program subscribe with `since="last"`.
+            - `missed`: it has lost the event, or reconnected without asking for it or after it had expired. Publish the
+              event again, and let the program subscribe with `since="last"`.
 
             A hub that is cut off from its cluster also counts the devices that have moved to the others; see
             PeerHubUnreachable. If the devices of a topic are often off, silence the alert for that `topic`.

@@ -52,6 +52,7 @@ class Visit:
     heard: float = 0.0
     began: float = 0.0
     is_expected: bool = False
+    is_keyless: bool = False
 
     def merged(self, other: Visit) -> Visit:
         """Return the later of two visits, extended to the earlier beginning."""
@@ -109,7 +110,14 @@ class Departures:
         return self._add(node_id, patterns, Departure(name, now, now + UNSUBSCRIBE_GRACE, visit))
 
     def on_disconnect(
-        self, node_id: str, name: str, patterns: Iterable[str], now: float, visit: Visit = NO_VISIT
+        self,
+        node_id: str,
+        name: str,
+        patterns: Iterable[str],
+        now: float,
+        visit: Visit = NO_VISIT,
+        *,
+        crashed: bool = False,
     ) -> int:
         """Remember the subscription patterns of a spoke that has disconnected, including those it has just unsubscribed
         from.
@@ -118,7 +126,8 @@ class Departures:
         """
         known = self._by_node.get(node_id, {})
         recent = [pattern for pattern, departure in known.items() if departure.at > now - UNSUBSCRIBE_GRACE]
-        return self.restore(node_id, name, recent, now) + self.restore(node_id, name, patterns, now, visit)
+        evicted = self.restore(node_id, name, recent, now, visit if crashed else NO_VISIT)  # a crash unsubscribes first
+        return evicted + self.restore(node_id, name, patterns, now, visit)
 
     def restore(self, node_id: str, name: str, patterns: Iterable[str], at: float, visit: Visit = NO_VISIT) -> int:
         """Record the subscription patterns of a subscriber that has been offline since the time ``at``; return the

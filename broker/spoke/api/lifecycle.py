@@ -42,7 +42,6 @@ def _check_ticket_type(ticket: object) -> None:
 class Lifecycle(SpokeState):
     _process: int
     """The id of the process that the runtime and a generated key belong to."""
-    _has_generated_key: bool
 
     def configure(
         self, *, name: str | None = None, secret: bytes | None = None, options: SpokeOptions | None = None

@@ -31,6 +31,7 @@ class SpokeState:
     _clock: Clock
     _rng: Random
     _secret: bytes
+    _has_generated_key: bool
     _presence: Presence | None
     _offers: dict[str, Offer]
     _middleware: tuple[Any, ...]
@@ -52,6 +53,7 @@ class SpokeState:
             secret=self._secret,
             options=self.options,
             name=lambda: self.name,
+            is_keyless=lambda: self._has_generated_key,
             offers=self._offers,
             listeners=self._listeners,
             call_observers=self._call_observers,

@@ -13,6 +13,7 @@ from typing import Any, Final
 from broker.errors import EventTooLarge
 from broker.protocol.codec import encode
 from broker.protocol.groups.messages import MAX_DELAY, MAX_WILL_BYTES, Presence
+from broker.protocol.reports.message import COVERAGE, CRASHED
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.wire import GROUPS_CAPABILITY
 from broker.spoke.calls.client import CallClient
@@ -85,12 +86,18 @@ class PresenceAnnouncer(Component):
 
     def __init__(self, link: Link, calls: CallClient, presence: Presence | None) -> None:
         self._link, self._calls, self._presence = link, calls, presence
-        self._announced = self._left = False
+        self._announced = self._left = self._hub_counts_crashes = False
         self.crashed = False
         """Whether the program has crashed. If set before the spoke is closed, the close is not announced, and the hub
         publishes the spoke's last will."""
 
+    @property
+    def close_reason(self) -> str | None:
+        """The reason that tells the hub of a crash. An older hub would take it to mean that the spoke reconnects."""
+        return CRASHED if self.crashed and self._hub_counts_crashes else None
+
     def on_hub_connected(self, hub: ConnectedHub) -> None:
+        self._hub_counts_crashes = COVERAGE in hub.registration.capabilities
         self._announced = self._presence is not None and GROUPS_CAPABILITY in hub.registration.capabilities
         if self._announced:
             self._link.control("hub.presence", self._presence)

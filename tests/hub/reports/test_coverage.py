@@ -1,5 +1,7 @@
 """The coverage of broadcast topics at one hub, in virtual time."""
 
+from functools import partial
+
 import pytest
 
 from broker.hub.reports.coverage import MAX_NAMED
@@ -136,23 +138,25 @@ def test_a_device_that_has_unsubscribed_is_not_missed_when_it_dies(hub, fleet):
     assert counts(hub) == {"received": 2}
 
 
-def test_a_new_node_id_replaces_a_dead_one_only_if_their_name_is_unique(hub, fleet):
-    same = [fleet.join(TOPIC, name="same") for _ in range(2)]
-    unrelated = fleet.join(TOPIC, name="unrelated")
+def test_a_new_node_id_replaces_a_dead_one_only_if_both_have_no_key_and_a_unique_name(hub, fleet):
+    join = partial(fleet.join, capabilities=(REPORTS, "keyless"))
+    same = [join(TOPIC, name="same") for _ in range(2)]
+    unrelated, keyed = join(TOPIC, name="unrelated"), fleet.join(TOPIC, name="keyed")
     for _ in range(2):  # a crash loop
-        crashed = fleet.join(TOPIC, name="unique")
+        crashed = join(TOPIC, name="unique")
         fleet.wait(2)
         fleet.end(crashed)
-    fleet.end(*same, unrelated)
+    fleet.end(*same, unrelated, keyed)
     fleet.publish()
     fleet.wait()
-    fleet.join("other", name="unrelated")
-    fleet.report(fleet.join(TOPIC, name="same"), restarted := fleet.join(TOPIC, name="unique"), first=2)
+    join("other", name="unrelated")
+    namesakes = join(TOPIC, name="same"), join(TOPIC, name="keyed"), fleet.join(TOPIC, name="keyed")
+    fleet.report(*namesakes, restarted := join(TOPIC, name="unique"), first=2)
     fleet.wait()
-    assert counts(hub) == {"offline": 3, "late": 1, "missed": 1}
+    assert counts(hub) == {"offline": 4, "late": 3, "missed": 1}
     fleet.report(restarted)
     fleet.wait(2)
-    assert set(missing(hub)) == {"same", "unrelated"}
+    assert set(missing(hub)) == {"same", "unrelated", "keyed"}
 
 
 def test_topics_of_single_devices_and_of_collectors_are_no_broadcasts(hub, fleet):

@@ -2,7 +2,9 @@
 
 import asyncio
 import json
+import os
 import shutil
+import sys
 from contextlib import AsyncExitStack
 
 import pytest
@@ -128,3 +130,42 @@ async def test_a_cluster_counts_each_device_once_wherever_it_goes(devices, tmp_p
         await devices.start(a, "closes")
         await reaches(a, b, received=5, missed=1)
         await devices.stop()
+
+
+PROGRAMS = {
+    "raises": """
+async def main():
+    async with broker.connect(sys.argv[1], name="raises") as spoke, spoke.subscribe("fleet.config") as events:
+        await anext(events)
+        raise OSError
+broker.run(main())
+""",
+    "blocking": """
+with broker.Client(sys.argv[1], name="blocking") as client, client.subscribe("fleet.config") as events:
+    next(events)
+    raise OSError
+""",
+    "unclosed": """
+client = broker.Client(sys.argv[1], name="unclosed")
+next(events := client.subscribe("fleet.config"))
+raise OSError
+""",
+}
+
+
+async def test_a_program_that_an_event_crashes_is_missed_and_a_command_whose_reader_has_left_is_not(devices):
+    async with a_hub() as hub:
+        await devices.start(hub, "stays")
+        commands = [("-c", f"import sys, broker\n{text}", hub.ticket) for text in PROGRAMS.values()]
+        read, write = os.pipe()
+        commands.append(("-m", "broker", "sub", hub.ticket, TOPIC))
+        children = [await asyncio.create_subprocess_exec(sys.executable, *one, stdout=write) for one in commands]
+        os.close(write)
+        await until(lambda: len(hub.router.receipts.coverage.listings) == 5, 60)
+        os.close(read)
+        await publish(hub)
+        assert await asyncio.gather(*(child.wait() for child in children)) == [1, 1, 1, 0]
+        await until(lambda: not hub.router.sessions.by_node.keys() - {devices.node_id("stays")})
+        await publish(hub)
+        await reaches(hub, received=1, offline=3)
+        assert set(missing(hub)) == set(PROGRAMS)

@@ -112,3 +112,9 @@ def test_the_alert_counts_the_missing_of_all_hubs_and_ignores_brief_gaps(healthy
     lacking = hubs([fine] * 4, [scrape(90, behind=1, missed=2, late=4)] * 4, [scrape(70, offline=4)] * 4)
     summary = f"the newest event of topic {TOPIC} has not reached 7 subscribers"
     assert (len(replay.fired(lacking)), replay.summaries(lacking, "BroadcastIncomplete")) == (1, {summary})
+
+    firing = ['ALERTS{alertname="BroadcastIncomplete", alertstate="firing"}']
+    before = [scrape(90, offline=4)] * 3
+    restarts = [*before, replay.FAILED, scrape(200, offline=4)]
+    for scrapes, fires in ((restarts[:-1], True), (restarts, True), ([*before, fine], False)):
+        assert bool(replay.query(hubs(scrapes), firing)[0]) is fires

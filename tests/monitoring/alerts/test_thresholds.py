@@ -45,6 +45,7 @@ OK, TIMED_OUT = "calls_total code=OK", "calls_total code=TIMEOUT"
 BROKEN, SPOKES = "disconnects_total reason=path_lost", "spokes_connected path=direct"
 MEMORY = "process_resident_memory_bytes"
 DEPARTURES = "cluster_departures_total reason="
+LACKING = {"process_start_time_seconds": 1, "coverage_subscribers topic=t status=offline": 1}
 BACKLOG = {"name_oldest_seconds": 301, "name_members": 1, "name_waiting": 9, "name_out": 1}
 
 # Each row has an alert and the series of one target: a constant, or a value for each minute. Names lack `broker_`.
@@ -107,6 +108,7 @@ ROWS = [
     ("RedisReplicaBehind", {"store_tail_dropped_total": ONE_MORE}),
     ("PublishersBlocked", {"store_blocked_publishers": ONE}),
     ("ClockJumped", {"store_clock_jumped": ONE}),
+    ("BroadcastIncomplete", LACKING | {"coverage_missing_seconds topic=t": Either(5, 6)}),
     ("NameLoses", {"name_lost_total": ONE_MORE}),
     ("NameHistoryUnknown", {"name_unknown": ONE}),
     ("NameNearLoss", {"name_aged_ratio": Either(0.5, 0.51)}),
