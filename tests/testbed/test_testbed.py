@@ -25,7 +25,7 @@ from tests.testbed.testbed import ROOT, Testbed, fresh_wheel, run, until
 pytestmark = [pytest.mark.system, pytest.mark.alone, pytest.mark.timeout(1200)]
 
 CHAOS_TIMEOUT = 300.0
-"""Seconds for three scenarios. Each may take RECOVERY_TIMEOUT (broker/lab/chaos.py) three times."""
+"""Seconds for three scenarios on a testbed that recovers."""
 
 
 @pytest.fixture(scope="module")
