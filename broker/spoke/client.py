@@ -160,8 +160,8 @@ class Client(Blocking):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, _type: object = None, error: BaseException | None = None, _traceback: object = None) -> None:
-        _note_error(error, self._key)
+    def __exit__(self, *_: Any) -> None:
+        _note_error(_[1] if _ else None, self._key)
         self.close()
 
     def _check_open(self) -> None:
