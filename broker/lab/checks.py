@@ -94,6 +94,7 @@ CHECKS: Final = (
         "{who} is down",
         f'({UP} @ $before == 1 or up{{node="guest"}} or {UP} and on () ({ALL_SCRAPED.query})) unless {FRESH}',
     ),
+    Check("{who} is down", f'{UP} == 0 unless up{{node="guest"}}', vital=".*"),
     # Links and stores.
     Check(
         "{who} is not connected to a hub",

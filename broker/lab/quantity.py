@@ -77,7 +77,7 @@ def _read_bits(text: str) -> float:
     return 8 * parse_rate(text) if text.lower().endswith(("bit", "bps", "/s")) else math.nan
 
 
-TIME: Final = Quantity(parse_duration, {"ms": 0.001, "s": 1}, "a time with a unit, such as 20ms, 1.5s or 2m")
+TIME: Final = Quantity(parse_duration, {"ms": 0.001, "s": 1}, "a time with a unit, such as 20ms or 0.5s")
 PERIOD: Final = Quantity(parse_duration, TIME.units, "a time such as 10s or 2m", allows_bare=True)
 BYTES: Final = Quantity(
     parse_size, {"B": 1, "kB": 1e3, "MB": 1e6, "GB": 1e9}, "a number of bytes, such as 1000, 4kB or 0.5MB", True
