@@ -333,7 +333,7 @@ def test_variables_give_a_node_and_a_service_in_any_image_a_bad_line(testbed: Te
             assert 0.1 < found["lost"] < 0.3, "a round trip can be lost in both directions: 19%"
             assert found["mbit"] < 1.5
     finally:
-        run("docker", "rm", "--force", far, line)
+        run("docker", "rm", "--force", "--volumes", far, line)
 
 
 def test_the_first_hub_refuses_a_bad_variable_of_any_line(testbed: Testbed) -> None:
