@@ -6,7 +6,7 @@ The statuses are those of the coverage metrics (reports/coverage.py). watch.py s
 from __future__ import annotations
 
 from hashlib import blake2b
-from random import Random
+from secrets import token_bytes
 from typing import Any
 
 from broker.errors import AccessDenied, TopicError, ValidationFailed
@@ -35,10 +35,9 @@ class Broadcasts(Component):
         swarms: SwarmManager,
         admission: Admission,
         clock: Clock,
-        rng: Random,
     ) -> None:
         self._coverage, self._swarms, self._admission, self._clock = coverage, swarms, admission, clock
-        self._sessions, self._directory, self._salt = sessions, swarms.directory, rng.randbytes(16)
+        self._sessions, self._directory, self._salt = sessions, swarms.directory, token_bytes(16)
         self._last_sites: dict[str, str] = {}
         """The site at which each spoke last fell silent, because a dead device has neither a place nor an address."""
 
