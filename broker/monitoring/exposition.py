@@ -173,7 +173,7 @@ class CounterTable(FastFamily):
 
 
 class GaugeTable(CounterTable):
-    """The same for a gauge family with whole numbers."""
+    """A gauge family whose samples are given as rows of whole numbers."""
 
     _TYPE, _SUFFIX = "gauge", ""
 

@@ -60,7 +60,7 @@ class _Traffic(IntEnum):
 
 @dataclass(slots=True)
 class _Holder:
-    """What is known of a label that can be given up: its last reviewed activity, and its most subscribers."""
+    """The last reviewed activity and the most subscribers of a label that can be given up."""
 
     changed_at: float
     activity: int = 0

@@ -60,7 +60,7 @@ class Coverage(Component, Collector):
         self._table, self._handover, self._metrics = receipts.coverage, Handover(receipts, queries, clock), metrics
         self._due = self._search_at = self._save_at = clock.monotonic()
         self._searched: object = None
-        """What the last search for broadcast topics depended on, besides this hub's subscribers."""
+        """The inputs of the last search for broadcast topics, besides this hub's subscribers."""
         self._unsaved: set[str] = set()
         self._omitted_topics = 0
 

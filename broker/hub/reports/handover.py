@@ -47,7 +47,7 @@ class Handover:
         self._receipts, self._table, self._queries = receipts, receipts.coverage, queries
         self._due = clock.monotonic()
         self._searched: object = None
-        """What the last search for successors depended on."""
+        """The inputs of the last search for successors."""
         self.shares: set[Share] = set()
         """The patterns of the other hubs' subscribers."""
         queries.serve("offline", self._list_offline)
