@@ -334,7 +334,7 @@ class HubRouter(Router):
         metrics.registry.register(savings)
         TopicHistory(topics, admission, operations)
         health = Health(metrics.registry.collect, not_ready)
-        broadcasts = Broadcasts(sessions, self.coverage, swarms, admission, clock)
+        broadcasts = Broadcasts(sessions, self.coverage, swarms, admission, clock, rng)
         self.watch = ConsoleWatch(
             config.name or "hub", sessions, topics, listings, operations, queries, health, broadcasts, scheduler, clock
         )

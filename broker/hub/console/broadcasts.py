@@ -5,8 +5,9 @@ The statuses are those of the coverage metrics (reports/coverage.py). watch.py s
 
 from __future__ import annotations
 
+from functools import cached_property
 from hashlib import blake2b
-from secrets import token_bytes
+from random import Random
 from typing import Any
 
 from broker.errors import AccessDenied, TopicError, ValidationFailed
@@ -35,11 +36,16 @@ class Broadcasts(Component):
         swarms: SwarmManager,
         admission: Admission,
         clock: Clock,
+        rng: Random,
     ) -> None:
         self._coverage, self._swarms, self._admission, self._clock = coverage, swarms, admission, clock
-        self._sessions, self._directory, self._salt = sessions, swarms.directory, token_bytes(16)
+        self._sessions, self._directory, self._rng = sessions, swarms.directory, rng
         self._last_sites: dict[str, str] = {}
         """The site at which each spoke last fell silent, because a dead device has neither a place nor an address."""
+
+    @cached_property
+    def _salt(self) -> bytes:
+        return self._rng.randbytes(16)
 
     def on_liveness_changed(self, session: Session, before: Liveness) -> None:
         if before is Liveness.RESPONSIVE and (site := self._site(session.peer)):

@@ -68,9 +68,9 @@ async def test_an_invitation_that_arrives_while_a_spoke_closes_is_ignored(monkey
         await until(lambda: seen)
         link, close, late = link_of(one), link_of(one).close, seen[0] | {"topic": "late"}
 
-        async def close_after_an_invitation():
+        async def close_after_an_invitation(reason):
             link.frames(link.conn, [orjson.dumps({"type": "topic.swarm", "detail": late})])
-            await close()
+            await close(reason)
 
         with monkeypatch.context() as patch:
             patch.setattr(link, "close", close_after_an_invitation)
