@@ -164,7 +164,7 @@ budget: setup  ## Check the work for each event against benchmarks/budget.json (
 	.venv/bin/python -m benchmarks.work $(or $(ARGS),--check)
 
 .PHONY: wasm
-wasm:  ## Build iroh for web pages into build/wasm (docs/browser-iroh.md; minutes the first time)
+wasm:  ## Build iroh for web pages into build/wasm (docs/programs/browser-iroh.md; minutes the first time)
 	@if command -v dpkg-query >/dev/null; then $(MAKE) system-packages SYSTEM_PACKAGES="clang llvm"; fi
 	MAKEFLAGS= scripts/build_wasm.sh build/wasm $(WASM_HOME)
 

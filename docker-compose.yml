@@ -1,5 +1,5 @@
 # The testbed: a cluster of two hubs on Redis, nodes that publish, call and work through a queue, an observer that
-# checks that every event arrives, Prometheus and Grafana. docs/testbed.md is its manual.
+# checks that every event arrives, Prometheus and Grafana. docs/uses/testbed.md is its manual.
 #
 #   docker compose up --build
 #   Grafana http://127.0.0.1:3000   Console http://127.0.0.1:9464   Prometheus http://127.0.0.1:9090
@@ -21,7 +21,7 @@ x-broker: &broker
   pull_policy: never
   networks: [lab]
 
-# What a container needs for an emulated line (docs/bad-networks.md). Only the emulator gets capabilities: the image's
+# What a container needs for an emulated line (docs/uses/fault-injection.md). Only the emulator gets capabilities: the image's
 # `broker-line` starts it on demand, and runs the container's command without capabilities and with no-new-privileges.
 x-line: &line
   tmpfs: [/tmp, "/dev/net:dev"]
@@ -243,7 +243,7 @@ services:
     entrypoint: ["true"]
     depends_on: []
 
-  # `docker compose run --rm experiment --nodes 20` compares the carriers (docs/experiments.md). The hub, the nodes and
+  # `docker compose run --rm experiment --nodes 20` compares the carriers (docs/uses/experiments.md). The hub, the nodes and
   # their emulated network all run in this one container.
   experiment:
     <<: *tools
@@ -255,7 +255,7 @@ services:
     healthcheck: {disable: true}
     entrypoint: [tini, --, python3, -m, broker, lab, run]
 
-  # The profile `chaos` (docs/fault-injection.md) injects faults into the hub with the most nodes, and checks the outcome.
+  # The profile `chaos` (docs/uses/fault-injection.md) injects faults into the hub with the most nodes, and checks the outcome.
   # It shares the hub's network and PID namespaces and has no access to the Docker engine.
   chaos1: &chaos
     <<: *tools

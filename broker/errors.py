@@ -75,7 +75,7 @@ class BrokerError(Exception):
     """The base class of this package's exceptions. The message says what failed and what to do, in one to three lines.
 
     Attributes:
-        code: The error code, as on the wire (docs/protocol.md).
+        code: The error code, as on the wire (docs/reference/protocol.md).
         retryable: Whether the same request can succeed later without a change by the caller.
         exit_status: The exit status of a ``broker`` command that ends with this error.
     """
@@ -165,7 +165,7 @@ class Unreachable(ConnectError):
 
 
 class Refused(ConnectError):
-    """The peer rejected the connection, with ``close_code`` and ``reason`` (listed in docs/protocol.md)."""
+    """The peer rejected the connection, with ``close_code`` and ``reason`` (listed in docs/reference/protocol.md)."""
 
     code = "REFUSED"
     retryable = False

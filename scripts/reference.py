@@ -202,15 +202,15 @@ def _choices(parameter: Any) -> Sequence[str]:
 
 METRICS_INTRODUCTION = """\
 `broker hub` and `broker relay` serve these Prometheus metrics at `/metrics`. So do `broker serve`, `broker sub` and \
-`broker bridge` with `--http`, and a Python spoke exports them with [`export_metrics()`](../spoke-metrics.md). \
-[Monitoring](../monitoring.md) explains how to collect them and which ones to look at. A histogram is exposed as the \
+`broker bridge` with `--http`, and a Python spoke exports them with [`export_metrics()`](../uses/monitoring.md#metrics-of-a-spoke). \
+[Monitoring](../uses/monitoring.md) explains how to collect them and which ones to look at. A histogram is exposed as the \
 series `_bucket`, `_sum` and `_count`. In metric and label names, `name` means a consumer group and `carrier` a \
 delivery mode."""
 PROGRAMS = {
     "hub": ("Hub", ""),
     "spoke": ("Spoke", "Only the testbed's nodes have the `broker_lab_*` and `broker_observer_*` metrics."),
     "relay": ("Relay", ""),
-    "chaos": ("Fault injection", "`broker lab havoc` serves these in the [testbed](../testbed.md)."),
+    "chaos": ("Fault injection", "`broker lab havoc` serves these in the [testbed](../uses/testbed.md)."),
 }
 Described = dict[str, tuple[str, set[str], str]]
 """The type, label names and description of each metric, by name."""

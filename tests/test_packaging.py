@@ -140,13 +140,13 @@ def test_the_description_has_no_relative_link(repository: Repository | None) -> 
 
 def test_links_lead_to_the_commit_or_become_text() -> None:
     same = " `a[b](c)` [up](#up) [far](https://example.org)\n```\nd[e](f)\n```"
-    text = "[![p](docs/images/calls.png)](docs/) [`g`](docs/concepts.md#glossary)" + same
+    text = "[![p](docs/images/calls.png)](docs/) [`g`](docs/start/concepts.md#glossary)" + same
     assert description(text, None) == " `g`" + same
     assert description(text, Repository(REPOSITORY_URL, "abc")) == (
         f"[![p]({REPOSITORY_URL}/raw/abc/docs/images/calls.png)]({REPOSITORY_URL}/tree/abc/docs/) "
-        f"[`g`]({REPOSITORY_URL}/blob/abc/docs/concepts.md#glossary){same}"
+        f"[`g`]({REPOSITORY_URL}/blob/abc/docs/start/concepts.md#glossary){same}"
     )
-    for broken in ("[a](docs/none.md)", '<img src="docs/images/calls.png">', "[a]: docs/concepts.md"):
+    for broken in ("[a](docs/none.md)", '<img src="docs/images/calls.png">', "[a]: docs/start/concepts.md"):
         with pytest.raises(SystemExit, match="README"):
             description(broken, None)
 

@@ -1,4 +1,4 @@
-"""The dependency rules of docs/architecture.md. tests/test_imports.py checks that there is no import cycle."""
+"""The dependency rules of docs/internals/architecture.md. tests/test_imports.py checks that there is no import cycle."""
 
 from __future__ import annotations
 
@@ -82,6 +82,6 @@ def test_only_fault_injection_patches_anything():
 
 
 def test_the_architecture_names_each_folder():
-    page = (ROOT / "docs/architecture.md").read_text()
+    page = (ROOT / "docs/internals/architecture.md").read_text()
     folders = {path.parent.name for path in PACKAGE.rglob("__init__.py")}
     assert sorted(name for name in folders if not re.search(rf"[`/]{name}/", page)) == []

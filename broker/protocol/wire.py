@@ -1,6 +1,6 @@
 """Constants of the wire protocol: close codes, capabilities and reserved names.
 
-A test checks the table of close codes in docs/protocol.md against this file.
+A test checks the table of close codes in docs/reference/protocol.md against this file.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 #!/bin/bash
-# broker-line [COMMAND...]: runs a container's command behind an emulated line (docs/bad-networks.md).
+# broker-line [COMMAND...]: runs a container's command behind an emulated line (docs/uses/fault-injection.md).
 #
 # TESTBED_LINE is the prefix of the line's variables, such as SPOKE. Without it, this only runs the command. Without a
 # command, it holds the network for another container. It is bash and not Python, because it waits in every container of
@@ -27,7 +27,7 @@ keep() {
         with net_admin python3 -P -m broker.lab.line /lines
         status=$?
         if [ "$always" ] && [[ $status == 2 || $status == 12[67] ]]; then
-            echo "line: the emulator cannot run, so this container stops; docs/bad-networks.md lists what it needs" >&2
+            echo "line: the emulator cannot run, so this container stops; docs/uses/fault-injection.md lists what it needs" >&2
             kill "$1"
             exit
         elif [ $status != 0 ]; then

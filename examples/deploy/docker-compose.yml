@@ -1,4 +1,4 @@
-# One hub for production. It admits only its administrator and the clients that were invited (docs/deployment.md).
+# One hub for production. It admits only its administrator and the clients that were invited (docs/operate/deployment.md).
 #
 #   echo HUB_HOST=hub.example.org > .env
 #   docker compose up -d --wait

@@ -1,4 +1,4 @@
-# Puts a service in any image behind an emulated line (docs/bad-networks.md). The service itself gets no privileges.
+# Puts a service in any image behind an emulated line (docs/uses/fault-injection.md). The service itself gets no privileges.
 
 services:
   theirs:

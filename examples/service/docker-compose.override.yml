@@ -1,4 +1,4 @@
-# Adds a service of your own to the testbed (docs/own-service.md). Paths are relative to docker-compose.yml.
+# Adds a service of your own to the testbed (docs/uses/testbed.md). Paths are relative to docker-compose.yml.
 
 services:
   mine:
@@ -12,7 +12,7 @@ services:
     tmpfs: [/tmp, /data, "/dev/net:dev"]
     networks: {lab: {aliases: [guest]}}  # Prometheus scrapes port 9464 of every container with this alias
     depends_on: {hub1: {condition: service_healthy}}
-    # These, `broker-line`, /lines and /dev/net give the service an emulated line (docs/bad-networks.md).
+    # These, `broker-line`, /lines and /dev/net give the service an emulated line (docs/uses/fault-injection.md).
     environment: [TESTBED_LINE=GUEST, GUEST_DELAY, GUEST_LOSS, GUEST_UPLINK]
     cap_add: [NET_ADMIN, MKNOD]
     device_cgroup_rules: ["c 10:200 rw"]

@@ -1,6 +1,6 @@
 """A service for the Compose testbed: it offers an operation, reads the broadcast, and exports metrics to Prometheus.
 
-docs/own-service.md says how to run it.
+docs/uses/testbed.md says how to run it.
 """
 
 import sys

@@ -16,7 +16,7 @@ scrape_configs:
     dns_sd_configs: [{names: [home-hub], type: A, port: 9464, refresh_interval: 5s}]
   - job_name: spoke
     relabel_configs: *node
-    # `guest` is for services of your own (docs/own-service.md).
+    # `guest` is for services of your own (docs/uses/testbed.md).
     dns_sd_configs: [{names: [spoke, publisher, worker], type: A, port: 9464, refresh_interval: 2s}, {names: [away-spoke, guest], type: A, port: 9464, refresh_interval: 5s}]
   - job_name: observer
     relabel_configs: *node

@@ -1,4 +1,4 @@
-"""Runs real nginx with the example of docs/reverse-proxy.md. Only its addresses and file names are replaced."""
+"""Runs real nginx with the example of docs/operate/websocket.md. Only its addresses and file names are replaced."""
 
 import asyncio
 import socket
@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.docs.blocks import parse
 from tests.rig import until
 
-PAGE = Path(__file__).parents[2] / "docs/reverse-proxy.md"
+PAGE = Path(__file__).parents[2] / "docs/operate/websocket.md"
 BLOCKS = {block.tag: block.text for block in parse(PAGE.name, PAGE.read_text())}
 
 

@@ -21,7 +21,7 @@ from tests.spoke.topics.test_publish_order import numbers
 
 pytestmark = IN_A_BROWSER
 
-MANUAL = (Path(__file__).parents[2] / "docs/browser.md").read_text()
+MANUAL = (Path(__file__).parents[2] / "docs/programs/browser.md").read_text()
 EXAMPLES = [block.text for block in parse("browser.md", MANUAL) if block.tag == "js"]
 READ = (
     "window.got = []; (async () => { for await (const e of events) got.push(e.detail); })().catch(e => window.end = e);"

@@ -180,7 +180,7 @@ async def test_an_invited_page_calls_provides_subscribes_and_publishes(page, tru
 
 
 async def test_the_example_in_the_manual(page, trusted, tmp_path):
-    (block,) = (one for one in parse("manual", (ROOT / "docs/browser-iroh.md").read_text()) if one.tag == "js")
+    (block,) = (one for one in parse("manual", (ROOT / "docs/programs/browser-iroh.md").read_text()) if one.tag == "js")
     async with (
         private_network(trusted, tmp_path) as (hub, _),
         shop_at(hub, stock__get=lambda sku: sku),

@@ -1,4 +1,4 @@
-"""The nginx example of docs/reverse-proxy.md, and the mistakes that it lists, with real nginx and Chromium."""
+"""The nginx example of docs/operate/websocket.md, and the mistakes that it lists, with real nginx and Chromium."""
 
 from contextlib import asynccontextmanager
 

@@ -1,12 +1,12 @@
 """Parses the fenced code blocks of a Markdown document. A block's tag decides how the tests run it.
 
-The convention, for README.md and docs/*.md:
+The convention, for README.md and the pages in docs/:
 
     ```bash         run as if pasted; all blocks of a document share one shell and an initially empty directory
     ```python       saved in that directory and run with `python FILE`; a first line `# NAME.py` sets the file name
     ```bash make    lines of `make TARGET`: not run, but the targets must exist in the Makefile
-    ```js           run in Chromium by tests/browser, if it is in docs/browser.md or docs/browser-iroh.md
-    ```nginx        run by tests/browser, if it is in docs/reverse-proxy.md
+    ```js           run in Chromium by tests/browser, if it is in docs/programs/browser.md or docs/programs/browser-iroh.md
+    ```nginx        run by tests/browser, if it is in docs/operate/websocket.md
     ```text         not run, for sketches and formats; the same holds for the other tags in NOT_RUN
 
 Any other tag, or none, is an error, so that no code goes unchecked by accident.

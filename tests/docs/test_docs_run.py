@@ -13,9 +13,10 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = [
     path.relative_to(ROOT).as_posix()
-    for path in [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
+    for path in [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
+    if "```" in path.read_text() and path.parent.name != "decisions"
 ]
-MARKS = {"docs/redis.md": pytest.mark.system}
+MARKS = {"docs/operate/redis.md": pytest.mark.system}
 
 
 @pytest.mark.timeout(300)

@@ -1,4 +1,4 @@
-"""Follows docs/fleet.md with 30 kiosks, using its own config, programs and commands."""
+"""Follows docs/uses/fleet.md with 30 kiosks, using its own config, programs and commands."""
 
 import asyncio
 import json
@@ -19,7 +19,7 @@ from tests.docs.blocks import parse
 from tests.docs.runner import run
 from tests.rig import details, take
 
-GUIDE = (ROOT / "docs/fleet.md").read_text()
+GUIDE = (ROOT / "docs/uses/fleet.md").read_text()
 NAMES = [f"kiosk-{number}" for number in range(1, 31)]
 PATIENCE = 120
 

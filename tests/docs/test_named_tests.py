@@ -29,7 +29,7 @@ def test_every_function_that_a_document_names_is_there(path: Path) -> None:
 
 
 def test_each_bound_names_the_test_that_floods_it() -> None:
-    text = (ROOT / "docs" / "guarantees.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/guarantees.md").read_text(encoding="utf-8")
     section = text.partition("## Bounds\n")[2].partition("\n## ")[0]
     rows = [line for line in section.splitlines() if line.startswith("| ") and not line.endswith("| flooded by |")]
     assert len(rows) > 30
@@ -42,5 +42,5 @@ def test_each_bound_names_the_test_that_floods_it() -> None:
 
 @pytest.mark.parametrize("name", ["guarantees.md", "threat-model.md"])
 def test_the_documents_that_promise_do_name_tests(name: str) -> None:
-    text = (ROOT / "docs" / name).read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference" / name).read_text(encoding="utf-8")
     assert len(set(NAMED.findall(text))) > 3

@@ -179,5 +179,5 @@ def test_only_the_testbeds_dashboard_needs_its_services() -> None:
 
 
 def test_the_docs_name_every_single_value_and_table_of_the_overview() -> None:
-    page = (Path(__file__).parents[2] / "docs/dashboards.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/uses/alerts.md").read_text()
     assert [one.title for one in BOARDS[0].panels if one.kind != "series" and one.title not in page] == []

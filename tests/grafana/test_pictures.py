@@ -11,7 +11,7 @@ from broker.monitoring.boards.panel import Board, Panel
 from grafana.boards import BOARDS
 from grafana.pictures import FOLDER, colour_of, format_value, legend, step
 
-PAGE = Path(__file__).parents[2] / "docs/dashboards.md"
+PAGE = Path(__file__).parents[2] / "docs/uses/alerts.md"
 
 
 @pytest.mark.parametrize("board", BOARDS, ids=lambda board: board.name)

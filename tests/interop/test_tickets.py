@@ -1,4 +1,4 @@
-"""A client written with PyPI's ``iroh`` and docs/protocol.md alone reads tickets, and is dialled without one."""
+"""A client written with PyPI's ``iroh`` and docs/reference/protocol.md alone reads tickets, and is dialled without one."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.rig import TIMEOUT, a_hub
 
 
 def read_ticket(text):
-    """Decode a ticket as the section "Tickets" of docs/protocol.md describes it."""
+    """Decode a ticket as the section "Tickets" of docs/reference/protocol.md describes it."""
     text = "".join(text.split()).lower()
     if not text.startswith("hub1"):
         raise ValueError("prefix")
@@ -32,7 +32,7 @@ def read_ticket(text):
 
 
 def test_the_example_of_the_protocol_page_is_right():
-    page = (ROOT / "docs/protocol.md").read_text()
+    page = (ROOT / "docs/reference/protocol.md").read_text()
     text, body, checksum = re.search(r"ticket +(hub1\w+)\nbody +(.+)\nchecksum +(\w+)", page).groups()
     assert read_ticket(text).items() >= json.loads(body).items()
     assert hashlib.blake2b(b"\x01" + body.encode(), digest_size=8, person=b"hub-ticket").hexdigest() == checksum

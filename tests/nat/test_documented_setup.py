@@ -1,4 +1,4 @@
-"""Runs the five commands in docs/relays.md that set up a hub behind NAT with a relay, unchanged, on emulated hosts."""
+"""Runs the five commands in docs/operate/relays.md that set up a hub behind NAT with a relay, unchanged, on emulated hosts."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ WITHIN = 30.0
 
 def _lines() -> list[tuple[str, str]]:
     """Return the host and the text of each documented command."""
-    section = (ROOT / "docs/relays.md").read_text().partition(f"{TITLE}\n")[2].partition("\n## ")[0]
+    section = (ROOT / "docs/operate/relays.md").read_text().partition(f"{TITLE}\n")[2].partition("\n## ")[0]
     return LINE.findall(section)
 
 

@@ -19,7 +19,7 @@ from tests.redis.servers import DURABLE, PASSWORD, RedisServer
 pytestmark = pytest.mark.system
 
 ACL = "~broker:* +@all -@dangerous +info"
-"""The rules that docs/redis.md gives for a hub's user."""
+"""The rules that docs/operate/redis.md gives for a hub's user."""
 
 
 @pytest.fixture

@@ -60,7 +60,7 @@ async def test_where_there_is_no_direct_path_the_relay_stays_and_is_shown(rig: R
 
 
 def _unaccounted_packets(relay: RelayServer) -> int:
-    """Return the packets that are in flight or were dropped for a slow receiver (docs/relays.md)."""
+    """Return the packets that are in flight or were dropped for a slow receiver (docs/operate/relays.md)."""
     counters = relay.relay.counters()
     return counters["packets_in"] - counters["packets_out"] - counters["packets_dropped"]
 

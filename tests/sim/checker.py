@@ -161,7 +161,7 @@ class Checker:
         self.stored: dict[Key, set[int]] = {}
         self.forgotten_sequences: set[Key] = set()
         """Sequences that the hub forgot while their events were still stored. Such events reach all subscriptions of a
-        spoke (docs/guarantees.md)."""
+        spoke (docs/reference/guarantees.md)."""
         self.stores_all = False
         """Whether every topic is durable and no topic is evicted."""
         self.acked: dict[Key, int] = {}

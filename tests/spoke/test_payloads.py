@@ -1,4 +1,4 @@
-"""The conversion rules of docs/payloads.md, and the errors that name a field which cannot be sent."""
+"""The conversion rules of docs/reference/payloads.md, and the errors that name a field which cannot be sent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The production Compose file and the systemd unit of docs/deployment.md."""
+"""The production Compose file and the systemd unit of docs/operate/deployment.md."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_the_compose_file_runs_a_closed_hub_that_keeps_its_clients_and_events(tm
         with urllib.request.urlopen(f"http://127.0.0.1:{metrics_port}/metrics", timeout=30) as page:
             assert b'topic="greetings"' in page.read()
 
-        (reload,) = re.findall(r"Reload.*?`docker compose (.*?)`", (ROOT / "docs/deployment.md").read_text())
+        (reload,) = re.findall(r"Reload.*?`docker compose (.*?)`", (ROOT / "docs/operate/deployment.md").read_text())
         compose(*shlex.split(reload))
         until(lambda: "reloaded" in compose("logs", "hub"), "the hub reloads")
         compose("exec", "-d", "hub", "sh", "-c", "kill -KILL -1")

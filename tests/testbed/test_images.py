@@ -36,7 +36,7 @@ def test_missing_compose_is_reported_with_install_instructions(monkeypatch: pyte
 
 @pytest.mark.timeout(BUILD_TIMEOUT)  # the first on a machine makes the images
 def test_a_port_that_is_taken_is_named(tmp_path: Path) -> None:
-    """Compose's own message names the port, and docs/testbed.md says which variable changes it."""
+    """Compose's own message names the port, and docs/uses/testbed.md says which variable changes it."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()

@@ -115,7 +115,7 @@ def test_workers_at_the_second_hub_share_jobs_and_answer_calls(testbed: Testbed)
 
 
 async def test_the_console_works_from_the_host(testbed: Testbed) -> None:
-    """Opens the WebSocket as the page would, and logs in with the link that docs/testbed.md says how to create."""
+    """Opens the WebSocket as the page would, and logs in with the link that docs/uses/testbed.md says how to create."""
     origin = f"http://127.0.0.1:{testbed.env['HUB_PORT']}"
     async with aiohttp.ClientSession(origin) as browser:
         for own in (origin, origin.replace("127.0.0.1", "localhost")):

@@ -361,7 +361,7 @@ class GroupManager(Component, StoreListener):
         if group.dispatcher.in_order != join.in_order:
             raise TopicError(
                 f"consumer group {join.name} was created with in_order={group.dispatcher.in_order}: ask for that, or "
-                "use a group of your own. To replace the group, see docs/consumer-groups.md before you run "
+                "use a group of your own. To replace the group, see docs/programs/consumer-groups.md before you run "
                 f"`broker group TICKET {join.name} --forget`, which drops its {group.progress.waiting} unacknowledged "
                 "events (as of this refusal): a new group repeats finished events with since='start', and skips "
                 "waiting ones without",

@@ -61,7 +61,7 @@ RULES: Final = (
             and publishers resend the events that were not acknowledged.
 
             If the target has never answered, check its address and port in Prometheus, and the hub's `--http`. The
-            rules [presume](alerts.md#targets-that-have-never-answered) from its job that it is a hub.
+            rules [presume](uses/alerts.md#targets-that-have-never-answered) from its job that it is a hub.
 
             For a hub that has left service discovery, the alert ends after {in_words(targets.VANISHED_FOR["hub"])}.
             Silence it for that long when you remove a hub on purpose, or rename its job. A hub with `cluster.secret`
@@ -79,7 +79,7 @@ RULES: Final = (
 
             - If the hub has never been scraped, check its target in Prometheus. The hub listens on `127.0.0.1` unless
               `--http` says otherwise.
-            - Check that Prometheus loads `rules.yml`, and that the [selector](alerts.md) matches the hub's labels.
+            - Check that Prometheus loads `rules.yml`, and that the [selector](uses/alerts.md) matches the hub's labels.
             - Otherwise the last hub left service discovery some time ago. See HubDown.
             """,
     ),
@@ -102,7 +102,7 @@ RULES: Final = (
         wait=120,
         summary="{hub} cannot reach its peer {peer}",
         runbook="""
-            A hub has no connection to another hub of its [cluster](failover.md), so their spokes may not receive each
+            A hub has no connection to another hub of its [cluster](operate/cluster.md), so their spokes may not receive each
             other's events.
 
             The hub's log gives the reason. If the peer is down, see HubDown. If both hubs are running, check that UDP
@@ -110,7 +110,7 @@ RULES: Final = (
             restart one with `--join` and the other's current ticket.
 
             Without Redis, the alert for a hub that was retired on purpose stays until you
-            [remove it from the cluster](failover.md#remove-a-hub). With Redis, a hub that stops in order raises no
+            [remove it from the cluster](operate/cluster.md#remove-a-hub). With Redis, a hub that stops in order raises no
             alert. The alert for one that died ends when it returns, when a new hub starts, or after an hour.
             """,
         console=Console("Events may not cross between the hubs. Check that the peer runs and that UDP reaches it."),
@@ -121,7 +121,7 @@ RULES: Final = (
         condition=Increase(Metric("broker_cluster_departures_total", ("reason",), only={"reason": "lost"})) > 0,
         summary=f"{{hub}} lost {{value:peer hub}} {RECENTLY}",
         runbook="""
-            A hub has left a [cluster on Redis](failover.md#a-cluster-on-redis) without an orderly stop. It crashed, was
+            A hub has left a [cluster on Redis](operate/cluster.md#a-cluster-on-redis) without an orderly stop. It crashed, was
             killed, or reaches neither Redis nor its peers. Its spokes had to reconnect, and their calls in flight
             failed. The alert also fires if a new hub has already replaced it.
 
@@ -312,7 +312,7 @@ RULES: Final = (
             A peer sent something that the hub cannot accept. The peer is an outdated or third-party implementation, a
             program with a mistake, or an attacker. The label `code` says what happened:
 
-            - For a [close code](protocol.md), such as `bad_json`, the hub closed the connection. Its log has the NodeId
+            - For a [close code](reference/protocol.md), such as `bad_json`, the hub closed the connection. Its log has the NodeId
               and the violation.
             - For any other code, such as `bad_topic` or `unknown_type`, the hub answered with `hub.error` and kept the
               connection open. That message tells the peer the details.
@@ -380,7 +380,7 @@ RULES: Final = (
             |---|---|
             | `broker_ring_bytes` | `topics.log_bytes_total` |
             | `broker_store_waiting_bytes` | `store.waiting_bytes` |
-            | `broker_queue_bytes` | The number of connections times their [queue limit](guarantees.md) |
+            | `broker_queue_bytes` | The number of connections times their [queue limit](reference/guarantees.md) |
             """,
         console=Console("Lower topics.log_bytes_total, and look for spokes with long queues.", "spokes"),
     ),

@@ -114,7 +114,7 @@ def render_runbook(site: Site, *, in_manual: bool = False) -> str:
     blocks = [
         "# Runbook",
         f"<!-- {NOTICE} -->",
-        "This page explains each alert and what to do about it. [Alerts](alerts.md) describes how to set them up. In "
+        "This page explains each alert and what to do about it. [Alerts](uses/alerts.md) describes how to set them up. In "
         "the commands, `TICKET` is the hub's ticket.",
     ]
     for rule in RULES:
@@ -128,4 +128,4 @@ def render_runbook(site: Site, *, in_manual: bool = False) -> str:
             facts,
         ]
     text = "\n\n".join(blocks) + "\n"
-    return text if in_manual else re.sub(r"\[([^]]+)\]\(([\w-]+\.md)[^)]*\)", r"\1 (`docs/\2` in the manual)", text)
+    return text if in_manual else re.sub(r"\[([^]]+)\]\(([\w/-]+\.md)[^)]*\)", r"\1 (`docs/\2` in the manual)", text)

@@ -90,7 +90,7 @@ RULES: Final = (
         wait=60,
         summary="the newest event of topic {topic} has not reached {value:subscriber}",
         runbook=f"""
-            A subscriber of a [broadcast topic](monitoring.md#coverage-of-broadcasts) has lacked an event for more than
+            A subscriber of a [broadcast topic](uses/monitoring.md#coverage-of-broadcasts) has lacked an event for more than
             {MAX_MISSING_SECONDS} s. There is one alert for each topic, however many hubs and subscribers it concerns.
 
             The Overview dashboard lists the missing subscribers, from `broker_coverage_missing_subscriber_seconds`. Act
@@ -98,7 +98,7 @@ RULES: Final = (
 
             - `offline`: the device is off or has no network. The alert resolves when it has returned and caught up. If
               it will not return, run `broker forget TICKET NODE_ID` with an administrator's key, or ban it. A
-              program that was stopped on purpose is listed if it did not [close its spoke](lifecycle.md) on SIGTERM.
+              program that was stopped on purpose is listed if it did not [close its spoke](programs/services.md) on SIGTERM.
             - `behind`: it is connected, and its program does not read or its link is too slow. See SlowConsumer.
             - `missed`: it has lost the event, or reconnected without asking for it or after it had expired. Publish the
               event again, and let the program subscribe with `since="last"`.
@@ -114,7 +114,7 @@ RULES: Final = (
         wait=30,
         summary="observer {instance} is missing events",
         runbook="""
-            The [testbed](testbed.md)'s observer is missing events. There are three causes:
+            The [testbed](uses/testbed.md)'s observer is missing events. There are three causes:
 
             - The publisher is gone and no other node has the events. They are reported as `lost` after 31 s.
             - A publisher has reconnected and is still resending them over a slow link.
@@ -162,7 +162,7 @@ RULES: Final = (
         summary=f"subscribers at {{instance}} dropped or lost {{value:event}}{{topic: of topic }} {RECENTLY}",
         runbook="""
             Subscribers dropped or lost events. A hub raises this alert from their reports and names the topic. A
-            [scraped spoke](spoke-metrics.md) also raises it for itself. The column `dropped` of
+            [scraped spoke](uses/monitoring.md#metrics-of-a-spoke) also raises it for itself. The column `dropped` of
             `broker ls TICKET spokes` shows which subscribers are affected, and these metrics give the cause:
 
             - `broker_subscriber_dropped_events_total`: the program reads too slowly and its policy is `drop_oldest`.
@@ -183,7 +183,7 @@ RULES: Final = (
         condition=(_raised_lately > MAX_FAILURES) & (_raised > 0),
         summary=f"{{kind}} handlers of spoke {{instance}} failed {{value:time}} in {in_words(FAILURE_WINDOW)}",
         runbook=f"""
-            Event handlers of a [scraped spoke](spoke-metrics.md) raised more than {MAX_FAILURES} exceptions in
+            Event handlers of a [scraped spoke](uses/monitoring.md#metrics-of-a-spoke) raised more than {MAX_FAILURES} exceptions in
             {in_words(FAILURE_WINDOW)}. The spoke's log has the errors.
 
             If the label `kind` is `listener`, the events are not delivered again. If it is `group`, the consumer group

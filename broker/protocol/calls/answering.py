@@ -75,7 +75,7 @@ class StartCall(NamedTuple):
     stream: bool | None
     resume: dict[str, Any] | None = None
     """Identifies the original call, if the caller is resuming it through the hub after their direct connection was lost
-    (see docs/protocol.md)."""
+    (see docs/reference/protocol.md)."""
     headers: dict[str, str] | None = None
     """The caller's headers; None if it sent none."""
 

@@ -24,7 +24,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Returns the text for the client. Clients recognise it by its first words (docs/protocol.md).
+    /// Returns the text for the client. Clients recognise it by its first words (docs/reference/protocol.md).
     pub fn text(self) -> &'static str {
         match self {
             Self::NotListed => {

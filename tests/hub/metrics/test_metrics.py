@@ -68,7 +68,7 @@ def test_a_hub_without_spokes_exposes_zero() -> None:
 
 def test_every_protocol_error_has_a_series_from_the_start() -> None:
     """Prometheus sees no increase in a series that first appears with the value 1, so no alert would fire."""
-    metrics, text = HubMetrics(), (ROOT / "docs/protocol.md").read_text()
+    metrics, text = HubMetrics(), (ROOT / "docs/reference/protocol.md").read_text()
     _, _, complaints = text.partition("The `code` of a `hub.error` is ")
     codes = {code.lower() for code in re.findall(r"`([A-Z_]+)`", complaints.partition(" or `STORE_FAILS`")[0])}
     assert {"bad_topic", "no_swarm"} <= codes

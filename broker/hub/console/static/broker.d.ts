@@ -1,4 +1,4 @@
-// Type declarations of broker.js. Manual: docs/browser.md.
+// Type declarations of broker.js. Manual: docs/programs/browser.md.
 
 /**
  * Connect to a hub. Once connected, the client reconnects by itself until `close()`, a kick or a ban.

@@ -1,4 +1,4 @@
-// The JavaScript client: connects a web page to a hub as a spoke. Manual: docs/browser.md. Protocol: docs/protocol.md.
+// The JavaScript client: connects a web page to a hub as a spoke. Manual: docs/programs/browser.md. Protocol: docs/reference/protocol.md.
 
 const CREDIT = 256; // stream items, or published events of one topic, that may be in flight
 const MAX_UNREAD = 1024; // unread events at which a subscription pauses

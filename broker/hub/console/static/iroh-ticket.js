@@ -1,4 +1,4 @@
-// Reads a hub's ticket, as broker/protocol/ticket.py does. Format: docs/protocol.md.
+// Reads a hub's ticket, as broker/protocol/ticket.py does. Format: docs/reference/protocol.md.
 
 const ALPHABET = "abcdefghijklmnopqrstuvwxyz234567";
 const MAX_TICKET = 8192; // characters

@@ -142,7 +142,7 @@ function describeEnd({ name, message, cause }) {
   return { code: (cause < 2 ? 1000 : 4000) + cause, reason: message || "the hub closed the connection" };
 }
 
-// The relay's reasons are listed in docs/authentication.md.
+// The relay's reasons are listed in docs/operate/security.md.
 function describeRelayError({ name, message }, { origin, protocol, username: pin, hostname }, secure) {
   const relay = `the relay ${origin}`;
   if (name === "denied") {

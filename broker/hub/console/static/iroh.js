@@ -1,4 +1,4 @@
-// Connects broker.js to a hub by its ticket, through a relay. Manual: docs/browser-iroh.md.
+// Connects broker.js to a hub by its ticket, through a relay. Manual: docs/programs/browser-iroh.md.
 // This file has the key and the frames. iroh itself runs in iroh-worker.js, which all tabs of an origin share.
 
 import { readHubs, readTicket } from "./iroh-ticket.js";

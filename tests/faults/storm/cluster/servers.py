@@ -231,7 +231,7 @@ class Cluster:
             view = await sentinel.client.sentinel_master("main")
             if (view["ip"], view["flags"], view["num-other-sentinels"]) != (self.primary.host, "master", 2):
                 return False
-            # A sentinel that still takes a replica for a primary can undo the next failover (docs/redis.md).
+            # A sentinel that still takes a replica for a primary can undo the next failover (docs/operate/redis.md).
             replicas = await sentinel.client.sentinel_slaves("main")
             if [(one["flags"], one["role-reported"]) for one in replicas] != [("slave", "slave")] * 2:
                 return False
