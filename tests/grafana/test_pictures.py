@@ -19,7 +19,7 @@ def test_readers_without_grafana_see_a_picture(board: Board) -> None:
     picture = FOLDER / f"{board.name}.png"
     assert picture.read_bytes().startswith(b"\x89PNG"), "`make pictures` draws it"
     assert picture.stat().st_size < 400_000
-    assert f"(images/{board.name}.png)" in PAGE.read_text()
+    assert f"(../images/{board.name}.png)" in PAGE.read_text()
 
 
 def test_no_picture_is_left_over() -> None:
