@@ -12,7 +12,9 @@ pytestmark = pytest.mark.lint
 ROOT = Path(__file__).resolve().parents[2]
 NAMED = re.compile(r"\btests/[\w/]+\.py\b")
 FUNCTION = re.compile(r"\b(tests/[\w/]+\.py)::(\w+)")
+CONSTANT = re.compile(r"\b[A-Z]+(?:_[A-Z]+)+\b")
 DOCUMENTS = sorted((ROOT / "docs").rglob("*.md"))
+LIMITS = (ROOT / "docs/reference/limits.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: path.name)
@@ -29,18 +31,23 @@ def test_every_function_that_a_document_names_is_there(path: Path) -> None:
 
 
 def test_each_bound_names_the_test_that_floods_it() -> None:
-    text = (ROOT / "docs/reference/guarantees.md").read_text(encoding="utf-8")
-    section = text.partition("## Bounds\n")[2].partition("\n## ")[0]
-    rows = [line for line in section.splitlines() if line.startswith("| ") and not line.endswith("| flooded by |")]
-    assert len(rows) > 30
-    for row in rows:
+    tables = re.findall(r"^(\|.* \| Flooded by \|)\n.*\n((?:\|.*\n)+)", LIMITS, re.MULTILINE)
+    rows = [(header, row) for header, body in tables for row in body.splitlines()]
+    assert len(rows) > 90
+    for header, row in rows:
         cells = [cell.strip() for cell in row.strip("|").split(" | ")]
-        assert len(cells) == 5, row
+        assert len(cells) == len(header.split(" | ")), row
         assert all(cells), row
-        assert FUNCTION.search(cells[4]), row
+        assert FUNCTION.search(cells[-1]), row
 
 
-@pytest.mark.parametrize("name", ["guarantees.md", "threat-model.md"])
+def test_every_constant_that_the_limits_name_is_in_the_code() -> None:
+    files = [*(ROOT / "broker").rglob("*.py"), *(ROOT / "gossip_ext/src").rglob("*.rs")]
+    in_code = {name for file in files for name in CONSTANT.findall(file.read_text(encoding="utf-8"))}
+    assert set(CONSTANT.findall(LIMITS)) - in_code == set()
+
+
+@pytest.mark.parametrize("name", ["guarantees.md", "limits.md", "threat-model.md"])
 def test_the_documents_that_promise_do_name_tests(name: str) -> None:
     text = (ROOT / "docs/reference" / name).read_text(encoding="utf-8")
     assert len(set(NAMED.findall(text))) > 3
