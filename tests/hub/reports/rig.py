@@ -49,7 +49,7 @@ class Devices:
     """Real subscribers of `TOPIC`. A name keeps its key."""
 
     def __init__(self):
-        self._keys, self._running = {}, {}
+        self._keys, self._running, self._spokes = {}, {}, {}
 
     def node_id(self, name):
         return ext.node_id(self._keys[name])
@@ -61,6 +61,7 @@ class Devices:
             stack = self._running[name] = AsyncExitStack()
             patient = SpokeOptions(backoff_first=0.3, backoff_most=0.3)
             spoke = await stack.enter_async_context(connect(ticket, name=name, secret=key, options=patient))
+            self._spokes[name] = spoke
             await (await stack.enter_async_context(spoke.subscribe(TOPIC, **options))).settle(TIMEOUT)
 
     async def stop(self, *names):
@@ -68,6 +69,8 @@ class Devices:
 
     async def kill(self, hub, *names):
         for name in names:
+            # A device that reached a hub again, or another hub, would close normally there.
+            self._spokes[name]._link._dialler._dial = lambda _: asyncio.sleep(0)
             cut(hub, name)
         await until(lambda: not any(one.name in names for one in hub.router.sessions.values()))
         await self.stop(*names)
