@@ -122,7 +122,7 @@ def _said(result: ScenarioResult, level: str) -> list[str]:
 
 def _assert_said(result: ScenarioResult, level: str, *patterns: str) -> None:
     missing = [one for one in patterns if not any(re.fullmatch(one, line) for line in _said(result, level))]
-    assert not missing, "\n".join(result.row()["said"])
+    assert not missing, "\n".join([f"not said: {missing}", *result.row()["said"]])
 
 
 def _lose_two_events(lab: ProcessLab, context: StepContext) -> None:
@@ -143,13 +143,14 @@ def test_nodes_that_do_not_do_their_work_are_named(lab: ProcessLab, run: Run) ->
         _switch_on(lab, "worker.stuck", "worker.idle", "guest.stuck", "spoke1.mute", "spoke1.skips")
         _switch_on(lab, "publisher.unready", *(f"{name}.raises" for name in lab.members))
         _lose_two_events(lab, context)
-        _switch_on(lab, "observer.gaps")
         key = lab.directory / "admin.key"
         assert cli("key", "admin", key, **SECRET).returncode == 0
         purged = broker("purge", f"@{lab.ticket('hub1')}", "lab.jobs", "--key", key, "--force")
         assert purged.returncode == 0, purged.stderr
         context.expect("broker_spoke_events_dropped_total and on () broker_name_lost_total > 0", 60)
         context.expect('broker_coverage_missing_subscriber_seconds{spoke="unscraped"}', 60)
+        _switch_on(lab, "observer.gaps")  # last, because the observer soon gives up on its gaps and counts them as lost
+        context.expect('broker_subscription_sequences{node="observer", verdict="pending"}', 60)
 
     try:
         result = run(damage)
