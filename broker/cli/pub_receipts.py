@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 __all__ = ["ReceiptWait", "print_receipts"]
 
 PARTIAL: Final = {
-    "cluster": "this hub is part of a cluster and lists only its own subscribers",
+    "cluster": "not every hub of the cluster has listed its subscribers",
     "restarted": "the hub has just restarted without a complete list, so subscribers may still be reconnecting",
     "forgotten": "a hub has forgotten offline subscribers that may have had this topic; try a shorter --max-offline",
 }

@@ -124,7 +124,7 @@ class _JoinHandler:
             cause = "consumer groups in a cluster need a shared Redis store" if reason == NEEDS_SHARED_STORE else reason
             advice = {
                 NEEDS_SHARED_STORE: "give all hubs one Redis as store.engine, or delete that hub's consumer groups",
-                CLUSTER_IS_FULL: "remove one of them first (docs/operate/cluster.md)",
+                CLUSTER_IS_FULL: "to free the place of a hub, see docs/operate/cluster.md#remove-a-hub",
             }.get(reason, "it needs an invite made with `broker invite TICKET --scopes realm` by an administrator")
             message = f"the cluster's hub refused this one: {cause}"
             if "--scopes realm" not in cause:  # otherwise the other hub has given the advice already

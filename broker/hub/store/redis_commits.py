@@ -159,7 +159,7 @@ class Committer:
             actual = {"maxmemory-policy": policy[1].decode()} if policy else {}
         else:
             actual = {key.decode(): value.decode() for key, value in pairs(reply)}
-        # A volatile policy evicts only keys that expire. Of the hubs' keys that is the lease, whose loss is safe.
+        # A volatile policy evicts only keys that expire. Losing those, the lease and the membership, is safe.
         wrong = [
             f"`{key} {safe}`"
             for key, safe in _SAFE_SETTINGS.items()

@@ -29,7 +29,7 @@ DeliverySetting = Literal["auto", "stream", "gossip"]
 MIN_SUBSCRIBERS: Final = 8
 """The fewest subscribers that a topic needs before the hub automatically moves it to gossip.
 
-Below that it saves nothing, since a sender in a swarm serves five neighbours itself.
+Below that it saves nothing, since a sender in a swarm serves up to five neighbours itself.
 """
 MIN_COST: Final = 0.01
 """The smallest share of the hub's sending capacity that a topic must use before the hub moves it to gossip.
