@@ -5,6 +5,7 @@ The source directory is the whole checkout, so that relative links between files
 
 from __future__ import annotations
 
+import posixpath
 import re
 import shutil
 from pathlib import Path
@@ -33,23 +34,22 @@ autodoc_default_options = {
     "exclude-members": "model_config",
 }
 
-PAGES = """
-```{toctree}
-:hidden:
-:glob:
+INDEX = "docs/README"
 
-examples/README
-docs/*
-docs/reference/*
-benchmarks/README
-CONTRIBUTING
-CHANGELOG
-```
-"""
+
+def sidebar(index: str) -> str:
+    """Return the site's tables of contents: one for each section of the index, with the pages that it lists."""
+    trees = [f"```{{toctree}}\n:hidden:\n\n{INDEX}\n```"]
+    for section in index.split("\n## ")[1:]:
+        caption = section.partition("\n")[0]
+        links = re.findall(r"^- \[[^]]+\]\(([^)]+)\)", section, re.MULTILINE)
+        pages = "\n".join(posixpath.splitext(posixpath.normpath(f"docs/{link}"))[0] for link in links)
+        trees.append(f"```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{pages}\n```")
+    return "\n" + "\n\n".join(trees) + "\n"
 
 
 def adapt_page(app: Sphinx, name: str, source: list[str]) -> None:
-    """Adapt a page for the site: resolve links to folders, and append the list of pages or the examples' code."""
+    """Adapt a page for the site: resolve links to folders, and append the sidebar or the examples' code."""
 
     def page(folder: re.Match[str]) -> str:
         readme = Path(app.srcdir, name).parent / folder[1] / "README.md"
@@ -58,7 +58,8 @@ def adapt_page(app: Sphinx, name: str, source: list[str]) -> None:
     text = re.sub(r"\]\((?!\w+:)(\S+)/\)", page, source[0])
     text = re.sub(r"\]\((\S*/)?(\d\d_\w+)\.py\)", r"](\1README.md#\2py)", text)
     if name == root_doc:
-        text += PAGES
+        app.env.note_dependency(index := Path(app.srcdir, f"{INDEX}.md"))
+        text += sidebar(index.read_text())
     if name == "examples/README":
         for path in sorted(Path(app.srcdir, "examples").glob("*.py")):
             text += f"\n## {path.name}\n\n```{{literalinclude}} {path.name}\n```\n"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -16,10 +17,15 @@ DOCUMENTS = [
     for path in [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
     if "```" in path.read_text() and path.parent.name != "decisions"
 ]
-MARKS = {"docs/operate/redis.md": pytest.mark.system}
+TUTORIAL = "docs/start/tutorial.md"
+"""Its `docker compose` commands are run by tests/testbed/test_testbed.py."""
+MARKS = {"docs/operate/redis.md": pytest.mark.system, TUTORIAL: pytest.mark.system}
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS.get(name, ())) for name in DOCUMENTS])
-def test_document(name: str, tmp_path: Path) -> None:
+def test_document(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if name == TUTORIAL:  # it starts in a checkout after `make setup`, and moves to a temporary directory
+        (tmp_path / ".venv").symlink_to(sys.prefix)
+        monkeypatch.setenv("TMPDIR", str(tmp_path))
     run(name, (ROOT / name).read_text(), tmp_path, makefile=(ROOT / "Makefile").read_text())

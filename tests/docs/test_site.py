@@ -35,6 +35,8 @@ def test_the_site_builds_and_loads_nothing_from_elsewhere(tmp_path: Path) -> Non
     assert built.returncode == 0, built.stderr
     pages = {path: ResourceParser(path.read_text()).urls for path in tmp_path.rglob("*.html")}
     assert {tmp_path / "index.html", tmp_path / "docs/api.html", tmp_path / "examples/README.html"} <= pages.keys()
+    captions = re.findall(r'class="caption-text">([^<]+)', (tmp_path / "index.html").read_text())
+    assert captions == re.findall(r"^## (.+)", (ROOT / "docs/README.md").read_text(), re.MULTILINE)
     styles = {path: LOADED_BY_CSS.findall(path.read_text()) for path in tmp_path.rglob("*.css")}
     loaded = [(path, url) for path, urls in {**pages, **styles}.items() for url in urls]
     assert [(path.name, url) for path, url in loaded if EXTERNAL_URL.match(url)] == []

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shlex
 import subprocess
 import time
 from collections import Counter
@@ -20,12 +22,23 @@ import pytest
 from broker import connect
 from grafana.boards import BOARDS, fill
 from grafana.draw import dashboard
-from tests.testbed.testbed import ROOT, Testbed, fresh_wheel, run, until
+from tests.docs.blocks import parse
+from tests.testbed.testbed import ROOT, SERVICES, Testbed, fresh_wheel, run, until
 
 pytestmark = [pytest.mark.system, pytest.mark.alone, pytest.mark.timeout(1200)]
 
 CHAOS_TIMEOUT = 300.0
 """Seconds for three scenarios on a testbed that recovers."""
+
+TUTORIAL = "docs/start/tutorial.md"
+START, ASK, STOP = (one.text for one in parse(TUTORIAL, (ROOT / TUTORIAL).read_text()) if "docker " in one.text)
+"""All of the tutorial's Docker commands. The tests start, query and stop their testbed with them."""
+
+
+def _paste(bed: Testbed, command: str, *arguments: str) -> str:
+    """Run a command of the tutorial in a shell, with this testbed's Compose and further arguments."""
+    line = command.replace("docker compose", shlex.quote(bed.program))
+    return run("bash", "-ec", f"{line} {shlex.join(arguments)}", env=bed.env)
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +47,7 @@ def testbed() -> Iterator[Testbed]:
     try:
         with fresh_wheel():  # a plain `up`, on a machine that has neither image
             bed.compose("--profile", "chaos", "up", "tools")
-            bed.up(spokes=3)
+            _paste(bed, START, *SERVICES)  # all but Grafana
         yield bed
     finally:
         bed.down()
@@ -90,6 +103,15 @@ def test_the_testbed_comes_up_and_traffic_flows(testbed: Testbed) -> None:
         testbed.compose("down", "--volumes", "--timeout", "1")
         testbed.up(spokes=3)
         raise
+
+
+def test_the_tutorials_query_shows_that_every_event_arrives(testbed: Testbed) -> None:
+    testbed.wait_for_value("sum(broker_observer_sequences) > 0")  # the command fails until Prometheus is up
+
+    def verdicts() -> set[str]:
+        return set(re.findall(r'verdict="(\w+)"', _paste(testbed, ASK)))
+
+    until(lambda: (found := verdicts()) and found <= {"complete", "repaired"}, verdicts)
 
 
 def test_every_node_at_both_hubs_reads_the_broadcast_by_gossip(testbed: Testbed) -> None:
@@ -423,5 +445,5 @@ def test_the_image_is_small(testbed: Testbed) -> None:
 
 def test_down_leaves_nothing(testbed: Testbed) -> None:
     assert testbed.leftovers()
-    testbed.down()
+    _paste(testbed, STOP, "--timeout", "5")
     assert testbed.leftovers() == []
