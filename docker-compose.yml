@@ -40,6 +40,7 @@ x-spoke-line: &spoke-line
 x-node: &node
   <<: [*line, *broker]
   environment: *spoke-line
+  healthcheck: {interval: 30s}  # a check costs Docker as much processor time as a node uses in several seconds
   tmpfs: [/tmp, /data, "/dev/net:dev"]
   volumes: ["tickets:/tickets:ro", "lines:/lines"]
   depends_on: {hub1: {condition: service_healthy}}
@@ -78,7 +79,7 @@ x-hub: &hub
       if [ -e /data/topics.db ]; then sed -i '/^.store/,$$d' /tmp/hub.toml; fi
       exec tini -- broker-line python3 -m broker lab supervise -- python3 -m broker "$$@"
     - broker
-  healthcheck: &frequent {interval: 1s, retries: 60}
+  healthcheck: &frequent {interval: 3s, retries: 20}
 
 x-tools: &tools
   <<: *bare
