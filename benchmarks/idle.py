@@ -1,6 +1,6 @@
 """The traffic of idle hubs and spokes, on an emulated internet with NAT routers. Run `python -m benchmarks.idle`.
 
-Every row has a line of its own, and all rows are measured at the same time. docs/operate/devices.md has the figures.
+Every row has a line of its own, and all rows are measured at the same time. README.md has the figures.
 """
 
 from __future__ import annotations

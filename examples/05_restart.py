@@ -1,4 +1,4 @@
-"""A consumer that saves its offsets in a file. Kill it and start it again: it resumes where it stopped.
+"""A consumer that saves its positions in a file. Kill it and start it again: it resumes where it stopped.
 
 broker hub --open --ticket-file hub.ticket &
 python 05_restart.py @hub.ticket positions.json &

@@ -202,9 +202,11 @@ def _choices(parameter: Any) -> Sequence[str]:
 
 METRICS_INTRODUCTION = """\
 `broker hub` and `broker relay` serve these Prometheus metrics at `/metrics`. So do `broker serve`, `broker sub` and \
-`broker bridge` with `--http`, and a Python spoke exports them with [`export_metrics()`](../uses/monitoring.md#metrics-of-a-spoke). \
-[Monitoring](../uses/monitoring.md) explains how to collect them and which ones to look at. A histogram is exposed as the \
-series `_bucket`, `_sum` and `_count`. In metric and label names, `name` means a consumer group and `carrier` a \
+`broker bridge` with `--http`, and a Python spoke exports them with \
+[`export_metrics()`](../uses/monitoring.md#metrics-of-a-spoke). \
+[Monitoring](../uses/monitoring.md) explains how to collect them and which ones to look at. \
+A histogram is exposed as the series `_bucket`, `_sum` and `_count`. \
+In metric and label names, `name` means a consumer group and `carrier` a \
 delivery mode."""
 PROGRAMS = {
     "hub": ("Hub", ""),

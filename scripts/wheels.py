@@ -55,7 +55,7 @@ class Repository(NamedTuple):
         return self.page(f"{kind}/{self.commit}/{path}")
 
     def urls(self) -> dict[str, str]:
-        files = {"Documentation": self.file("docs/start/concepts.md"), "Changelog": self.file("CHANGELOG.md")}
+        files = {"Documentation": self.file("docs/README.md"), "Changelog": self.file("CHANGELOG.md")}
         return {"Source": self.address, **files, "Issues": self.page("issues")}
 
 

@@ -149,10 +149,11 @@ def declared_dependencies() -> set[str]:
 
 
 def test_every_dependency_is_documented() -> None:
-    documented = set(re.findall(r"^\| `([^`]+)` \|", (ROOT / "docs/internals/dependencies.md").read_text(), re.MULTILINE))
+    page = (ROOT / "docs/internals/dependencies.md").read_text()
+    documented = set(re.findall(r"^\| `([^`]+)` \|", page, re.MULTILINE))
     declared = declared_dependencies()
     assert sorted(declared - documented) == [], "docs/internals/dependencies.md does not give a reason for these"
-    assert sorted(documented - declared) == [], "docs/internals/dependencies.md lists dependencies that are no longer used"
+    assert sorted(documented - declared) == [], "dependencies.md lists dependencies that are no longer used"
 
 
 def bound_names(tree: ast.Module, *, imports: bool) -> set[str]:

@@ -1,4 +1,4 @@
-"""The dependency rules of docs/internals/architecture.md. tests/test_imports.py checks that there is no import cycle."""
+"""The dependency rules of docs/internals/architecture.md. tests/test_imports.py checks for import cycles."""
 
 from __future__ import annotations
 

@@ -174,7 +174,7 @@ def add_admin_operations(
         if node_id in cluster.others:
             raise ValidationFailed(
                 "this NodeId is a hub of the cluster and knows its secret, so a ban would have no effect. Stop it, and "
-                "form a new cluster from the others (docs/operate/cluster.md)"
+                "form a new cluster from the others (docs/operate/cluster.md#remove-a-hub)"
             )
         ended = len(sessions.by_node.get(node_id, ()))
         # The query precedes the ban on each link, so it counts the connections that the ban is about to close.

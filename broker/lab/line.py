@@ -73,7 +73,7 @@ class LineRequests:
         for address in addresses:
             while not (answer := self.directory / f"{address}.answer").exists():
                 if time.monotonic() > deadline:
-                    raise UsageError(f"{address} did not answer; give it a line, as docs/uses/fault-injection.md shows")
+                    raise UsageError(f"{address} did not answer; to give it a line, see docs/uses/fault-injection.md")
                 time.sleep(POLL_SECONDS)
             if error := answer.read_text():
                 raise UsageError(f"the line of {address} failed: {error}")

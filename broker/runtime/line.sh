@@ -27,7 +27,7 @@ keep() {
         with net_admin python3 -P -m broker.lab.line /lines
         status=$?
         if [ "$always" ] && [[ $status == 2 || $status == 12[67] ]]; then
-            echo "line: the emulator cannot run, so this container stops; docs/uses/fault-injection.md lists what it needs" >&2
+            echo "line: the emulator cannot run, so this container stops; docs/uses/fault-injection.md#bad-networks lists what it needs" >&2
             kill "$1"
             exit
         elif [ $status != 0 ]; then

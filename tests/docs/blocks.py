@@ -5,7 +5,7 @@ The convention, for README.md and the pages in docs/:
     ```bash         run as if pasted; all blocks of a document share one shell and an initially empty directory
     ```python       saved in that directory and run with `python FILE`; a first line `# NAME.py` sets the file name
     ```bash make    lines of `make TARGET`: not run, but the targets must exist in the Makefile
-    ```js           run in Chromium by tests/browser, if it is in docs/programs/browser.md or docs/programs/browser-iroh.md
+    ```js           run in Chromium by tests/browser, if it is in docs/programs/browser.md or browser-iroh.md
     ```nginx        run by tests/browser, if it is in docs/operate/websocket.md
     ```text         not run, for sketches and formats; the same holds for the other tags in NOT_RUN
 

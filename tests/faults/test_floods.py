@@ -1,7 +1,7 @@
 """Floods each queue of a hub that peers can fill: it must stay within its limit, count that, and tell the affected
 peer.
 
-docs/reference/guarantees.md lists all limits with their tests. The queues of spokes are in test_floods_at_spokes.py.
+docs/reference/limits.md lists all limits with their tests. The queues of spokes are in test_floods_at_spokes.py.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A client written with PyPI's ``iroh`` and docs/reference/protocol.md alone reads tickets, and is dialled without one."""
+"""A client written with PyPI's ``iroh`` and the protocol page alone reads tickets, and is dialled without one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the five commands in docs/operate/relays.md that set up a hub behind NAT with a relay, unchanged, on emulated hosts."""
+"""Runs the five commands in docs/operate/relays.md that set up a hub behind NAT with a relay, on emulated hosts."""
 
 from __future__ import annotations
 

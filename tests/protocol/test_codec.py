@@ -306,7 +306,7 @@ def test_the_messages_of_a_run_are_built_on_access(told: bool, count: int, first
 
 
 def test_an_integer_over_64_bits_from_another_implementation_is_read_as_a_float() -> None:
-    """docs/reference/protocol.md documents this. Our own peers refuse to send such a number (tests/protocol/test_values.py)."""
+    """The protocol page says so. Our own peers refuse to send such a number (tests/protocol/test_values.py)."""
     detail = decode(b'{"type":"a","detail":[18446744073709551615,18446744073709551617]}').detail
     assert detail == [2**64 - 1, 2.0**64]
     assert [type(number) for number in detail] == [int, float]

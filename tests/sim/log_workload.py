@@ -109,7 +109,8 @@ class LogWorkload(GroupWorkload):
 
     def replay(self, spoke):
         """Replay all topics. Order is owed only for events that are stored already, since later ones may come live,
-        and not for those behind a gap in their sequence, which wait until the loss is confirmed (docs/programs/history.md)."""
+        and not for those behind a gap in their sequence, which wait until the loss is confirmed
+        (docs/reference/guarantees.md)."""
         consumer, history = Consumer("the replay", (">",)), self.checker.stored_without_gaps()
 
         def on_read(event):

@@ -511,8 +511,8 @@ class Run:
                     raise Failure(f"{one.name}: was told that {key[0]} {sorted(there)[:5]} are lost, which are stored")
 
     def _check_last_values(self) -> None:
-        """Check that each ``since="last"`` subscription has read its events in the hub's order, unless docs/programs/presence.md
-        says that it need not."""
+        """Check that each ``since="last"`` subscription has read its events in the hub's order, unless
+        docs/reference/guarantees.md says that it need not."""
         history = self.checker.verdicts.by_process[self.hubs["h1"].name]
         has_large = self.scenario.hub_spec.carrier == "gossip" and "events in chunks" in self.gossip.counts
         has_forgotten = len(self.checker.verdicts.histories) > 1 or history.accepted_twice or history.unstored

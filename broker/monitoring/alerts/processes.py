@@ -102,16 +102,16 @@ RULES: Final = (
         wait=120,
         summary="{hub} cannot reach its peer {peer}",
         runbook="""
-            A hub has no connection to another hub of its [cluster](operate/cluster.md), so their spokes may not receive each
-            other's events.
+            A hub has no connection to another hub of its [cluster](operate/cluster.md), so their spokes may not receive
+            each other's events.
 
             The hub's log gives the reason. If the peer is down, see HubDown. If both hubs are running, check that UDP
             passes between them. If their addresses have changed, give each hub a name with `--advertise NAME:PORT`, or
             restart one with `--join` and the other's current ticket.
 
             Without Redis, the alert for a hub that was retired on purpose stays until you
-            [remove it from the cluster](operate/cluster.md#remove-a-hub). With Redis, a hub that stops in order raises no
-            alert. The alert for one that died ends when it returns, when a new hub starts, or after an hour.
+            [remove it from the cluster](operate/cluster.md#remove-a-hub). With Redis, a hub that stops in order raises
+            no alert. The alert for one that died ends when it returns, when a new hub starts, or after an hour.
             """,
         console=Console("Events may not cross between the hubs. Check that the peer runs and that UDP reaches it."),
     ),
@@ -121,9 +121,9 @@ RULES: Final = (
         condition=Increase(Metric("broker_cluster_departures_total", ("reason",), only={"reason": "lost"})) > 0,
         summary=f"{{hub}} lost {{value:peer hub}} {RECENTLY}",
         runbook="""
-            A hub has left a [cluster on Redis](operate/cluster.md#a-cluster-on-redis) without an orderly stop. It crashed, was
-            killed, or reaches neither Redis nor its peers. Its spokes had to reconnect, and their calls in flight
-            failed. The alert also fires if a new hub has already replaced it.
+            A hub has left a [cluster on Redis](operate/cluster.md#a-cluster-on-redis) without an orderly stop. It
+            crashed, was killed, or reaches neither Redis nor its peers. Its spokes had to reconnect, and their calls in
+            flight failed. The alert also fires if a new hub has already replaced it.
 
             The log of the reporting hub has the lost hub's NodeId. Read the end of that hub's log, and see HubMemory.
             If this happens during deployments, allow more time between SIGTERM and SIGKILL than `drain_timeout`.
@@ -312,8 +312,8 @@ RULES: Final = (
             A peer sent something that the hub cannot accept. The peer is an outdated or third-party implementation, a
             program with a mistake, or an attacker. The label `code` says what happened:
 
-            - For a [close code](reference/protocol.md), such as `bad_json`, the hub closed the connection. Its log has the NodeId
-              and the violation.
+            - For a [close code](reference/protocol.md), such as `bad_json`, the hub closed the connection. Its log has
+              the NodeId and the violation.
             - For any other code, such as `bad_topic` or `unknown_type`, the hub answered with `hub.error` and kept the
               connection open. That message tells the peer the details.
             """,
@@ -380,7 +380,7 @@ RULES: Final = (
             |---|---|
             | `broker_ring_bytes` | `topics.log_bytes_total` |
             | `broker_store_waiting_bytes` | `store.waiting_bytes` |
-            | `broker_queue_bytes` | The number of connections times their [queue limit](reference/guarantees.md) |
+            | `broker_queue_bytes` | The number of connections times their [queue limit](reference/limits.md) |
             """,
         console=Console("Lower topics.log_bytes_total, and look for spokes with long queues.", "spokes"),
     ),

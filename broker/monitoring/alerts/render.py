@@ -114,8 +114,8 @@ def render_runbook(site: Site, *, in_manual: bool = False) -> str:
     blocks = [
         "# Runbook",
         f"<!-- {NOTICE} -->",
-        "This page explains each alert and what to do about it. [Alerts](uses/alerts.md) describes how to set them up. In "
-        "the commands, `TICKET` is the hub's ticket.",
+        "This page explains each alert and what to do about it. [Alerts](uses/alerts.md) describes how to set them up. "
+        "In the commands, `TICKET` is the hub's ticket.",
     ]
     for rule in RULES:
         facts = f"Severity `{site.severity(rule)}`."

@@ -29,11 +29,13 @@ RULES: Final = (
             A commit or a read failed, or stored events are damaged. The log says which. While commits fail, no event of
             a durable topic is acknowledged.
 
-            - If the store is [Redis](operate/redis.md#as-the-hubs-store), check that it runs and that the hub reaches it. The
-              hub reconnects by itself. Until then, it exports no metrics of consumer groups.
+            - If the store is [Redis](operate/redis.md#as-the-hubs-store), check that it runs and that the hub reaches
+              it. The hub reconnects by itself. Until then, it exports no metrics of consumer groups.
             - If the disk is full, free some space. The hub recovers by itself.
-            - The hub [skips damaged events](operate/storage.md). `broker store DIR --check` lists the affected topics.
-            - If the hub cannot open the database file, [restore it from a backup](operate/storage.md) or move it away.
+            - The hub [skips damaged events](operate/storage.md#when-the-store-is-damaged).
+              `broker store DIR --check` lists the affected topics.
+            - If the hub cannot open the database file,
+              [restore it from a backup](operate/storage.md#back-up-and-restore) or move it away.
             """,
         console=Console(
             "While commits fail, no event of a durable topic is acknowledged. The log gives the cause. Free some "
@@ -79,8 +81,8 @@ RULES: Final = (
         condition=Increase(Metric("broker_store_tail_dropped_total")) > 0,
         summary=f"{{hub}} dropped {{value:commit}} that a Redis replica may lack {RECENTLY}",
         runbook="""
-            A Redis replica is further behind than the [tail](operate/redis.md#replicas-and-failover) of commits that the hub
-            keeps in memory. Nothing is lost yet, but a failover to that replica would lose acknowledged events.
+            A Redis replica is further behind than the [tail](operate/redis.md#replicas-and-failover) of commits that
+            the hub keeps in memory. Nothing is lost yet, but a failover to that replica would lose acknowledged events.
 
             `INFO replication` at the primary shows the replica. Repair or remove it, and postpone planned failovers
             until it has caught up.
@@ -95,9 +97,9 @@ RULES: Final = (
         summary="{value:publisher} must wait for the store of {hub}",
         runbook="""
             The hub does not accept or acknowledge some publishers' events, because topics with
-            [`until_acked`](operate/storage.md#keeping-work-until-it-is-acknowledged) have reached a limit, Redis has reached
-            its `maxmemory`, or commits are more than `store.waiting_bytes` behind. No acknowledged event is lost, but
-            publishers time out.
+            [`until_acked`](operate/storage.md#keeping-work-until-it-is-acknowledged) have reached a limit, Redis has
+            reached its `maxmemory`, or commits are more than `store.waiting_bytes` behind. No acknowledged event is
+            lost, but publishers time out.
 
             The hub's log names the topic and the limit. `broker ls TICKET groups` shows which group is behind. Start or
             add its workers, delete a group that is no longer used, raise the limit, or
@@ -117,9 +119,10 @@ RULES: Final = (
         runbook="""
             The hub's system clock has jumped.
 
-            If the new date is correct, do nothing: stored events [keep their age](operate/storage.md). If it is wrong, correct
-            the clock within a day and before the hub restarts. Otherwise the hub deletes those events of its earlier
-            runs that are too old according to the wrong date.
+            If the new date is correct, do nothing: stored events
+            [keep their age](operate/storage.md#when-the-clock-jumps). If it is wrong, correct the clock within a day
+            and before the hub restarts. Otherwise the hub deletes those events of its earlier runs that are too old
+            according to the wrong date.
 
             On Redis, the dates of the hub and of Redis differ by over an hour. Events keep their age; correct the
             clock that is wrong.
@@ -135,7 +138,8 @@ RULES: Final = (
         condition=Increase(Metric("broker_name_lost_total"), stored_by="name") > 0,
         summary=f"consumer group {{name}} lost {{value:event}} {RECENTLY}",
         runbook="""
-            Events were removed, expired or damaged before a [consumer group](programs/consumer-groups.md) had acknowledged them.
+            Events were removed, expired or damaged before a [consumer group](programs/consumer-groups.md) had
+            acknowledged them.
 
             `broker ls TICKET groups --json` shows the topics and the reasons. Add members to the group, or raise
             `topics.retention`.
@@ -152,8 +156,8 @@ RULES: Final = (
         summary="consumer group {name} may have missed events",
         runbook="""
             A consumer group reports the verdict `unknown`, because the hub's
-            [store was lost or restored](programs/consumer-groups.md), or the group's topics were not durable. The group keeps
-            working.
+            [store was lost or restored](programs/consumer-groups.md), or the group's topics were not durable. The group
+            keeps working.
 
             Publish again what is missing. Then end the alert with
             `broker group TICKET --accept-loss --key DATA/admin.key`.

@@ -90,15 +90,17 @@ RULES: Final = (
         wait=60,
         summary="the newest event of topic {topic} has not reached {value:subscriber}",
         runbook=f"""
-            A subscriber of a [broadcast topic](uses/monitoring.md#coverage-of-broadcasts) has lacked an event for more than
-            {MAX_MISSING_SECONDS} s. There is one alert for each topic, however many hubs and subscribers it concerns.
+            A subscriber of a [broadcast topic](uses/monitoring.md#coverage-of-broadcasts) has lacked an event for more
+            than {MAX_MISSING_SECONDS} s. There is one alert for each topic, however many hubs and subscribers it
+            concerns.
 
             The Overview dashboard lists the missing subscribers, from `broker_coverage_missing_subscriber_seconds`. Act
             on their `status`:
 
             - `offline`: the device is off or has no network. The alert resolves when it has returned and caught up. If
               it will not return, run `broker forget TICKET NODE_ID` with an administrator's key, or ban it. A
-              program that was stopped on purpose is listed if it did not [close its spoke](programs/services.md) on SIGTERM.
+              program that was stopped on purpose is listed if it did not
+              [close its spoke](programs/services.md#signals-and-cancellation) on SIGTERM.
             - `behind`: it is connected, and its program does not read or its link is too slow. See SlowConsumer.
             - `missed`: it has lost the event, or reconnected without asking for it or after it had expired. Publish the
               event again, and let the program subscribe with `since="last"`.
@@ -183,8 +185,8 @@ RULES: Final = (
         condition=(_raised_lately > MAX_FAILURES) & (_raised > 0),
         summary=f"{{kind}} handlers of spoke {{instance}} failed {{value:time}} in {in_words(FAILURE_WINDOW)}",
         runbook=f"""
-            Event handlers of a [scraped spoke](uses/monitoring.md#metrics-of-a-spoke) raised more than {MAX_FAILURES} exceptions in
-            {in_words(FAILURE_WINDOW)}. The spoke's log has the errors.
+            Event handlers of a [scraped spoke](uses/monitoring.md#metrics-of-a-spoke) raised more than {MAX_FAILURES}
+            exceptions in {in_words(FAILURE_WINDOW)}. The spoke's log has the errors.
 
             If the label `kind` is `listener`, the events are not delivered again. If it is `group`, the consumer group
             retries them, and they become dead letters after their last attempt.

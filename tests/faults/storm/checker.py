@@ -1,4 +1,4 @@
-"""Checks the records of a storm (records.py) against the guarantees of docs/reference/guarantees.md, using no product code.
+"""Checks the records of a storm (records.py) against docs/reference/guarantees.md, using no product code.
 
 An event is *due* to a subscription if it was acknowledged to its publisher, or precedes an event that the subscription
 received. For a subscription to new events only, this starts with the first event published after the hub confirmed the

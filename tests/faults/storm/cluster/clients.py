@@ -176,7 +176,7 @@ class Fleet:
             await self._subscribe(device, topic)
             await device.close()
         await self._broadcast()
-        await asyncio.sleep(5)  # docs/uses/broadcast.md gives a hub this long to save its subscribers
+        await asyncio.sleep(5)  # docs/reference/limits.md gives a hub this long to save its subscribers
 
     async def _subscribe(self, spoke: Spoke, topic: str) -> None:
         await (await spoke.subscribe(topic).__aenter__()).settle(DEADLINE)
