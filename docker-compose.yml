@@ -36,13 +36,20 @@ x-spoke-line: &spoke-line
   SPOKE_LOSS: ${SPOKE_LOSS:-}
   SPOKE_UPLINK: ${SPOKE_UPLINK:-}
 
-# Unused volumes of the image are replaced with a tmpfs. Otherwise each new container would leave a volume behind.
 x-node: &node
   <<: [*line, *broker]
-  environment: *spoke-line
+  # A node takes the first key of its service that no running container has locked. A new container thus has the
+  # identity of the one that it replaces, which the hubs would otherwise count as offline for good.
+  entrypoint:
+    - bash
+    - -ec
+    - |
+      until key=/data/$$NODE_KEYS-$$((++n)).key; exec 8>>$$key; flock --nonblock 8; do :; done
+      [ -s $$key ] || { chmod 600 $$key; openssl rand -hex 32 >&8; }
+      BROKER_KEY=$${BROKER_KEY:-$$key} exec tini -- broker-line python3 -m broker "$$@"
+    - broker
   healthcheck: {interval: 30s}  # a check costs Docker as much processor time as a node uses in several seconds
-  tmpfs: [/tmp, /data, "/dev/net:dev"]
-  volumes: ["tickets:/tickets:ro", "lines:/lines"]
+  volumes: ["nodes:/data", "tickets:/tickets:ro", "lines:/lines"]
   depends_on: {hub1: {condition: service_healthy}}
 
 x-hub: &hub
@@ -81,6 +88,7 @@ x-hub: &hub
     - broker
   healthcheck: &frequent {interval: 3s, retries: 20}
 
+# Unused volumes of the image are replaced with a tmpfs. Otherwise each new container would leave a volume behind.
 x-tools: &tools
   <<: *bare
   image: ${TOOLS_IMAGE:-iroh-broker-tools:local}
@@ -169,23 +177,27 @@ services:
   # Each of these nodes publishes on a topic of its own, calls other nodes, and reads the broadcast.
   spoke:
     <<: *node
+    environment: {<<: *spoke-line, NODE_KEYS: spoke}
     command: [lab, node, "@/tickets/hub1", --subscribe, lab.broadcast, --rate, "${SPOKE_RATE:-5}", --size, "${SPOKE_SIZE:-0}", --calls, "${SPOKE_CALLS:-1}", --http, "0.0.0.0:9464"]
     deploy:
       replicas: ${SPOKES:-10}
 
   publisher:
     <<: *node
+    environment: {<<: *spoke-line, NODE_KEYS: publisher}
     command: [lab, node, "@/tickets/hub1", --name, publisher, --topic, lab.broadcast, --topic, lab.jobs, --rate, "2", --calls, "0", --http, "0.0.0.0:9464"]
 
   # The members of the consumer group `workers`, at the other hub.
   worker:
     <<: *node
+    environment: {<<: *spoke-line, NODE_KEYS: worker}
     command: [lab, node, "@/tickets/hub2", --subscribe, lab.broadcast, --consume, lab.jobs, --rate, "0", --calls, "${SPOKE_CALLS:-1}", --http, "0.0.0.0:9464"]
     depends_on: {hub2: {condition: service_healthy}}
     deploy: {replicas: 2}
 
   observer:
     <<: *node
+    environment: {<<: *spoke-line, NODE_KEYS: observer}
     command: [lab, observer, "@/tickets/hub1", "lab.>", --http, "0.0.0.0:9464"]
 
   # Copies the checkout's grafana/ into volumes and makes it readable, because Prometheus and Grafana are other users.
@@ -440,6 +452,7 @@ volumes:
   redis:
   hub1:
   hub2:
+  nodes:
   tickets:
   invites:
   targets:

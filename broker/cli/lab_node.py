@@ -102,13 +102,15 @@ def observer(
     json: Json = False,
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
+    key: KeyFile = None,
 ) -> int:
     """Subscribe to topics and expose metrics on whether their events arrived: complete, repaired or lost."""
     from broker import Spoke, SpokeOptions
     from broker.lab.observer import Progress, VerdictCollector, log_incomplete
 
     start_logging(log_level or "info", log_format or "text")
-    spoke = Spoke(name or "observer", options=SpokeOptions(relay_ca=relay_ca))
+    secret = keys.load(key) if key is not None else None
+    spoke = Spoke(name or "observer", secret=secret, options=SpokeOptions(relay_ca=relay_ca))
     events, progress = spoke.subscribe(*topics), Progress(name or "observer")
 
     async def read() -> None:

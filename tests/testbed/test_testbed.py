@@ -233,13 +233,17 @@ def test_a_killed_node_raises_an_alert(testbed: Testbed) -> None:
     until(lambda: not testbed.query('ALERTS{alertname="SpokesGone", node="spoke"}'), "it is back")
 
 
-def test_scaled_nodes_appear_by_themselves(testbed: Testbed) -> None:
+def test_scaled_nodes_appear_by_themselves_and_one_replaces_a_removed_node(testbed: Testbed) -> None:
+    offline = 'sum(broker_coverage_subscribers{topic="lab.broadcast", status="offline"})'
+    run("docker", "rm", "--force", testbed.container("spoke"))
+    until(lambda: testbed.value(offline) == 1, "the hubs miss the removed node")
     (hub,) = testbed.compose("ps", "-q", "hub2").split()
     invite = run("docker", "exec", hub, "cat", "/invites/hub2")
     testbed.up(spokes=10)
     assert run("docker", "exec", hub, "cat", "/invites/hub2") == invite, "another invite for the same first hub"
     _wait_for_targets(testbed, 10)
     until(lambda: testbed.value("sum(broker_spokes_connected)") >= 11, "all have a hub")
+    until(lambda: testbed.value(offline) == 0, "a new container has the removed node's identity")
     _wait_until_complete(testbed, 10)
 
 
