@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shlex
 import signal
 from contextlib import suppress
 from pathlib import Path
@@ -206,6 +207,10 @@ async def _announce(hub: Hub, writer: LineWriter, json: bool) -> None:
         return
     file = hub.config.ticket_file
     ticket = f"@{file}" if file else hub.ticket
+    if not hub.config.open and hub.config.data:
+        from broker.hub.data_dir import admin_key_path
+
+        ticket += f" --key {shlex.quote(str(admin_key_path(hub.config.data)))}"
     lines: list[str | Text] = [
         Text("The hub accepts connections.", "bold green"),
         "",

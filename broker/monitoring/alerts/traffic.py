@@ -98,8 +98,8 @@ RULES: Final = (
             on their `status`:
 
             - `offline`: the device is off or has no network. The alert resolves when it has returned and caught up. If
-              it will not return, run `broker forget TICKET NODE_ID` with an administrator's key, or ban it. A
-              program that was stopped on purpose is listed if it did not
+              it will not return, run `broker forget TICKET NODE_ID --key DATA/admin.key` with the label `node_id` of
+              that metric, or ban it. A program that was stopped on purpose is listed if it did not
               [close its spoke](programs/services.md#signals-and-cancellation) on SIGTERM.
             - `behind`: it is connected, and its program does not read or its link is too slow. See SlowConsumer.
             - `missed`: it has lost the event, or reconnected without asking for it or after it had expired. Publish the
