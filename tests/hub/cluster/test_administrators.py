@@ -49,7 +49,7 @@ async def test_a_join_over_the_limit_is_refused():
     async with a_hub() as hub:
         for _ in range(MAX_HUBS):
             hub.router.cluster.add(Ticket(ext.node_id(secrets.token_bytes(32))))
-        with pytest.raises(Refused, match="9 hubs already, which is the limit\nremove one"):
+        with pytest.raises(Refused, match="9 hubs already, which is the limit\nto free the place"):
             async with a_hub(join=invite_ticket(hub, "realm").encode()):
                 pass
 

@@ -206,7 +206,10 @@ async def test_publishers_ahead_of_the_disk_wait_and_stay_connected(tmp_path):
         is_held = threading.Event()
         store.query(lambda _store: (is_held.set(), go.wait(TIMEOUT)), bool)
         await until(is_held.is_set)
-        for value in padded(range(150)):
+        for value in padded(range(60)):
+            await admin.publish("t", value)
+        await until(lambda: store.waiting_bytes > MIB)  # the hub notices that only between two batches of its input
+        for value in padded(range(60, 150)):
             await admin.publish("t", value)
         await until(lambda: MetricValues(hub)("store_turned_away_total"))
         waiting = store.waiting_bytes
@@ -214,7 +217,7 @@ async def test_publishers_ahead_of_the_disk_wait_and_stay_connected(tmp_path):
         await admin.flush(TIMEOUT)
         got, verdict = await read(hub, "t")
         assert ([one[0] for one in got], verdict, conn_of(hub, "admin")) == (list(range(150)), "complete", connection)
-        assert waiting < 3 * MIB
+        assert waiting < 1.5 * MIB
 
 
 async def test_a_client_without_rewind_is_disconnected_only_when_it_can_go_on(tmp_path):
