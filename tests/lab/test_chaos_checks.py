@@ -23,7 +23,7 @@ from broker.lab.scenario import Scenario, Step
 from tests.cli.processes import broker, cli
 from tests.hub.gossip.rig import event
 from tests.redis.servers import DURABLE, RedisServer
-from tests.rig import a_peer
+from tests.rig import a_peer, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
 
@@ -129,6 +129,8 @@ def _lose_two_events(lab: ProcessLab, context: StepContext) -> None:
     """Publish the events 1 and 4 of a sequence, and wait until the subscribers have given up on the others."""
 
     async def publish() -> None:
+        # A node that is to skip an event must not skip this sequence's first, which would leave no gap.
+        await until(lambda: not list(lab.directory.glob("*.skips.bug")))
         async with a_peer(lab.ticket("hub1").read_text().strip()) as peer:
             peer.send_frames(*(event(peer.endpoint.node_id, seq, topic="lab.broadcast") for seq in (1, 4)))
             await asyncio.to_thread(context.expect, "count(delta(broker_spoke_events_lost_total[5s]) > 0) == 4", 60)
