@@ -820,6 +820,9 @@ class Swarm:
         """Set who may publish in this gossip swarm: ``hubs`` may sign events for other publishers, and ``authors``
         (None allows all) may publish their own."""
 
+    def compress(self, enabled: bool) -> None:
+        """Set whether this endpoint compresses the batches and chunks that it sends. It can always read such."""
+
     def batches(self, author: str, epoch: str, a: int, b: int, max_bytes: int = 262_144) -> list[bytes]:
         """Return the cached gossip messages that contain any of a publisher's events with the sequence numbers ``a`` to
         ``b``.
@@ -848,10 +851,10 @@ class Swarm:
         """Return the gossip swarm's traffic and error counters since it was joined, and its gauges, by name.
 
         The totals are batches_in/out, events_in/out, references_out, heads_in/out, bytes_in/out, lagged, malformed,
-        wrong_topic, bad_signature, not_allowed, bad_chain, stale, over_rate, neighbours_up, neighbours_down,
-        publish_full, sent_bytes (to all neighbours, including forwarding), unsent (a neighbour's queue was full),
-        chunks_in/out and chunks_dropped. The gauges are neighbours, queued_events, kept_bytes (the repair cache) and
-        chunk_bytes.
+        wrong_topic, bad_signature, bad_compression, not_allowed, bad_chain, stale, over_rate, neighbours_up,
+        neighbours_down, publish_full, sent_bytes (to all neighbours, including forwarding), unsent (a neighbour's queue
+        was full), chunks_in/out, chunks_dropped and compression_saved_bytes_in/out. The gauges are neighbours,
+        queued_events, kept_bytes (the repair cache) and chunk_bytes.
         """
 
     def leave(self) -> None:

@@ -16,7 +16,7 @@ __all__ = ["BAD_BATCH_REASONS", "SWARM_HELP", "swarm_families", "traffic_familie
 
 VERDICTS: Final = ("complete", "repaired", "lost", "pending", "unknown")
 BAD_BATCH_REASONS: Final = (
-    *("malformed", "wrong_topic", "bad_signature", "not_allowed"),
+    *("malformed", "wrong_topic", "bad_signature", "bad_compression", "not_allowed"),
     *("bad_chain", "stale", "over_rate"),
 )
 """Names of the extension's counters of rejected gossip batches. Each is also a value of the label ``reason``."""
@@ -27,7 +27,8 @@ SWARM_HELP: Final = {
     "neighbours": "Direct gossip neighbours of this process, summed over all swarms.",
     "batches": "Signed gossip batches of events, by direction (in, out). Head announcements are not counted.",
     "events": "Events in signed gossip batches, by direction (in, out).",
-    "bytes": "Bytes of signed gossip batches and head announcements, by direction (in, out).",
+    "bytes": "Bytes of gossip batches, chunks and head announcements after compression, by direction (in, out).",
+    "compression_saved_bytes": "Bytes by which compression has reduced broker_swarm_bytes, by direction (in, out).",
     "bad_batches": (
         "Gossip batches that were rejected, by reason. stale is harmless: the batch contained nothing new. The other "
         "reasons indicate a peer that sends invalid, unauthorised or too much data."
@@ -43,7 +44,7 @@ SWARM_HELP: Final = {
 
 def traffic_families(counts: Mapping[str, int]) -> Iterator[Metric]:
     """Yield the metrics for gossip batches, events and bytes, given the extension's counters summed over all swarms."""
-    for unit in ("batches", "events", "bytes"):
+    for unit in ("batches", "events", "bytes", "compression_saved_bytes"):
         values = {direction: counts.get(f"{unit}_{direction}", 0) for direction in DIRECTIONS}
         yield labelled_counter(f"swarm_{unit}", SWARM_HELP[unit], "direction", values)
 

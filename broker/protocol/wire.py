@@ -30,6 +30,8 @@ its progress, and accepts large events in chunks.
 """
 ASSIGNED_GOSSIP: Final = "gossip/3"
 """The capability of a spoke that links with exactly the gossip neighbours that its hub assigns."""
+COMPRESSED_GOSSIP: Final = "gossip.zstd/1"
+"""The capability of a spoke that reads compressed gossip messages."""
 SYNC: Final = "topic.sync"
 """A message type and hub capability: the hub answers ``topic.sync`` after everything that it has sent before."""
 REWIND: Final = "topic.rewind"

@@ -23,6 +23,7 @@ from broker.protocol.topics.publication import ACK_LISTS
 from broker.protocol.wire import (
     ASSIGNED_GOSSIP,
     BEGIN,
+    COMPRESSED_GOSSIP,
     DIRECT,
     GOSSIP,
     LEAVING,
@@ -352,7 +353,7 @@ class SpokeRuntime:
     def registration(self, *, offering: bool = True) -> dict[str, Any]:
         link, options = self.link, self.link.options
         offers = list(self._offers.values()) if offering and (self.offers_again or not self._draining) else []
-        chosen = dict.fromkeys((GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP), options.gossip)
+        chosen = dict.fromkeys((GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP, COMPRESSED_GOSSIP), options.gossip)
         chosen |= {DIRECT: options.introduced, KEYLESS: self._is_keyless()}
         gossip, endpoint = None, link.endpoint
         addrs = () if endpoint is None else tuple(endpoint.addrs())[:MAX_ADDRS]

@@ -197,6 +197,9 @@ class FakeSwarm:
     def allow(self, *, hubs: Sequence[str], authors: Sequence[str] | None) -> None:
         assert self.id in self.endpoint.swarms
 
+    def compress(self, enabled: bool) -> None:
+        self.compresses = enabled
+
     def batches(self, author: str, epoch: str, a: int, b: int, max_bytes: int = 262_144) -> list[bytes]:
         return []
 

@@ -458,6 +458,9 @@ class SimSwarm:
     def allow(self, *, hubs: Sequence[str], authors: Sequence[str] | None) -> None:
         self._hubs, self._authors = frozenset(hubs), None if authors is None else frozenset(authors)
 
+    def compress(self, enabled: bool) -> None:
+        """Do nothing, because the simulator has no bytes to compress."""
+
     def batches(self, author: str, epoch: str, a: int, b: int, max_bytes: int = 262_144) -> list[bytes]:
         found: dict[int, bytes] = {}
         for one in self._cache:

@@ -11,9 +11,10 @@ from typing import Final
 
 from broker.hub.access.admission import Admission
 from broker.hub.cluster_state import Cluster
-from broker.hub.gossip.peers import DISCONNECT_GRACE, GossipPeers
+from broker.hub.gossip.peers import GossipPeers
 from broker.hub.sessions import Sessions
 from broker.hub.topics.state import TopicState
+from broker.protocol.gossip.overlay import DISCONNECT_GRACE
 from broker.protocol.liveness import Liveness
 
 __all__ = ["GossipDirectory"]

@@ -22,6 +22,7 @@ from broker.protocol.gossip.pacing import Pacing
 from broker.protocol.gossip.progress import SwarmProgress
 from broker.protocol.gossip.topology import HUB_CHILDREN
 from broker.protocol.messages import SwarmStateMessage
+from broker.protocol.wire import COMPRESSED_GOSSIP
 
 __all__ = ["SwarmMembership", "too_many_publishers"]
 
@@ -173,6 +174,8 @@ class SwarmMembership:
                         self.handle.assign(None, overlay.hub_neighbours())
                 case Action("finish"):
                     self.close_at = now + CLOSE_DELAY
+        for handle in self.handles.values():
+            handle.compress(overlay.may_compress)
         self._touch()
 
     def _follow(self, peer: int, now: float) -> None:
@@ -235,7 +238,9 @@ class SwarmMembership:
         elif session.is_hub:
             self.overlay.admit(Member(peer, session.node_id, subscribes, 0), now)
         elif selector.setting != "stream" and (version > 1 or requested or selector.mode == "gossip"):
-            self.overlay.admit(Member(peer, session.node_id, subscribes, version, *peers.locate(peer)), now)
+            decompresses = COMPRESSED_GOSSIP in session.registration.capabilities
+            member = Member(peer, session.node_id, subscribes, version, *peers.locate(peer), decompresses)
+            self.overlay.admit(member, now)
             if not self._directory.is_reachable(peer):
                 self.overlay.on_presence(peer, now, present=False)
         self.apply(now)

@@ -22,6 +22,7 @@ from broker.hub.cluster_state import parse_address
 from broker.hub.component import earliest
 from broker.hub.session import Session
 from broker.protocol.chunks import split_message
+from broker.protocol.gossip.overlay import DISCONNECT_GRACE
 from broker.protocol.messages import Contact
 from broker.protocol.registration import GossipAddress
 from broker.protocol.wire import ASSIGNED_GOSSIP, MANAGED_GOSSIP, CloseCode
@@ -33,9 +34,6 @@ ADDITION_DELAY: Final = 0.05
 """Seconds for which additions to the whole list of gossip peers are batched before they are sent."""
 MAX_UNUSED_PEERS: Final = 32
 """The size up to which a spoke's list keeps its former neighbours. A longer list loses them whenever it has doubled."""
-DISCONNECT_GRACE: Final = 60.0
-"""Seconds that a disconnected spoke stays on the list of allowed gossip peers: twice its longest pause between attempts
-to reconnect."""
 MAX_REMOTE_PEERS: Final = 20_000
 """The most gossip peers that are accepted from one other hub."""
 FINAL_CLOSE_CODES: Final = (CloseCode.BANNED, CloseCode.KICKED, CloseCode.NOT_ADMITTED)

@@ -36,7 +36,7 @@ from broker.protocol.gossip.timers import Timers
 from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, Node, Sample, Topology
 from broker.protocol.messages import Mode, Place, SwarmStateMessage
 
-__all__ = ["Action", "AllowPeers", "Effect", "Invite", "Member", "Overlay"]
+__all__ = ["DISCONNECT_GRACE", "Action", "AllowPeers", "Effect", "Invite", "Member", "Overlay"]
 
 CONTACTS: Final = 3
 """The number of members, drawn at random, through which a spoke joins a swarm while it has no hub."""
@@ -69,6 +69,9 @@ CLAIM_DELAY: Final = 1.0
 """Seconds for which a newcomer gets no place while others claim theirs, because its claim follows its subscriptions."""
 MAX_CLAIM_WAIT: Final = 30.0
 """The most seconds for which the hub waits for those members: a spoke's longest pause between two dials."""
+DISCONNECT_GRACE: Final = 60.0
+"""Seconds for which a spoke that has lost its connection to the hub may go on gossiping: twice its longest pause
+between attempts to reconnect."""
 PATIENCE: Final = 1.5
 """Seconds by which a parent may be behind a spare neighbour, if all events start at the hub (`Swarm.assign`)."""
 SITE_PATIENCE: Final = 20.0
@@ -124,6 +127,8 @@ class Member:
     round_trip: float = 0.0
     rank: int = 0
     """The number of reasons against making the member a parent."""
+    decompresses: bool = False
+    """Whether the member reads compressed messages. Another hub does not count, since its spokes are not known."""
     linked: bool = False
     """Whether the member reports another spoke as a neighbour."""
     linked_parent: str | None = None
@@ -168,6 +173,8 @@ class Overlay:
         """The other hubs, each with the spoke of its own that links with this hub's first."""
         self._first: str | None = None
         self._legacy: set[Member] = set()
+        self._uncompressed: set[Member] = set()
+        """The members that need uncompressed messages, and those that may still be linked without a connection."""
         self._unplaced: dict[Member, str | None] = {}
         """The members that wait for a place or for contacts, each with the NodeId that failed as its parent."""
         self._without_contacts: dict[Member, None] = {}
@@ -245,6 +252,11 @@ class Overlay:
         """Whether a legacy spoke has joined. Such a spoke leaves unless it receives regular heartbeats."""
         return any(member.joined_generation for member in self._legacy)
 
+    @property
+    def may_compress(self) -> bool:
+        """Whether every member reads compressed messages. That is not known while members are still returning."""
+        return not (self._uncompressed or self._claims)
+
     def awaits_heartbeat(self, peer: int) -> bool:
         """Return whether a member needs the hub's heartbeats to finish joining, and they may reach it."""
         member = self._members.get(peer)
@@ -297,6 +309,8 @@ class Overlay:
             return
         self._members[member.peer] = member
         self._inform(member)
+        if not member.decompresses:
+            self._uncompressed.add(member)
         if not member.version:
             self._hubs[member] = ()
             self._effects.append(Action("relink"))
@@ -403,6 +417,9 @@ class Overlay:
         if self._hubs.pop(member, None) is not None:
             self._effects.append(Action("relink"))
         self._legacy.discard(member)
+        if member in self._uncompressed:
+            may_be_linked = member.joined_generation and not dismiss
+            self._timers.set(now + DISCONNECT_GRACE if may_be_linked else now, self._stop_counting, member)
         self._uninvited.pop(member, None)
         self._without_contacts.pop(member, None)
         for timer in (self._stop_stream, self._resume_stream, self._retry, self._reinvite):
@@ -459,6 +476,9 @@ class Overlay:
             self._founders.clear()
             self._joining.clear()
             self._effects += [Action("dismiss", peer) for peer in self._members]
+
+    def _stop_counting(self, member: Member, now: float) -> None:
+        self._uncompressed.discard(member)
 
     # -- streams
 

@@ -1,6 +1,7 @@
 //! The sending side of a swarm: collects events into batches, signs batches and heads, and broadcasts them in order.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use crate::runtime::inbox::SwarmItem;
 use crate::wire::batch::{self, Builder, Push};
 use crate::wire::chain::OutgoingChains;
 use crate::wire::chunk;
+use crate::wire::compress::compress;
 use crate::wire::pace::{BatchPacer, MAX_BATCH_DELAY};
 
 /// How long a swarm that is being left continues to send its queue.
@@ -178,8 +180,7 @@ impl Sender<'_> {
         let (gossip, shared) = (self.gossip, self.shared);
         let limit = shared.payload_bytes;
         for chunk in chunk::split(&shared.topic, &gossip.secret, origin, event, limit) {
-            self.prepare_send(chunk.len()).await;
-            gossip.node(shared).broadcast_chunk(&chunk);
+            self.broadcast(chunk).await;
             shared.totals.chunks_out.inc();
         }
     }
@@ -243,21 +244,28 @@ impl Sender<'_> {
         self.shared.totals.heads_out.inc();
     }
 
-    async fn broadcast(&mut self, bytes: Bytes) {
-        self.prepare_send(bytes.len()).await;
-        self.gossip.node(self.shared).broadcast(bytes);
-    }
-
-    /// Counts a message that is about to be sent, and waits while the neighbours' queues are full.
-    async fn prepare_send(&mut self, bytes: usize) {
+    /// Sends a batch, head or chunk as soon as the neighbours' queues have capacity.
+    async fn broadcast(&mut self, message: Bytes) {
+        let shared = self.shared;
         // An oversized message would never be sent.
-        debug_assert!(bytes <= self.shared.payload_bytes);
+        debug_assert!(message.len() <= shared.payload_bytes);
         self.turn = (self.turn + 1) % MESSAGES_PER_TURN;
         if self.turn == 0 {
             tokio::task::yield_now().await;
         }
-        self.gossip.wait_for_capacity(self.shared, None).await;
-        self.shared.totals.bytes_out.add(bytes as u64);
+        self.gossip.wait_for_capacity(shared, None).await;
+        let wanted = shared.compress.load(Ordering::Relaxed);
+        let compressed = wanted.then(|| compress(&message)).flatten();
+        let sent = compressed.as_ref().map_or(message.len(), Bytes::len);
+        let saved = (message.len() - sent) as u64;
+        shared.totals.bytes_out.add(sent as u64);
+        shared.totals.compression_saved_bytes_out.add(saved);
+        let mut node = self.gossip.node(shared);
+        match compressed {
+            Some(compressed) => node.broadcast_as_forwarded(&compressed),
+            None if chunk::is_chunk(&message) => node.broadcast_as_forwarded(&message),
+            None => node.broadcast(message),
+        }
     }
 
     fn release_queued(&self, events: usize, bytes: usize) {

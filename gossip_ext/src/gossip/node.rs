@@ -322,9 +322,9 @@ impl<'a, H: Host> Node<'a, H> {
         self.handle(InEvent::Command(Command::Broadcast(content, Scope::Swarm)));
     }
 
-    /// Sends a chunk to the whole swarm, as if this node only forwarded it. Released versions know no chunks: they
-    /// forward them like anything else, but disconnect a neighbour that is their origin.
-    pub fn broadcast_chunk(&mut self, content: &Bytes) {
+    /// Sends a chunk or a compressed message to the whole swarm, as if this node only forwarded it. Versions that cannot
+    /// read those forward them like anything else, but disconnect a neighbour that is their origin.
+    pub fn broadcast_as_forwarded(&mut self, content: &Bytes) {
         self.inject(self.host.node_id(), message::from_origin(content));
     }
 

@@ -17,6 +17,7 @@ use crate::runtime::process::PerProcess;
 use crate::wire::batch::{HASH_BYTES, Header, Kind, format_epoch};
 use crate::wire::chain::{Chains, Verdict};
 use crate::wire::chunk::{self, EventId};
+use crate::wire::compress::decompress;
 use crate::wire::event::Template;
 use crate::wire::run::{self, Checked};
 use crate::wire::verify::{BatchCache, Fault, Item, Opened};
@@ -84,11 +85,11 @@ impl Receiver<'_> {
                 shared.inbox.share.wait_for_capacity().await;
             }
             self.report_neighbour_changes();
-            let turn = self.take_turn();
+            let (taken, turn) = self.take_turn();
             for (payload, batch) in turn.iter().zip(open_all(&shared.topic, &turn)) {
                 self.check(payload, batch);
             }
-            match turn.len() {
+            match taken {
                 0 => shared.arrived.notified().await,
                 MESSAGES_PER_TURN => tokio::task::yield_now().await,
                 _ => {}
@@ -96,22 +97,33 @@ impl Receiver<'_> {
         }
     }
 
-    /// Takes the next waiting payloads, as far as the inbox has capacity for them.
-    fn take_turn(&self) -> Vec<Payload> {
-        let mut capacity = (self.shared.inbox.share.remaining() / MAX_EXPANSION).max(1);
-        let mut protocol = self.shared.protocol();
-        if std::mem::take(&mut protocol.overrun) && self.shared.record_overrun() {
-            self.shared.push_to_inbox(self.core, SwarmItem::Lagged);
+    /// Takes the next waiting payloads, as far as the inbox has capacity for them. Returns their number, and those that
+    /// could be decompressed.
+    fn take_turn(&mut self) -> (usize, Vec<Payload>) {
+        let (shared, totals) = (self.shared, &self.shared.totals);
+        let mut capacity = (shared.inbox.share.remaining() / MAX_EXPANSION).max(1);
+        if std::mem::take(&mut shared.protocol().overrun) && shared.record_overrun() {
+            shared.push_to_inbox(self.core, SwarmItem::Lagged);
         }
-        let mut turn = Vec::new();
-        while turn.len() < MESSAGES_PER_TURN
-            && capacity > 0
-            && let Some(payload) = protocol.received.pop_front()
-        {
-            capacity = capacity.saturating_sub(payload.content.len());
-            turn.push(payload);
+        let (mut taken, mut turn) = (0, Vec::new());
+        while taken < MESSAGES_PER_TURN && capacity > 0 {
+            let Some(Payload { content, origin }) = shared.protocol().received.pop_front() else {
+                break;
+            };
+            taken += 1;
+            let size = content.len();
+            totals.bytes_in.add(size as u64);
+            match decompress(&content, shared.payload_bytes) {
+                Ok(content) => {
+                    let saved = content.len().saturating_sub(size);
+                    totals.compression_saved_bytes_in.add(saved as u64);
+                    capacity = capacity.saturating_sub(content.len());
+                    turn.push(Payload { content, origin });
+                }
+                Err(fault) => self.reject(fault, origin),
+            }
         }
-        turn
+        (taken, turn)
     }
 
     /// Reports the changes of the neighbours to Python.
@@ -134,23 +146,28 @@ impl Receiver<'_> {
     }
 
     fn check(&mut self, payload: &Payload, batch: Option<Checked>) {
-        let totals = &self.shared.totals;
-        totals.bytes_in.add(payload.content.len() as u64);
         let checked = match batch {
             Some(Checked { opened, hash }) => {
                 opened.map(|opened| self.on_batch(opened, hash, &payload.content))
             }
             None => self.on_chunk(&payload.content),
         };
-        let Err(fault) = checked else { return };
+        if let Err(fault) = checked {
+            self.reject(fault, payload.origin);
+        }
+    }
+
+    fn reject(&mut self, fault: Fault, origin: Option<PublicKey>) {
+        let totals = &self.shared.totals;
         match fault {
             Fault::Malformed(_) => totals.malformed.inc(),
             Fault::WrongTopic => totals.wrong_topic.inc(),
             Fault::BadSignature => totals.bad_signature.inc(),
+            Fault::BadCompression => totals.bad_compression.inc(),
         }
         // Only the origin is blamed: a payload is forwarded before it is verified, so honest neighbours pass on
         // forgeries.
-        if let Some(origin) = payload.origin {
+        if let Some(origin) = origin {
             self.record_fault(origin);
         }
     }

@@ -135,6 +135,8 @@ pub struct SwarmState {
     pub max_received: usize,
     /// Whether events that fit no batch are sent in chunks.
     pub chunks: bool,
+    /// Whether batches and chunks are sent compressed.
+    pub compress: AtomicBool,
     /// When the swarm was joined.
     pub began: Instant,
     /// Signals a payload or a change of neighbours.
@@ -174,6 +176,7 @@ impl SwarmState {
             payload_bytes: batch::max_payload_bytes(message_bytes),
             max_received: fit.clamp(*MAX_RECEIVED_RANGE.start(), *MAX_RECEIVED_RANGE.end()),
             chunks: options.chunks,
+            compress: AtomicBool::new(false),
             began: Instant::now(),
             arrived: Notify::new(),
             timers_changed: Notify::new(),

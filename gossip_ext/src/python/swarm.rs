@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -251,6 +252,10 @@ impl Swarm {
     fn allow(&self, hubs: Vec<String>, authors: Option<Vec<String>>) -> Result<()> {
         self.shared.allow(parse_rules(&hubs, authors.as_deref())?);
         Ok(())
+    }
+
+    fn compress(&self, enabled: bool) {
+        self.shared.compress.store(enabled, Ordering::Relaxed);
     }
 
     #[pyo3(signature = (author, epoch, a, b, max_bytes=262_144))]

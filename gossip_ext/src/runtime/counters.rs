@@ -159,6 +159,8 @@ counters! {
         wrong_topic,
         /// Messages with an invalid signature.
         bad_signature,
+        /// Compressed messages that were damaged or too large.
+        bad_compression,
         /// Messages whose signer or publisher is not allowed.
         not_allowed,
         /// Batches that contradict their signer's hash chain.
@@ -181,5 +183,9 @@ counters! {
         chunks_out,
         /// Valid chunks received.
         chunks_in,
+        /// Bytes by which compression shrank the messages received.
+        compression_saved_bytes_in,
+        /// Bytes by which compression shrank the messages broadcast.
+        compression_saved_bytes_out,
     }
 }

@@ -8,6 +8,7 @@ pub mod chain;
 pub mod chunk;
 pub mod claim;
 pub mod close;
+pub mod compress;
 pub mod event;
 pub mod frame;
 pub mod outbox;

@@ -23,6 +23,8 @@ pub enum Fault {
     WrongTopic,
     /// The signature was not made by the signer.
     BadSignature,
+    /// The compressed message is damaged, or would exceed the size of a gossip message.
+    BadCompression,
 }
 
 impl Fault {
@@ -32,6 +34,7 @@ impl Fault {
             Self::Malformed(_) => "malformed",
             Self::WrongTopic => "wrong_topic",
             Self::BadSignature => "bad_signature",
+            Self::BadCompression => "bad_compression",
         }
     }
 }
@@ -43,6 +46,7 @@ impl std::fmt::Display for Fault {
             Self::Malformed(what) => write!(out, "{name}: {what}"),
             Self::WrongTopic => write!(out, "{name}: the batch belongs to another topic"),
             Self::BadSignature => write!(out, "{name}: the signature was not made by the signer"),
+            Self::BadCompression => write!(out, "{name}: the message is damaged or too large"),
         }
     }
 }
