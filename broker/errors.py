@@ -50,6 +50,7 @@ __all__ = [
     "DeclarationError",
     "EventTooLarge",
     "ExecutionFailed",
+    "FileError",
     "FrameError",
     "HubAway",
     "KeyFileError",
@@ -296,6 +297,12 @@ class EventTooLarge(BrokerError):
     def __init__(self, message: str, *, size: int, limit: int):
         super().__init__(message)
         self.size, self.limit = size, limit
+
+
+class FileError(BrokerError):
+    """A file could not be sent or received. The receiver's path still has the file that it had before."""
+
+    code = "FILE"
 
 
 class SlowConsumer(BrokerError):

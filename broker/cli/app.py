@@ -43,12 +43,15 @@ HELP = {"help_option_names": ["-h", "--help"]}
 
 PANELS = {
     **dict.fromkeys(("hub", "relay", "demo", "serve", "bridge"), "Run"),
-    **dict.fromkeys(("call", "pub", "sub", "ls"), "Use"),
+    **dict.fromkeys(("call", "pub", "sub", "send", "receive", "ls"), "Use"),
     **dict.fromkeys(("group", "purge", "invite", "withdraw", "assign", "ban", "unban", "kick", "forget"), "Administer"),
     **dict.fromkeys(("bench", "check", "doctor", "monitoring", "store", "key", "ticket", "lab"), "Tools"),
 }
 """The commands, each with its section of the help."""
-MODULES = dict.fromkeys(("invite", "withdraw", "assign", "ban", "unban", "kick", "forget"), "admit")
+MODULES = {
+    **dict.fromkeys(("invite", "withdraw", "assign", "ban", "unban", "kick", "forget"), "admit"),
+    **dict.fromkeys(("send", "receive"), "files"),
+}
 """The modules that do not have the name of their command."""
 
 

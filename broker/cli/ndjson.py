@@ -34,7 +34,7 @@ FILE_ADVICE: Final = "--file takes a file with one JSON value per line, or - for
 
 
 class ProgressBar:
-    """A progress bar on stderr for reading a file. It does nothing unless stderr is a terminal."""
+    """A progress bar on stderr for the bytes of a file. It does nothing unless stderr is a terminal."""
 
     def __init__(self, bar: RichProgress | None) -> None:
         self._bar = bar
@@ -60,6 +60,10 @@ class ProgressBar:
     def advance(self, amount: int) -> None:
         if self._bar is not None:
             self._bar.advance(self._bar.task_ids[0], amount)
+
+    def update(self, done: int, total: int) -> None:
+        if self._bar is not None:
+            self._bar.update(self._bar.task_ids[0], completed=done, total=total)
 
 
 Lines = AsyncIterator[list[tuple[str, Any]]]

@@ -22,7 +22,7 @@ from broker.cli.options import (
     read_json,
 )
 from broker.cli.output import LineWriter
-from broker.cli.pub_receipts import ReceiptWait, print_receipts
+from broker.cli.pub_receipts import MaxOffline, ReceiptWait, print_receipts
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.errors import CallTimeout, ConnectionLost, EventTooLarge, UsageError
 from broker.protocol.progress_timeout import ProgressTimeout
@@ -99,14 +99,7 @@ def pub(
             "Status 1 if any is missing or there is no subscriber.",
         ),
     ] = None,
-    max_offline: Annotated[
-        float | None,
-        typer.Option(
-            metavar="S",
-            min=0.0,
-            help="With --receipts: ignore subscribers offline for S seconds or longer; 24 hours by default.",
-        ),
-    ] = None,
+    max_offline: MaxOffline = None,
     drain_timeout: DrainTimeout = 10.0,
     *,
     common: ClientOptions,
@@ -119,8 +112,7 @@ def pub(
         raise UsageError("give the event as DATA or a --file of them, not both")
     if receipts is not None and carrier == "datagram":
         raise UsageError("--receipts does not work with --carrier datagram: datagrams are not reported")
-    if receipts is None and max_offline is not None:
-        raise UsageError("--max-offline needs --receipts")
+    wait = ReceiptWait.from_options(topic, receipts, max_offline)
     common.check_carrier(carrier)
     try:
         options = event_options(event_key, ttl, carrier) | {"headers": parse_headers(header)}
@@ -133,7 +125,6 @@ def pub(
     else:
         events = _one(read_json(data, "DATA"))
     publishing = _Publishing(topic, carrier, rate, timeout, options)
-    wait = None if receipts is None else ReceiptWait(topic, receipts, max_offline)
     return run(_pub(common, ticket, events, publishing, drain_timeout, wait))
 
 

@@ -1,21 +1,31 @@
-"""Implements ``broker pub --receipts``: waits until the subscribers confirm the published events, and prints those that
-have not."""
+"""The option ``--receipts``: waits until the subscribers confirm some events, and prints those that have not."""
 
 from __future__ import annotations
 
 from collections import Counter
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
 
 from broker.cli.output import LineWriter, table
+from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_topic
 
 if TYPE_CHECKING:
     from broker import Published, Spoke
     from broker.spoke import Receipts
 
-__all__ = ["ReceiptWait", "print_receipts"]
+__all__ = ["MaxOffline", "ReceiptWait", "print_receipts"]
 
+MaxOffline = Annotated[
+    float | None,
+    typer.Option(
+        metavar="S",
+        min=0.0,
+        help="With --receipts: ignore subscribers offline for S seconds or longer; 24 hours by default.",
+    ),
+]
 PARTIAL: Final = {
     "cluster": "not every hub of the cluster has listed its subscribers",
     "restarted": "the hub has just restarted without a complete list, so subscribers may still be reconnecting",
@@ -31,6 +41,12 @@ class ReceiptWait:
     topic: str
     timeout: float
     max_offline: float | None
+
+    @classmethod
+    def from_options(cls, topic: str, receipts: float | None, max_offline: float | None) -> ReceiptWait | None:
+        if receipts is None and max_offline is not None:
+            raise UsageError("--max-offline needs --receipts")
+        return None if receipts is None else cls(topic, receipts, max_offline)
 
     async def check(self, spoke: Spoke) -> None:
         """Check, before anything is published, that the hub supports and allows delivery receipts for the topic. Raise

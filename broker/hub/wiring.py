@@ -35,6 +35,7 @@ from broker.hub.console.health import Health
 from broker.hub.console.history import TopicHistory
 from broker.hub.console.watch import ConsoleWatch
 from broker.hub.data_dir import HubState
+from broker.hub.files import FileSearch
 from broker.hub.gossip.messages import OpenBatch, SwarmMessages
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.gossip.throttle import IngressThrottle
@@ -333,6 +334,7 @@ class HubRouter(Router):
         savings = GossipSavings(sessions, topics, swarms, metrics, clock)
         metrics.registry.register(savings)
         TopicHistory(topics, admission, operations)
+        FileSearch(config.topics, topics, admission, operations, clock)
         health = Health(metrics.registry.collect, not_ready)
         broadcasts = Broadcasts(sessions, self.coverage, swarms, admission, clock, rng)
         self.watch = ConsoleWatch(

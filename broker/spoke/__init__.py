@@ -6,6 +6,7 @@ from broker.spoke.calls.client import Answer, Missing, RollCall
 from broker.spoke.calls.operations import Call
 from broker.spoke.client import Client
 from broker.spoke.direct.manager import Neighbour
+from broker.spoke.files.results import ReceivedFile, SentFile
 from broker.spoke.groups.presence import Will
 from broker.spoke.groups.subscription import GroupSubscription, NamedSubscription
 from broker.spoke.options import SpokeOptions
@@ -28,7 +29,9 @@ __all__ = [
     "Published",
     "Receipt",
     "Receipts",
+    "ReceivedFile",
     "RollCall",
+    "SentFile",
     "Spoke",
     "SpokeOptions",
     "Subscription",

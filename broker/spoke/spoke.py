@@ -23,8 +23,8 @@ from broker.protocol.ticket import Ticket
 from broker.runtime.clock import Clock, SystemClock
 from broker.spoke.api.calling import Calling
 from broker.spoke.api.declaring import Declaring
+from broker.spoke.api.files import Files
 from broker.spoke.api.lifecycle import DEFAULT_LEAVE_TIMEOUT
-from broker.spoke.api.publishing import Publishing
 from broker.spoke.api.serving import Serving
 from broker.spoke.api.subscribing import Subscribing
 from broker.spoke.blocking.methods import SyncAccess
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 __all__ = ["Spoke", "connect"]
 
 
-class Spoke(Declaring, SyncAccess, Calling, Publishing, Subscribing, Serving):
+class Spoke(Declaring, SyncAccess, Calling, Files, Subscribing, Serving):
     """A client of a hub. It offers and calls operations (RPC), and publishes and subscribes to topics.
 
     For a service, create a spoke, declare handlers with :meth:`operation` and :meth:`on`, and await :meth:`run`. For a

@@ -20,6 +20,7 @@ from broker.hub.sessions import Sessions
 from broker.protocol.calls.answering import CallRefused
 from broker.protocol.calls.table import HUB, MAX_QUOTED_LENGTH, CallEnded, CallTable, Effect, SendHubError, SendToPeer
 from broker.protocol.codec import decode, encode, encode_again, request_id_of
+from broker.protocol.files import FileList
 from broker.protocol.liveness import Liveness
 from broker.protocol.registration import Registration
 from broker.protocol.reports.message import RECEIPTS
@@ -96,8 +97,8 @@ class CallRouter(Component):
         grant, refused, denied_probe = session.permissions, self._limits.check_call(session), False
         if not grant.everything:
             operation = detail.get("operationId") if type(detail) is dict else None
-            # Receipts check the right to publish to the topic instead.
-            if type(operation) is str and operation != RECEIPTS and not grant.may("call", operation):
+            # Receipts and files check the rights to the topic instead.
+            if type(operation) is str and not (operation in (RECEIPTS, FileList.TYPE) or grant.may("call", operation)):
                 refused = CallRefused("ACCESS_DENIED", grant.denial("call", operation))
                 # The library sends probes whatever the scopes are, so a denied one is no failure of the program's.
                 if not (denied_probe := PROBE_REQUEST.items() <= detail.items()):

@@ -105,6 +105,13 @@ class Policies:
         configured = self._policy(self._configured, _effective_rule(self._configured, topic), topic)
         return _loosest(*filter(None, (self._rules[rule], configured)))
 
+    def describe(self, topic: str) -> str:
+        """Return a sentence that names the retention rule of a stored topic."""
+        policy = _describe(self.policy_for(topic))
+        if (rule := _effective_rule(self._rules, topic)) is None:
+            return f"{topic} has no rule in topics.retention, so it has the default {policy}"
+        return f'{topic} has the rule "{rule}" = {policy} in topics.retention'
+
     def _policy(self, rules: Rules, rule: str | None, topic: str) -> RetentionPolicy | None:
         if rule is not None:
             return rules[rule]

@@ -15,14 +15,16 @@ from broker.protocol.calls.caller import StrictTimeout, check_target
 from broker.protocol.connect_timeout import CONNECT_TIMEOUT, StepTimeout
 from broker.protocol.groups.policy import Backoff
 from broker.protocol.progress_timeout import ProgressTimeout, time_left
+from broker.runtime.files import StrPath
 from broker.runtime.overridable import overridable
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.api.calling import DEFAULT_TIMEOUT, Calling
+from broker.spoke.api.files import Files
 from broker.spoke.api.lifecycle import Lifecycle
-from broker.spoke.api.publishing import Publishing
 from broker.spoke.api.subscribing import Subscribing
 from broker.spoke.blocking.subscription import BlockingSubscription
 from broker.spoke.calls.client import RollCall
+from broker.spoke.files.results import Progress, ReceivedFile, SentFile
 from broker.spoke.reports.receipts import Receipts
 from broker.spoke.topics.publisher import Published
 from broker.spoke.topics.subscription import Policy, Since, Subscription
@@ -38,7 +40,7 @@ REGISTER_TIMEOUT: Final = 10.0
 """Seconds that ``subscribe`` waits for the hub to register a subscription."""
 
 
-class SyncAccess(Calling, Publishing, Subscribing, Lifecycle):
+class SyncAccess(Calling, Files, Subscribing, Lifecycle):
     """The part of `Spoke` that the blocking methods use, and the attribute that offers them."""
 
     @overridable
@@ -46,8 +48,8 @@ class SyncAccess(Calling, Publishing, Subscribing, Lifecycle):
         """This spoke's blocking methods, for ``def`` handlers, ``def`` routes and other threads.
 
         They are those of `Client`: ``publish``, ``receipts``, ``call``, ``stream``, ``roll_call``, ``subscribe``,
-        ``ack`` and ``wait_connected``. On the spoke's own event loop they raise RuntimeError, and while it is not
-        running they raise Closed.
+        ``send_file``, ``receive_file``, ``ack`` and ``wait_connected``. On the spoke's own event loop they raise
+        RuntimeError, and while it is not running they raise Closed.
         """
         return _SpokeMethods(self)
 
@@ -383,6 +385,47 @@ class Blocking(ABC):
 
         self._run(start, None)
         return started.pop()
+
+    def send_file(self, topic: str, path: StrPath, *, progress: Progress | None = None) -> SentFile:
+        """Publish a file, and wait until the hub has acknowledged it.
+
+        Args:
+            topic: Topic name. Publish nothing else to it.
+            path: The file. It must not change until this method returns.
+            progress: Called in the spoke's thread with the acknowledged bytes and the file's size.
+        Returns:
+            The file's size and hash, and its first and last event for :meth:`receipts`.
+        Raises:
+            Unreachable: There was no connection within 10 s. Nothing was sent.
+            BrokerError: The transfer failed, as for `Spoke.send_file`.
+        """
+        return self._run(lambda spoke, _: spoke.send_file(topic, path, progress=progress), None)
+
+    def receive_file(
+        self,
+        topic: str,
+        path: StrPath,
+        *,
+        until_changed: bool = False,
+        timeout: float | None = None,
+        progress: Progress | None = None,
+    ) -> ReceivedFile:
+        """Replace a path atomically with the newest file of a topic, or wait for the first.
+
+        Args:
+            topic: Topic name.
+            path: The file to create or replace. Its directory must exist.
+            until_changed: Wait for a file that differs from the one at the path, also while none can be had.
+            timeout: Seconds for connecting and receiving together. None waits for the file indefinitely.
+            progress: Called in the spoke's thread with the bytes that have arrived and the file's size.
+        Returns:
+            The file's size, hash and sender, and whether the path has changed.
+        Raises:
+            Unreachable: There was no connection in time.
+            BrokerError: The transfer failed, as for `Spoke.receive_file`.
+        """
+        options: dict[str, Any] = {"until_changed": until_changed, "progress": progress}
+        return self._run(lambda spoke, left: spoke.receive_file(topic, path, timeout=left, **options), timeout)
 
     def ack(self, event: Event, timeout: float | None = 30.0) -> None:
         """Acknowledge a consumer group's event and wait until the hub has stored that; the blocking `Event.ack`.

@@ -229,6 +229,8 @@ class Subscription(Readable):
         """The futures of the :meth:`settle` calls that are waiting until no event is outstanding."""
         self._registering: asyncio.Future[None] | None = None
         self._last_verdict = "complete"
+        self._confirmed: Mapping[SequenceKey, tuple[int, int]] | None = None
+        """If set, the only events that are reported as received. A file's pieces count once it is installed."""
 
     # The interface for programs.
 

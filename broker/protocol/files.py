@@ -1,0 +1,134 @@
+"""The events in which a file is sent, and the search for a topic's newest file.
+
+A file is cut into *pieces* of one size, which are consecutive events of one publisher. Together they are a *transfer*,
+which is *finished* when its last piece has reached the hub. A topic's newest file is the one that finished last.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any, Final, Literal, NamedTuple
+
+from broker.errors import FrameError
+from broker.protocol.messages import Id, Name, Number, Schema, Seq
+from broker.protocol.record import Record
+from broker.protocol.topics.positions import Origin
+
+__all__ = ["MAX_SENDING", "STALL_TIMEOUT", "FileList", "Found", "Piece", "Transfer", "find_transfers"]
+
+STALL_TIMEOUT: Final = 30.0
+"""Seconds without a piece after which an unfinished transfer counts as stalled."""
+MAX_SENDING: Final = 3
+"""The most unfinished transfers of a topic that the hub lists, and that a receiver follows at the same time."""
+MAX_READS: Final = 64
+"""The most events that one search reads. It needs one for each unfinished transfer and each other event."""
+
+
+class Piece(Schema):
+    """An event's payload: up to ``step`` bytes in base64 of the file with this hash and size, from ``offset`` on."""
+
+    TYPE = "piece of a file"
+    sha256: Id
+    size: Number
+    step: Seq
+    offset: Number
+    data: str
+
+    @classmethod
+    def of(cls, detail: Any) -> Piece | None:
+        """Return the piece in an event's payload, or None if it is something else."""
+        with suppress(FrameError):
+            return cls.read(detail)
+        return None
+
+    @property
+    def is_last(self) -> bool:
+        return self.offset + self.step >= self.size
+
+
+class Transfer(Record):
+    """A transfer whose first piece has the sequence number ``first``. The hub has the events from ``oldest`` on."""
+
+    sha256: Id
+    size: Number
+    step: Seq
+    author: Name
+    epoch: Name
+    first: Seq
+    oldest: Seq
+    state: Literal["finished", "sending", "stalled"]
+
+    def seq_at(self, offset: int) -> int:
+        """Return the sequence number of the piece with the byte at ``offset``; beyond the end, that of the last."""
+        return self.first + max(0, min(offset, self.size - 1)) // self.step
+
+
+class FileList(Schema):
+    """The output of the operation ``hub.files``."""
+
+    TYPE = "hub.files"
+    transfers: tuple[Transfer, ...]
+    """The newest file, and the transfers that are being sent or have stalled after it."""
+    is_cut: bool
+    """Whether the search reached events that are gone, or its own limit, before it found a file."""
+    max_bytes: Number
+    """The bytes of events that the topic retains."""
+    max_events: Number
+    """The number of events that the topic retains; 0 for no limit."""
+    retention: str
+    """The settings that limit what the topic retains, for messages."""
+    positions: dict[str, tuple[str, int]] | None = None
+    """Each publisher's epoch and newest sequence number, if the caller asked for them."""
+
+    def with_state(self, state: str) -> list[Transfer]:
+        return [transfer for transfer in self.transfers if transfer.state == state]
+
+    @property
+    def newest(self) -> Transfer | None:
+        return next(iter(self.with_state("finished")), None)
+
+
+class Found(NamedTuple):
+    """An event with its topic index, the seconds since it arrived, and the oldest number that its sequence retains."""
+
+    topic_index: int
+    detail: Any
+    age: float
+    oldest: int
+
+
+def find_transfers(
+    heads: Iterable[tuple[int, Origin]], read: Callable[[Origin], Found | None]
+) -> tuple[list[Transfer], bool]:
+    """Search a topic from its newest event backwards, and return `FileList.transfers` and `FileList.is_cut`.
+
+    Only the last piece of each transfer is read, since it tells where the transfer began.
+
+    Args:
+        heads: The topic index and the origin of each sequence's newest event.
+        read: Returns an event, or None if it is gone.
+    """
+    # Newest first. The index of an event that has not been read is an upper bound.
+    heap = sorted((-index, origin) for index, origin in heads)
+    events: dict[Origin, Found | None] = {}
+    unfinished, finished = list[Transfer](), list[Transfer]()
+    while heap and len(events) < MAX_READS:
+        place, origin = heap[0]
+        found = events[origin] = events.get(origin) or read(origin)
+        if found is None or (finished and found.age >= STALL_TIMEOUT):
+            break
+        if found.topic_index < -place:
+            heapq.heapreplace(heap, (-found.topic_index, origin))
+            continue
+        heapq.heappop(heap)
+        piece = Piece.of(found.detail)
+        first = origin.seq - (0 if piece is None else piece.offset // piece.step)
+        if piece is not None and first > 0:
+            state: Any = "finished" if piece.is_last else "sending" if found.age < STALL_TIMEOUT else "stalled"
+            transfer = Transfer(piece.sha256, piece.size, piece.step, *origin[:2], first, found.oldest, state)
+            (finished if piece.is_last else unfinished).append(transfer)
+        if first > 1 and not finished:
+            heapq.heappush(heap, (place + 1, origin._replace(seq=first - 1)))
+    return [*finished[:1], *unfinished[:MAX_SENDING]], bool(heap) and not finished

@@ -1,0 +1,1 @@
+"""Sends and receives files as ordinary events. protocol/files.py defines the terms."""

@@ -1,0 +1,35 @@
+"""Asks the hub for a topic's files."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from broker.errors import CallError, CallTimeout, OperationNotFound
+from broker.protocol.files import FileList
+from broker.spoke.runtime import SpokeRuntime
+
+__all__ = ["list_files"]
+
+QUERY_TIMEOUT: Final = 30.0
+"""Seconds for one query, which may wait behind a file on a slow link."""
+FIRST_PAUSE, LONGEST_PAUSE = 0.2, 5.0
+
+
+async def list_files(runtime: SpokeRuntime, topic: str, patience: float, **query: Any) -> FileList:
+    """Call ``hub.files``, and try again for ``patience`` seconds while the hub is away or busy."""
+    now = asyncio.get_running_loop().time
+    deadline, pause = now() + patience, FIRST_PAUSE
+    while True:
+        try:
+            output = await runtime.calls.call(
+                FileList.TYPE, {"topic": topic, **query}, timeout=QUERY_TIMEOUT, parent=None
+            )
+            return FileList.read(output)
+        except OperationNotFound:
+            raise OperationNotFound(f"this hub does not support files ({FileList.TYPE}): upgrade the hub") from None
+        except CallError as error:
+            if not (error.retryable or isinstance(error, CallTimeout)) or now() >= deadline:
+                raise
+        await asyncio.sleep(pause * runtime.link.rng.uniform(0.5, 1))
+        pause = min(2 * pause, LONGEST_PAUSE)

@@ -1,0 +1,125 @@
+"""Publishes a file piece by piece."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import os
+import stat
+from base64 import b64encode
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import BinaryIO, Final
+from weakref import WeakValueDictionary
+
+from broker.errors import FileError, UsageError
+from broker.protocol.files import FileList, Piece
+from broker.protocol.progress_timeout import ProgressTimeout
+from broker.runtime.files import describe_error
+from broker.spoke.files.results import Progress, SentFile
+from broker.spoke.files.search import list_files
+from broker.spoke.runtime import SpokeRuntime
+from broker.spoke.topics.publisher import Published
+
+__all__ = ["Sender"]
+
+log = logging.getLogger("broker.spoke")
+
+STEP: Final = 23_040
+"""The bytes in a piece. In base64 it fills a gossip batch of the default size, which members can resend."""
+OVERHEAD: Final = 400
+"""The bytes of a piece's event beside its data and its topic, at most."""
+PIECES_PER_READ: Final = 16
+TIMEOUT: Final = ProgressTimeout(60.0)
+PROGRESS_INTERVAL: Final = 0.1
+
+_locks = WeakValueDictionary[tuple[SpokeRuntime, str], asyncio.Lock]()
+"""Makes a spoke's transfers on one topic take turns, because the pieces of each must be consecutive events."""
+
+
+class Sender:
+    """Sends one file to a topic. ``publish`` is the spoke's own method, so that its middleware applies."""
+
+    def __init__(self, runtime: SpokeRuntime, publish: Callable[..., Awaitable[Published]], topic: str, path: Path):
+        self._runtime, self._publish, self._topic, self._path = runtime, publish, topic, path
+        self._first = self._last = Published("", 0)
+        self._size = self._step = 0
+
+    async def send(self, progress: Progress | None) -> SentFile:
+        async with _locks.setdefault((self._runtime, self._topic), asyncio.Lock()):
+            return await self._send(progress)
+
+    async def _send(self, progress: Progress | None) -> SentFile:
+        with self._open() as file:
+            self._size = os.fstat(file.fileno()).st_size
+            files = await list_files(self._runtime, self._topic, TIMEOUT)
+            self._step = min(STEP, self._runtime.link.max_frame_bytes // 2)  # leaves room for a middleware's headers
+            self._check_fits(files)
+            sha256 = (await asyncio.to_thread(hashlib.file_digest, file, "sha256")).hexdigest()
+            sending = asyncio.create_task(self._send_pieces(file, sha256))
+            try:
+                while progress is not None and not sending.done():
+                    await asyncio.wait([sending], timeout=PROGRESS_INTERVAL)
+                    progress(self._acknowledged(), self._size)
+                await sending
+            finally:
+                sending.cancel()
+        self._check_outcome(await list_files(self._runtime, self._topic, TIMEOUT), sha256)
+        return SentFile(self._size, sha256, self._first, self._last)
+
+    def _open(self) -> BinaryIO:
+        try:
+            if not stat.S_ISREG(self._path.stat().st_mode):
+                raise UsageError(f"{self._path} is not a regular file; send a directory as an archive")
+            return self._path.open("rb")
+        except OSError as error:
+            raise UsageError(f"{self._path} cannot be read: {describe_error(error, self._path)}") from None
+
+    def _check_fits(self, files: FileList) -> None:
+        events = max(1, -(-self._size // self._step))
+        size = self._size * 4 // 3 + events * (OVERHEAD + len(self._topic))
+        if size > files.max_bytes or 0 < files.max_events < events:
+            raise FileError(
+                f"{self._path} was not sent: it needs {size} bytes in {events} events, more than the topic retains\n"
+                f"{files.retention}"
+            )
+
+    async def _send_pieces(self, file: BinaryIO, sha256: str) -> None:
+        size, step, digest = self._size, self._step, hashlib.sha256()
+        file.seek(0)
+        for start in range(0, max(size, 1), step * PIECES_PER_READ):
+            wanted = min(step * PIECES_PER_READ, size - start)
+            digest.update(block := await asyncio.to_thread(file.read, wanted))
+            if len(block) < wanted or (start + wanted == size and digest.hexdigest() != sha256):
+                raise FileError(f"{self._path} changed while it was being sent, so no receiver takes it; send it again")
+            for at in range(0, max(wanted, 1), step):
+                await self._send_piece(Piece(sha256, size, step, start + at, b64encode(block[at : at + step]).decode()))
+
+    async def _send_piece(self, piece: Piece) -> None:
+        # By stream even in a swarm: the hub then compresses the piece, and this uplink carries it once.
+        sent = await self._publish(
+            self._topic, piece.to_json(), carrier="stream", timeout=TIMEOUT, confirm=piece.is_last
+        )
+        if piece.offset and sent != (self._last.epoch, self._last.seq + 1):
+            raise FileError(f"this spoke published something else on {self._topic} while it was sending {self._path}")
+        self._first, self._last = self._first if piece.offset else sent, sent
+
+    def _acknowledged(self) -> int:
+        publication = self._runtime.publisher.publication_of(self._topic, self._last.epoch)
+        pieces = 0 if publication is None else publication.acked + 1 - self._first.seq
+        return max(0, min(pieces * self._step, self._size))
+
+    def _check_outcome(self, files: FileList, sha256: str) -> None:
+        newest = files.newest
+        if newest is not None and newest.sha256 != sha256:
+            raise FileError(
+                f"{newest.author[:10]} sent another file to {self._topic} at the same time. It finished later, so "
+                f"receivers end up with that one and not with {self._path}"
+            )
+        if newest is None or newest.oldest > newest.first:
+            raise FileError(f"{self._path} was sent, but the hub has already deleted a part of it\n{files.retention}")
+        for other in files.with_state("sending"):
+            if other.sha256 != sha256:
+                message = "%s: %s is sending another file, which will replace %s if it finishes"
+                log.warning(message, self._topic, other.author[:10], self._path)
