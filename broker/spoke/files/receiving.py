@@ -99,10 +99,10 @@ class Receiver:
         while True:
             files = await self._list_files()
             newest, sending = files.newest, files.with_state("sending")
-            changed |= await self._install(files)
-            is_current = newest is not None and newest.sha256 == self._target.sha256
             if not changed:
                 awaited |= {one.sha256 for one in sending}
+            changed |= await self._install(files)
+            is_current = newest is not None and newest.sha256 == self._target.sha256
             # A transfer that ran beside the installed one will replace it. One that began later need not be waited for.
             is_final = changed if until_changed else not any(one.sha256 in awaited for one in sending)
             wanted = sending or ([] if newest is None or is_current else [newest])

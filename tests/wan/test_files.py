@@ -1,0 +1,77 @@
+"""A file is broadcast to a fleet over the emulated wide-area network."""
+
+import asyncio
+import json
+import os
+import sys
+
+import pytest
+
+from broker.lab.deployment import Deployment
+from broker.lab.wan import HUB, address, spoke_hosts
+from tests import releases
+from tests.rig import until
+from tests.wan import file_receivers
+from tests.wan.file_receivers import TOPIC
+from tests.wan.test_broadcast import until as until_awaited
+
+pytestmark = pytest.mark.system
+
+SIZE = 4_000_000
+SAVED = 'broker_swarm_compression_saved_bytes_total{direction="out"}'
+
+
+@pytest.mark.timeout(1200)  # the first run on a machine builds the release
+async def test_a_slow_a_late_a_killed_and_an_older_member_get_every_byte(tmp_path):
+    release = await asyncio.to_thread(releases.environment, "76e1512")
+    slow, late, killed, older, *healthy = hosts = spoke_hosts(14)
+
+    def start(*hosts, env=None):
+        command = [sys.executable, "-P", file_receivers.__file__, *map(address, hosts)]
+        return lab.wan.namespace.start(command, log="receivers", env=env)
+
+    async def send(receivers):
+        (tmp_path / "firmware").write_bytes(os.urandom(SIZE))
+        done = await lab.run_broker("send", "@ticket", TOPIC, "firmware", "--receipts", "120", timeout=150)
+        assert (done.returncode, done.stderr) == (0, ""), done.stdout + lab.read_log("receivers")
+        assert json.loads(done.stdout.splitlines()[-1])["counts"]["received"] >= receivers
+
+    def have_it(hosts):
+        paths = [tmp_path / address(host) for host in hosts]
+        return all(path.exists() and path.read_bytes() == (tmp_path / "firmware").read_bytes() for path in paths)
+
+    async def are_subscribed():
+        topics = await lab.run_broker("ls", "@ticket", "spokes", "--json")
+        return topics.stdout.count(TOPIC) == len(hosts) - 1
+
+    async with Deployment(tmp_path) as lab:
+        lab.wan.configure(HUB, up_mbit=30)
+        lab.wan.configure(slow, down_mbit=2)
+        await lab.start_hub("--data", "data", config="[topics]\nuplink_bytes = 3750000\n")
+        start(slow, *healthy)
+        victim, old = start(killed), start(older, env=release)
+        await until_awaited(are_subscribed)
+        meter = lab.wan.meter()
+        sending = asyncio.create_task(send(len(hosts) - 1))
+
+        parts = tmp_path / f".{address(killed)}.parts"
+        await until(lambda: any(part.stat().st_size > SIZE // 2 for part in parts.iterdir()), 90)
+        victim.kill()
+        victim.wait()
+        assert not have_it([killed])
+        resumed = lab.wan.meter()
+        start(killed)
+        await sending
+        start(late)
+        await until(lambda: have_it([late, older]), 90)
+        assert have_it(hosts)
+        assert await asyncio.to_thread(old.wait, 30) == 0, lab.read_log("receivers")
+        assert resumed(killed).received_bytes < 1.2 * SIZE  # the whole file would be 1.4 times its size
+        assert sorted(meter(HUB).bytes_to[host] for host in healthy)[len(healthy) // 2] < SIZE
+        assert (await lab.metrics(SAVED))[SAVED] == 0
+
+        lab.wan.configure(slow, down_mbit=100)
+        (tmp_path / "firmware").write_bytes(os.urandom(SIZE))
+        assert (await lab.run_broker("send", "@ticket", TOPIC, "firmware", timeout=90)).returncode == 0
+        await until(lambda: have_it(set(hosts) - {older}), 90)
+        assert (await lab.metrics(SAVED))[SAVED] > SIZE / 10
