@@ -20,6 +20,7 @@ from benchmarks import fleet, fleet_plot, selection
 from benchmarks.build import check_same_build, warn_of_development_build
 from benchmarks.console import measure as measure_console
 from benchmarks.delivery import describe_errors
+from benchmarks.files import measure as measure_files
 from benchmarks.fleet_rows import BASIC_ROWS, ROWS
 from benchmarks.many import measure as many
 from benchmarks.ordinary import measure as ordinary
@@ -44,7 +45,7 @@ FLEET_DEFAULTS = {
 }
 """The default rows, subscriber counts and systems of the fleet benchmarks. Without counts, each row has its own."""
 ALWAYS_SAVED = (HEADLINE, "thousand", "sweep")
-VERIFIED = (*TITLES, "many", "fleet", "thousand")
+VERIFIED = (*TITLES, "many", "fleet", "thousand", "files")
 """The results whose delivery errors fail the run."""
 LOG_TAIL_CHARS = 6_000
 log = partial(print, file=sys.stderr, flush=True)
@@ -120,7 +121,11 @@ def main(
         ),
     ] = "",
     fleet_systems: Annotated[
-        str, typer.Option(help="Systems of fleet (default: ours,stream,nats) or of thousand and sweep (default: ours).")
+        str,
+        typer.Option(
+            help="Systems of fleet (default: ours,stream,nats) or of thousand and sweep "
+            f"({', '.join(thousand.SYSTEMS)}; default: ours)."
+        ),
     ] = "",
     fleet_subscribers: Annotated[
         str,
@@ -202,6 +207,8 @@ def main(
                 asyncio.run(many.measure(case, count, scale, directory, emit))
             if "console" in chosen:
                 asyncio.run(measure_console(spokes or 1_000, rounds, emit))
+            if "files" in chosen:
+                asyncio.run(measure_files(rounds, scale, directory, emit))
             if "instructions" in chosen:
                 command = [*KILL_WITH_PARENT, sys.executable, "-m", "benchmarks.work"]
                 subprocess.run(command, stdout=sys.stderr, check=True)

@@ -1,8 +1,12 @@
-"""The fleet process of core NATS: the same publishing and recording as for our spokes, with nats-py as the client."""
+"""The fleet process of core NATS: the same publishing and recording as for our spokes, with nats-py as the client.
+
+The clients compress each message, because our hub does that for its swarms.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import zlib
 from typing import Any
 from urllib.parse import ParseResult
 
@@ -38,7 +42,7 @@ class NatsWorker(FleetWorker):
 
     async def open_client(self, host: int, address: str, settings: dict[str, Any]) -> None:
         async def on_message(message: Msg) -> None:
-            self.inboxes[host].record(message.subject, orjson.loads(message.data))
+            self.inboxes[host].record(message.subject, orjson.loads(zlib.decompress(message.data)))
 
         client = self._clients[host] = Client()
         client._transport = BoundTransport(address)
@@ -51,7 +55,7 @@ class NatsWorker(FleetWorker):
         await self._clients.pop(host).close()
 
     async def send(self, host: int, topic: str, detail: dict[str, Any], options: dict[str, Any]) -> None:
-        await self._clients[host].publish(topic, orjson.dumps(detail))
+        await self._clients[host].publish(topic, zlib.compress(orjson.dumps(detail)))
 
     async def flush_client(self, host: int, timeout: float) -> None:
         await self._clients[host].flush(round(timeout))

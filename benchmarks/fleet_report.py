@@ -12,7 +12,13 @@ from benchmarks.table import Table, format_ratio
 __all__ = ["COLUMNS", "NAMES", "all_delivered", "describe_delivery", "format_seconds", "label", "rows", "tables"]
 
 COLUMNS = ("row", "subscribers", "system", "seconds", "× NATS", "hub MB", "copies", "× NATS", "delivery")
-NAMES = {"ours": "ours", "stream": "ours, stream", "nats": "core NATS", "before": "the other checkout"}
+NAMES = {
+    "ours": "ours",
+    "uncompressed": "ours, uncompressed",
+    "stream": "ours, stream",
+    "nats": "core NATS",
+    "before": "the other checkout",
+}
 NETWORK_COLUMNS = (
     *("Scenario", "Subscribers", "System", "Slowest delivery, s", "p99, s", "× stream", "× one hub"),
     *("Copies from hubs", "Copies on a line: down; up", "Delivery"),

@@ -13,7 +13,7 @@ from typing import Any
 
 import psutil
 
-from benchmarks import build, console, fleet_report
+from benchmarks import build, console, files, fleet_report
 from benchmarks.delivery import ERRORS
 from benchmarks.many import report as many_report
 from benchmarks.ordinary import report as ordinary_report
@@ -127,7 +127,11 @@ def markdown(figures: Figures) -> str:
         "",
     ]
     tables = [*ordinary_report.tables(figures), *many_report.tables(figures), *fleet_report.tables(figures)]
-    tables += [*thousand_report.tables(figures), Table("Summary", COLUMNS, summary_rows(figures))]
+    tables += [
+        *thousand_report.tables(figures),
+        *files.tables(figures),
+        Table("Summary", COLUMNS, summary_rows(figures)),
+    ]
     return "\n".join([*lines, *(table.markdown() for table in tables)])
 
 

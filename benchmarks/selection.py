@@ -13,8 +13,8 @@ HEADLINE = "headline"
 """The run that gives the figures of the README: the ordinary rows, many and a shortened fleet."""
 MANY = ("many-websocket", "many-iroh")
 DEFAULT = ("ordinary", "many", "native", "cost", "scrape", "store", "transports", "console", "instructions", "fleet")
-ON_REQUEST = (HEADLINE, "gossip", "thousand", "sweep")
-"""gossip builds a Rust program, thousand needs 4 GB, and sweep overwrites a picture in the documentation."""
+ON_REQUEST = (HEADLINE, "gossip", "thousand", "sweep", "files")
+"""gossip builds a Rust program, thousand needs 4 GB, sweep overwrites a picture, and files writes gigabytes."""
 TUNED = ("native", "cost", "scrape", "store", "transports", "gossip")
 SYSTEMS = (*VARIANTS, *PEERS)
 SYSTEM_ALIASES = {

@@ -14,6 +14,7 @@ from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+from benchmarks.ordinary.client import random_text
 from benchmarks.processes import WorkerIO
 from broker import SpokeOptions, connect
 from broker.spoke import Subscription
@@ -35,7 +36,7 @@ async def publisher(job: dict[str, Any], io: WorkerIO) -> None:
         async def broadcast() -> None:
             for number in itertools.count():
                 sent.append(time.monotonic())
-                await spoke.publish(TOPIC, {"id": number, "text": "x" * 200})
+                await spoke.publish(TOPIC, {"id": number, "text": random_text(number, 200)})
                 await asyncio.sleep(sent[0] + len(sent) * job["interval"] - time.monotonic())
 
         async def on_request(request: dict[str, Any]) -> dict[str, Any]:

@@ -2,19 +2,39 @@
 
 from __future__ import annotations
 
+import base64
+import random
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any, ClassVar, NamedTuple
 
-__all__ = ["BATCH", "OPERATION", "Address", "Client", "Handler", "Message", "Sink", "flat_message", "order_message"]
+__all__ = [
+    "BATCH",
+    "OPERATION",
+    "Address",
+    "Client",
+    "Handler",
+    "Message",
+    "Sink",
+    "flat_message",
+    "order_message",
+    "random_text",
+]
 
 BATCH = 100
 """The messages in one read or pipeline of a client that leaves batching to the program."""
 OPERATION = "order.check"
+RANDOM_TEXT = base64.b64encode(random.Random(0).randbytes(192 << 10)).decode()
 
 Message = dict[str, Any]
 Sink = Callable[[Message], None]
 Handler = Callable[[Message], Awaitable[None]]
+
+
+def random_text(id: int, size: int) -> str:
+    """Return text that differs from that of nearby ids. A hub would compress one repeated letter to almost nothing."""
+    start = id * size % (len(RANDOM_TEXT) - size)
+    return RANDOM_TEXT[start : start + size]
 
 
 def order_message(id: int, padding: int = 0) -> Message:
@@ -28,13 +48,13 @@ def order_message(id: int, padding: int = 0) -> Message:
         "amount": 74.5,
         "lines": [{"article": "lamp-7", "count": 1, "each": 49.5}, {"article": "bulb-2", "count": 5, "each": 5.0}],
         "country": "Portugal",
-        "comment": "x" * padding,
+        "comment": random_text(id, padding) if padding else "",
     }
 
 
 def flat_message(id: int, padding: int = 0) -> Message:
     """Return a message whose JSON has about 256 bytes plus ``padding``, and is cheap to decode."""
-    return {"id": id, "text": "x" * (236 + padding)}
+    return {"id": id, "text": random_text(id, 236 + padding)}
 
 
 class Address(NamedTuple):

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+import sys
 from collections import Counter
 from collections.abc import Collection
 from contextlib import AsyncExitStack
+from pathlib import Path
 
-from benchmarks.fleet import LINGER_SECONDS, TOPIC, Figure, collect, count_errors, environment, hub_config
+from benchmarks.fleet import LINGER_SECONDS, TOPIC, Case, Figure, collect, count_errors, environment, hub_config
 from benchmarks.fleet_rows import BURST
 from benchmarks.thousand.lockstep import POLL_SECONDS, Lockstep, address
 from broker.lab.deployment import BROKER, HUB_PORT, SPOKE_WORKER
@@ -22,17 +24,22 @@ HUB_SLOT, PUBLISHER_SLOT, FIRST_FLEET_SLOT = range(3)
 PROCESS_SUBSCRIBERS = 250
 CONNECTS_PER_SECOND = 110
 DEADLINE_SECONDS = 60
+DEADLINE_SECONDS_PER_MB = 10
 RECONNECT_POLL_SECONDS = 0.5
 SETTLE_SECONDS = 15
 """The time after the last reconnect in which a lost link still counts against the restart."""
+WORKERS = {row: (sys.executable, "-P", str(Path(__file__).with_name(f"{row}_worker.py"))) for row in ("json", "file")}
+"""The commands of the fleets that do not publish random text, by row."""
+UNCOMPRESSED = (sys.executable, "-m", "benchmarks.uncompressed_hub")
 
 
 class LockstepDeployment:
     """The processes of one run. All its times are on the shared clock."""
 
-    def __init__(self, network: Lockstep, cleanup: AsyncExitStack, system: str, subscribers: int) -> None:
-        self._network, self._cleanup, self._system = network, cleanup, system
-        self._hosts = list(range(FIRST_SPOKE, FIRST_SPOKE + subscribers))
+    def __init__(self, network: Lockstep, cleanup: AsyncExitStack, case: Case) -> None:
+        self._network, self._cleanup, self._system = network, cleanup, case.system
+        self._worker = WORKERS.get(case.row, SPOKE_WORKER)
+        self._hosts = list(range(FIRST_SPOKE, FIRST_SPOKE + case.subscribers))
         self._fleets: dict[Fleet, list[int]] = {}
         self._ticket = network.namespace.directory / "ticket"
         for number in (HUB, PUBLISHER):
@@ -63,8 +70,9 @@ class LockstepDeployment:
     async def broadcast(self, events: int, size: int) -> Figure:
         """Publish a burst, and verify what every subscriber that has not vanished receives."""
         payload = events * size * len(self._hosts)
+        deadline = max(DEADLINE_SECONDS, DEADLINE_SECONDS_PER_MB * events * size / 1e6)
         # Streams need 0.45 s for each MB, and so several minutes for a large fleet.
-        deadline = DEADLINE_SECONDS + (payload / 1e6 if self._system == "stream" else 0)
+        deadline += payload / 1e6 if self._system == "stream" else 0
         counts, meters = _totals(await self._reports()), self._meters()
         burst = await self._publisher.publish(TOPIC, count=events, size=size, flush=False)
         await asyncio.gather(
@@ -115,7 +123,8 @@ class LockstepDeployment:
         self._ticket.with_name("hub.toml").write_text(hub_config(self._system))
         flags = f"--open --config hub.toml --data data --ticket-file ticket --http off --bind {address(HUB)}:{HUB_PORT}"
         env = environment(self._system) | network.enrol(HUB_SLOT, 1)
-        self._hub = network.namespace.start([*BROKER, "hub", *flags.split()], log="hub", env=env)
+        broker = UNCOMPRESSED if self._system == "uncompressed" else BROKER
+        self._hub = network.namespace.start([*broker, "hub", *flags.split()], log="hub", env=env)
         network.watched[self._hub] = "hub"
         while not self._ticket.exists():
             await self._pause(began, "start")
@@ -127,7 +136,7 @@ class LockstepDeployment:
 
     async def _start_fleet(self, slot: int, spokes: int) -> Fleet:
         ticket, env = self._ticket.read_text().strip(), environment(self._system) | self._network.enrol(slot, spokes)
-        fleet = await Fleet.start(self._network.namespace, SPOKE_WORKER, lambda: (ticket, {}), env)
+        fleet = await Fleet.start(self._network.namespace, self._worker, lambda: (ticket, {}), env)
         self._cleanup.push_async_callback(fleet.kill)
         self._network.watched[fleet.process] = "fleet"
         return fleet

@@ -19,17 +19,19 @@ from benchmarks.thousand.lockstep import Lockstep
 from broker.lab.namespace import Namespace
 from broker.lab.wan import check_requirements
 
-__all__ = ["ROWS", "check", "measure", "summarise"]
+__all__ = ["ROWS", "SYSTEMS", "check", "measure", "summarise"]
 
 ROWS = {
     "warm": BURST._replace(subscribers=1_000),
     "restart": BURST._replace(subscribers=1_000, events=10),
     "cold": BURST._replace(subscribers=1_000, warm_up=False),
     "vanish": BURST._replace(events=62),
+    "json": BURST._replace(subscribers=1_000),
+    "file": BURST._replace(events=1, size=20_000_000, warm_up=False),
 }
-FLEETS = (("warm", "restart"), ("cold",), ("vanish",))
+FLEETS = (("warm", "restart"), ("cold",), ("vanish",), ("json",), ("file",))
 """The rows that share a fleet. A timed burst is the first of its fleet, since used connections are faster."""
-SYSTEMS = ("ours", "stream", "before")
+SYSTEMS = ("ours", "uncompressed", "stream", "before")
 MAX_SUBSCRIBERS = 10_000
 VANISHING_SHARE = 0.1
 WARM_UP_BYTES = 100
@@ -75,7 +77,7 @@ async def _run(
         directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(dir=parent)))
         network = Lockstep(cleanup.enter_context(closing(Namespace(directory))))
         watching = group.create_task(network.watch())
-        lab = LockstepDeployment(network, cleanup, cases[0].system, cases[0].subscribers)
+        lab = LockstepDeployment(network, cleanup, cases[0])
         await lab.connect()
         await network.sleep(COLD_IDLE_SECONDS)
         untimed = [await lab.broadcast(1, WARM_UP_BYTES)] if ROWS[cases[0].row].warm_up else []

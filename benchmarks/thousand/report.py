@@ -1,36 +1,52 @@
-"""The results of the benchmark ``thousand`` as a table."""
+"""The results of the benchmark ``thousand`` as tables, one for each kind of payload."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
 from benchmarks.fleet_report import NAMES, Figure, describe_delivery, format_seconds
-from benchmarks.table import Table
+from benchmarks.fleet_rows import BURST
+from benchmarks.table import Table, format_ratio
+from broker.lab.wan import BYTES_PER_MBIT
 
 __all__ = ["tables"]
 
-COLUMNS = (
-    *("Row", "Subscribers", "System", "Seconds", "Hub MB", "Hub CPU, s", "Copies downloaded"),
-    *("Disconnects, worst run", "Neighbours lost; at the end", "Delivery"),
-)
+PAYLOADS = {"": "random text", "json": "compressible JSON", "file": "a random file"}
+"""The payload by row. The rows that are not named have the first."""
 
 
 def tables(figures: Sequence[Figure]) -> Iterator[Table]:
-    """Yield the table of the benchmark, if it has run."""
-    if rows := [_row(one) for one in figures if one["figure"] == "thousand"]:
-        yield Table("Broadcast on the shared clock", COLUMNS, rows)
+    """Yield a table for each kind of payload that has run."""
+    results = [one for one in figures if one["figure"] == "thousand"]
+    for payload in PAYLOADS.values():
+        alike = [one for one in results if PAYLOADS.get(one["row"], PAYLOADS[""]) == payload]
+        if rows := [_cells(one, alike) for one in alike]:
+            yield Table(f"Broadcast of {payload} on the shared clock", [*rows[0]], [[*row.values()] for row in rows])
 
 
-def _row(figure: Figure) -> tuple[str, ...]:
-    return (
-        figure["row"],
-        f"{figure['subscribers']:,}",
-        NAMES[figure["system"]],
-        format_seconds(figure, digits=2),
-        f"{figure['hub_bytes'] / 1e6:.1f}",
-        f"{figure['hub_cpu']:.1f}",
-        str(figure.get("copies_down", "")),
-        f"{max(figure['disconnects_turns']):,}",
-        f"{figure['neighbours_lost']:,.0f}; {figure['neighbours']:,.0f}",
-        describe_delivery(figure),
-    )
+def _cells(figure: Figure, results: Sequence[Figure]) -> dict[str, str]:
+    seconds, payload = figure["seconds"], figure["events"] * figure["size"]
+    cells = {
+        "Row": figure["row"],
+        "Subscribers": f"{figure['subscribers']:,}",
+        "System": NAMES[figure["system"]],
+        "Seconds": format_seconds(figure, digits=2),
+        "Hub MB": f"{figure['hub_bytes'] / 1e6:.1f}",
+    }
+    if plain := {
+        (one["row"], one["subscribers"]): one["seconds"] for one in results if one["system"] == "uncompressed"
+    }:
+        baseline = plain.get((figure["row"], figure["subscribers"]))
+        cells["Time, × uncompressed"] = format_ratio(seconds, baseline) if seconds and baseline else ""
+    if figure["row"] == "file":
+        bound = figure["subscribers"] * payload / (BURST.hub_mbit * BYTES_PER_MBIT)
+        cells["Copies from the hub"] = format_ratio(figure["hub_bytes"], payload)
+        cells["Least time by stream, s"] = f"{bound:.1f}"
+        cells["Speed, × that bound"] = format_ratio(bound, seconds or 0)
+    return cells | {
+        "Hub CPU, s": f"{figure['hub_cpu']:.1f}",
+        "Copies downloaded": str(figure.get("copies_down", "")),
+        "Disconnects, worst run": f"{max(figure['disconnects_turns']):,}",
+        "Neighbours lost; at the end": f"{figure['neighbours_lost']:,.0f}; {figure['neighbours']:,.0f}",
+        "Delivery": describe_delivery(figure),
+    }

@@ -2,13 +2,16 @@
 
 import subprocess
 import sys
+import zlib
 from pathlib import Path
 
+import orjson
 import pytest
 
 from benchmarks import fleet, fleet_report
 from benchmarks.delivery import describe_errors
 from benchmarks.thousand import measure as thousand
+from benchmarks.thousand.json_worker import catalogue
 from broker.lab.fleet import FleetDelivery, FleetSubscriberReport
 from broker.runtime.loop import GC_THRESHOLD
 
@@ -77,6 +80,12 @@ def test_one_restart_from_which_a_spoke_does_not_return_fails_the_benchmark():
     turns = [{"seconds": seconds, "missing": 0} for seconds in (5, None, 7)]
     summary = thousand.summarise(plan, fleet.Case("restart", 1_000, "ours"), turns)
     assert (summary["seconds"], describe_errors(summary)) == (7, "1 of 3 runs unfinished")
+
+
+def test_the_catalogue_has_the_size_asked_for_and_compresses_like_varied_records():
+    text = b"".join(map(orjson.dumps, catalogue(8, 4_000)))
+    assert len(text) == pytest.approx(32_000, rel=0.03)
+    assert 4 < len(text) / len(zlib.compress(text)) < 6
 
 
 @pytest.mark.slow

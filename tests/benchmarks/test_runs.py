@@ -75,6 +75,13 @@ def test_many_clients_come_back_and_miss_nothing():
     assert "| Measurement | 6 over WebSocket |" in tables
 
 
+def test_the_peak_memory_of_sending_and_receiving_a_file_is_measured():
+    (small, large), tables = run("files", "--scale", "0.002")
+    assert (small["size"], large["size"]) == (100_000, 1_000_000)
+    assert all(20 < large[f"{role}_mib"] < 200 for role in ("send", "waiting", "late"))
+    assert "| Command | MiB for 0.1 MB | MiB for 1 MB | Ratio |" in tables
+
+
 def is_alive(process):
     with suppress(psutil.NoSuchProcess):
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE

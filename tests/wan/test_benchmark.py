@@ -29,9 +29,10 @@ async def test_every_system_delivers_a_small_burst(tmp_path, monkeypatch):
         ("nats", "first"),
     ]
     assert fleet_report.all_delivered(figures)
-    for figure in figures[2:]:
-        assert figure["hub_copies"] >= 5
-        assert figure["seconds"] >= 5 * figure["events"] * figure["size"] * 8 / (BURST.hub_mbit * 1e6)
+    for figure, copies in zip(figures[2:], (5, 5 * 0.75), strict=True):  # the clients of NATS compress
+        assert figure["hub_copies"] >= copies
+        assert figure["seconds"] >= copies * figure["events"] * figure["size"] * 8 / (BURST.hub_mbit * 1e6)
+    assert figures[3]["hub_copies"] < 5
 
 
 async def test_a_burst_and_a_restart_are_measured_on_the_shared_clock(tmp_path, monkeypatch):
@@ -48,6 +49,18 @@ async def test_a_burst_and_a_restart_are_measured_on_the_shared_clock(tmp_path, 
     payload = 3 * warm["events"] * warm["size"]
     assert warm["hub_bytes"] >= payload
     assert warm["seconds"] >= payload * 8 / (BURST.hub_mbit * 1e6)
+
+
+async def test_json_is_measured_with_and_without_compression_and_a_file_arrives(tmp_path, monkeypatch):
+    monkeypatch.setattr(thousand, "IDLE_SECONDS", 2)
+    figures = []
+    for row, systems, scale in (("json", ["ours", "uncompressed"], 1), ("file", ["ours"], 0.002)):
+        await thousand.measure(fleet.Plan("thousand", [row], [20], systems, 1, scale), tmp_path, figures.append, print)
+    assert [describe_errors(one) for one in figures] == ["", "", ""]
+    compressed, uncompressed, file = (one["copies_down"] for one in figures)
+    assert compressed < 0.7 < 1 < min(uncompressed, file)
+    tables = report.markdown([report.machine(), *figures])
+    assert [title in tables for title in ("random text", "compressible JSON", "a random file")] == [False, True, True]
 
 
 def test_a_site_has_one_public_address_and_admits_only_replies(tmp_path):
