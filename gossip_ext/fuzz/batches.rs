@@ -3,8 +3,8 @@
 //! to `iroh`.
 //!
 //! An input is a byte of flags, a byte for the first sequence number, and then the part of the batch after its topic
-//! or, with the first flag, the whole batch. `tests/fuzz` uses the same layout to replay the corpus through the built
-//! extension.
+//! or, with the first flag, the whole message, which may be compressed. `tests/fuzz` uses the same layout to replay the
+//! corpus through the built extension.
 
 #![no_main]
 #![allow(dead_code, unused_imports)] // some items are used only by the library
@@ -12,15 +12,18 @@
 #[path = "../src/wire"]
 mod wire {
     pub mod batch;
+    pub mod compress;
     pub mod event;
     pub mod verify;
 }
 
 use std::sync::LazyLock;
 
+use bytes::Bytes;
 use iroh::{PublicKey, SecretKey};
 use serde_json::Value;
 use wire::batch::{CONTEXT, MAX_SEQ, format_epoch};
+use wire::compress::{compress, decompress};
 use wire::event;
 use wire::verify::{Item, open, template};
 
@@ -29,6 +32,7 @@ const EPOCH: u64 = 0x0123_4567_89ab_cdef;
 const RAW: u8 = 1;
 const HEAD: u8 = 2;
 const LATE: u8 = 4;
+const LIMIT: usize = 4_096;
 
 static SECRET: LazyLock<SecretKey> = LazyLock::new(|| SecretKey::from_bytes(&[1; 32]));
 static PUBLISHER: LazyLock<PublicKey> = LazyLock::new(|| SECRET.public());
@@ -40,6 +44,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     if flags & RAW != 0 {
         // These bytes are unsigned, so they must be rejected.
         assert!(open(TOPIC, rest).is_err());
+        assert_bounded_and_reversible(&Bytes::copy_from_slice(rest));
         return;
     }
     let first = match flags & LATE {
@@ -84,6 +89,18 @@ fn signed(head: bool, first: u64, rest: &[u8]) -> Vec<u8> {
     let signature = SECRET.sign(&out);
     out.extend(signature.to_bytes());
     out.split_off(CONTEXT.len())
+}
+
+/// Asserts that a message decompresses to no more than the limit, and that compressing it loses nothing.
+fn assert_bounded_and_reversible(message: &Bytes) {
+    if let Ok(content) = decompress(message, LIMIT) {
+        assert!(content.len() <= LIMIT || content == message);
+    }
+    if let Some(compressed) = compress(message) {
+        assert!(compressed.len() < message.len());
+        assert_eq!(decompress(&compressed, message.len()).as_ref(), Ok(message));
+        assert!(decompress(&compressed, message.len() - 1).is_err());
+    }
 }
 
 /// Asserts that, within a valid JSON list, the detail is exactly one value and the tail exactly one object.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import groupby
 from typing import Any
 
 from broker import _gossip_ext as ext
@@ -65,6 +66,15 @@ def events(author: str, first: int, count: int, detail: Any = "x") -> list[bytes
 def reference_to(frame: bytes) -> Frame:
     """Return the size and hash by which a batch refers to an event that it does not hold."""
     return len(frame), ext.event_hash(frame)
+
+
+def compressed(message: bytes, size: int | None = None) -> bytes:
+    """Build a compressed message that states this ``size``, with a Zstandard block for each run of equal bytes."""
+    frame = b"\x28\xb5\x2f\xfd\x00\x38"  # the magic number, no flags, and a window of 128 KiB
+    for byte, run in groupby(message):
+        frame += (len(list(run)) << 3 | 2).to_bytes(3, "little") + bytes([byte])
+    last_block = b"\x01\x00\x00"
+    return b"\x01\x03" + (len(message) if size is None else size).to_bytes(4, "big") + frame + last_block
 
 
 def publish(node: Node, swarm: ext.Swarm, first: int, frames: Sequence[bytes]) -> None:

@@ -14,6 +14,7 @@ import pytest
 
 from broker import _gossip_ext as ext
 from broker.hub.gossip.metrics import SwarmTotals
+from broker.monitoring.swarms import BAD_BATCH_REASONS
 from tests.ext.pair import Node, node, wait_until
 from tests.ext.swarms import ID, introduce_peers, join
 from tests.ext.test_batches import AUTHOR, EPOCH, OTHER, TOPIC, Event, batch, publication, raw, signed, templated, u
@@ -69,8 +70,7 @@ def assert_rejected(a: Node, at_a: ext.Swarm, forger: ext.Swarm, message: bytes,
     forger.relay(message)
     wait_until(lambda: at_a.counters()[counter] == before[counter] + 1)
     after = at_a.counters()
-    bad = ("malformed", "wrong_topic", "bad_signature", "not_allowed", "bad_chain", "stale", "over_rate")
-    assert {name for name in bad if after[name] != before[name]} == {counter}
+    assert {name for name in BAD_BATCH_REASONS if after[name] != before[name]} == {counter}
     assert (after["batches_in"], delivered(a, at_a)) == (before["batches_in"], had)
 
 

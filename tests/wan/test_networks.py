@@ -18,7 +18,7 @@ async def run(directory, *rows, scale=1.0):
 
 async def test_the_line_of_a_shop_with_six_devices_carries_about_one_copy(tmp_path):
     (shops,) = await run(tmp_path, "shops")
-    assert 1 <= shops["copies_down"] <= 2
+    assert 0.75 <= shops["copies_down"] <= 2, "the padding is random base64, which compresses to three quarters"
     assert shops["copies_up"] <= 1
 
 

@@ -101,7 +101,8 @@ TOPICS: Final = Board(
                 unit="Bps",
                 width=12,
                 queries={"delivered by gossip": sum_rate(GOSSIP_BYTES), "sent by hubs": sum_rate(SWARM_BYTES)},
-                text="Without gossip, the hubs would have sent all delivered bytes. The difference is the saving.",
+                text="Without gossip, the hubs would have sent all delivered bytes. The difference is the saving,"
+                " which includes that of compression.",
             ),
             Panel(
                 title="Saved by topic",
@@ -139,8 +140,12 @@ TOPICS: Final = Board(
             Panel(
                 title="Gossip bytes",
                 unit="Bps",
-                queries={"{{direction}}": _at_hubs("broker_gossip_message_bytes_total", "direction")},
-                text="All gossip messages of the hubs, including those that they forward.",
+                queries={
+                    "{{direction}}": _at_hubs("broker_gossip_message_bytes_total", "direction"),
+                    "saved by compression": sum_rate('broker_swarm_compression_saved_bytes_total{direction="out"}'),
+                },
+                text="All gossip messages of the hubs, including those that they forward. The saving counts each"
+                " message once, however many neighbours get it.",
             ),
             Panel(
                 title="Bad batches",

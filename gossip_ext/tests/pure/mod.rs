@@ -4,6 +4,7 @@
 mod check;
 
 mod chains;
+mod compression;
 mod faults;
 mod frames;
 mod pacing;

@@ -43,6 +43,7 @@ EXTENSION = {
 SWARMS = {
     *("broker_swarms", "broker_swarm_neighbours", "broker_swarm_batches", "broker_swarm_events", "broker_swarm_bytes"),
     *("broker_swarm_bad_batches", "broker_swarm_lagged", "broker_swarm_repairs"),
+    "broker_swarm_compression_saved_bytes",
 }
 PROCESS = {
     *("broker_build_info", "broker_loop_lag_seconds", "broker_border_batch_items"),

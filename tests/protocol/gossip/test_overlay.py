@@ -8,6 +8,7 @@ from broker.protocol.gossip import overlay
 from broker.protocol.gossip.overlay import (
     ANSWER_TIMEOUT,
     CLAIM_PAUSE,
+    DISCONNECT_GRACE,
     INVITATIONS_PER_TURN,
     LINK_TIMEOUT,
     MIGRATION_TIMEOUT,
@@ -41,8 +42,8 @@ class Swarm:
             self.join(*range(count))
             self.run(STREAM_OVERLAP)
 
-    def admit(self, peer, *, subscribes=True, version=3, node=None, site=""):
-        self.one.admit(Member(peer, node or str(peer), subscribes, version, site), self.now)
+    def admit(self, peer, *, subscribes=True, version=3, node=None, site="", **more):
+        self.one.admit(Member(peer, node or str(peer), subscribes, version, site, **more), self.now)
         self.run()
 
     def report(self, peer, joined=False, generation=None, **more):
@@ -321,6 +322,42 @@ def test_a_publisher_is_in_reserve_with_live_contacts_until_gossip_is_asked_for(
     swarm.one.on_subscribed(9, swarm.now)
     swarm.run(STREAM_OVERLAP)
     assert 9 in swarm.stopped
+
+
+# -- compression
+
+
+@pytest.mark.parametrize(
+    ("version", "joined", "dismiss", "grace"),
+    [
+        pytest.param(2, True, False, DISCONNECT_GRACE, id="disconnected"),
+        pytest.param(0, True, False, DISCONNECT_GRACE, id="another hub"),
+        pytest.param(2, False, False, 0, id="never joined"),
+        pytest.param(2, True, True, 0, id="dismissed"),
+    ],
+)
+def test_nothing_is_compressed_while_a_member_that_cannot_read_it_may_be_linked(version, joined, dismiss, grace):
+    swarm = Swarm(4, decompresses=True)
+    assert swarm.one.may_compress
+    swarm.admit(9, version=version)
+    assert not swarm.one.may_compress
+    if joined:
+        swarm.join(9)
+    swarm.one.remove(9, swarm.now, dismiss=dismiss)
+    if grace:
+        swarm.run(grace - 0.1)
+        assert not swarm.one.may_compress
+    swarm.run(0.2)
+    assert swarm.one.may_compress
+
+
+def test_nothing_is_compressed_while_members_return_to_a_restarted_hub():
+    swarm = Swarm(inherited=True)
+    swarm.admit(0, decompresses=True)
+    swarm.report(0, True, linked=True, place=Swarm(4).places[0])
+    assert not swarm.one.may_compress
+    swarm.run(CLAIM_PAUSE)
+    assert swarm.one.may_compress
 
 
 # -- generations
