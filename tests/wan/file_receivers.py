@@ -20,6 +20,8 @@ async def receive(address):
             await spoke.receive_file(TOPIC, address, until_changed=True)
         data = b""
         async with spoke.subscribe(TOPIC) as events:
+            await events.settle()
+            sys.stderr.write("subscribed\n")
             async for event in events:
                 data += base64.b64decode(event.detail["data"])
                 if len(data) == event.detail["size"]:

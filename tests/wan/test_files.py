@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import sys
+from contextlib import AsyncExitStack
 
 import pytest
 
@@ -13,7 +14,7 @@ from tests import releases
 from tests.rig import until
 from tests.wan import file_receivers
 from tests.wan.file_receivers import TOPIC
-from tests.wan.test_broadcast import until as until_awaited
+from tests.wan.test_broadcast import until_metric
 
 pytestmark = pytest.mark.system
 
@@ -40,17 +41,14 @@ async def test_a_slow_a_late_a_killed_and_an_older_member_get_every_byte(tmp_pat
         paths = [tmp_path / address(host) for host in hosts]
         return all(path.exists() and path.read_bytes() == (tmp_path / "firmware").read_bytes() for path in paths)
 
-    async def are_subscribed():
-        topics = await lab.run_broker("ls", "@ticket", "spokes", "--json")
-        return topics.stdout.count(TOPIC) == len(hosts) - 1
-
-    async with Deployment(tmp_path) as lab:
+    async with Deployment(tmp_path) as lab, AsyncExitStack() as cleanup:
         lab.wan.configure(HUB, up_mbit=30)
         lab.wan.configure(slow, down_mbit=2)
         await lab.start_hub("--data", "data", config="[topics]\nuplink_bytes = 3750000\n")
         start(slow, *healthy)
         victim, old = start(killed), start(older, env=release)
-        await until_awaited(are_subscribed)
+        await until_metric(lab, 'broker_calls_total{code="OK",operation="hub.files"}', len(hosts) - 2)
+        await until(lambda: "subscribed" in lab.read_log("receivers"))
         meter = lab.wan.meter()
         sending = asyncio.create_task(send(len(hosts) - 1))
 
@@ -59,14 +57,14 @@ async def test_a_slow_a_late_a_killed_and_an_older_member_get_every_byte(tmp_pat
         victim.kill()
         victim.wait()
         assert not have_it([killed])
-        resumed = lab.wan.meter()
+        part = cleanup.enter_context(next(parts.iterdir()).open("rb"))  # so that a new file cannot have its inode
         start(killed)
         await sending
         start(late)
         await until(lambda: have_it([late, older]), 90)
         assert have_it(hosts)
         assert await asyncio.to_thread(old.wait, 30) == 0, lab.read_log("receivers")
-        assert resumed(killed).received_bytes < 1.2 * SIZE  # the whole file would be 1.4 times its size
+        assert (tmp_path / address(killed)).stat().st_ino == os.fstat(part.fileno()).st_ino
         assert sorted(meter(HUB).bytes_to[host] for host in healthy)[len(healthy) // 2] < SIZE
         assert (await lab.metrics(SAVED))[SAVED] == 0
 
