@@ -218,8 +218,9 @@ class _Benchmark:
         return self._summary(reports, began, published, carrier)
 
     async def _publish(self, spoke: Spoke, topic: str, bar: Progress, bar_task: Any) -> None:
-        filler = "x" * max(0, self._size - OVERHEAD_BYTES)
+        size = max(0, self._size - OVERHEAD_BYTES)
         for number in range(self._events):
+            filler = secrets.token_urlsafe(size)[:size]  # the hub would compress repeated text to almost nothing
             detail = {"n": number, "t": time.monotonic_ns(), "x": filler}
             await spoke.publish(topic, detail, carrier=self._carrier)
             if number % 256 == 255:

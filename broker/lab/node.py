@@ -11,6 +11,7 @@ import contextlib
 import logging
 import random
 import re
+import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -116,7 +117,7 @@ async def generate_load(spoke: Spoke, load: Workload, progress: Progress) -> Non
 
 
 async def _publish_loop(spoke: Spoke, topic: str, wanted: Workload, progress: Progress) -> None:
-    padding, number = "x" * wanted.bytes, 0
+    number = 0
     pace = _Pacer(wanted.events)
     reading = load()
     while True:
@@ -124,6 +125,7 @@ async def _publish_loop(spoke: Spoke, topic: str, wanted: Workload, progress: Pr
             reading = load()  # once a second, whatever the rate
         number += 1
         detail = {"n": number, **reading}
+        padding = secrets.token_urlsafe(wanted.bytes)[: wanted.bytes]  # repeated text would be compressed away
         epoch, seq = await spoke.publish(topic, {**detail, "padding": padding} if padding else detail)
         progress.published[topic] = epoch, seq
         await pace.wait()

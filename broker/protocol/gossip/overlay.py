@@ -30,8 +30,9 @@ from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import islice
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal
 
+from broker.protocol.gossip.instructions import Action, AllowPeers, Effect, Invite
 from broker.protocol.gossip.timers import Timers
 from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, Node, Sample, Topology
 from broker.protocol.messages import Mode, Place, SwarmStateMessage
@@ -78,39 +79,6 @@ SITE_PATIENCE: Final = 20.0
 """`PATIENCE` for a member that shares its line, on which a second copy would slow the whole site."""
 MAX_INFORMED_NODES: Final = 20_000
 """The most NodeIds that are remembered as knowing a swarm's secret id. Beyond that, all are assumed to know it."""
-
-
-class Invite(NamedTuple):
-    """An instruction to send ``topic.swarm`` with the addresses of the NodeIds in ``bootstrap``.
-
-    Without a ``place``, the spoke keeps the one that it has. With ``reserve``, it joins only while it has no hub.
-    """
-
-    peer: int
-    bootstrap: tuple[str, ...] = ()
-    reserve: bool = False
-    place: Place | None = None
-    patience: float = 0.0
-
-
-class AllowPeers(NamedTuple):
-    """An instruction to tell a spoke that these NodeIds may gossip with it."""
-
-    peer: int
-    node_ids: list[str]
-
-
-class Action(NamedTuple):
-    """Any other instruction. Its ``subject`` is a generation for "join" and "leave", and otherwise a connection.
-
-    "relink" means that `Overlay.hub_neighbours` may have changed, and "finish" that all have left a swarm that ends.
-    """
-
-    name: Literal["dismiss", "stop_stream", "resume_stream", "join", "leave", "relink", "finish"]
-    subject: int = 0
-
-
-Effect = Invite | AllowPeers | Action
 
 
 @dataclass(slots=True, eq=False)
