@@ -33,7 +33,7 @@ MAX_PENDING: Final = 256
 """The most calls of ``hub.files`` that wait for the store. Further callers try again."""
 
 
-class _Query(Schema):
+class _FilesQuery(Schema):
     """The input of ``hub.files``. ``after`` is an event that the caller has received, which the answer must cover."""
 
     TYPE = FileList.TYPE
@@ -62,7 +62,7 @@ class FileSearch:
 
     def _answer(self, input: Any, caller: str) -> Future[Row]:
         try:
-            check_topic((query := _Query.read(input)).topic)
+            check_topic((query := _FilesQuery.read(input)).topic)
         except (FrameError, TopicError) as error:
             raise ValidationFailed(str(error)) from None
         permissions = self._admission.permissions_of(caller)
@@ -84,7 +84,7 @@ class FileSearch:
     def _on_answered(self, _answer: Future[Row]) -> None:
         self._pending -= 1
 
-    def _search(self, query: _Query, answer: Future[Row]) -> None:
+    def _search(self, query: _FilesQuery, answer: Future[Row]) -> None:
         state = self._topics.by_name.get(query.topic)
         spans = {} if state is None else _spans(state)
         if (after := query.after) and spans.get(after[:2], _Span(0, 0, 0)).newest < after[2]:

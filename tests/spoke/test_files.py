@@ -211,9 +211,8 @@ async def test_a_full_disk_leaves_the_old_file_and_gives_no_receipt(tmp_path, mo
 
     async with a_rig(tmp_path) as rig:
         if fails == "at once":
-            monkeypatch.setattr(
-                shutil, "disk_usage", lambda _, usage=shutil.disk_usage(tmp_path): usage._replace(free=9)
-            )
+            usage = shutil.disk_usage(tmp_path)._replace(free=9)
+            monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
         else:
             monkeypatch.setattr(os, "fsync", no_space)
         waiting = await rig.start_receiving()

@@ -83,8 +83,9 @@ class Receiver:
 
     async def receive(self, *, until_changed: bool, timeout: float | None, progress: Progress | None) -> ReceivedFile:
         """Return when the path has the newest file. With ``until_changed``, that must be another than it has now."""
+        limit = asyncio.timeout(timeout)
         try:
-            async with asyncio.timeout(timeout) as limit:
+            async with limit:
                 return await self._receive(until_changed, progress)
         except TimeoutError:
             if not limit.expired():

@@ -9,8 +9,9 @@ import os
 import stat
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
+from io import BufferedReader
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import Final
 from weakref import WeakValueDictionary
 
 from broker.errors import FileError, UsageError
@@ -68,7 +69,7 @@ class Sender:
         self._check_outcome(await list_files(self._runtime, self._topic, TIMEOUT), sha256)
         return SentFile(self._size, sha256, self._first, self._last)
 
-    def _open(self) -> BinaryIO:
+    def _open(self) -> BufferedReader:
         try:
             if not stat.S_ISREG(self._path.stat().st_mode):
                 raise UsageError(f"{self._path} is not a regular file; send a directory as an archive")
@@ -85,7 +86,7 @@ class Sender:
                 f"{files.retention}"
             )
 
-    async def _send_pieces(self, file: BinaryIO, sha256: str) -> None:
+    async def _send_pieces(self, file: BufferedReader, sha256: str) -> None:
         size, step, digest = self._size, self._step, hashlib.sha256()
         file.seek(0)
         for start in range(0, max(size, 1), step * PIECES_PER_READ):
