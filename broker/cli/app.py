@@ -145,7 +145,8 @@ def _report_failure(error: BaseException, args: Sequence[str]) -> int:
         case BrokerError():
             code = _remote_error_code(error)
             is_own_input = code == "VALIDATION_ERROR" and args[0] in MODULES  # the user has not written that JSON
-            advice = "" if is_own_input else ADVICE.get(code or "", "")
+            is_file = code != "ACCESS_DENIED" and MODULES.get(args[0]) == "files"  # no other spoke takes part
+            advice = "" if is_own_input or is_file else ADVICE.get(code or "", "")
             if code == "TIMEOUT" and args[0] in COMMANDS_WITH_TIMEOUT:
                 advice = f"--timeout S waits longer; {advice}"
             _print_error("\n".join(filter(None, [str(error), advice])), code)

@@ -70,7 +70,7 @@ class FileList(Schema):
 
     TYPE = "hub.files"
     transfers: tuple[Transfer, ...]
-    """The newest file, and the transfers that are being sent or have stalled after it."""
+    """The newest file, and the unfinished transfers that overlap or follow it."""
     is_cut: bool
     """Whether the search reached events that are gone, or its own limit, before it found a file."""
     max_bytes: Number
@@ -114,7 +114,8 @@ def find_transfers(
     heap = sorted((-index, origin) for index, origin in heads)
     events: dict[Origin, Found | None] = {}
     unfinished, finished = list[Transfer](), list[Transfer]()
-    while heap and len(events) < MAX_READS:
+    began = 0  # the index of the newest file's first piece; a transfer that ended before that was given up
+    while heap and -heap[0][0] >= began and len(events) < MAX_READS:
         place, origin = heap[0]
         found = events[origin] = events.get(origin) or read(origin)
         if found is None or (finished and found.age >= STALL_TIMEOUT):
@@ -128,6 +129,8 @@ def find_transfers(
         if piece is not None and first > 0:
             state: Any = "finished" if piece.is_last else "sending" if found.age < STALL_TIMEOUT else "stalled"
             transfer = Transfer(piece.sha256, piece.size, piece.step, *origin[:2], first, found.oldest, state)
+            if piece.is_last and not finished and (start := read(origin._replace(seq=first))):
+                began = start.topic_index
             (finished if piece.is_last else unfinished).append(transfer)
         if first > 1 and not finished:
             heapq.heappush(heap, (place + 1, origin._replace(seq=first - 1)))

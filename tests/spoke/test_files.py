@@ -162,7 +162,9 @@ async def test_a_sender_that_stops_halfway_leaves_the_old_file(rig, quick_stall,
 
     rig.path.write_bytes(b"older still")
     assert (await rig.receive()).changed  # the newest whole file lies before the unfinished one
-    assert rig.path.read_bytes() == OLD
+    assert (rig.path.read_bytes(), rig.leftovers()) == (OLD, [])
+    assert "stopped halfway" in caplog.text
+    caplog.clear()
 
     following = await rig.start_receiving(until_changed=True)
     await until(lambda: "stopped halfway" in caplog.text)
@@ -171,11 +173,33 @@ async def test_a_sender_that_stops_halfway_leaves_the_old_file(rig, quick_stall,
     assert (rig.path.read_bytes(), rig.leftovers()) == (content(1), [])
 
 
+async def test_a_newer_file_ends_the_wait_for_a_sender_that_has_stopped(rig, caplog):
+    waiting = await rig.start_receiving()
+    await publish(rig.other, pieces(content(1))[:50])
+    await rig.send(content(2))
+    await waiting
+    assert (rig.path.read_bytes(), rig.leftovers()) == (content(2), [])
+    assert "is sending another file" not in caplog.text
+
+
+@pytest.mark.slow
+async def test_a_timeout_after_the_path_was_replaced_is_no_error(tmp_path):
+    async with a_rig(tmp_path) as rig:
+        whole = pieces(content(1))
+        waiting = await rig.start_receiving(timeout=3)
+        await publish(rig.sender, whole[:-1])
+        await publish(rig.other, pieces(content(2))[:1])
+        await publish(rig.sender, whole[-1:])
+        assert (await waiting).changed
+        assert rig.path.read_bytes() == content(1)
+
+
 async def test_of_two_senders_at_once_the_last_to_finish_wins(rig):
     early, late = pieces(content(1)), pieces(content(2))
     waiting = await rig.start_receiving()
-    await publish(rig.other, late[:10])
-    await asyncio.gather(publish(rig.sender, early), publish(rig.other, late[10:-1]))
+    await asyncio.gather(publish(rig.sender, early[:-1]), publish(rig.other, late[:-2]))
+    await publish(rig.other, late[-2:-1])
+    await publish(rig.sender, early[-1:])
     await until(lambda: rig.path.read_bytes() == content(1))
     assert not waiting.done()
     await publish(rig.other, late[-1:])

@@ -74,6 +74,8 @@ class Receiver:
         """The start of the last replay, and how often that was asked for."""
         self._finished: Origin | None = None
         """The last piece that has ended a transfer, until the hub has been asked about it."""
+        self._installed: ReceivedFile | None = None
+        """The file with which the current call of `receive` has replaced the path."""
         self._logged = ""
 
     async def start(self) -> None:
@@ -83,33 +85,36 @@ class Receiver:
 
     async def receive(self, *, until_changed: bool, timeout: float | None, progress: Progress | None) -> ReceivedFile:
         """Return when the path has the newest file. With ``until_changed``, that must be another than it has now."""
-        limit = asyncio.timeout(timeout)
+        limit, self._installed = asyncio.timeout(timeout), None
         try:
             async with limit:
                 return await self._receive(until_changed, progress)
         except TimeoutError:
             if not limit.expired():
                 raise
+            if self._installed is not None:  # it was only waiting for an overlapping transfer
+                return self._installed
             kept = "; what has arrived is kept for the next attempt" if self._target.parts else ""
             raise CallTimeout(f"no file of {self._topic} reached {self._path} in {timeout:g} s{kept}") from None
 
     async def _receive(self, until_changed: bool, progress: Progress | None) -> ReceivedFile:
         if self._events is None:
             await self._subscribe(None)
-        changed, awaited = False, set[str]()
+        awaited = set[str]()
         while True:
             files = await self._list_files()
             newest, sending = files.newest, files.with_state("sending")
-            if not changed:
+            if self._installed is None:
                 awaited |= {one.sha256 for one in sending}
-            changed |= await self._install(files)
+            await self._install(files)
+            changed = self._installed is not None
             is_current = newest is not None and newest.sha256 == self._target.sha256
             # A transfer that ran beside the installed one will replace it. One that began later need not be waited for.
             is_final = changed if until_changed else not any(one.sha256 in awaited for one in sending)
             wanted = sending or ([] if newest is None or is_current else [newest])
             try:
-                if not wanted and not changed:
-                    self._check_stalled(files, awaited)
+                if not wanted:
+                    self._check_stalled(files, set() if changed else awaited)
                 if newest is not None and is_current and is_final:
                     return ReceivedFile(newest.size, newest.sha256, newest.author, changed)
                 await self._follow(wanted, files)
@@ -129,13 +134,16 @@ class Receiver:
                 return await list_files(self._runtime, self._topic, LAG_TIMEOUT, after=list(after), **query)
         return await list_files(self._runtime, self._topic, math.inf, **query)
 
-    async def _install(self, files: FileList) -> bool:
-        """Install the newest file if its part is whole, and return whether it was. Send the receipt for that file."""
-        target, newest, installed = self._target, files.newest, False
+    async def _install(self, files: FileList) -> None:
+        """Install the newest file if its part is whole, send the receipt for it, and delete the needless parts."""
+        target, newest = self._target, files.newest
         await self._on_disk(target.refresh)
         if newest is not None and newest.sha256 != target.sha256 and target.parts.get(newest.sha256, -1) >= newest.size:
-            if installed := await self._on_disk(target.install, newest.sha256):
-                self._replays = None, 0
+            if await self._on_disk(target.install, newest.sha256):
+                self._installed, self._replays = (
+                    ReceivedFile(newest.size, newest.sha256, newest.author, True),
+                    (None, 0),
+                )
             else:
                 log.warning("%s: the file does not match its hash, and is fetched again", self._topic)
                 self._following.discard(newest.sha256)
@@ -144,20 +152,16 @@ class Receiver:
             self._confirmed.clear()
             self._confirmed[key] = newest.first, newest.seq_at(newest.size)
             self._runtime.reporter.report_now(key)
-        listed = {one.sha256 for one in files.transfers} - {target.sha256}
+        listed = {one.sha256 for one in files.transfers if one.state != "stalled"} - {target.sha256}
         await self._on_disk(target.keep, listed)
         self._following &= listed
-        return installed
 
     def _check_stalled(self, files: FileList, awaited: set[str]) -> None:
         """Report why there is nothing to receive, if that is a fault."""
         for one in files.with_state("stalled"):
-            message = (
-                f"{one.author[:10]} stopped halfway through sending a file to {self._topic}, so {self._path} is "
-                "unchanged; send the file again"
-            )
+            message = f"{one.author[:10]} stopped halfway through sending a file to {self._topic}; send the file again"
             if one.sha256 in awaited or (files.newest is None and not files.is_cut):
-                raise _Unavailable(message)
+                raise _Unavailable(f"{self._path} is unchanged: {message}")
             self._log_once(logging.WARNING, message)
         if files.newest is None and files.is_cut:
             raise self._not_retained(files)
