@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -12,14 +13,14 @@ from broker.cli.ndjson import ProgressBar
 from broker.cli.options import ClientOptions, TicketArgument, client_command
 from broker.cli.output import LineWriter
 from broker.cli.pub_receipts import MaxOffline, ReceiptWait, print_receipts
-from broker.cli.running import run
+from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_topic
 from broker.spoke.files.receiving import receiving
 
 if TYPE_CHECKING:
-    from broker.spoke import ReceivedFile
+    from broker.spoke import ReceivedFile, Spoke
 
 __all__ = ["receive", "send"]
 
@@ -96,19 +97,26 @@ def receive(
     address = http_address(http)
 
     async def main() -> int:
+        async with common.connect(ticket, "broker receive") as spoke, optional_spoke_http(address, spoke):
+            with stop_signal() as stop:
+                work = asyncio.create_task(receive_files(spoke))
+                try:
+                    interrupted = await wait_for_either(work, stop)
+                finally:
+                    work.cancel()
+                    await asyncio.wait([work])
+        return INTERRUPTED if interrupted and not follow else 0
+
+    async def receive_files(spoke: Spoke) -> None:
         writer = LineWriter()
-        async with (
-            common.connect(ticket, "broker receive") as spoke,
-            optional_spoke_http(address, spoke),
-            receiving(spoke._runtime, topic, path) as receiver,
-        ):
+        async with receiving(spoke._runtime, topic, path) as receiver:
             while True:
                 bar = ProgressBar.on_terminal("-", quiet=common.json)
                 with bar.shown():
                     received = await receiver.receive(until_changed=follow, timeout=timeout, progress=bar.update)
                 await _print_received(writer, path, received, plain=common.plain(writer))
                 if not follow:
-                    return 0
+                    return
 
     return run(main())
 

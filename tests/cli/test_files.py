@@ -21,7 +21,7 @@ def test_files_reach_a_follower_and_the_status_says_who_lacks_one(hub, start, tm
         assert (done.returncode, receipts["counts"]) == (0, {"received": 1})
         assert copy.read_bytes() == source.read_bytes()
         assert follower.row()["sha256"] == sent["sha256"]
-    assert follower.end(signal.SIGTERM) == 130
+    assert follower.end(signal.SIGTERM) == 0
 
     source.write_bytes(os.urandom(100_000))
     status, shown = on_terminal("send", hub.ticket, "model", source, "--receipts", 0, env=environment())

@@ -140,10 +140,8 @@ class Receiver:
         await self._on_disk(target.refresh)
         if newest is not None and newest.sha256 != target.sha256 and target.parts.get(newest.sha256, -1) >= newest.size:
             if await self._on_disk(target.install, newest.sha256):
-                self._installed, self._replays = (
-                    ReceivedFile(newest.size, newest.sha256, newest.author, True),
-                    (None, 0),
-                )
+                self._installed = ReceivedFile(newest.size, newest.sha256, newest.author, True)
+                self._replays = None, 0
             else:
                 log.warning("%s: the file does not match its hash, and is fetched again", self._topic)
                 self._following.discard(newest.sha256)
