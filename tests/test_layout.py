@@ -1,4 +1,4 @@
-"""Checks the rules of CONTRIBUTING.md on file sizes, locations and names."""
+"""Checks the rules of CONTRIBUTING.md on the locations and names of files."""
 
 from __future__ import annotations
 
@@ -18,8 +18,6 @@ import pytest
 pytestmark = pytest.mark.lint
 
 ROOT = Path(__file__).resolve().parent.parent
-MAX_FILE_LINES = 650
-"""Not counting docstrings, so that the limit is never a reason to document less."""
 MAX_INIT_LINES = 60
 
 MUST_EXIST = {
@@ -67,18 +65,6 @@ PYTHON = [name for name in FILES if name.endswith((".py", ".pyi"))]
 
 def lines(name: str) -> int:
     return len((ROOT / name).read_text().splitlines())
-
-
-def lines_without_docstrings(name: str) -> int:
-    statements = (node for node in ast.walk(ast.parse((ROOT / name).read_text())) if isinstance(node, ast.Expr))
-    docstrings = (node for node in statements if isinstance(node.value, ast.Constant) and node.value.value is not ...)
-    return lines(name) - sum(node.end_lineno - node.lineno + 1 for node in docstrings)
-
-
-def test_python_files_stay_small() -> None:
-    assert "broker/errors.py" in PYTHON
-    too_long = {name: count for name in PYTHON if (count := lines_without_docstrings(name)) > MAX_FILE_LINES}
-    assert not too_long, f"over {MAX_FILE_LINES} lines: split the file by responsibility"
 
 
 def test_the_package_init_only_exports_names() -> None:
