@@ -27,7 +27,7 @@ from broker.lab.authority import Authority
 from broker.lab.rounds import Rounds
 from broker.lab.scenario import scenarios
 from broker.monitoring.certificates import CertificateExpiry
-from broker.relay_server import RELAY_PREFIX, RelayConfig
+from broker.relay import RELAY_PREFIX, RelayConfig
 from tests.compatibility.surface import metrics, servers
 
 DIRECTORY = Path(__file__).resolve().parents[1] / "docs/reference"

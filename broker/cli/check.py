@@ -36,7 +36,7 @@ def check(
 ) -> None:
     """Validate a config file, and report a mistake with its key and line. Show the retention rules in full."""
     from broker.hub.store.policies import describe_rules
-    from broker.relay_server import RELAY_PREFIX, RelayConfig, check_files
+    from broker.relay import RELAY_PREFIX, RelayConfig, check_files
 
     model: type[Table]
     model, prefix = (RelayConfig, RELAY_PREFIX) if relay else (HubConfig, ENVIRONMENT_PREFIX)

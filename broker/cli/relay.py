@@ -1,4 +1,4 @@
-"""``broker relay``: runs an iroh relay until SIGINT or SIGTERM. The server itself is in broker/relay_server.py."""
+"""``broker relay``: runs an iroh relay until SIGINT or SIGTERM. The server itself is in broker/relay/."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from broker.errors import ConfigError
 from broker.runtime.container import no_health_endpoint
 
 if TYPE_CHECKING:
-    from broker.relay_server import RelayConfig, RelayServer
+    from broker.relay import RelayConfig, RelayServer
 
 __all__ = ["relay"]
 
@@ -92,7 +92,7 @@ def relay(
 
     SIGHUP reloads admission and the TLS certificate.
     """
-    from broker.relay_server import RELAY_PREFIX, RelayConfig
+    from broker.relay import RELAY_PREFIX, RelayConfig
 
     image = ImageDefaults()
     settings = Settings(
@@ -122,7 +122,7 @@ def relay(
 
 
 async def _serve(config: RelayConfig, settings: Settings[RelayConfig], json: bool) -> int:
-    from broker.relay_server import RelayServer
+    from broker.relay import RelayServer
 
     writer = LineWriter()
     with stop_signal() as stop:

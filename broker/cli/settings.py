@@ -18,7 +18,7 @@ from broker.config.loading import Overridden, load_with_defaults
 from broker.errors import ConfigError
 
 if TYPE_CHECKING:
-    from broker.relay_server import RelayConfig
+    from broker.relay import RelayConfig
 
 __all__ = ["Settings"]
 

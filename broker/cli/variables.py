@@ -33,7 +33,7 @@ def warn_of_mistyped_variables(context: Any) -> None:
     given = {one for one in os.environ if one.upper().startswith(ENVIRONMENT_PREFIX)}.difference(OTHER_VARIABLES)
     if not given:  # the rest loads every command
         return
-    from broker.relay_server import RELAY_PREFIX, RelayConfig
+    from broker.relay import RELAY_PREFIX, RelayConfig
 
     settings = [
         prefix + spelling.upper().replace(".", "_")

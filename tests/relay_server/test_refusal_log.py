@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from broker.relay_refusals import MAX_LINES, PERIOD, RefusalLog
-from broker.relay_server import RelayConfig, RelayServer
+from broker.relay import RelayConfig, RelayServer
+from broker.relay.refusals import MAX_LINES, PERIOD, RefusalLog
 from tests.rig import a_hub, until
 
 

@@ -1,10 +1,7 @@
-"""The relay server behind ``broker relay``: its configuration, keys, allow list, certificate, metrics and HTTP port.
+"""Runs a relay: its configuration, allow list, certificate, metrics and HTTP port.
 
 The extension does the relaying (``Relay`` in _gossip_ext.pyi). This module polls the allow file and the certificate, so
-that changes take effect without a restart. Example::
-
-    async with RelayServer(RelayConfig(open=True)) as relay:
-        print(relay.url)
+that changes take effect without a restart.
 """
 
 from __future__ import annotations
@@ -37,13 +34,13 @@ from broker.monitoring.http import serve_http
 from broker.monitoring.process import process_families
 from broker.monitoring.reloads import Reloader
 from broker.protocol.values import as_utf8
-from broker.relay_keys import RelayKeys
-from broker.relay_refusals import RefusalLog
+from broker.relay.keys import RelayKeys
+from broker.relay.refusals import RefusalLog
 from broker.runtime.files import FileWatcher
 from broker.runtime.loop import run_network
 from broker.version import VERSION
 
-__all__ = ["RELAY_PREFIX", "RelayConfig", "RelayServer", "check_files"]
+__all__ = ["RELAY_PREFIX", "RelayCollector", "RelayConfig", "RelayServer", "check_files"]
 
 log = logging.getLogger("broker.relay")
 
