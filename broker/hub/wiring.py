@@ -75,6 +75,7 @@ from broker.hub.topics.shared_topics import SharedTopics
 from broker.hub.topics.shared_watermarks import SharedWatermarks
 from broker.hub.topics.topics import Topics
 from broker.hub.topics.watermarks import Watermarks
+from broker.hub.topics.writer import SharedWriter, StoreWriter
 from broker.protocol.access.admissions import AdmissionState
 from broker.protocol.calls.table import CallLimits, CallTable
 from broker.protocol.calls.targets import Targets
@@ -151,7 +152,7 @@ class HubRouter(Router):
             now=clock.monotonic,
         )
         scheduler = Scheduler(clock, sessions.flush)
-        subscriptions = SubscriptionTable()
+        subscriptions = SubscriptionTable(lambda pattern, is_wanted: topic_store.add_interest(pattern, is_wanted))
         calls = self.calls = factories.calls(
             _call_limits(config),
             leg_prefix=rng.randbytes(4).hex(),
@@ -207,13 +208,13 @@ class HubRouter(Router):
         make_store = partial(SharedStore, has_other_hubs=lambda: cluster.has_other_hubs) if is_shared else TopicStore
         topic_store = make_store(
             opened, config, clock,
-            get_watermark=lambda: topics.watermarks.number,
             after_callbacks=lambda: scheduler.flush_now(topics),
             on_required=lambda pattern: topics.on_pattern_required(pattern),
         )  # fmt: skip
         topics: Topics = (SharedTopics if is_shared else Topics)(
             config, transport, sessions, subscriptions, cluster, metrics, scheduler, clock, rng,
             store=topic_store, send=limits.send, make_ring=factories.ring,
+            make_writer=SharedWriter if is_shared else StoreWriter,
             make_watermarks=SharedWatermarks if is_shared else factories.watermarks,
         )  # fmt: skip
         swarms: SwarmManager = SwarmManager(
@@ -221,7 +222,7 @@ class HubRouter(Router):
             addrs=addrs, make_sequences=factories.sequences,
         )  # fmt: skip
         self.topics, self.swarms = topics, swarms
-        topics.set_listener(swarms)
+        topics.add_listener(swarms)
         history = (SharedHistory if is_shared else LogHistory)(
             topic_store, opened.state.topics,
             lambda patterns: [state.stored for state in topics.matching(patterns) if state.stored], rng,
@@ -236,6 +237,7 @@ class HubRouter(Router):
         metrics.registry.register(StoreMetrics(topic_store, clock))
         self.datagrams = DatagramForwarder(transport, subscriptions, limits, metrics, sessions)
         self.throttle = IngressThrottle(transport, sessions, swarms, metrics, scheduler, clock)
+        topics.add_listener(self.throttle)
         swarm_messages = SwarmMessages(sessions, swarms, self.throttle, metrics, clock, factories.open_batch)
         holding = Holding(
             topics, sessions, scheduler, clock, waiting_bytes=config.store.waiting_bytes, throttle=self.throttle

@@ -118,8 +118,9 @@ class World(StoreListener):
         self.send(PUBLISHER, encode(topic, self.count, {"author": PUBLISHER_ID, "epoch": epoch, "seq": seq + 1, **ttl}))
         self.uncommitted.setdefault(topic, []).append(self.count)
 
-    def on_stored(self, topic, runs):
-        del self.uncommitted[topic][: sum(run.events for run in runs)]
+    def on_stored(self, written):
+        for topic, runs in written.items():
+            del self.uncommitted[topic][: sum(run.events for run in runs)]
 
     def on_topic_deleted(self, topic):
         self.sequences.pop(topic, None)

@@ -41,7 +41,7 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.topics.state import TopicState
-from broker.hub.topics.topics import Topics
+from broker.hub.topics.topics import TopicListener, Topics
 from broker.protocol.gossip.mode import (
     MIN_SUBSCRIBERS,
     DeliverySetting,
@@ -81,7 +81,7 @@ MIN_TICK_INTERVAL: Final = 0.005
 """The minimum seconds between runs of the timer that serves all gossip swarms."""
 
 
-class SwarmManager(Component):
+class SwarmManager(Component, TopicListener):
     """Opens, runs and closes all gossip swarms of a hub. It implements `SwarmHandler`, through which the Rust extension
     delivers what arrives from the swarms."""
 

@@ -31,6 +31,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.store import StoredRun
 from broker.hub.topics.resends import has_left
 from broker.hub.topics.state import IngressHandler, TopicState
+from broker.hub.topics.topics import TopicListener
 from broker.protocol.gossip.mode import MIN_SUBSCRIBERS
 from broker.protocol.gossip.uplink import (
     FAST_STREAM_RATE,
@@ -113,7 +114,7 @@ class _Waiting:
     behind: deque[tuple[float, str, _Event]] = field(default_factory=deque)
 
 
-class IngressThrottle(Component, IngressHandler):
+class IngressThrottle(Component, IngressHandler, TopicListener):
     """Delays a topic's incoming events while the hub's outgoing bandwidth or the topic's gossip swarm is saturated.
 
     Events bypass it until the topic has used up its allowance of unchecked bytes (`TopicState.credit`), unless their

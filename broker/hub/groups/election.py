@@ -77,7 +77,6 @@ class _Election(StoreListener):
         self.tried = asyncio.Event()
         """Set once this hub's first attempt to become the leader has succeeded or failed."""
         self._holding: asyncio.Task[None] | None = None
-        store.on_deposed = self._step_down
         store.add_listener(self)
 
     async def check_cluster(self) -> None:
@@ -124,10 +123,10 @@ class _Election(StoreListener):
                     beginning.cancel()
                 log.warning("this hub has lost its lease as the consumer group coordinator")
         finally:
-            self._step_down()
+            self.on_deposed()
             self.tried.set()
 
-    def _step_down(self) -> None:
+    def on_deposed(self) -> None:
         self._proxy.end_term()  # first, so that no member is told any more that something is stored
         if self._holding is not None:
             self._holding.cancel()
@@ -152,7 +151,7 @@ class _Election(StoreListener):
 
     def on_updated(self, created: Sequence[str], records: Collection[tuple[str, str]]) -> None:
         if self._store.term and TERM_RECORD in records:
-            self._step_down()
+            self.on_deposed()
         if self._store.term and any(kind == MISSED_RECORDS for kind, _ in records):
             self._report_missed()
         if SETTINGS_RECORD in records:

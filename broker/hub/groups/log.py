@@ -57,7 +57,6 @@ class GroupLog(StoreListener):
         self._index = GroupIndex()
         self._history, self._numbering = history, history.numbering
         self._store.add_listener(self)
-        self._store.retention.on_spared = self._on_spared
 
     # Groups.
 
@@ -217,7 +216,7 @@ class GroupLog(StoreListener):
             group.on_events_removed(track, stored.first, stored.removal_reason, stored.aged)
             self._on_removed(group, lost)
 
-    def _on_spared(self, stored: StoredTopic) -> None:
+    def on_spared(self, stored: StoredTopic) -> None:
         for group, track in self.tracks_of(stored.name):
             if stored.aged_at <= group.progress.began:  # no loss: retention had merely not found it yet
                 group.progress.skip(track, stored.aged - 1, stored.aged)

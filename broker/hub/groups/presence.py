@@ -17,7 +17,7 @@ leaves out the presence of such a program's past runs.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any, Final
 
@@ -463,9 +463,10 @@ class PresenceTracker(Component, StoreListener):
             self._publish(PRESENCE_PREFIX + node_id, {"id": node_id, "name": name, "online": online})
             self._update_expiry(PRESENCE_PREFIX + node_id)
 
-    def on_stored(self, topic: str, runs: list[StoredRun]) -> None:
-        if topic.startswith(PRESENCE_PREFIX):  # another hub may have published the event
-            self._update_expiry(topic)
+    def on_stored(self, written: Mapping[str, list[StoredRun]]) -> None:
+        for topic in written:
+            if topic.startswith(PRESENCE_PREFIX):  # another hub may have published the event
+                self._update_expiry(topic)
 
     def _update_expiry(self, topic: str) -> None:
         """Let a presence topic's last event age out only while its spoke is offline, unless a rule says otherwise."""

@@ -190,8 +190,7 @@ class HubMetrics(Collector):
         self._denied = _ReasonCounter(*get_args(Action))
         self._calls = CallStats(operation_labels, now)
         self.call_ended, self.expect_operation = self._calls.record, self._calls.expect
-        self.on_topic_label_changed: Callable[[str], None] = lambda label: None
-        """Called with a topic label value that was added or given up, so that its topics fetch their counters again."""
+        self._label_listeners: list[Callable[[str], None]] = []
         self._topics = LabelTable(
             topic_labels, TopicTotals, now,
             patterns=topic_patterns, subscribers=subscribers, on_removed=self._on_topic_label_removed,
@@ -230,12 +229,20 @@ class HubMetrics(Collector):
         for name in sorted(subscribers, key=lambda name: (self._topics.find(name) is other, -subscribers[name])):
             before = self._topics.find(name)
             if (totals := self._topics.claim(name, subscribers[name])) is not before:
-                self.on_topic_label_changed(totals.label)
+                self._on_label_changed(totals.label)
 
     def _on_topic_label_removed(self, totals: TopicTotals) -> None:
         for counters in totals.by_carrier.values():
             counters.labelled = False
-        self.on_topic_label_changed(totals.label)
+        self._on_label_changed(totals.label)
+
+    def add_label_listener(self, listener: Callable[[str], None]) -> None:
+        """Have a function called with each topic label value that is added or given up."""
+        self._label_listeners.append(listener)
+
+    def _on_label_changed(self, label: str) -> None:
+        for listener in self._label_listeners:
+            listener(label)
 
     def record_connect(self) -> None:
         """Count a spoke as newly connected in the metrics, at its first ``hub.register`` on a connection."""

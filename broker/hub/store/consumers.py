@@ -74,7 +74,7 @@ class Consumption:
         if not topic.policy.until_acked:
             (self.awaited if name in self.awaited else self.spare).put(name, topic.size)
             return
-        size = topic.size + topic.ring.bytes_from(topic.stored) + arriving
+        size = topic.size + topic.tail.bytes_from(topic.stored) + arriving
         self.protected_bytes += size - self.protected.get(name, 0)
         self.protected[name] = size
         if name not in self._pinned:

@@ -80,6 +80,8 @@ class _Store(Protocol):
     def freeing_bytes(self) -> int: ...
     def query(self, read: Callable[[StoreReader], T], then: Callable[[T], object], /) -> None: ...
     def on_trimmed(self, topic: StoredTopic, size: int, /) -> None: ...
+    def on_spared(self, topic: StoredTopic, /) -> None: ...
+    def on_consumed(self, topic: StoredTopic, /) -> None: ...
 
 
 @dataclass(slots=True)
@@ -149,10 +151,6 @@ class Retention:
         self._reading = self._step_again = False
         self.is_active = True
         """Whether this hub deletes events. Of the hubs on a shared log, only one does."""
-        self.on_advanced: Callable[[StoredTopic], None] = lambda topic: None
-        """Called with a topic whose oldest unfinished event may be a later one than before."""
-        self.on_spared: Callable[[StoredTopic], None] = lambda topic: None
-        """Called with a topic whose `StoredTopic.aged` has advanced."""
         self.removed = Counter[str]()
         """Number of stored events that have been deleted, by reason."""
 
@@ -222,7 +220,7 @@ class Retention:
             return
         was_pinned = self.consumption.is_pinned(name)
         self.consumption.on_advanced(topic)
-        self.on_advanced(topic)
+        self._store.on_consumed(topic)
         if was_pinned:
             self.review(topic)
             self._check_size(topic)
@@ -478,7 +476,7 @@ class Retention:
         if oldest.end == topic.first + 1 and self._spares_last(topic, oldest):
             topic.aged, topic.aged_at, age = oldest.end, oldest.at + age, 0
             self._spared.put(topic.name, topic.size)
-            self.on_spared(topic)
+            self._store.on_spared(topic)
         due = self._due[topic.name] = min(oldest.at + (age or math.inf), oldest.expires or math.inf)
         if len(self._later) > 2 * len(self._due):
             self._later = sorted((at, name) for name, at in self._due.items())

@@ -240,7 +240,8 @@ class Backlog(LaggingSubscribers):
 
     def announce_forgotten_sequences(self, state: TopicState) -> None:
         if state.stored:
-            self._store.mark_changed(state.stored, state.ring.sequences.evicted)
+            state.changed_sequences |= dict.fromkeys(state.ring.sequences.evicted)
+            self._store.mark_changed(state.stored)
         super().announce_forgotten_sequences(state)
 
     def feed(self, state: TopicState, peer: int) -> bool:
@@ -251,7 +252,7 @@ class Backlog(LaggingSubscribers):
             return True
         if state.stored is None or peer not in state.lagging:
             return super().feed(state, peer)
-        state.stored.expire(self._store.now())
+        state.expire(self._store.now())
         still_lagging = super().feed(state, peer)
         if state.ring.store_cursor(peer):
             self._connection(peer).queue.setdefault(state, 0)
@@ -264,7 +265,7 @@ class Backlog(LaggingSubscribers):
         if state and state.stored and (sequence := state.ring.sequences.get(publisher, epoch)):
             if self._store.has_other_hubs() and state.ring.has_tentative_gap(sequence):
                 return  # the log may fill the gap, and the subscriber asks again
-            state.stored.expire(self._store.now())
+            state.expire(self._store.now())
             if max(first, sequence.first) <= min(last, state.ring.oldest_seq(sequence) - 1):
                 queue = self._connection(peer).queue
                 if len(queue) >= MAX_QUEUED_GAPS:

@@ -43,8 +43,11 @@ class FanOut:
         """The topics, by name, whose publishers get their delayed acknowledgements when the timer next fires."""
         self._blocked: dict[TopicState, None] = {}
         """The topics whose publishers are currently being delayed by a slow subscriber."""
-        self.on_published: Callable[[TopicState, list[bytes]], None] | None = None
-        """Called with a topic's new events that were published at this hub, as they are sent to its subscribers."""
+        self._listeners: list[Callable[[TopicState, list[bytes]], None]] = []
+
+    def add_listener(self, listener: Callable[[TopicState, list[bytes]], None]) -> None:
+        """Have a function called with a topic's new events that were published at this hub, as they are sent."""
+        self._listeners.append(listener)
 
     def send_pending(self, state: TopicState) -> Sequence[int]:
         """Send a topic's new events to its live subscribers, and return the subscribers that fell behind.
@@ -62,8 +65,9 @@ class FanOut:
         state.published_bytes += size
         counters.published += count
         counters.originated += count - state.replicated
-        if self.on_published and count > state.replicated:
-            self.on_published(state, pending[state.replicated :])
+        if self._listeners and count > state.replicated:
+            for listener in self._listeners:
+                listener(state, pending[state.replicated :])
         state.replicated = 0
         counters.totals.events += count
         counters.totals.bytes += size

@@ -191,7 +191,7 @@ class Holding(Component, Collector):
             stored.next - consumption.first_needed(stored)
         ):
             return f"its backlog has reached the rule's limit of {policy.events} events (topics.retention)"
-        if 0 < policy.bytes <= stored.size + stored.ring.bytes_from(stored.stored) and (
+        if 0 < policy.bytes <= stored.size + stored.tail.bytes_from(stored.stored) and (
             consumption.first_needed(stored) < stored.next
         ):
             return f"its backlog has reached the rule's limit of {policy.bytes} bytes (topics.retention)"

@@ -108,7 +108,7 @@ class LogReader:
         now, peer, is_merged = self._store.now(), self.peer, len(self.topics) > 1
         for state in states:
             if state.stored:
-                state.stored.expire(now)
+                state.expire(now)
                 cursor = state.ring.cursor(peer)
                 if (cursor.reads_store and cursor.index < state.ring.first_index) or state in self._targets:
                     return True
@@ -234,7 +234,7 @@ class LogReader:
         for state, topic, cursor in self._reading.values():
             if offsets[state] < end:
                 offsets[state] = end
-            if cursor.index < (index := topic.ring.stored if topic.last_offset < end else topic.first):
+            if cursor.index < (index := topic.stored if topic.last_offset < end else topic.first):
                 reports += self._pass_over(state, topic, cursor, index)
         self._lagging.send_replies()
         self._lagging.send_in_order(self.peer, [*reports, *frames], sent)

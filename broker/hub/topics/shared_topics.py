@@ -7,9 +7,9 @@ of the others skip ahead. New events are delivered at once, and are *tentative* 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from broker.errors import TopicError
 from broker.hub.session import Session
@@ -18,6 +18,7 @@ from broker.hub.store.shared_history import Burial, burials
 from broker.hub.store.shared_log import LogUpdate
 from broker.hub.store.shared_store import Followed, SharedStore
 from broker.hub.store.shared_topic import SharedTopic
+from broker.hub.store.topic_store import StoreListener
 from broker.hub.topics.requests import SubscribeRequest
 from broker.hub.topics.shared_watermarks import SharedWatermarks
 from broker.hub.topics.state import TopicState
@@ -44,7 +45,7 @@ MAX_WAITING_BYTES: Final = 32 * 1024 * 1024
 Sequences = Mapping[tuple[str, str], SequenceRow]
 
 
-class SharedTopics(Topics):
+class SharedTopics(Topics, StoreListener):
     """Manages the topics and subscriptions of a hub whose store is a `SharedStore`."""
 
     store: SharedStore
@@ -52,10 +53,7 @@ class SharedTopics(Topics):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.store.apply = self._apply
-        self.before_logged: Callable[[TopicState, list[StoredRun]], None] = lambda state, runs: None
-        """Called before a topic is given events from the log that it lacks."""
-        self.subscriptions.on_pattern_changed = self.store.add_interest
+        self.store.add_listener(self)
         self._waiting: list[tuple[int, SubscribeRequest]] = []
         """The requests that wait for the log's end, each with the number of the look at the log that answers it."""
         self._waiting_bytes: dict[int, int] = {}
@@ -104,7 +102,7 @@ class SharedTopics(Topics):
             if state.ingress.is_direct and head.first <= kept + 1 <= sequence.newest:
                 # Its former hub forwarded these topic by topic. They are resent in the order in which it published.
                 self.lagging.flush_topic(state)
-                state.stored.ring.forget_after(sequence, kept)
+                _ring(state).forget_after(sequence, kept)
                 self.lagging.on_reordered()
         super().on_publisher_head(peer, publisher, head)
         if state and state.stored:  # any tentative events of the publisher that remain are now this hub's to append
@@ -188,7 +186,7 @@ class SharedTopics(Topics):
 
     # Updates of the log. Until `finish_update`, the store's head stays at a version that all topics have reached.
 
-    def _apply(self, update: LogUpdate) -> None:
+    def on_log_update(self, update: LogUpdate) -> None:
         if update.head != self.store.log_head or update.eras is not self.store.eras or update.is_whole:
             self._follow_all(update)
             self.schedule_flush()
@@ -230,10 +228,10 @@ class SharedTopics(Topics):
         """Bring a topic's ring up to its row in the log. Return None if this hub does not store the topic."""
         state = self.by_name.get(name) or self._open(name, self._new_ring())
         if not isinstance(topic := state.stored, SharedTopic):
-            if not self._listener.on_stored_elsewhere(state):
+            if not any(listener.on_stored_elsewhere(state) for listener in self._listeners):
                 self.missing.add("(any)", [name], "not_copied")
             return None
-        ring, begin = topic.ring, topic.stored
+        ring, begin = _ring(state), topic.stored
         self.lagging.flush_topic(state)
         if begin < row.next and not self._deliver(state, begin, runs):
             self._skip(state, topic, row, sequences)
@@ -265,8 +263,8 @@ class SharedTopics(Topics):
         lacking = [run for run in runs if run.last > newest(run.publisher, run.epoch)]
         if any(run.loss_reason(now()) or (run.size > limit and max(map(len, run.frames)) > limit) for run in lacking):
             return False
-        if lacking:
-            self.before_logged(state, lacking)
+        for listener in self._listeners if lacking else ():
+            listener.before_logged(state, lacking)
         for run in lacking:
             state.ingress.on_logged(run.publisher, run.epoch, run.first, run.frames)
             if (known := max(0, newest(run.publisher, run.epoch) + 1 - run.first)) < run.events:
@@ -277,7 +275,7 @@ class SharedTopics(Topics):
 
     def _skip(self, state: TopicState, topic: SharedTopic, row: TopicRow, sequences: Sequences) -> None:
         """Make a topic's ring continue at the end of the log. Its subscribers read what it lacks from the store."""
-        ring, begin = topic.ring, topic.stored
+        ring, begin = _ring(state), topic.stored
         tentative, table = ring.skip_to(row.next), ring.sequences
         for key, one in sorted(sequences.items(), key=lambda item: item[1].newest_index):
             known = table.get(*key)
@@ -304,13 +302,6 @@ class SharedTopics(Topics):
             state.counters = self._metrics.topic_with_events(state.topic, state.ingress.name, events)
         state.counters.published += max(0, events)
 
-    def on_stored(self, topic: str, runs: list[StoredRun]) -> None:
-        if (state := self.by_name[topic]).publishers or state.ring.sequences.evicted:
-            super().on_stored(topic, runs)
-        else:
-            state.unacked = 0
-            state.ring.newly_ackable()
-
     # Deleted topics.
 
     def _on_buried(self, burial: Burial) -> None:
@@ -335,14 +326,12 @@ class SharedTopics(Topics):
         those."""
         name, topic = state.topic, state.stored
         assert isinstance(topic, SharedTopic)
-        members = set(state.gossip_subscribers)
-        self._listener.on_topic_closed(state)
-        self.lagging.flush_topic(state)
-        tentative = topic.ring.take_tentative()
+        members = self._begin_closing(state)
+        tentative = _ring(state).take_tentative()
         for sequence, *_ in tentative:
             sequence.newest = sequence.stored
         if (begin := topic.stored) < end:
-            topic.ring.skip_to(end)
+            _ring(state).skip_to(end)
             topic.last_offset = last_offset
             self.store.report_skipped(topic, begin, self.store.head)
             self.missing.notify_subscribers([name], "forgot")
@@ -357,7 +346,7 @@ class SharedTopics(Topics):
 
     def _reset(self) -> None:
         """Forget all that this hub knows of a log that has gone back. Its spokes connect and subscribe again."""
-        self.store.on_deposed()
+        self.store.depose()
         for session in [one for one in self._sessions.values() if not one.is_hub]:
             self._sessions.close(session.peer, CloseCode.NORMAL, "the hub's store has lost commits; connect again")
         for state in [one for one in self.by_name.values() if one.stored]:
@@ -381,3 +370,7 @@ class SharedTopics(Topics):
             elif victim.stored.stored == victim.stored.next and victim.topic not in store.evicting:
                 self._warn_of_eviction(victim)
                 store.delete(victim.topic)
+
+
+def _ring(state: TopicState) -> SharedRing:
+    return cast(SharedRing, state.ring)

@@ -6,6 +6,7 @@ A sequence is the events of one publisher and epoch on one topic, numbered from 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -143,6 +144,7 @@ class TopicState:
         "accounted_forgotten",
         "acks_withheld",
         "announced",
+        "changed_sequences",
         "counters",
         "credit",
         "durable",
@@ -204,6 +206,8 @@ class TopicState:
         valid only while its key is in ``announced``."""
         self.ingress = ingress
         self.stored: StoredTopic | None = None
+        self.changed_sequences: dict[RingSequence, None] = {}
+        """The sequences of a stored topic whose rows the next commit must write or delete."""
         self.durable = False
         """Whether the topic's acknowledged events are in a store that survives a restart."""
         self.credit = 0
@@ -231,6 +235,15 @@ class TopicState:
         if len(self.publishers) >= MAX_LAGGING and key not in self.publishers:
             self.publishers.pop(next(iter(self.publishers)))
         self.publishers[key] = peer
+
+    def expire(self, now: float) -> None:
+        """Drop the stored events from the ring if the ttl of any may have passed, so that the store serves them.
+
+        Call this before reading the ring, which does not check expiry.
+        """
+        if self.stored and self.stored.expiring <= now:
+            self.stored.expiring = math.inf
+            self.ring.leave_to_store(self.ring.stored)
 
     def expected_ranges(self) -> list[SequenceStart]:
         """Return the ranges of sequence numbers that reconnected publishers have announced but not fully resent yet.

@@ -196,15 +196,17 @@ class _TrieNode:
 
 
 class SubscriptionTable:
-    """The hub's table of which peer is subscribed to which patterns, stored as a trie of tokens."""
+    """The hub's table of which peer is subscribed to which patterns, stored as a trie of tokens.
 
-    def __init__(self) -> None:
+    ``on_pattern_changed`` is called when a pattern gains its first subscriber (True) or loses its last (False).
+    """
+
+    def __init__(self, on_pattern_changed: Callable[[str, bool], None] = lambda pattern, is_subscribed: None) -> None:
         self._root = _TrieNode()
         self._patterns: dict[Peer, dict[str, SubscribeOptions]] = {}
         self._counts: dict[str, int] = {}
         self._cache: dict[str, Mapping[Peer, SubscribeOptions]] = {}
-        self.on_pattern_changed: Callable[[str, bool], None] = lambda pattern, is_subscribed: None
-        """Called when a pattern gains its first subscriber or loses its last."""
+        self.on_pattern_changed = on_pattern_changed
 
     def __len__(self) -> int:
         """Return the number of subscriptions, counting each pair of peer and pattern."""

@@ -328,6 +328,10 @@ class Ring:
         ``next_index``."""
         return self._entries.index_of_arrival(arrival, self.first_index)
 
+    def newest_frame(self) -> bytes:
+        """Return the newest event, which must still be buffered."""
+        return self._entries.frame(self.next_index - 1)
+
     def bytes_from(self, index: int) -> int:
         """Return the total size of the buffered events from the position ``index`` of the topic's log on."""
         return self._entries.bytes(max(index, self.first_index), self.next_index)

@@ -1,0 +1,178 @@
+"""Hands the new events of stored topics to the store, and applies the result of each commit to their rings.
+
+The store never changes a ring. At the start of a commit, the writer cuts each ring's uncommitted events into runs. When
+the store reports them as stored, the ring may evict them, and their publishers are acknowledged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from broker.hub.sessions import Sessions
+from broker.hub.store import BLOCK_OFFSETS, SequenceRow, StoredRun, StoreState
+from broker.hub.store.shared_store import SharedStore
+from broker.hub.store.shared_topic import SharedTopic
+from broker.hub.store.stored_topic import MAX_RUN_BYTES, SequenceChanges, StoredTopic, by_ttl
+from broker.hub.store.topic_store import StoreListener, TopicStore
+from broker.hub.topics.fan_out import FanOut
+from broker.hub.topics.ingress import RingIngress
+from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.registry import TopicRegistry
+from broker.hub.topics.state import TopicState
+from broker.hub.topics.watermarks import Watermarks
+
+__all__ = ["SharedWriter", "StoreWriter"]
+
+
+class StoreWriter(StoreListener):
+    """Connects the rings to a store of this hub alone. It must be the store's first listener.
+
+    The others may publish at the start of a commit, which they hear of before it, and read rings after it has updated
+    them.
+    """
+
+    def __init__(
+        self,
+        store: TopicStore,
+        registry: TopicRegistry,
+        ingress: RingIngress,
+        fan_out: FanOut,
+        lagging: LaggingSubscribers,
+        watermarks: Watermarks,
+        sessions: Sessions,
+    ) -> None:
+        self._store, self._registry, self._by_name, self._ingress = store, registry, registry.by_name, ingress
+        self._fan_out, self._lagging, self._watermarks, self._sessions = fan_out, lagging, watermarks, sessions
+        self._warned: set[int] = set()
+        """Connections of publishers that have been told of the current store failure."""
+
+    # From the rings to the store.
+
+    def on_commit_starting(self) -> None:
+        store = self._store
+        for state in self._ingress.dirty:
+            if state.stored and self._by_name.get(state.topic) is state:
+                store.on_appended(state.stored)
+        now, watermark = store.now(), self._watermarks.number  # a jump of the clock is recorded in this commit
+        for topic in store.due_topics():
+            state = self._by_name[topic.name]
+            store.append(self._cut_runs(state, topic, now, watermark))
+            table, sequences = state.ring.sequences, SequenceChanges()
+            for changed in state.changed_sequences:
+                one, key = table.get(changed.publisher, changed.epoch), (topic.name, changed.publisher, changed.epoch)
+                if one is not None and (index := one.newest_index) >= 0:
+                    row = one.first, one.newest, one.removed, index, one.watermark
+                    sequences[key] = tuple.__new__(SequenceRow, row)
+                else:
+                    sequences[key] = changed.last_evicted_index
+            state.changed_sequences = {}
+            topic.update_sequences(sequences, table.newest_evicted_index)
+
+    def _cut_runs(self, state: TopicState, topic: StoredTopic, now: float, watermark: int) -> list[StoredRun]:
+        """Return the events that the store does not have yet, as runs whose ``offsets`` hold arrival numbers."""
+        ring, runs = state.ring, []
+        taken = topic.runs[-1].end if topic.runs else ring.stored
+        arrivals = ring.arrivals(taken, ring.next_index)
+        for start, sequence, first, all_frames in ring.runs(taken, BLOCK_OFFSETS, MAX_RUN_BYTES):
+            state.changed_sequences[sequence] = None
+            for frames, size, ttl in by_ttl(all_frames):
+                end = start + (events := len(frames))
+                mark = sequence.watermark = ring.watermark_before(end - 1, watermark)
+                expires = topic.expires = 0.0 if ttl is None else now + ttl
+                row = (
+                    topic.name, start, sequence.publisher, sequence.epoch, first, events, size, mark, now, expires,
+                    frames, arrivals[start - taken : end - taken],
+                )  # fmt: skip
+                runs.append(tuple.__new__(StoredRun, row))  # three times as fast as the constructor
+                start, first = end, first + events
+        return runs
+
+    # From the store's results to the rings and the publishers.
+
+    def on_stored(self, written: Mapping[str, list[StoredRun]]) -> None:
+        states: list[TopicState] = []
+        for topic, runs in written.items():
+            states.append(state := self._by_name[topic])
+            state.ring.on_stored(runs[-1].end)
+        for state in states:
+            if self._by_name.get(state.topic) is state:  # closing a slow subscriber can publish, and so evict a topic
+                self._acknowledge(state)
+
+    def _acknowledge(self, state: TopicState) -> None:
+        self._warned.clear()
+        state.unacked = state.unacked or 1  # so that acknowledgements withheld now are released later
+        self._fan_out.release_acks(state)
+        if state.ring.sequences.evicted:
+            self._lagging.announce_forgotten_sequences(state)
+
+    def on_events_removed(self, topic: str) -> None:
+        state, stored = self._by_name[topic], self._store.topics[topic]
+        ring = state.ring
+        for run, end in stored.removed:
+            if (sequence := ring.sequences.get(run.publisher, run.epoch)) is not None:
+                sequence.on_removed(run.first, run.last - (run.end - end), run.watermark)
+                state.changed_sequences[sequence] = None
+        ring.leave_to_store(stored.first)
+        ring.forget_watermarks(stored.first)
+        self._fan_out.release_acks(state)
+        self._registry.account(state)
+        if ring.sequences.evicted:
+            self._lagging.announce_forgotten_sequences(state)
+
+    def on_store_failed(self, topic: str) -> None:
+        if len(self._warned) > 2 * len(self._sessions):
+            self._warned = {peer for peer in self._warned if peer in self._sessions}
+        for peer in set(self._by_name[topic].publishers.values()) - self._warned:
+            if peer in self._sessions:
+                self._warned.add(peer)
+                detail = {"code": "STORE_FAILS", "message": self._store.failure, "about": topic}
+                self._sessions.send(peer, "hub.error", detail)
+
+
+class SharedWriter(StoreWriter):
+    """Connects the rings to a shared log. The log decides the order, which shared_topics.py makes the rings follow."""
+
+    _store: SharedStore
+
+    def _cut_runs(self, state: TopicState, topic: StoredTopic, now: float, watermark: int) -> list[StoredRun]:
+        return list(self._runs_to_append(state, self._store.topics[topic.name]))
+
+    def _runs_to_append(self, state: TopicState, topic: SharedTopic) -> Iterator[StoredRun]:
+        """Yield the tentative events that this hub appends.
+
+        Those are all that publishers have sent to it, and any that another hub has failed to append in time. Only the
+        former are in their publisher's order across topics.
+        """
+        ring, begin, owns_all = state.ring, topic.stored, self._store.owns_all
+        arrivals = ring.arrivals(begin, ring.next_index)
+        for start, sequence, first, all_frames in ring.runs(begin, BLOCK_OFFSETS, MAX_RUN_BYTES):
+            at, publisher, epoch = start - begin, sequence.publisher, sequence.epoch
+            is_own = owns_all or (publisher, epoch) in state.publishers
+            count = max(0, sequence.newest_direct + 1 - first) if is_own else 0
+            if count < len(all_frames) and self._store.adopt(topic, arrivals[at + count]):
+                count = len(all_frames)
+            for frames, size, ttl in by_ttl(all_frames[:count]) if count else ():
+                end = at + (events := len(frames))
+                expires = 0.0 if ttl is None else topic.time_of(arrivals[end - 1]) + ttl
+                row = topic.name, 0, publisher, epoch, first, events, size, 0, 0.0, expires, frames, arrivals[at:end]
+                yield tuple.__new__(StoredRun, row)
+                at, first = end, first + events
+
+    def on_restoring(self, snapshot: StoreState) -> None:
+        version = self._store.log_head.version
+        for name, row in snapshot.topics.items():
+            table, end = self._by_name[name].ring.sequences, row.next
+            snapshot.topics[name] = row._replace(forgot=table.newest_evicted_index)
+            for one in table.all():
+                if one.watermark:
+                    newest = (one.newest_index, one.watermark) if one.newest_index < end else (end - 1, version - 1)
+                    key = name, one.publisher, one.epoch
+                    snapshot.sequences[key] = SequenceRow(one.first, one.stored, one.removed, *newest)
+
+    def on_stored(self, written: Mapping[str, list[StoredRun]]) -> None:
+        for topic in written:
+            if (state := self._by_name[topic]).publishers or state.ring.sequences.evicted:
+                self._acknowledge(state)
+            else:
+                state.unacked = 0
+                state.ring.newly_ackable()
