@@ -27,7 +27,7 @@ except ModuleNotFoundError as error:
 from broker.errors import CallError, ExecutionFailed
 from broker.events import Event
 from broker.protocol.headers import MAX_HEADERS_BYTES
-from broker.spoke.handlers.call import Call
+from broker.spoke.handlers.pipeline import Call
 from broker.spoke.outgoing import Outgoing
 from broker.version import VERSION
 

@@ -14,7 +14,16 @@ from pathlib import Path
 import pytest
 
 from scripts.wheels import Repository, address_of, description
-from tests.install.environments import install, lowest_versions, new_venv, newest_python, run_smoke
+from tests.install.environments import (
+    install,
+    is_oldest_python,
+    lowest_versions,
+    new_venv,
+    newest_python,
+    pinned_test_tools,
+    run_interpreter_tests,
+    run_smoke,
+)
 from tests.redis.servers import DURABLE, RedisServer
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -121,8 +130,13 @@ def test_the_wheel_works_with_the_lowest_versions_of_its_dependencies(wheel: Pat
 @pytest.mark.timeout(BUILD_TIMEOUT)
 def test_the_wheel_works_on_the_newest_python_with_the_newest_dependencies(wheel: Path, tmp_path: Path) -> None:
     python = newest_python(tmp_path / "environment")
-    install(python, wheel)
+    install(python, wheel, *pinned_test_tools())
     check_installation(python, tmp_path)
+    run_interpreter_tests(python, tmp_path / "tests")
+
+
+def test_ci_runs_the_whole_suite_on_the_oldest_python() -> None:
+    assert is_oldest_python() or not os.environ.get("CI")
 
 
 def check_installation(python: Path, folder: Path) -> None:

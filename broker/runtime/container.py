@@ -8,7 +8,7 @@ from __future__ import annotations
 import fcntl
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -56,21 +56,17 @@ def on_host_network() -> bool:
     return Path("/proc/sys/net/core/netdev_max_backlog").exists()
 
 
-@contextmanager
-def health_endpoint(host: str, port: int, *, tls: bool) -> Iterator[None]:
+def health_endpoint(host: str, port: int, *, tls: bool) -> AbstractContextManager[None]:
     """Direct the image's health check to an HTTP server with ``/readyz``, for the duration of the block.
 
     If a container has several servers, the check asks the one that started first.
     """
-    with _record(f"{'https' if tls else 'http'} {WILDCARDS.get(host, host)} {port}" if in_image() else None):
-        yield
+    return _record(f"{'https' if tls else 'http'} {WILDCARDS.get(host, host)} {port}" if in_image() else None)
 
 
-@contextmanager
-def no_health_endpoint() -> Iterator[None]:
+def no_health_endpoint() -> AbstractContextManager[None]:
     """Tell the image's health check that the container's command has no HTTP port, and is healthy while it runs."""
-    with _record("none" if is_main_process() else None):
-        yield
+    return _record("none" if is_main_process() else None)
 
 
 @contextmanager

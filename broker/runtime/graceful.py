@@ -7,15 +7,13 @@ while they drain, and afterwards ends as it would have without them.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import signal
 import threading
-import traceback
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, suppress
-from functools import partial
 from typing import Any
 
+from broker.runtime.cpython import before_stop, main_task, main_task_of
 from broker.runtime.signals import DEFAULT_HANDLERS, deliver, exit_exception, listening, on_signal
 
 __all__ = ["HeldSignals", "signals_cancel_first"]
@@ -60,7 +58,7 @@ class HeldSignals:
     @property
     def in_main_task(self) -> bool:
         """Whether the block runs in the task whose end is the end of the event loop."""
-        return self._task is _find_main_task()
+        return self._task is main_task()
 
     def withdraw(self) -> bool:
         """Withdraw the cancellations that signals have caused, and return whether there were no others. Call this in
@@ -89,7 +87,7 @@ class _Hold:
         if threading.current_thread() is not threading.main_thread():
             return
         for number, default in DEFAULT_HANDLERS.items():
-            if (handler := signal.getsignal(number)) == default or _main_task_of(handler) is not None:
+            if (handler := signal.getsignal(number)) == default or main_task_of(handler) is not None:
                 self._replaced[number] = signal.signal(number, on_signal)
 
     def add(self, task: asyncio.Task[Any]) -> None:
@@ -112,7 +110,7 @@ class _Hold:
         self._stack.close()
         for number, handler in self._replaced.items():
             if signal.getsignal(number) == on_signal:  # otherwise the application has set its own meanwhile
-                is_stale = (main := _main_task_of(handler)) is not None and main.done()
+                is_stale = (main := main_task_of(handler)) is not None and main.done()
                 signal.signal(number, DEFAULT_HANDLERS[number] if is_stale else handler)
         self._released.set()
         if self.first is not None:
@@ -127,7 +125,7 @@ class _Hold:
     def _pass_on(self, number: signal.Signals) -> None:
         if number not in self._replaced:
             deliver(number)
-        elif _main_task_of(handler := self._replaced[number]) is not None:
+        elif main_task_of(handler := self._replaced[number]) is not None:
             handler(number, None)
         elif number == signal.SIGINT or not _cancel_then_exit(self._loop, number):
             self._loop.call_soon(_exit, number)
@@ -148,43 +146,19 @@ class _Hold:
         task.cancel()
 
 
-def _main_task_of(handler: object) -> asyncio.Task[Any] | None:
-    """Return the task that a signal handler cancels if it is the SIGINT handler of ``asyncio.run``, otherwise None."""
-    if isinstance(handler, partial) and isinstance(getattr(handler.func, "__self__", None), asyncio.Runner):
-        return handler.keywords.get("main_task")
-    return None
-
-
-def _find_main_task() -> asyncio.Task[Any] | None:
-    """Return the task until whose end the event loop runs, or None. asyncio has no interface for that, so it is read
-    from the stack."""
-    variables = {"BaseEventLoop.run_until_complete": "future", "Runner.run": "task"}
-    for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        name = variables.get(frame.f_code.co_qualname)
-        if name is not None and isinstance(task := frame.f_locals.get(name), asyncio.Task):
-            return task
-    return None
-
-
 def _cancel_then_exit(loop: asyncio.AbstractEventLoop, number: signal.Signals) -> bool:
     """Cancel the main task as Ctrl-C would, and exit when it has ended. Return False if that is not possible.
 
     Exiting first would cancel all tasks together, including those that the main task's clean-up relies on.
     """
-    if (main := _find_main_task()) is None or main.done():
+    if (main := main_task()) is None or main.done():
         return False
 
     def exit_instead() -> None:  # after a real stop, an exception would abort asyncio's own clean-up
-        del loop.stop
         if not main.done() or main.cancelled() or main.exception() is None:
             _exit(number)
-        loop.stop()
 
-    try:
-        loop.stop = exit_instead  # type: ignore[method-assign]
-    except AttributeError:  # a loop class that is written in C may not allow it
-        return False
-    return main.cancel()
+    return before_stop(loop, exit_instead) and main.cancel()
 
 
 def _exit(number: signal.Signals) -> None:

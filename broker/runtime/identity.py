@@ -101,14 +101,7 @@ def create(path: StrPath, overwrite: bool = False) -> bytes:
         KeyFileError: The file exists and ``overwrite`` is not set, or it cannot be written.
     """
     secret = secrets.token_bytes(SECRET_BYTES)
-    try:
-        write_atomically(path, _encode(secret), mode=0o600, overwrite=overwrite)
-    except FileExistsError:
-        raise KeyFileError(f"{path} already exists\nuse --force to replace it, which loses its NodeId") from None
-    except OSError as error:
-        raise KeyFileError(
-            f"the identity file {path} cannot be made: {describe_error(error, Path(path).parent)}"
-        ) from None
+    _write(path, secret, overwrite=overwrite)
     return secret
 
 
@@ -136,16 +129,18 @@ def save(path: StrPath, secret: bytes) -> None:
     Raises:
         KeyFileError: The file cannot be written.
     """
+    _write(path, secret, overwrite=True)
+
+
+def _write(path: StrPath, secret: bytes, *, overwrite: bool) -> None:
     try:
-        write_atomically(path, _encode(secret), mode=0o600)
+        write_atomically(path, secret.hex().encode() + b"\n", mode=0o600, overwrite=overwrite)
+    except FileExistsError:
+        raise KeyFileError(f"{path} already exists\nuse --force to replace it, which loses its NodeId") from None
     except OSError as error:
         raise KeyFileError(
             f"the identity file {path} cannot be made: {describe_error(error, Path(path).parent)}"
         ) from None
-
-
-def _encode(secret: bytes) -> bytes:
-    return secret.hex().encode() + b"\n"
 
 
 def check_node_ids(node_ids: Iterable[str]) -> None:

@@ -10,28 +10,33 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
+import os
 import selectors
 import sys
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine, Mapping
-from functools import partial
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from signal import Signals
 from time import monotonic
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 from broker import _gossip_ext as ext
-from broker.runtime.executor_exit import shut_down_executor
-from broker.runtime.signals import exit_exception, install_handlers, listening, restore_handlers
-
-if TYPE_CHECKING:
-    from _typeshed import FileDescriptorLike
+from broker.runtime.cpython import has_default_gc_threshold, wrap_loop_method
+from broker.runtime.signals import deliver, exit_exception, install_handlers, listening, restore_handlers
 
 __all__ = ["batch_writes", "new_event_loop", "push", "run", "run_network", "watch"]
 
 T = TypeVar("T")
 
-DEFAULT_GC_THRESHOLD = 2_000 if sys.version_info >= (3, 13) else 700
+log = logging.getLogger("broker")
+
+NOTICE_DELAY: Final = 1.0
+"""Seconds for which the end of a program waits for executor threads before it says so, and lets a signal end it."""
+POLL_INTERVAL: Final = 0.1
+"""Seconds between checks for such a signal."""
+
 GC_THRESHOLD = 50_000
 """The garbage collector's first threshold, which `run` raises to this value so that collections are less frequent.
 
@@ -47,14 +52,15 @@ With many spokes in a process, the events decoded for the first would otherwise 
 time the last is done.
 """
 
-_EpollSelector: Any = getattr(selectors, "EpollSelector", None)
+_EpollSelector: Any = getattr(selectors, "EpollSelector", object)
+"""The standard selector on Linux. Elsewhere this is a placeholder, and no `DrivingSelector` is created."""
 
 _driver_lock = threading.Lock()
 """A lock that lets only one event loop in the process run the Rust extension's network runtime. That loop's selector
 holds it until it is closed."""
 
 
-class DrivingSelector(selectors.BaseSelector):
+class DrivingSelector(_EpollSelector):  # type: ignore[misc]
     """An asyncio selector, based on epoll, that runs the Rust extension's network runtime while it waits for I/O.
 
     It also polls each endpoint's queue of received input directly, which saves the three system calls of a wake-up pipe
@@ -62,9 +68,8 @@ class DrivingSelector(selectors.BaseSelector):
     """
 
     def __init__(self) -> None:
-        epoll = _EpollSelector()
-        self._inner: selectors.BaseSelector = epoll
-        self._fd: int = epoll.fileno()
+        super().__init__()
+        self._fd: int = self.fileno()
         self.drives = _driver_lock.acquire(blocking=False)
         """Whether this selector is the one that runs the Rust extension's network runtime. Only one selector in a
         process can."""
@@ -74,23 +79,11 @@ class DrivingSelector(selectors.BaseSelector):
         """The iroh endpoints with received input that has not been passed to their handlers yet, oldest first."""
         self._woke = False
 
-    def register(self, fileobj: FileDescriptorLike, events: int, data: Any = None) -> selectors.SelectorKey:
-        return self._inner.register(fileobj, events, data)
-
-    def unregister(self, fileobj: FileDescriptorLike) -> selectors.SelectorKey:
-        return self._inner.unregister(fileobj)
-
-    def modify(self, fileobj: FileDescriptorLike, events: int, data: Any = None) -> selectors.SelectorKey:
-        return self._inner.modify(fileobj, events, data)
-
-    def get_map(self) -> Mapping[FileDescriptorLike, selectors.SelectorKey]:
-        return self._inner.get_map()
-
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if self._woke and timeout is not None and timeout <= 0:
             self._woke = False  # let the tasks that were just woken run before the network does again
             return []
-        return self._inner.select(0) if self.drive(timeout) else []
+        return _EpollSelector.select(self, 0) if self.drive(timeout) else []
 
     def drive(self, timeout: float | None) -> bool:
         """Run the Rust extension's network runtime for up to ``timeout`` seconds, and return whether one of asyncio's
@@ -122,7 +115,7 @@ class DrivingSelector(selectors.BaseSelector):
 
     def close(self) -> None:
         ext.forget(self._fd)
-        self._inner.close()
+        super().close()
         if self.drives:
             _driver_lock.release()
 
@@ -190,7 +183,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     Only one loop can do that at a time. While another such loop is open, and on systems other than Linux, this returns
     a plain asyncio loop.
     """
-    if _EpollSelector is None:
+    if _EpollSelector is object:
         return asyncio.SelectorEventLoop()
     loop = DrivingLoop()
     if loop.driving.drives:
@@ -219,14 +212,12 @@ def run(main: Coroutine[Any, Any, T], *, debug: bool | None = None) -> T:
         SystemExit: A signal ended the program. The status is 143 for SIGTERM and 130 for Ctrl-C, and no traceback is
             printed. For Ctrl-C the exception is also a KeyboardInterrupt.
     """
-    if gc.get_threshold()[0] == DEFAULT_GC_THRESHOLD:  # otherwise the program has set its own
+    if has_default_gc_threshold():  # otherwise the program has set its own
         gc.set_threshold(GC_THRESHOLD, *gc.get_threshold()[1:])
     handled = install_handlers()
     try:
         with asyncio.Runner(debug=debug, loop_factory=new_event_loop) as runner:
-            loop = runner.get_loop()
-            shutdown = partial(shut_down_executor, loop.shutdown_default_executor)
-            loop.shutdown_default_executor = shutdown  # type: ignore[method-assign]
+            wrap_loop_method(runner.get_loop(), "shutdown_default_executor", _shut_down_executor)
             return runner.run(_run_until_signal(main))
     finally:
         restore_handlers(handled)
@@ -257,3 +248,31 @@ async def _run_until_signal(main: Coroutine[Any, Any, T]) -> T:
             if first is None:
                 raise
             raise exit_exception(first) from None
+
+
+async def _shut_down_executor(shutdown: Callable[..., Awaitable[None]], *args: Any) -> None:
+    """Await an event loop's ``shutdown_default_executor``. If that takes long, log it and exit at the next signal.
+
+    asyncio joins the executor's threads when the event loop ends, and Python joins them again when it exits. An
+    exception that a signal raises interrupts neither for good, so the process is ended directly.
+    """
+    signals: list[Signals] = []
+    joining = asyncio.ensure_future(shutdown(*args))
+    with listening(signals.append):
+        await asyncio.wait([joining], timeout=NOTICE_DELAY)
+        if not joining.done():
+            log.warning("waiting for functions that still run in asyncio.to_thread or run_in_executor before exiting")
+        while not joining.done():
+            if signals:
+                _exit_now(signals[0])
+            await asyncio.wait([joining], timeout=POLL_INTERVAL)
+    joining.result()
+    if signals:
+        deliver(signals[0])
+
+
+def _exit_now(number: Signals) -> NoReturn:
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(Exception):  # it may be closed or missing
+            stream.flush()
+    os._exit(128 + number)

@@ -20,6 +20,7 @@ from time import monotonic
 from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from broker.errors import CallTimeout, Closed
+from broker.runtime.cpython import LOOP_THREAD, running_loop
 
 __all__ = ["Caller", "ForeignCaller", "NotStarted", "OwnerLoop"]
 
@@ -75,7 +76,7 @@ class OwnerLoop:
         """Record the running event loop, if there is one, as the loop to which calls from other threads are
         forwarded."""
         self._process, self._thread = os.getpid(), get_ident()
-        self._loop = asyncio._get_running_loop()
+        self._loop = running_loop()
         return self
 
     def release(self) -> None:
@@ -106,9 +107,9 @@ class OwnerLoop:
         to that loop."""
         loop = self._loop
         # Asking for the running loop is a system call up to Python 3.11; asyncio's own loops know their thread.
-        if loop is None or getattr(loop, "_thread_id", None) == get_ident():
+        if loop is None or getattr(loop, LOOP_THREAD, None) == get_ident():
             return False
-        running = asyncio._get_running_loop()
+        running = running_loop()
         if running is loop or os.getpid() != self._process:  # in a forked child the transport explains the error
             return False
         return running is None or self._substitute is None or asyncio.current_task() is not self._substitute

@@ -1,4 +1,4 @@
-"""Installs the wheel with the lowest or the newest dependencies, and runs smoke.py."""
+"""Installs the wheel with the lowest or the newest dependencies, and runs smoke.py and some of the tests."""
 
 import json
 import os
@@ -12,18 +12,45 @@ import pytest
 from packaging.requirements import Requirement
 
 ROOT = Path(__file__).resolve().parents[2]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 EXTRAS = ("otel", "redis")
 """The extras that smoke.py uses. The rest of the suite runs with the lowest version of the extra ``iroh``."""
+INTERPRETER_TESTS = (
+    "tests/runtime/test_cpython.py",
+    "tests/runtime/test_signals.py",
+    "tests/cli/test_worker.py::test_sys_exit_in_a_job_fails_that_job_alone",
+    "tests/groups/test_failed_jobs.py",
+    "tests/groups/test_will_on_cancellation.py",
+    "tests/spoke/calls/test_call_server.py",
+    "tests/spoke/calls/test_handlers.py",
+    "tests/spoke/handlers",
+    "tests/spoke/test_call_failures.py",
+    "tests/spoke/test_service_signals.py",
+    "tests/spoke/topics/test_threads.py",
+)
+"""The tests of broker/runtime/cpython.py, and of the features that rest on it."""
+TEST_TOOLS = ("hypothesis", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist")
+"""The packages that those tests and conftest.py need."""
 
 
 def lowest_versions():
     """Return the lower bound in pyproject.toml of each dependency that smoke.py uses, by name."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    project = PYPROJECT["project"]
     lines = project["dependencies"] + [line for extra in EXTRAS for line in project["optional-dependencies"][extra]]
     versions = {}
     for requirement in map(Requirement, lines):
         [versions[requirement.name]] = [one.version for one in requirement.specifier if one.operator == ">="]
     return {**versions, "opentelemetry-sdk": versions["opentelemetry-api"]}
+
+
+def is_oldest_python():
+    """Return whether this is the oldest Python that pyproject.toml allows."""
+    return PYPROJECT["project"]["requires-python"] == f">={sys.version_info.major}.{sys.version_info.minor}"
+
+
+def pinned_test_tools():
+    """Return the requirements in pyproject.toml for `TEST_TOOLS`."""
+    return [line for line in PYPROJECT["dependency-groups"]["dev"] if Requirement(line).name in TEST_TOOLS]
 
 
 def new_venv(folder):
@@ -46,6 +73,16 @@ def install(python, wheel, *requirements):
     packages = [f"{wheel}[{','.join(EXTRAS)}]", "opentelemetry-sdk", *requirements]
     pip = [sys.executable, "-m", "pip", "--python", python]
     subprocess.run([*pip, "install", "--quiet", "--no-compile", *packages], check=True)
+
+
+def run_interpreter_tests(python, folder):
+    """Run `INTERPRETER_TESTS` on the checkout, whose extension loads in every supported Python."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "PYTHON"))}
+    options = ["-q", "--tb=short", "-p", "no:cacheprovider", f"--basetemp={folder}"]
+    options += ["-k", "not lint and not while_its_hub_is_silent"]  # the same on every Python; the second takes 8 s
+    command = [python, "-m", "pytest", *options, *INTERPRETER_TESTS]
+    done = subprocess.run(command, cwd=ROOT, env=inherited, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def run_smoke(python, folder, *args, **variables):

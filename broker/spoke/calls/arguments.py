@@ -17,9 +17,9 @@ from typing_extensions import TypedDict
 from broker.errors import ValidationFailed
 from broker.protocol.values import describe_validation_error, validate_value
 from broker.spoke.calls.outputs import OutputWriter
-from broker.spoke.handlers.call import Call
 from broker.spoke.handlers.function import HandlerFunction
-from broker.spoke.handlers.hints import bound_keywords, is_dependency, names_class
+from broker.spoke.handlers.hints import bound_keywords, is_dependent, names_class
+from broker.spoke.handlers.pipeline import Call
 
 __all__ = ["Arguments", "build_output_writer"]
 
@@ -72,7 +72,7 @@ class Arguments:
                 if hint not in (Any, object) and not names_class(hint, Call):
                     log.warning(CALL_PARAMETER_WARNING, id, _type_name(hint))
                 continue
-            if any(map(is_dependency, (parameter.default, *getattr(hint, "__metadata__", ())))):
+            if is_dependent(parameter, hint):
                 _check_json_type(function, f"its parameter {name} is", hint)
                 log.warning(DEPENDS_WARNING, id, name)
             else:

@@ -186,7 +186,7 @@ class CallClient(Component):
         """Call an operation, over the direct connection ``route`` if given, and return its output, converted to the
         type ``result`` unless that is None. A call with ``to`` must have no ``route``."""
         request_id = next(self._ids)
-        self._start(request_id, operation, input, timeout, parent=parent, route=route, headers=headers, to=to)
+        self._start(operation, input, timeout, request_id, parent=parent, route=route, headers=headers, to=to)
         future: asyncio.Future[Any] = asyncio.Future(loop=self._loop)
         self._results[request_id] = future
         try:
@@ -235,9 +235,8 @@ class CallClient(Component):
                     yield output
             return
         route = find_route() if to is None else None
-        async with aclosing(
-            self._items(operation, input, timeout, window, parent, scatter=False, route=route, headers=headers, to=to)
-        ) as items:
+        start = partial(self._start, operation, input, timeout, stream=True, window=window, headers=headers, to=to)
+        async with aclosing(self._items(start, parent, route)) as items:
             async for item in items:
                 if isinstance(item, caller.StreamItem):
                     yield _convert_output(operation, item.output, result)
@@ -253,7 +252,8 @@ class CallClient(Component):
         headers: dict[str, str] | None = None,
     ) -> RollCall:
         roll = RollCall()
-        async with aclosing(self._items(operation, input, timeout, 1, parent, scatter=True, headers=headers)) as items:
+        start = partial(self._start, operation, input, timeout, scatter=True, window=1, headers=headers)
+        async with aclosing(self._items(start, parent, None)) as items:
             async for item in items:
                 if isinstance(item, caller.StreamItem):
                     roll.answers.append(_to_answer(operation, item, result))
@@ -262,34 +262,13 @@ class CallClient(Component):
         return roll
 
     async def _items(
-        self,
-        operation: str,
-        input: Any,
-        timeout: float | None,
-        window: int,
-        parent: RunningHandler | None,
-        *,
-        scatter: bool,
-        route: DirectRoute | None = None,
-        headers: dict[str, str] | None = None,
-        to: str | None = None,
+        self, start: Callable[..., None], parent: RunningHandler | None, route: DirectRoute | None
     ) -> AsyncGenerator[caller.StreamItem | caller.StreamFinished, None]:
+        """Yield the items of a call, and then its end. ``start`` is `_start` with the request's arguments bound."""
         request_id = next(self._ids)
         stream = self._streams[request_id] = _StreamBuffer()
         try:
-            self._start(
-                request_id,
-                operation,
-                input,
-                timeout,
-                parent=parent,
-                scatter=scatter,
-                stream=not scatter,
-                window=window,
-                route=route,
-                headers=headers,
-                to=to,
-            )
+            start(request_id, parent=parent, route=route)
             while True:
                 while stream.items:
                     yield stream.items.popleft()
@@ -445,10 +424,10 @@ class CallClient(Component):
 
     def _start(
         self,
-        request_id: str,
         operation: str,
         input: Any,
         timeout: float | None,
+        request_id: str,
         *,
         parent: RunningHandler | None,
         scatter: bool = False,

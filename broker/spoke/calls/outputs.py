@@ -12,7 +12,7 @@ place of a model whole. So a result goes through three steps:
    have none, and a compiled check that is derived from the same tree lets them skip it.
 
 The result is not validated: that would convert values, fill in defaults and run validators, and would give no result at
-all when one field is invalid. arguments.py builds the schemas, and serializers.py finds custom serializers.
+all when one field is invalid. arguments.py builds the schemas.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Flag
+from functools import cache
 from operator import is_
 from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_type_hints
 
@@ -30,19 +31,12 @@ from pydantic_core import PydanticSerializationError, SchemaSerializer, SchemaVa
 
 from broker.errors import NotJson
 from broker.protocol.values import find_faulty_field
-from broker.spoke.calls.serializers import (
-    CoreSchema,
-    has_custom,
-    is_any,
-    is_custom,
-    is_secret,
-    needs_root_instances,
-    with_any_base_model,
-)
 
 __all__ = ["OutputWriter"]
 
 log = logging.getLogger("broker.spoke")
+
+CoreSchema = Mapping[str, Any]
 
 MAX_LOGGED_PROBLEMS: Final = 32
 """Maximum number of distinct return type mismatches that are logged for one operation, each once."""
@@ -84,10 +78,10 @@ class OutputWriter:
         schema, self._operation = adapter.core_schema, operation
         builder = _Builder(written=True, removes=True)
         self._root = builder.build_annotated(schema, hint)
-        self._unwritten = _Builder(written=False, removes=has_custom(schema)).build_annotated(schema, hint)
+        self._unwritten = _Builder(written=False, removes=_has_custom(schema)).build_annotated(schema, hint)
         self._dump = adapter.serializer.to_python
         if builder.has_base_model:
-            self._dump = SchemaSerializer(with_any_base_model(schema), {"ser_json_inf_nan": "constants"}).to_python
+            self._dump = SchemaSerializer(_with_any_base_model(schema), {"ser_json_inf_nan": "constants"}).to_python
         definitions: dict[str, Any] = {}
         clean = self._root.clean_schema(definitions)
         self._is_clean = SchemaValidator(
@@ -433,11 +427,11 @@ class _Builder:
         if schema is None:
             return ANY
         kind, serializer = schema["type"], schema.get("serialization")
-        if is_any(serializer) and not self._uses_bounds:
+        if _is_any(serializer) and not self._uses_bounds:
             return ANY
-        if serializer is not None and self._written and is_custom(serializer):
+        if serializer is not None and self._written and _is_custom(serializer):
             return _Optional(self.build(serializer.get("return_schema")))  # the serializer decides what is written
-        if is_secret(serializer):
+        if _is_secret(serializer):
             return _Secret(SecretStr)
         if schema.get("cls") is BaseModel:
             self.has_base_model = True
@@ -473,7 +467,7 @@ class _Builder:
                 return _Array(_Union([*items, _TypeNode()]), items)
             case "model" if schema.get("root_model"):
                 root = self.build_annotated(schema["schema"], _annotations(schema["cls"]).get("root"))
-                return _Root(schema["cls"], root) if not self._written and needs_root_instances() else root
+                return _Root(schema["cls"], root) if not self._written and _needs_root_instances() else root
             case "model" | "dataclass":
                 fields = schema["schema"]
                 while "fields" not in fields and "schema" in fields:  # validators wrap it
@@ -559,3 +553,76 @@ def _alias_keys(alias: Any) -> list[str]:
     if not isinstance(alias, list):
         return [] if alias is None else [alias]
     return [path[0] for path in (alias if isinstance(alias[0], list) else [alias]) if len(path) == 1]
+
+
+def _is_any(serializer: CoreSchema | None) -> bool:
+    """Return whether a pydantic serializer writes a value by its own class and not by the declared one."""
+    if serializer is None:
+        return False
+    if serializer["type"] == "function-wrap" and _module(serializer).startswith("pydantic."):  # before pydantic 2.12
+        return _name(serializer) == "<lambda>" and serializer.get("schema") == core_schema.any_schema()
+    return bool(serializer["type"] == "any")
+
+
+def _is_custom(serializer: CoreSchema | None) -> bool:
+    """Return whether a pydantic serializer is a custom one, which may write something other than its schema describes.
+    Pydantic's own wrappers do not."""
+    if serializer is None or serializer["type"] == "any":
+        return False
+    return not (serializer["type"] == "function-wrap" and _module(serializer).startswith("pydantic."))
+
+
+def _is_secret(serializer: CoreSchema | None) -> bool:
+    """Return whether this is the serializer of ``SecretStr``, ``SecretBytes`` or ``Secret``."""
+    return serializer is not None and _module(serializer) == "pydantic.types" and "secret" in _name(serializer)
+
+
+def _has_custom(schema: CoreSchema) -> bool:
+    """Return whether a pydantic core schema has a custom serializer at any depth."""
+    parts: list[Any] = [schema]
+    seen = set()
+    for part in parts:
+        if type(part) not in (dict, list, tuple) or id(part) in seen:
+            continue
+        seen.add(id(part))
+        if type(part) is dict and isinstance(part.get("type"), str):
+            if _is_custom(part.get("serialization")):
+                return True
+            parts += [value for key, value in part.items() if key not in ("default", "metadata")]
+        else:
+            parts += part.values() if type(part) is dict else part
+    return False
+
+
+@cache
+def _needs_root_instances() -> bool:
+    """Return whether this version of pydantic, like 2.11, fails on a plain value in place of a ``RootModel``."""
+    try:
+        RootModel[int].__pydantic_serializer__.to_python(0, warnings=False)
+    except AttributeError:
+        return True
+    return False
+
+
+def _with_any_base_model(schema: Any) -> Any:
+    """Return a copy of ``schema`` with ``Any`` in place of a bare ``BaseModel``, which pydantic writes as ``{}``.
+
+    The fields of a model are left alone: recent versions of pydantic reuse the serializer of its class anyway.
+    """
+    if type(schema) in (list, tuple):
+        return type(schema)(map(_with_any_base_model, schema))
+    if type(schema) is not dict:
+        return schema
+    if schema.get("cls") is BaseModel:
+        return core_schema.any_schema(ref=schema.get("ref"), serialization=schema.get("serialization"))
+    if schema.get("type") == "model":
+        return schema
+    return {key: _with_any_base_model(value) for key, value in schema.items()}
+
+
+def _module(serializer: CoreSchema) -> str:
+    return getattr(serializer.get("function"), "__module__", None) or ""
+
+
+def _name(serializer: CoreSchema) -> str:
+    return getattr(serializer.get("function"), "__name__", "")

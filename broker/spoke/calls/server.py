@@ -10,6 +10,7 @@ An exception in a handler affects only its own call. Aborting a call cancels its
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import (
     AsyncGenerator,
     Awaitable,
@@ -22,18 +23,18 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import aclosing
-from contextvars import ContextVar, copy_context
+from contextvars import ContextVar
 from functools import partial
-from typing import Any, cast
+from typing import Any, Final, NamedTuple, cast
 from weakref import WeakSet
 
-from broker.errors import EventTooLarge, ExecutionFailed
+from broker.errors import CallError, EventTooLarge, ExecutionFailed
 from broker.protocol.calls import answering
 from broker.protocol.codec import encode
-from broker.protocol.deadlines import Deadlines
+from broker.protocol.progress_timeout import Deadlines
 from broker.protocol.registration import Operation
 from broker.runtime.clock import Alarm, Clock
-from broker.spoke.calls.failures import report_failure
+from broker.runtime.cpython import modules_in_traceback, run_as_task
 from broker.spoke.calls.operations import Call, InlineHandler, Offer, raw_offer
 from broker.spoke.component import Component, ConnectedHub, HubRefusal
 from broker.spoke.handlers.pipeline import Next, Pipeline
@@ -49,6 +50,11 @@ __all__ = [
     "unknown_result_error",
     "unknown_result_offer",
 ]
+
+log = logging.getLogger("broker.spoke")
+
+CALLING_MODULES: Final = ("broker.spoke.api.", "broker.spoke.blocking.", "broker.spoke.calls.client")
+"""The starts of the names of the modules in which a program's own calls and publishes raise their errors."""
 
 CANCEL_TIMEOUT = 2.0
 """Seconds to wait for a cancelled handler to finish before abandoning it."""
@@ -192,7 +198,9 @@ class CallServer(Component):
             self._apply(self._incoming.fail(request_id, "OPERATION_NOT_FOUND", message))
             return
         call = self._new_call(request_id, operation, start.identity or {}, start.headers or {})
-        if offer.inline is not None and self._try_inline(offer.inline, call, start):
+        if offer.inline is not None and run_as_task(
+            self._loop, self._placeholder_task, self._run_inline, offer.inline, call, start
+        ):
             return
         handler = cast("Any", offer.handler)
         run: Next = (
@@ -332,22 +340,6 @@ class CallServer(Component):
 
     # Inline handlers.
 
-    def _try_inline(self, inline: InlineHandler, call: Call, start: answering.StartCall) -> bool:
-        """Run an operation's handler synchronously, without a task of its own, and return whether that was possible.
-
-        It is not possible from inside an asyncio task, which the handler would mistake for its own. Nor is it possible
-        on a Python that has removed or changed asyncio's private ``_enter_task``.
-        """
-        try:
-            asyncio._enter_task(self._loop, self._placeholder_task)
-        except (RuntimeError, AttributeError, TypeError):
-            return False
-        try:
-            copy_context().run(self._run_inline, inline, call, start)
-        finally:
-            asyncio._leave_task(self._loop, self._placeholder_task)
-        return True
-
     def _run_inline(self, inline: InlineHandler, call: Call, start: answering.StartCall) -> None:
         current_call.set(call)
         if _current.get() is not None:
@@ -471,7 +463,7 @@ class CallServer(Component):
     def _report_exception(self, call: Call, error: BaseException) -> str:
         """Send a handler's exception to the caller as a ``call.error``, and return the error code."""
         offer = self._offers.get(call.operation)
-        failure = report_failure(error, call.operation, (offer and offer.pipeline) or Pipeline())
+        failure = _report_failure(error, call.operation, (offer and offer.pipeline) or Pipeline())
         self._apply(self._incoming.fail(call.request_id, *failure))
         return failure.code
 
@@ -507,3 +499,56 @@ def unknown_result_error(operation: str) -> ExecutionFailed:
 async def _nothing() -> None:
     """Do nothing. This coroutine is used to create the placeholder task that ``asyncio.current_task()`` returns in
     handlers that run without a task."""
+
+
+class _Failure(NamedTuple):
+    """The fields of the error response to a call."""
+
+    code: str
+    message: str
+    details: Any = None
+
+
+def _report_failure(error: BaseException, operation: str, pipeline: Pipeline) -> _Failure:
+    """Return the response to a call whose handler raised ``error``, and log the error unless it is the handler's own
+    answer."""
+    hidden = f"{operation} failed; the log of the spoke that offers it has the reason"
+    if not isinstance(error, CallError):
+        pipeline.report(error, "the handler of %s failed", operation)
+        if isinstance(error, asyncio.CancelledError):
+            return _Failure(ExecutionFailed.code, "something that it waited for was cancelled")
+        message = hidden if pipeline.hides_errors else f"{type(error).__name__}: {_safe_str(error)}"
+        return _Failure(ExecutionFailed.code, message)
+    code = _safe_str(error.code)
+    if _is_from_nested_request(error):
+        log.warning(
+            "the handler of %s did not catch the failure of its own request, so its caller gets %s",
+            operation, code, exc_info=error,
+        )  # fmt: skip
+        if pipeline.hides_errors:
+            return _Failure(code, hidden, _details_without_text(error))
+    return _Failure(code, _safe_str(error.message), error.details)
+
+
+def _is_from_nested_request(error: CallError) -> bool:
+    """Return whether an error came out of a call or publish that the handler made, and not from a ``raise`` of its own.
+
+    The traceback tells, for errors from a peer and for local ones such as HubAway alike.
+    """
+    return any(module.startswith(CALLING_MODULES) for module in modules_in_traceback(error))
+
+
+def _details_without_text(error: CallError) -> dict[str, Any] | None:
+    """Return only those details from which the caller reads ``original_code`` and ``retryable``."""
+    details = {} if error.original_code == error.code else {"code": error.original_code, "details": None}
+    if isinstance(error.details, dict) and error.details.get("retryable") is True:
+        return {**details, "retryable": True}
+    return details or None
+
+
+def _safe_str(value: object) -> str:
+    """Return ``str(value)`` as text that can be sent. File names can hold surrogates, and any ``__str__`` can raise."""
+    try:
+        return str(value).encode(errors="backslashreplace").decode()
+    except Exception:
+        return "(its text cannot be read)"

@@ -23,7 +23,7 @@ from broker.protocol.topics.patterns import matches
 from broker.protocol.topics.times import StartTime
 from broker.spoke.groups.memberships import Memberships
 from broker.spoke.groups.subscription import GroupSubscription
-from broker.spoke.handlers.declared import Declared, GroupOptions, GroupSince
+from broker.spoke.handlers.events import Declared, GroupOptions, GroupSince
 from broker.spoke.handlers.pipeline import Next
 
 __all__ = ["GroupWorker", "check_same_policy"]

@@ -17,6 +17,8 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
+from broker.runtime.cpython import wrap_loop_method
+
 __all__ = ["ExecutorWork", "run_tracked"]
 
 _current: ContextVar[ExecutorWork | None] = ContextVar("executor_work", default=None)
@@ -42,8 +44,7 @@ class ExecutorWork:
         loop = asyncio.get_running_loop()
         if loop not in _wrapped_loops:
             _wrapped_loops.add(loop)
-            with suppress(AttributeError):  # a loop class that is written in C may not allow it
-                loop.run_in_executor = _Wrapper(loop.run_in_executor)  # type: ignore[method-assign,assignment]
+            wrap_loop_method(loop, "run_in_executor", _run_in_executor)
         _current.set(self)
 
     def on_failure(self) -> None:
@@ -95,24 +96,20 @@ def run_tracked(
     return awaited, call
 
 
-class _Wrapper:
-    """Replaces an event loop's ``run_in_executor``, to record the calls made while a consumer group's event is
-    processed."""
-
-    def __init__(self, run: Callable[..., asyncio.Future[Any]]) -> None:
-        self._run = run
-
-    def __call__(self, executor: Executor | None, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
-        if (work := _current.get()) is None:
-            return self._run(executor, func, *args)
-        if executor is None:  # the loop does not expose its default executor, so the function reports its own end
-            call: Future[Any] = Future()
-            awaited = self._run(None, _run_and_signal, call, func, args)
-        else:  # a process pool needs the function unchanged
-            awaited = self._run(recorder := _Recorder(executor), func, *args)
-            call = recorder.submitted
-        work.add(awaited, call)
-        return awaited
+def _run_in_executor(
+    run: Callable[..., asyncio.Future[Any]], executor: Executor | None, func: Callable[..., Any], *args: Any
+) -> asyncio.Future[Any]:
+    """Call an event loop's ``run_in_executor``, and record the call if a consumer group's event is being processed."""
+    if (work := _current.get()) is None:
+        return run(executor, func, *args)
+    if executor is None:  # the loop does not expose its default executor, so the function reports its own end
+        call: Future[Any] = Future()
+        awaited = run(None, _run_and_signal, call, func, args)
+    else:  # a process pool needs the function unchanged
+        awaited = run(recorder := _Recorder(executor), func, *args)
+        call = recorder.submitted
+    work.add(awaited, call)
+    return awaited
 
 
 class _Recorder(Executor):

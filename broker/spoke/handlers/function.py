@@ -7,19 +7,19 @@ function does not if it is marked ``quick`` or uses objects that belong to the e
 from __future__ import annotations
 
 import asyncio
-import dis
 import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing, nullcontext
 from functools import partial
 from itertools import pairwise
 from threading import Lock
-from types import CodeType, CoroutineType, FunctionType, ModuleType
+from types import CoroutineType, FunctionType, ModuleType
 from typing import Any, Final
 
+from broker.runtime.cpython import named_values, names_in_order, never_waits, own_names
 from broker.spoke.handlers.threads import in_thread
 
-__all__ = ["HandlerFunction", "add_thread_note", "run_without_waiting", "uses_asyncio"]
+__all__ = ["HandlerFunction", "add_thread_note", "find_asyncio_use", "run_without_waiting"]
 
 END: Final = object()
 THREAD_NOTE: Final = "a plain function runs in a thread of its own; with quick=True it runs in the event loop's"
@@ -42,8 +42,10 @@ class HandlerFunction:
         self.inner = _unwrap(function)
         self.is_async = inspect.iscoroutinefunction(self.inner) or inspect.isasyncgenfunction(self.inner)
         self.is_generator = inspect.isasyncgenfunction(self.inner) or inspect.isgeneratorfunction(self.inner)
-        self.in_thread = not (self.is_async or quick or _needs_loop_thread(self.inner))
-        self.runs_inline = _never_waits(function) or not (self.is_async or self.in_thread or self.is_generator)
+        self.loop_object = None if self.is_async or quick else _find_loop_object(self.inner)
+        """What keeps an operation's plain function in the event loop although it is not ``quick``, or None."""
+        self.in_thread = not (self.is_async or quick or self.loop_object)
+        self.runs_inline = never_waits(function) or not (self.is_async or self.in_thread or self.is_generator)
         """Whether the handler can be called directly when its request arrives, without an asyncio task."""
 
     @property
@@ -140,67 +142,40 @@ def _unwrap(function: Any) -> Any:
             function = function.__call__  # a callable object
 
 
-def _never_waits(function: Any) -> bool:
-    """Return whether ``function`` is an ``async def`` that cannot suspend.
+def _find_loop_object(function: Any) -> str | None:
+    """Describe the first thing that ties a plain function to the event loop's thread, or return None.
 
-    A coroutine suspends only at a yield in its own bytecode, to which ``await``, ``async with`` and ``async for``
-    compile.
+    That is a global or closure variable that holds asyncio, an asyncio object or a sqlite3 object.
     """
-    code = getattr(function, "__code__", None)
-    if type(code) is not CodeType or not code.co_flags & inspect.CO_COROUTINE:  # a mock's code passes isinstance
-        return False
-    return all(instruction.opname != "YIELD_VALUE" for instruction in dis.get_instructions(code))
+    function = _undecorated(function)
+    for name, value in named_values(function):
+        if _is_of_asyncio(value) or type(value).__module__ == "sqlite3":
+            return None if _waits_for_loop(function) else _describe(name, value)
+    return None
 
 
-def _needs_loop_thread(function: Any) -> bool:
-    """Return whether a plain function's globals or closure refer to asyncio, an asyncio object or a sqlite3 object, all
-    of which belong to the event loop's thread. A function that waits for that loop can never run in it."""
-    code, used = _references(function)
-    needs_loop = any(_is_of_asyncio(one) or type(one).__module__ == "sqlite3" for one in used)
-    return needs_loop and code is not None and not _waits_for_loop(code, used)
+def find_asyncio_use(function: Any) -> str | None:
+    """Describe how a plain function refers to asyncio or to an event loop. Return None if it does not, or waits."""
+    function = _undecorated(function)
+    uses = [_describe(name, value) for name, value in named_values(function) if _is_of_asyncio(value)]
+    uses += [f"{name}()" for name in own_names(function) if name in LOOP_METHODS]
+    return uses[0] if uses and not _waits_for_loop(function) else None
 
 
-def uses_asyncio(function: Any) -> bool:
-    """Return whether a plain function refers to asyncio or to an event loop, without waiting for that loop."""
-    code, used = _references(function)
-    if code is None or _waits_for_loop(code, used):
-        return False
-    return any(map(_is_of_asyncio, used)) or not LOOP_METHODS.isdisjoint(code.co_names)
+def _undecorated(function: Any) -> Any:
+    return inspect.unwrap(getattr(function, "__func__", function))
 
 
-def _references(function: Any) -> tuple[CodeType | None, list[Any]]:
-    """Return a function's code, if it is written in Python, and the globals and closure values that it names."""
-    function = inspect.unwrap(getattr(function, "__func__", function))
-    code = getattr(function, "__code__", None)
-    if type(code) is not CodeType:
-        return None, []
-    used = [function.__globals__.get(name) for name in code.co_names]
-    for cell in function.__closure__ or ():
-        try:
-            used.append(cell.cell_contents)
-        except ValueError:  # the closure variable is not assigned yet
-            continue
-    return code, used
+def _describe(name: str, value: Any) -> str:
+    return name if name == _module(value) else f"{name} (from {_module(value).partition('.')[0]})"
 
 
-def _waits_for_loop(code: CodeType, used: list[Any]) -> bool:
-    """Return whether code blocks until an event loop has done something, which would deadlock inside that loop."""
-    names = [one.argval for part in _with_nested(code) for one in dis.get_instructions(part) if _is_name(one)]
-    submits = "run_coroutine_threadsafe" in names or any(one is asyncio.run_coroutine_threadsafe for one in used)
+def _waits_for_loop(function: Any) -> bool:
+    """Return whether a function blocks until an event loop has done something, and so can never run inside it."""
+    names, values = names_in_order(function), [value for _, value in named_values(function)]
+    submits = "run_coroutine_threadsafe" in names or any(one is asyncio.run_coroutine_threadsafe for one in values)
     waits = not {"result", "exception", "wait", "as_completed"}.isdisjoint(names)
     return (submits and waits) or not WAITS_FOR_LOOP.isdisjoint(pairwise(names))
-
-
-def _is_name(instruction: dis.Instruction) -> bool:
-    return instruction.opcode in dis.hasname or instruction.opname == "LOAD_DEREF"
-
-
-def _with_nested(code: CodeType) -> Iterator[CodeType]:
-    """Yield code, and that of the comprehensions in it. A function defined in it may run in any thread."""
-    yield code
-    for constant in code.co_consts:
-        if inspect.iscode(constant) and constant.co_name in ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>"):
-            yield from _with_nested(constant)
 
 
 def _is_of_asyncio(value: Any) -> bool:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator
 from functools import partial
 from types import NoneType, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
-__all__ = ["alternatives", "bound_keywords", "is_dependency", "names_class"]
+__all__ = ["alternatives", "bound_keywords", "is_dependent", "names_class"]
 
 
 def alternatives(hint: Any) -> Iterator[Any]:
@@ -28,9 +29,15 @@ def names_class(hint: Any, kind: type) -> bool:
     return any(kind in getattr(one, "__mro__", ()) for one in alternatives(hint))
 
 
-def is_dependency(marker: Any) -> bool:
-    """Return whether ``marker`` is the ``Depends(...)`` of FastAPI or a similar library, without importing
-    any of them."""
+def is_dependent(parameter: inspect.Parameter, hint: Any) -> bool:
+    """Return whether a parameter is marked with the ``Depends(...)`` of FastAPI or a similar library.
+
+    A peer must not supply its value. None of those libraries is imported for the check.
+    """
+    return any(map(_is_dependency, (parameter.default, *getattr(hint, "__metadata__", ()))))
+
+
+def _is_dependency(marker: Any) -> bool:
     named = any(kind.__name__.endswith("Depends") for kind in type(marker).__mro__)
     return named or callable(getattr(marker, "dependency", None))
 

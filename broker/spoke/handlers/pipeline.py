@@ -1,18 +1,19 @@
-"""`Pipeline`: the middleware that surrounds all handlers of a spoke, and the reporting of their failures."""
+"""The middleware that surrounds all handlers of a spoke, the `Call` that it receives, and the reporting of failures."""
 
 from __future__ import annotations
 
 import inspect
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from types import CoroutineType
 from typing import Any, Literal
 
 from broker.spoke.misuse import WrongTypeError
 
-__all__ = ["InvalidPayload", "Middleware", "Next", "Pipeline"]
+__all__ = ["Call", "DirectCall", "InvalidPayload", "Middleware", "Next", "Pipeline"]
 
 log = logging.getLogger("broker.spoke")
 
@@ -20,6 +21,29 @@ Next = Callable[[Any], Awaitable[Any]]
 """The rest of a pipeline, as a function of an `Event` or a `Call`."""
 Middleware = Callable[[Any, Next], Awaitable[Any]]
 """An async function ``(message, call_next)`` that surrounds a handler."""
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """The context of the call that a handler is serving: its ``request_id``, its ``operation`` id, the caller's
+    ``identity`` and its ``headers``.
+
+    A handler receives it through a parameter that is named ``call`` or annotated with this class.
+    """
+
+    request_id: str
+    operation: str
+    identity: dict[str, Any]
+    """The caller's identity as verified by the hub: ``id`` (its NodeId), ``scopes`` and ``resources``."""
+    headers: Mapping[str, str] = field(default_factory=dict)
+    """The headers that the caller sent; empty if it sent none. The hub does not verify them."""
+
+
+class DirectCall(Call):
+    """The context of a call that arrived on a direct connection from another spoke. Its ``identity`` comes from the
+    connection's NodeId and the hub's signed permission (grant)."""
+
+    __slots__ = ()
 
 
 class InvalidPayload(ValueError):

@@ -26,7 +26,8 @@ MAX_THREADS: Final = 40
 limit of 1,024 running calls bounds their number."""
 
 Job = tuple[Callable[[], Any], Context, asyncio.Future[Any]]
-Release = Callable[[SimpleQueue[Job | None], asyncio.Future[Any]], None]
+Jobs = SimpleQueue[Job | None]
+"""The queue from which one worker thread reads. None ends the thread."""
 
 
 class _HandlerThread(Thread):
@@ -41,7 +42,7 @@ class _ThreadPool:
         self.waiting: dict[asyncio.Future[Any], Job] = {}
         self.contexts: WeakValueDictionary[int, Context] = WeakValueDictionary()
         """The context of each job that is running or waiting, even if nobody waits for it, by its future's id."""
-        self._idle: deque[SimpleQueue[Job | None]] = deque()
+        self._idle: deque[Jobs] = deque()
         self._count, self._max_threads = 0, max_threads
         self._has_warned = False
         """Whether a job that was given up for lack of a thread has been logged since a thread was last idle."""
@@ -52,9 +53,9 @@ class _ThreadPool:
         if self._idle:
             self._idle.pop().put(job)
         elif self._count < self._max_threads:
-            jobs: SimpleQueue[Job | None] = SimpleQueue()
+            jobs: Jobs = SimpleQueue()
             jobs.put(job)
-            _HandlerThread(target=_work, args=(jobs, self.release), name="broker-handler", daemon=True).start()
+            _HandlerThread(target=_work, args=(jobs, self), name="broker-handler", daemon=True).start()
             self._count += 1
         else:
             self.waiting[job[2]] = job
@@ -63,13 +64,22 @@ class _ThreadPool:
     def busy(self) -> int:
         return self._count - len(self._idle)
 
-    def release(self, jobs: SimpleQueue[Job | None], finished: asyncio.Future[Any]) -> None:
-        self.contexts.pop(id(finished), None)
+    def finish(self, jobs: Jobs, result: asyncio.Future[Any], value: Any, error: BaseException | None) -> None:
+        """Give the thread that reads ``jobs`` its next job, and deliver the outcome of its last."""
+        self.contexts.pop(id(result), None)
         if self.waiting:
             jobs.put(self.waiting.pop(next(iter(self.waiting))))
         else:
             self._idle.append(jobs)
             self._has_warned = False
+        if result.done():
+            return  # the waiting task was cancelled
+        if error is None:
+            result.set_result(value)
+        elif isinstance(error, StopIteration):  # futures and coroutines cannot raise StopIteration
+            result.set_exception(RuntimeError(f"the function raised {error!r}"))
+        else:
+            result.set_exception(error)
 
     def withdraw(self, result: asyncio.Future[Any]) -> None:
         """Forget a job that has not got a thread."""
@@ -134,7 +144,7 @@ def is_handler_thread() -> bool:
     return isinstance(current_thread(), _HandlerThread)
 
 
-def _work(jobs: SimpleQueue[Job | None], free: Release) -> None:
+def _work(jobs: Jobs, pool: _ThreadPool) -> None:
     while (job := jobs.get()) is not None:
         function, context, result = job
         try:
@@ -143,30 +153,12 @@ def _work(jobs: SimpleQueue[Job | None], free: Release) -> None:
             value, error = None, raised
         loop = result.get_loop()
         try:
-            loop.call_soon_threadsafe(_deliver_result, free, jobs, result, value, error)
+            loop.call_soon_threadsafe(pool.finish, jobs, result, value, error)
         except RuntimeError:  # the loop is closed
             return
         del job, function, context, result, value, error, loop  # an idle thread must not keep the job's objects alive
 
 
-def _deliver_result(
-    free: Release,
-    jobs: SimpleQueue[Job | None],
-    result: asyncio.Future[Any],
-    value: Any,
-    error: BaseException | None,
-) -> None:
-    free(jobs, result)
-    if result.done():
-        return  # the waiting task was cancelled
-    if error is None:
-        result.set_result(value)
-    elif isinstance(error, StopIteration):  # futures and coroutines cannot raise StopIteration
-        result.set_exception(RuntimeError(f"the function raised {error!r}"))
-    else:
-        result.set_exception(error)
-
-
-def _stop_idle_threads(idle: deque[SimpleQueue[Job | None]]) -> None:
+def _stop_idle_threads(idle: deque[Jobs]) -> None:
     for jobs in idle:
         jobs.put(None)
