@@ -1,20 +1,23 @@
 """`LogReader`: the position of one subscription in the log, which turns stored rows into batches to send.
 
 A reader that has caught up holds only its token. One that is behind also holds an index for each topic with unsent
-events, and never the events. Any difference between that index and the next row is a loss.
+events, and never the events.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
+import math
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, chain
+from operator import attrgetter, itemgetter
 from typing import Any
 
+from broker.hub.history.cursor import MISSING, REMOVED, LogCursor, LostRange, part_of, sift
 from broker.hub.store import LogPage, StoredRun
-from broker.hub.store.blocks import frames_in_order, in_log_order
+from broker.hub.store.blocks import frames_in_order
 from broker.hub.store.log_history import LogStart
 from broker.hub.store.stored_topic import StoredTopic
 from broker.protocol.log.token import Token
@@ -70,7 +73,7 @@ class LogReader:
         count: Callable[[str, int, int], None],
     ) -> None:
         self.peer, self.id, self.patterns, self.credit = peer, id, patterns, credit
-        self._largest, self._count = largest, count
+        self._largest, self._count = math.inf if largest is None else largest, count
         self.token: Token
         self.has_started = False
         self.unread: dict[StoredTopic, int] = {}
@@ -130,11 +133,8 @@ class LogReader:
 
     def on_topic_deleted(self, topic: StoredTopic) -> None:
         """Count the unsent events of a matching topic that is being deleted as lost, with those not yet committed."""
-        self._remove(topic, self.unread.pop(topic, topic.stored), topic.next, "room")
-
-    def _remove(self, topic: StoredTopic, begin: int, end: int, reason: str) -> None:
-        if begin < end:
-            self._lost += self._lose(topic, begin, end, reason)
+        if (begin := self.unread.pop(topic, topic.stored)) < (end := topic.next):
+            self._lost += self._lose(topic, begin, end, "room")
             self.token, self.has_removals = self.token._replace(count=self.token.count + end - begin), True
 
     def _lose(self, topic: StoredTopic, begin: int, end: int, reason: str) -> int:
@@ -163,101 +163,68 @@ class LogReader:
             row = rows[topic.name]
             if row is None or index < max(row.start, topic.first) or offset not in row.offsets:
                 continue
-            if (reason := row.loss_reason(now)) == "expired":
-                continue
-            if reason or self._is_too_large([frame := row.frames[index - row.start]]):
-                batch.lost += self._lose(topic, index, index + 1, reason or "frame_limit")
-            else:
-                batch.offsets.append(offset)
-                batch.frames.append(frame)
-                self._count(topic.name, 1, 0)
+            for value, reason in sift(part_of(row, index, index + 1), now, self._largest):
+                if not reason:
+                    batch.offsets.append(offset)
+                    batch.frames += value.frames
+                    self._count(topic.name, 1, 0)
+                elif reason != "expired":
+                    batch.lost += self._lose(topic, index, index + 1, reason)
         batch.token = self.token = self.token if values else self.token._replace(values=0)
         return [batch]
 
     def take_page(self, page: LogPage, topics: Mapping[str, StoredTopic], now: float) -> list[Batch]:
         """Return the batches for a page of the log that begins at the reader's offset, and advance past it."""
-        unread = self.unread
-        for topic in [topic for topic, index in unread.items() if index < topic.first]:
-            self._remove(topic, unread[topic], topic.first, topic.removal_reason)
-            unread[topic] = topic.first
-        batches = [batch := Batch(self.token, self._lost)]
-        count, self._lost = self.token.count, 0
-        rows = page.runs
-        for row in rows if self.watermark else ():
+        for row in page.runs if self.watermark else ():
             if row.watermark < self.watermark:
                 topic = topics[row.topic]
                 self.skip[topic] = max(row.end, self.skip.get(topic, 0))
-        if (ends := self._ends_if_whole(rows, topics, now)) is not None:
-            batch.offsets, batch.frames = (
-                sorted(chain.from_iterable(row.offsets for row in rows)),
-                frames_in_order(rows),
-            )
-            for topic, end in ends.items():
-                self._count(topic.name, end - unread[topic], 0)
-            unread.update(ends)
-            count += len(batch.frames)
-            rows = []
-        for topic, passed, lost, offsets, frames in self._stretches(rows, topics, now):
-            if passed and batch.frames:  # the count of each event's token follows from its place in the batch
-                batch.token = self.token._replace(offset=batch.offsets[-1] + 1, count=count)
-                batches.append(batch := Batch(self.token))
-            batch.lost += lost
-            batch.offsets += offsets
-            batch.frames += frames
-            count += passed + len(frames)
-            self._count(topic.name, len(frames), 0)
-        for topic in [topic for topic in unread if topic.last_offset < page.end]:
-            if (index := unread.pop(topic)) < topic.stored:
-                if batch.frames:
-                    batch.token = self.token._replace(offset=batch.offsets[-1] + 1, count=count)
-                    batches.append(batch := Batch(self.token))
-                batch.lost += self._lose(topic, index, topic.stored, "damaged")
-                count += topic.stored - index
-        batch.token = self.token = self.token._replace(offset=page.end, count=count)
+        cursor = LogCursor(self.unread, now, self._largest, self.skip, lambda topic, _: self.skip[topic])
+        cursor.take(page, topics)
+        for topic, events in cursor.events.items():
+            self._count(topic.name, events, 0)
+        batches = self._encode(cursor, page.end)
+        self.unread = {topic: index for topic, index in self.unread.items() if topic.last_offset >= page.end}
         if self.skip:
             self.skip = {
                 topic: index
                 for topic, index in self.skip.items()
-                if topics.get(topic.name) is topic and index > unread.get(topic, topic.stored)
+                if topics.get(topic.name) is topic and index > self.unread.get(topic, topic.stored)
             }
         batches[0].fields, self.fields = self.fields, {}
         return batches
 
-    def _ends_if_whole(
-        self, rows: Sequence[StoredRun], topics: Mapping[str, StoredTopic], now: float
-    ) -> dict[StoredTopic, int] | None:
-        """Return each topic's index after some rows if all their events are to be sent and none is missing."""
-        ends: dict[StoredTopic, int] = {}
-        for row in rows:
-            topic = topics[row.topic]
-            if row.start != (ends.get(topic) or self.unread[topic]) or not row.frames or 0 < row.expires <= now:
-                return None
-            ends[topic] = row.start + row.events
-        too_large = self._largest is not None and any(self._is_too_large(row.frames) for row in rows)
-        return None if too_large or not self.skip.keys().isdisjoint(ends) else ends
+    def _encode(self, cursor: LogCursor, offset: int) -> list[Batch]:
+        """Return the batches for what a cursor has taken, and move the token to ``offset``.
 
-    def _stretches(
-        self, rows: Sequence[StoredRun], topics: Mapping[str, StoredTopic], now: float
-    ) -> Iterator[tuple[StoredTopic, int, int, Sequence[int], list[bytes]]]:
-        """Yield, in the log's order: a topic, how many of its events are passed over, how many of those are lost, and
-        the offsets and frames of the events that follow them."""
-        for row, begin, end in in_log_order(rows):
-            topic = topics[row.topic]
-            index, self.unread[topic] = self.unread[topic], row.start + end
-            if reason := row.loss_reason(now):
-                yield topic, row.start + end - index, self._lose(topic, index, row.start + end, reason), (), []
-                continue
-            begin = min(end, max(begin, self.skip.get(topic, 0) - row.start))
-            passed, lost = row.start + begin - index, self._lose(topic, index, row.start + begin, "damaged")
-            if not self._is_too_large(frames := row.frames[begin:end]):
-                yield topic, passed, lost, row.offsets[begin:end], frames
-                continue
-            yield topic, passed, lost, (), []
-            for at, frame in enumerate(frames, begin):
-                if self._is_too_large([frame]):
-                    yield topic, 1, self._lose(topic, row.start + at, row.start + at + 1, "frame_limit"), (), []
-                else:
-                    yield topic, 0, 0, [row.offsets[at]], [frame]
+        The count of each event's token follows from its place in its batch, so a batch ends where events are left out.
+        """
+        offsets = sorted(chain.from_iterable(map(attrgetter("offsets"), cursor.runs)))
+        frames = frames_in_order(cursor.runs)
+        batches = [batch := Batch(self.token, self._lost)]
+        begin, count, self._lost = 0, self.token.count, 0
+        for at, loss in sorted(_place(cursor.losses, offsets), key=itemgetter(0)) if cursor.losses else ():
+            if at > begin:
+                batch.offsets, batch.frames = offsets[begin:at], frames[begin:at]
+                batch.token = self.token._replace(offset=offsets[at - 1] + 1, count=count + at)
+                batches.append(batch := Batch(self.token))
+            self.has_removals |= loss.reason == REMOVED
+            reason = {REMOVED: loss.topic.removal_reason, MISSING: "damaged"}.get(loss.reason, loss.reason)
+            batch.lost += self._lose(loss.topic, loss.start, loss.end, reason)
+            begin, count = at, count + loss.end - loss.start
+        batch.offsets, batch.frames = offsets[begin:], frames[begin:]
+        batch.token = self.token = self.token._replace(offset=offset, count=count + len(frames))
+        return batches
 
-    def _is_too_large(self, frames: list[bytes]) -> bool:
-        return self._largest is not None and max(map(len, frames), default=0) > self._largest
+
+def _place(losses: list[LostRange], offsets: list[int]) -> Iterator[tuple[int, LostRange]]:
+    """Cut losses where events with these offsets lie between theirs. Yield each part after the number of the events
+    that precede it."""
+    for loss in losses:
+        start = loss.start
+        while start < loss.end:
+            at = bisect_left(offsets, loss.offsets[start - loss.start])
+            end = loss.run.index_at(offsets[at]) if loss.run and at < len(offsets) else loss.end
+            end = max(end, start + 1)  # a damaged row may claim the offsets of another
+            yield at, loss._replace(start=start, end=end)
+            start = end
