@@ -92,8 +92,7 @@ class LogCursor:
             events[topic] = page.ends[name] - start
         if max(map(len, page.frames)) > self._max_bytes:
             return False
-        for topic, count in events.items():
-            unread[topic] += count
+        unread.update(zip(events, map(page.ends.__getitem__, page.starts), strict=True))
         self.events = events
         self._finish(page.end)
         return True
@@ -110,7 +109,7 @@ class LogCursor:
     def _finish(self, offset: int) -> None:
         """Give up the unread events that were removed, or that should have come before the end of a page."""
         for topic, index in self.unread.items():
-            if index < (end := topic.ring.stored if topic.last_offset < offset else topic.first):
+            if index < (end := topic.tail.stored if topic.last_offset < offset else topic.first):
                 self.pass_to(topic, end, offset)
 
     def _take_parts(self, topic: StoredTopic, run: StoredRun) -> None:

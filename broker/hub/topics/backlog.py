@@ -1,7 +1,7 @@
 """Serves subscribers from the store: replays, topics on which a live subscriber was overtaken, last values, and
 requests for missing events (repairs).
 
-A replay has a `LogReader`, which keeps the order of events across its topics. The rest is read topic by topic, so that
+A `Replay` keeps the order of events across its topics. The rest is read topic by topic, so that
 a busy topic never delays a quiet one. Each connection has at most one store read in flight. Its reads take turns, and
 only while its send queue has capacity. lagging.py has the part that is common to stored and unstored topics.
 """
@@ -13,13 +13,13 @@ from dataclasses import dataclass, field
 from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
-from broker.hub.store import StoredRun
+from broker.hub.store import LogPage, StoredRun
 from broker.hub.store.stored_topic import MAX_RUN_BYTES, StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.lagging import LaggingSubscribers
-from broker.hub.topics.log_reader import LogReader
+from broker.hub.topics.replay import Replay
 from broker.hub.topics.state import ReadBatch, TopicState
-from broker.hub.topics.stored_frames import StoredFrames
+from broker.hub.topics.stored_frames import StoredFrames, frames_for_range
 from broker.protocol.topics.cursor import Cursor, RingSequence
 from broker.protocol.topics.positions import RingSince
 from broker.protocol.topics.trie import TopicTrie
@@ -49,17 +49,17 @@ class _Gap(NamedTuple):
 class _Connection:
     """The replays of one connection, and its queued and running store reads."""
 
-    queue: dict[LogReader | TopicState | _Gap, int] = field(default_factory=dict)
+    queue: dict[Replay | TopicState | _Gap, int] = field(default_factory=dict)
     """The pending store reads, in the order in which they are served. A gap has its first sequence number."""
-    running: LogReader | TopicState | _Gap | None = None
+    running: Replay | TopicState | _Gap | None = None
     last_read: TopicState | None = None
     """The topic that was last read by itself."""
     queue_full: bool = False
-    readers: dict[LogReader, set[str]] = field(default_factory=dict)
+    readers: dict[Replay, set[str]] = field(default_factory=dict)
     """The replays, each with its patterns. A new topic that matches one joins that replay."""
-    by_topic: dict[TopicState, LogReader] = field(default_factory=dict)
-    by_name: dict[str, LogReader] = field(default_factory=dict)
-    by_pattern: dict[str, LogReader] = field(default_factory=dict)
+    by_topic: dict[TopicState, Replay] = field(default_factory=dict)
+    by_name: dict[str, Replay] = field(default_factory=dict)
+    by_pattern: dict[str, Replay] = field(default_factory=dict)
     patterns: TopicTrie = field(default_factory=TopicTrie)
 
 
@@ -73,7 +73,7 @@ class Backlog(LaggingSubscribers):
         super().__init__(*args)
         self._store, self._schedule_flush = store, schedule_flush
         self._connections: dict[int, _Connection] = {}
-        self.ready: dict[LogReader, None] = {}
+        self.ready: dict[Replay, None] = {}
         """The replays that may be able to continue."""
 
     def _connection(self, peer: int) -> _Connection:
@@ -103,14 +103,14 @@ class Backlog(LaggingSubscribers):
             reader.add(state)
         self._wake(reader)
 
-    def _new_reader(self, connection: _Connection, peer: int, name: str = "") -> LogReader:
-        reader = LogReader(self._store, self, peer, name)
+    def _new_reader(self, connection: _Connection, peer: int, name: str = "") -> Replay:
+        reader = Replay(self._store, self, peer, name)
         connection.readers[reader] = set()
         if name:
             connection.by_name[name] = reader
         return reader
 
-    def _move(self, connection: _Connection, states: list[TopicState], source: LogReader, to: LogReader) -> None:
+    def _move(self, connection: _Connection, states: list[TopicState], source: Replay, to: Replay) -> None:
         for state in states:
             source.move(state, to)
             connection.by_topic[state] = to
@@ -124,7 +124,7 @@ class Backlog(LaggingSubscribers):
             self._wake(reader)
             self._drop_if_empty(connection, reader)
 
-    def _drop_if_empty(self, connection: _Connection, reader: LogReader) -> None:
+    def _drop_if_empty(self, connection: _Connection, reader: Replay) -> None:
         if not reader.topics:
             self._forget_patterns(connection, list(connection.readers[reader]))
             del connection.readers[reader]
@@ -186,7 +186,7 @@ class Backlog(LaggingSubscribers):
                 target = reader.target(state)
                 target.watermark = min((watermark, after), target.watermark or (watermark, after))
 
-    def _wake(self, reader: LogReader) -> None:
+    def _wake(self, reader: Replay) -> None:
         if not self.ready:
             self._schedule_flush()
         self.ready[reader] = None
@@ -200,7 +200,7 @@ class Backlog(LaggingSubscribers):
             if reader is not connection.running and reader not in connection.queue:
                 self._run(connection, reader)
 
-    def _run(self, connection: _Connection, reader: LogReader) -> None:
+    def _run(self, connection: _Connection, reader: Replay) -> None:
         peer = reader.peer
         if reader.waiting and (overdue := self._take_overdue(connection, reader)):
             self._move(connection, overdue, reader, self._new_reader(connection, peer))
@@ -219,7 +219,7 @@ class Backlog(LaggingSubscribers):
                 self._release(connection, state)
                 self.feed(state, peer)
 
-    def _take_overdue(self, connection: _Connection, reader: LogReader) -> list[TopicState]:
+    def _take_overdue(self, connection: _Connection, reader: Replay) -> list[TopicState]:
         """Return the topics of a replay whose new events have waited for `MAX_LIVE_DELAY`, and that match a pattern of
         the connection which no replay has."""
         waiting, before = reader.waiting, self._clock.monotonic() - MAX_LIVE_DELAY
@@ -314,7 +314,7 @@ class Backlog(LaggingSubscribers):
                 self._read_gap(connection, peer, topic, entry)
                 return
             del queue[entry]
-            if isinstance(entry, LogReader):
+            if isinstance(entry, Replay):
                 self._read_log(connection, entry)
             elif isinstance(entry, TopicState) and (found := self._unread_in_store(connection, entry, peer)):
                 self._read(connection, peer, entry, *found)
@@ -340,7 +340,7 @@ class Backlog(LaggingSubscribers):
         return bool(last_read and last_read.lagging.get(peer) and self._readable_topic(last_read, peer))
 
     def _track_read(
-        self, connection: _Connection, peer: int, entry: LogReader | TopicState | _Gap, then: Callable[..., None]
+        self, connection: _Connection, peer: int, entry: Replay | TopicState | _Gap, then: Callable[..., None]
     ) -> Callable[..., None]:
         """Mark a connection as having a store read in progress, and return the callback for the result. If the
         connection is still open, that calls ``then`` and starts its next read."""
@@ -354,7 +354,7 @@ class Backlog(LaggingSubscribers):
         connection.running = entry
         return done
 
-    def _read_log(self, connection: _Connection, reader: LogReader) -> None:
+    def _read_log(self, connection: _Connection, reader: Replay) -> None:
         """Give a replay its turn at the store, unless something that was read earlier still waits to be sent."""
         peer = reader.peer
 
@@ -372,11 +372,10 @@ class Backlog(LaggingSubscribers):
         wanted = {state: (cursor, cursor.index, state.ring.first_index)}
 
         def found(runs: dict[str, list[StoredRun]]) -> None:
-            builder = StoredFrames(self._store, self, peer)
             for state, (cursor, index, end) in wanted.items():
                 unread = self._unread_in_store(connection, state, peer)
                 if unread and unread[1] is cursor and cursor.index == index and state.topic in runs:
-                    batch = self._batch(builder, state, peer, *unread, runs[state.topic], end)
+                    batch = self._batch(state, peer, unread[0], runs[state.topic], end)
                     if batch.frames:
                         state.lagging[peer], connection.last_read = batch, state
                 if self._readable_topic(state, peer):
@@ -411,30 +410,17 @@ class Backlog(LaggingSubscribers):
 
         self._store.query(lambda store: store.rows_at(indexes, MAX_RUN_BYTES), found)
 
-    def _batch(
-        self,
-        builder: StoredFrames,
-        state: TopicState,
-        peer: int,
-        topic: StoredTopic,
-        cursor: Cursor,
-        runs: list[StoredRun],
-        end: int,
-    ) -> ReadBatch:
+    def _batch(self, state: TopicState, peer: int, topic: StoredTopic, runs: list[StoredRun], end: int) -> ReadBatch:
         """Build a subscriber's next batch from the rows that were read at its cursor, and move the cursor past them.
         Without rows, everything before the topic index ``end`` is gone."""
-        frames, events = list[bytes](), 0
-        for run in runs:
-            if cursor.index < run.start:
-                frames += builder.pass_over(state, topic, cursor, run.start)
-            unread, count = builder.unread(state, cursor, run)
-            frames += unread.frames
-            cursor.index, events = run.end, events + count
-        if not runs and cursor.index < (end := max(end, topic.first)):
-            frames += builder.pass_over(state, topic, cursor, end)
-            cursor.index = end
-        state.ring.move_cursor(peer, cursor.index)
-        return ReadBatch(frames, events)
+        builder = StoredFrames(self._store, self, peer, {topic: (state, state.ring.cursor(peer))})
+        if runs:
+            builder.cursor.take(LogPage(runs, -1), {topic.name: topic})
+        else:
+            builder.cursor.pass_to(topic, max(end, topic.first), -1)
+        frames, events = builder.finish()
+        state.ring.move_cursor(peer, builder.cursor.unread[topic])
+        return ReadBatch(frames, events.get(state, 0))
 
     def _read_gap(self, connection: _Connection, peer: int, topic: StoredTopic, gap: _Gap) -> None:
         """Send a subscriber one batch of the missing events that it requested, read from the store, and queue the rest
@@ -445,8 +431,8 @@ class Backlog(LaggingSubscribers):
 
         def found(runs: list[StoredRun]) -> None:
             until = min(last, runs[-1].last) if runs else last
-            frames, events, lost = StoredFrames(self._store, self, peer).for_range(
-                topic, sequence, first, until, self._store.report_damaged(runs)
+            frames, events, lost = frames_for_range(
+                self._store, topic, sequence, first, until, self._store.report_damaged(runs)
             )
             if not self.try_send(
                 peer, [*self._begin_frames(state, sequence.publisher, sequence.epoch, first), *frames]

@@ -1,5 +1,5 @@
-"""Turns rows from the store into the frames that a subscriber is sent: the events, and ``topic.lost`` messages for
-those that were removed, have expired, are damaged or exceed the frame limit.
+"""Encodes what was read from the store for a subscriber: the events, and ``topic.lost`` messages for those that were
+removed, have expired, are damaged or exceed the frame limit.
 
 In doubt, more removed events are reported than the subscriber missed. That is safe, because it ignores a loss report
 for events that it has.
@@ -7,7 +7,12 @@ for events that it has.
 
 from __future__ import annotations
 
+from itertools import chain
+from operator import attrgetter
+
+from broker.hub.history.cursor import MISSING, UNWANTED, LogCursor, LostRange, part_of, sift
 from broker.hub.store import StoredRun
+from broker.hub.store.blocks import frames_in_order
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.lagging import LaggingSubscribers, Span
@@ -15,88 +20,91 @@ from broker.hub.topics.state import TopicState, lost_frame
 from broker.protocol.codec import encode
 from broker.protocol.topics.cursor import Cursor, RingSequence
 
-__all__ = ["StoredFrames"]
+__all__ = ["Members", "StoredFrames", "frames_for_range"]
+
+Members = dict[StoredTopic, tuple[TopicState, Cursor]]
+"""The topics of a store read, each with its state and the subscriber's cursor in its ring."""
 
 
 class StoredFrames:
-    """Builds the frames for one subscriber from the result of one store read, and counts what it loses."""
+    """Builds one subscriber's frames from one store read. Pass the result to ``cursor``, and then call `finish`."""
 
-    def __init__(self, store: TopicStore, lagging: LaggingSubscribers, peer: int) -> None:
-        self._lagging, self._peer = lagging, peer
-        self._now, self._max_bytes = store.now(), store.max_frame_bytes
+    def __init__(self, store: TopicStore, lagging: LaggingSubscribers, peer: int, members: Members) -> None:
+        self._lagging, self._peer, self._members = lagging, peer, members
+        unread = {topic: cursor.index for topic, (_, cursor) in members.items()}
+        skips = {topic for topic, (_, cursor) in members.items() if cursor.skip}
+        self.cursor = LogCursor(unread, store.now(), store.max_frame_bytes, skips, self._first_wanted)
 
-    def pass_over(self, state: TopicState, topic: StoredTopic, cursor: Cursor, index: int) -> list[bytes]:
-        """Return the frames that report a topic's events from the cursor to before ``index`` as lost. Retention has
-        removed them, or the engine cannot find them. The caller moves the cursor."""
-        lagging, peer, sequences = self._lagging, self._peer, state.ring.sequences
-        frames: list[bytes] = []
-        if sequences.newest_evicted_index >= cursor.index and peer in lagging.last_watermarks:
-            frames.append(encode("topic.begin", {"gap": "forgot", "topics": [topic.name]}))
-        if cursor.index < topic.first:
-            removed: list[Span] = []
-            for one in sequences.all():
-                first = max(one.first, cursor.skip.get(one, 0) + 1)
-                if one.newest_index >= cursor.index and first <= one.removed:
-                    removed.append((one.publisher, one.epoch, first, one.removed))
-            frames += (lost_frame(topic.name, *span, topic.removal_reason) for span in removed)
-            lagging.count_lost(state, peer, removed, at_most=topic.first - cursor.index)
-        if index > max(cursor.index, topic.first):
-            frames += lagging.heads_for(state, peer)  # the subscriber will request the gaps
-        return frames
+    def _first_wanted(self, topic: StoredTopic, run: StoredRun) -> int:
+        state, cursor = self._members[topic]
+        sequence = state.ring.sequences.get(run.publisher, run.epoch)
+        received = cursor.skip.get(sequence, 0) if sequence else 0
+        return run.start + received + 1 - run.first
 
-    def unread(self, state: TopicState, cursor: Cursor, run: StoredRun) -> tuple[StoredRun, int]:
-        """Return a row without the events that the subscriber has, and the number of events among its frames.
+    def finish(self) -> tuple[list[bytes], dict[TopicState, int]]:
+        """Move the subscriber on, and count what it has lost. Return its frames, and the number of each topic's events.
 
-        Each of the frames takes the place, in the log, of the offset with the same position.
+        Reports of events without a row come first. The others take the place of their events.
         """
-        index = cursor.index
-        if cursor.skip and (sequence := state.ring.sequences.get(run.publisher, run.epoch)):
-            index = max(index, run.start + cursor.skip.get(sequence, 0) + 1 - run.first)
-        if index > run.start:
-            if index >= run.end:
-                return run._replace(frames=[]), 0
-            run = run.from_index(index)
-        if run.frames and not run.expires and run.size <= self._max_bytes:
-            return run, run.events
-        frames, events, lost = self._sendable(run, run.first, run.last)
-        self._lagging.count_lost(state, self._peer, lost)
-        return run._replace(frames=frames), events
+        members, runs, reports = self._members, self.cursor.runs, list[bytes]()
+        lost_runs, events = list[StoredRun](), dict[TopicState, int]()
+        for loss in self.cursor.losses:
+            self.cursor.events.setdefault(loss.topic, 0)
+            if (run := loss.run) is None:
+                reports += self._report(loss)
+            elif loss.reason != UNWANTED:
+                span = run.publisher, run.epoch, run.first, run.last
+                self._lagging.count_lost(members[loss.topic][0], self._peer, [span])
+                lost_runs.append(run._replace(frames=[lost_frame(run.topic, *span, loss.reason)]))
+        for topic, count in self.cursor.events.items():
+            state, cursor = members[topic]
+            events[state], cursor.index = count, self.cursor.unread[topic]
+        if lost_runs or (len(members) > 1 and list in map(type, map(attrgetter("offsets"), runs))):
+            return reports + frames_in_order(runs + lost_runs), events
+        return [*reports, *chain.from_iterable(map(attrgetter("frames"), runs))], events
 
-    def _sendable(self, run: StoredRun, first: int, last: int) -> tuple[list[bytes], int, list[Span]]:
-        """Return the frames for a row's events ``first`` to ``last``, how many are events, and what is lost."""
-        where = run.topic, run.publisher, run.epoch
-        if reason := run.loss_reason(self._now):
-            return [lost_frame(*where, first, last, reason)], 0, [(run.publisher, run.epoch, first, last)]
-        frames, lost = run.frames[first - run.first : last - run.first + 1], list[Span]()
-        for at, frame in enumerate(frames) if run.size > self._max_bytes else ():
-            if len(frame) > self._max_bytes:
-                frames[at] = lost_frame(*where, first + at, first + at, "frame_limit")
-                lost.append((run.publisher, run.epoch, first + at, first + at))
-        return frames, len(frames) - len(lost), lost
+    def _report(self, loss: LostRange) -> list[bytes]:
+        """Return the frames that report events which retention has removed, or which the engine cannot find."""
+        lagging, peer, topic = self._lagging, self._peer, loss.topic
+        state, cursor = self._members[topic]
+        sequences, frames = state.ring.sequences, list[bytes]()
+        if sequences.newest_evicted_index >= loss.start and peer in lagging.last_watermarks:
+            frames.append(encode("topic.begin", {"gap": "forgot", "topics": [topic.name]}))
+        if loss.reason == MISSING:
+            return frames + lagging.heads_for(state, peer)  # the subscriber will request the gaps
+        removed: list[Span] = []
+        for one in sequences.all():
+            first = max(one.first, cursor.skip.get(one, 0) + 1)
+            if one.newest_index >= loss.start and first <= one.removed:
+                removed.append((one.publisher, one.epoch, first, one.removed))
+        lagging.count_lost(state, peer, removed, at_most=loss.end - loss.start)
+        return frames + [lost_frame(topic.name, *span, topic.removal_reason) for span in removed]
 
-    def for_range(
-        self, topic: StoredTopic, sequence: RingSequence, first: int, last: int, runs: list[StoredRun]
-    ) -> tuple[list[bytes], int, list[Span]]:
-        """Build the reply to a request for a publisher's events ``first`` to ``last``: the stored events in order, and
-        ``topic.lost`` messages for the rest. Return the frames, how many of them are events, and what is lost."""
-        frames: list[bytes] = []
-        lost: list[Span] = []
-        events = 0
 
-        def lose(until: int, reason: str) -> None:
-            nonlocal first
-            if first <= (until := min(until, last)):
-                frames.append(lost_frame(topic.name, sequence.publisher, sequence.epoch, first, until, reason))
-                lost.append((sequence.publisher, sequence.epoch, first, until))
-                first = until + 1
+def frames_for_range(
+    store: TopicStore, topic: StoredTopic, sequence: RingSequence, first: int, last: int, runs: list[StoredRun]
+) -> tuple[list[bytes], int, list[Span]]:
+    """Build the reply to a request for a publisher's events ``first`` to ``last``: the stored events in order, and
+    ``topic.lost`` messages for the rest. Return the frames, how many of them are events, and what is lost."""
+    frames, lost, now = list[bytes](), list[Span](), store.now()
 
-        lose(sequence.removed, topic.removal_reason)
-        for run in runs:
-            lose(run.first - 1, "")
-            if first <= (until := min(last, run.last)):
-                sendable, count, unsendable = self._sendable(run, first, until)
-                frames += sendable
-                lost += unsendable
-                first, events = until + 1, events + count
-        lose(last, "")
-        return frames, events, lost
+    def lose(until: int, reason: str) -> None:
+        nonlocal first
+        if first <= (until := min(until, last)):
+            frames.append(lost_frame(topic.name, sequence.publisher, sequence.epoch, first, until, reason))
+            lost.append((sequence.publisher, sequence.epoch, first, until))
+            first = until + 1
+
+    lose(sequence.removed, topic.removal_reason)
+    for run in runs:
+        lose(run.first - 1, "")
+        if first <= (until := min(last, run.last)):
+            wanted = part_of(run, run.start + first - run.first, run.start + until + 1 - run.first)
+            for part, reason in sift(wanted, now, store.max_frame_bytes):
+                if reason:
+                    lose(part.last, reason)
+                else:
+                    frames += part.frames
+                    first = part.last + 1
+    lose(last, "")
+    return frames, len(frames) - len(lost), lost

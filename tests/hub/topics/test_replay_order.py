@@ -9,7 +9,7 @@ import pytest
 
 from broker.hub.store import retention
 from broker.hub.store.topic_store import TopicStore
-from broker.hub.topics import backlog, log_reader
+from broker.hub.topics import backlog
 from broker.protocol.topics import sequence_table
 from broker.protocol.wire import CloseCode
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, conn_of, details, not_reading, spokes, take, until
@@ -56,7 +56,7 @@ async def test_a_replay_from_the_start_is_in_order(tmp_path, source):
 
 @pytest.mark.parametrize("with_watermark", [True, False])
 async def test_saved_positions_resume_in_order_without_reading_twice(tmp_path, monkeypatch, with_watermark):
-    monkeypatch.setattr(log_reader, "LOOKAHEAD_OFFSETS", 1_024)
+    monkeypatch.setattr("broker.hub.topics.replay.LOOKAHEAD_OFFSETS", 1_024)
     async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "pub", "sub") as (pub, sub):
         await publish_in_order(pub, shuffled(40))
         async with sub.subscribe("t.*", since="start") as events:
@@ -148,8 +148,8 @@ async def test_removed_and_expired_events_are_reported_and_the_rest_stays_in_ord
 
 
 async def test_pages_that_are_read_without_their_rows_keep_order_and_losses(tmp_path, monkeypatch):
-    monkeypatch.setattr(log_reader, "MANY_ROWS", 1)
-    monkeypatch.setattr(log_reader, "PAGE_BYTES", 1)
+    monkeypatch.setattr("broker.hub.topics.replay.MANY_ROWS", 1)
+    monkeypatch.setattr("broker.hub.topics.replay.PAGE_BYTES", 1)
     async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "pub") as (pub,):
         for number in range(40):
             await pub.publish(f"t.{number % 3}", number, ttl=0 if number == 13 else None)

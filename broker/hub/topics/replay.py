@@ -1,9 +1,9 @@
 """Replays the topics of one subscription in the order in which their events arrived.
 
 The subscriber lags on all of these topics until it has caught up on all, so no live event overtakes an older one. Its
-cursor in each ring is the only record of what it has been sent. While any cursor lies before its ring, the reader takes
+cursor in each ring is the only record of what it has been sent. While any cursor lies before its ring, the replay takes
 pages of the store's log, for all stored topics. After that it merges the rings by arrival number, which is the same
-order. backlog.py decides when a reader runs.
+order. backlog.py decides when a replay runs.
 
 With many topics a row of the store holds one event, and rows cost more than events. So after a page of many rows that
 needed no special treatment, the next is read as a `PlainPage`. If it is none, it is read again with its rows.
@@ -14,20 +14,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heappush
 from itertools import chain
-from operator import attrgetter, itemgetter
+from operator import itemgetter
 from typing import Final
 
-from broker.hub.store import BLOCK_BYTES, BLOCK_OFFSETS, LogPage, PlainPage, StoredRun
-from broker.hub.store.blocks import frames_in_order
-from broker.hub.store.stored_topic import StoredTopic
+from broker.hub.history.cursor import MISSING
+from broker.hub.store import BLOCK_BYTES, BLOCK_OFFSETS, LogPage, PlainPage
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.lagging import MAX_READ_BYTES, LaggingSubscribers
 from broker.hub.topics.seeks import SeekTarget, seek
 from broker.hub.topics.state import TopicState, lost_frame
-from broker.hub.topics.stored_frames import StoredFrames
-from broker.protocol.topics.cursor import Cursor
+from broker.hub.topics.stored_frames import Members, StoredFrames
 
-__all__ = ["LogReader"]
+__all__ = ["Replay"]
 
 PAGE_BYTES: Final = BLOCK_BYTES
 """Bytes of events that one read of the log asks for."""
@@ -35,16 +33,14 @@ MANY_TOPICS: Final = 256
 """Number of topics from which pages are twice as large, because each read takes a few steps for every topic."""
 LOOKAHEAD_OFFSETS: Final = 64 * BLOCK_OFFSETS
 """How far beyond the start of a page a topic's next unread event may lie for the topic to be read. Without this limit,
-one old unread event would make the reader fetch all that the subscriber already has of the other topics."""
+one old unread event would make the replay fetch all that the subscriber already has of the other topics."""
 MANY_ROWS: Final = 256
 """Number of rows in a page from which the next one is read without its rows, if they needed no special treatment."""
 MERGE_ARRIVALS: Final = 2_048
 """The most arrival numbers that one step of merging the rings covers."""
 
-_Member = tuple[TopicState, StoredTopic, Cursor]
 
-
-class LogReader:
+class Replay:
     """Sends one connection the unread events of some topics, in the order of their arrival.
 
     Attributes:
@@ -61,8 +57,8 @@ class LogReader:
         """The starts that have yet to be looked up in the store."""
         self._offsets: dict[TopicState, int] = {}
         """By topic, an offset before which it has no unread event. A topic without an entry needs a seek."""
-        self._reading: dict[str, _Member] = {}
-        """By name, the topics to which the result of the running read still applies."""
+        self._reading: Members = {}
+        """The topics to which the result of the running read still applies."""
         self._expects_plain = False
         """Whether the next page is likely to be a `PlainPage` of many rows."""
         self._from_store = store.head if store.has_other_hubs() else 0
@@ -72,8 +68,12 @@ class LogReader:
     def add(self, state: TopicState) -> None:
         """Add a topic, or take note that its cursor may have moved back."""
         self.topics[state] = None
+        self._forget_offset(state)
+
+    def _forget_offset(self, state: TopicState) -> None:
         self._offsets.pop(state, None)
-        self._reading.pop(state.topic, None)
+        if state.stored:
+            self._reading.pop(state.stored, None)
 
     def add_new(self, state: TopicState) -> None:
         """Add a topic that has just been created. It needs no seek, so a stream of new topics cannot stall a replay."""
@@ -88,11 +88,10 @@ class LogReader:
         del self.topics[state]
         self.waiting.pop(state, None)
         self._targets.pop(state, None)
-        self._offsets.pop(state, None)
-        self._reading.pop(state.topic, None)
+        self._forget_offset(state)
 
-    def move(self, state: TopicState, to: LogReader) -> None:
-        """Hand a topic over to another reader of the connection."""
+    def move(self, state: TopicState, to: Replay) -> None:
+        """Hand a topic over to another replay of the connection."""
         to.add(state)
         if state in self._targets:
             to._targets[state] = self._targets[state]
@@ -120,131 +119,90 @@ class LogReader:
 
     def read_store(self, states: list[TopicState], then: Callable[[], None]) -> None:
         """Do one seek, or read and send one page of the log, for the `active` topics. Then call ``then``."""
-        peer, members, unknown = self.peer, list[_Member](), list[_Member]()
+        peer, members, unknown = self.peer, Members(), Members()
         for state in states:
             if state.stored:
                 cursor = state.ring.cursor(peer)
                 if not cursor.reads_store:  # waiting for older events of other topics must not delay publishers
                     state.ring.move_cursor(peer, cursor.index, from_store=True)
                     self._lagging.progressed[state] = None
-                (members if state in self._offsets else unknown).append((state, state.stored, cursor))
-        self._reading = {member[1].name: member for member in unknown or members}
+                (members if state in self._offsets else unknown)[state.stored] = state, cursor
+        self._reading = unknown or members
         if unknown:
-            self._seek(unknown, then)
+            self._seek(then)
         else:
-            self._read_page(members, then)
+            self._read_page(then)
 
-    def _seek(self, members: list[_Member], then: Callable[[], None]) -> None:
-        head = self._store.head
+    def _seek(self, then: Callable[[], None]) -> None:
+        head, members = self._store.head, self._reading
         targets = {
             topic.name: SeekTarget(target.watermark, dict(target.first_seqs))
-            for state, topic, _ in members
+            for topic, (state, _) in members.items()
             if (target := self._targets.get(state))
         }
-        ends = {topic.name: topic.stored for _, topic, _ in members}
+        ends = {topic: topic.stored for topic in members}
         indexes = {
             topic.name: min(cursor.index, topic.stored)
-            for _, topic, cursor in members
+            for topic, (_, cursor) in members.items()
             if cursor.index < topic.stored or topic.name in targets
         }
 
         def found(starts: dict[str, tuple[int, int | None]]) -> None:
-            for state, topic, cursor in self._reading.values():
+            for topic, (state, cursor) in members.items():
                 index, offset = starts.get(topic.name, (cursor.index, None))
-                if index < ends[topic.name]:
-                    cursor.index = min(cursor.index, index)
+                if index < min(cursor.index, ends[topic]):
+                    state.ring.move_cursor(self.peer, index, from_store=True)
                 self._offsets[state] = head if offset is None else min(offset, head)
                 self._targets.pop(state, None)
             then()
 
         self._store.query(lambda store: seek(store, indexes, targets), found)
 
-    def _read_page(self, members: list[_Member], then: Callable[[], None]) -> None:
-        offsets, head = self._offsets, self._store.head
-        unread = [(offset, topic) for state, topic, _ in members if (offset := offsets[state]) <= topic.last_offset]
-        start = min(map(itemgetter(0), unread), default=head)
+    def _read_page(self, then: Callable[[], None]) -> None:
+        store, offsets, members, count = self._store, self._offsets, self._reading, len(self._reading)
+        unread = [(at, topic) for topic, (state, _) in members.items() if (at := offsets[state]) <= topic.last_offset]
+        start = min(map(itemgetter(0), unread), default=store.head)
         horizon = start - start % BLOCK_OFFSETS + LOOKAHEAD_OFFSETS
-        limit = min((offset - offset % BLOCK_OFFSETS for offset, _ in unread if offset >= horizon), default=head)
+        limit = min((offset - offset % BLOCK_OFFSETS for offset, _ in unread if offset >= horizon), default=store.head)
 
         def found(page: LogPage) -> None:
-            runs = page.runs
-            if page.end > limit or len(self._reading) < len(members):
-                runs = [run for run in runs if run.offsets[0] < limit and run.topic in self._reading]
-            self._send_page(LogPage(runs, min(page.end, limit)))
+            if page.end > limit or len(members) < count:
+                runs = [run for run in page.runs if run.offsets[0] < limit and store.topics[run.topic] in members]
+                page = LogPage(runs, min(page.end, limit))
+            builder = StoredFrames(store, self._lagging, self.peer, members)
+            builder.cursor.take(page, store.topics)
+            self._expects_plain = builder.cursor.is_plain and len(page.runs) >= MANY_ROWS
+            self._send(builder, [], page.end)
             then()
 
         def found_plain(page: PlainPage | None) -> None:
-            self._expects_plain = page is not None and self._send_plain(page)
+            builder = StoredFrames(store, self._lagging, self.peer, members)
+            if page is not None and builder.cursor.take_plain(page, store.topics):
+                self._send(builder, page.frames, page.end)
+            else:
+                self._expects_plain = False
             then()
 
-        size = PAGE_BYTES if len(members) < MANY_TOPICS else 2 * PAGE_BYTES
+        size = PAGE_BYTES if count < MANY_TOPICS else 2 * PAGE_BYTES
         topics = [topic for offset, topic in unread if offset < horizon]
         if self._expects_plain and topics:
             names = {topic.name for topic in topics}
-            self._store.query(lambda store: store.read_plain(names, start, limit, size), found_plain)
+            store.query(lambda reader: reader.read_plain(names, start, limit, size), found_plain)
         else:
-            self._store.read_log(topics, start, size, found)
+            store.read_log(topics, start, size, found)
 
-    def _send_plain(self, page: PlainPage) -> bool:
-        """Send a page and return True if it has exactly the next unread events of its topics. Otherwise change nothing,
-        so that it is read again with its rows."""
-        members, ends = self._reading, page.ends
-        if not members.keys() >= ends.keys() or max(map(len, page.frames)) > self._store.max_frame_bytes:
-            return False
-        for name, start in page.starts.items():
-            _, topic, cursor = members[name]
-            if cursor.index != start or start < topic.first or cursor.skip:
-                return False
-        sent: dict[TopicState, int] = {}
-        for name, end in ends.items():
-            state, _, cursor = members[name]
-            sent[state], cursor.index = end - cursor.index, end
-        self._finish_page(page.end, [], page.frames, sent)
-        return True
-
-    def _send_page(self, page: LogPage) -> None:
-        """Send the unread events of a page, after the reports of earlier events that are gone."""
-        builder, members = StoredFrames(self._store, self._lagging, self.peer), self._reading
-        reports, runs = list[bytes](), list[StoredRun]()
-        sent: dict[TopicState, int] = {}
-        max_bytes, interleaved = self._store.max_frame_bytes, False
-        self._expects_plain = len(page.runs) >= MANY_ROWS
-        for run in page.runs:
-            name, start, _, _, _, events, size, _, _, expires, intact, at = run
-            state, topic, cursor = members[name]
-            end = start + events
-            if cursor.index != start or cursor.skip or expires or size > max_bytes or not intact:
-                self._expects_plain = False
-                if cursor.index >= end:
-                    continue
-                if cursor.index < start:
-                    reports += self._pass_over(state, topic, cursor, start)
-                run, events = builder.unread(state, cursor, run)
-            cursor.index, sent[state] = end, sent.get(state, 0) + events
-            interleaved = interleaved or type(at) is not range
-            runs.append(run)
-        frames = frames_in_order(runs) if interleaved else chain.from_iterable(map(attrgetter("frames"), runs))
-        self._finish_page(page.end, reports, frames, sent)
-
-    def _finish_page(
-        self, end: int, reports: list[bytes], frames: Iterable[bytes], sent: dict[TopicState, int]
-    ) -> None:
-        """Move all topics on to the offset ``end``, and send the loss reports and the events of the page before it."""
+    def _send(self, builder: StoredFrames, plain: list[bytes], end: int) -> None:
+        """Send what was taken from a page, with the frames of a plain one, and move all topics on to its ``end``."""
         offsets = self._offsets
-        for state, topic, cursor in self._reading.values():
+        for state, _ in self._reading.values():
             if offsets[state] < end:
                 offsets[state] = end
-            if cursor.index < (index := topic.stored if topic.last_offset < end else topic.first):
-                reports += self._pass_over(state, topic, cursor, index)
+        for loss in builder.cursor.losses:
+            if loss.reason == MISSING:
+                self._store.report_missing(loss.topic.name, loss.end - loss.start)
+        frames, events = builder.finish()
         self._lagging.send_replies()
-        self._lagging.send_in_order(self.peer, [*reports, *frames], sent)
-
-    def _pass_over(self, state: TopicState, topic: StoredTopic, cursor: Cursor, index: int) -> list[bytes]:
-        """Move a cursor to ``index``, and return the frames that report the events before it as lost."""
-        self._store.report_missing(topic.name, index - max(cursor.index, topic.first))
-        frames = StoredFrames(self._store, self._lagging, self.peer).pass_over(state, topic, cursor, index)
-        cursor.index = index
-        return frames
+        self._lagging.send_in_order(self.peer, frames + plain, events)
 
     # From the rings.
 
