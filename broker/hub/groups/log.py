@@ -9,6 +9,7 @@ from typing import Final
 
 from broker.hub.groups.index import GroupIndex
 from broker.hub.groups.loading import locate, unfold_all
+from broker.hub.history.seek import seek_indexes
 from broker.hub.store import LogPage, StoredRun, StoreReader, TopicRow
 from broker.hub.store.blocks import in_log_order
 from broker.hub.store.log_history import LogHistory
@@ -91,11 +92,7 @@ class GroupLog(StoreListener):
 
     def find_starts(self, topics: list[StoredTopic], time: float, then: Callable[[int, Starts], object]) -> None:
         """Find the offset at which the system time ``time`` was reached, and each topic's first event from there on."""
-
-        def on_offset(offset: int) -> None:
-            self._store.indexes_at(topics, offset, lambda found: then(offset, {one: found[one.name] for one in topics}))
-
-        self._store.offset_at(time, on_offset)
+        seek_indexes(self._store, topics, time, then)
 
     def tracks_of(self, topic: str) -> Iterator[tuple[ConsumerGroup, TopicProgress]]:
         """Yield the groups that record their progress through a topic, each with that progress.

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
-from broker.hub.store import StoreReader
+from broker.hub.history.seek import SequenceKey, seek_sequence
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.state import TopicState
 from broker.protocol.topics.cursor import RingSequence
@@ -23,7 +23,8 @@ __all__ = ["Continuations", "find_continuations"]
 MAX_SEARCHES: Final = 128
 """Maximum number of sequences that one store query searches, so that commits need not wait long."""
 
-Key = tuple[str, str, str]
+_Search = tuple[SequenceKey, RingSequence, TopicState, int]
+"""A sequence whose events up to a number were committed, some of them perhaps after the watermark."""
 
 
 @dataclass(slots=True)
@@ -36,23 +37,13 @@ class Continuations:
         unsure: The sequences that may have had earlier events after the watermark, which retention has removed.
     """
 
-    firsts: dict[Key, int] = field(default_factory=dict)
-    unsure: list[Key] = field(default_factory=list)
+    firsts: dict[SequenceKey, int] = field(default_factory=dict)
+    unsure: list[SequenceKey] = field(default_factory=list)
 
     def first(self, topic: str, sequence: RingSequence, after: int) -> int:
         """Return where a sequence continues. ``after`` is the topic index that corresponds to the watermark."""
         default = sequence.newest + 1 if sequence.newest_index < after else sequence.first
         return self.firsts.get((topic, sequence.publisher, sequence.epoch), default)
-
-
-class _Search(NamedTuple):
-    """A sequence whose events ``first`` to ``last`` were committed, some of them perhaps after the watermark."""
-
-    key: Key
-    first: int
-    last: int
-    state: TopicState
-    sequence: RingSequence
 
 
 def find_continuations(
@@ -75,7 +66,7 @@ def find_continuations(
             elif one.stored == one.newest and one.watermark < watermark:
                 found.firsts[key] = one.newest + 1
             else:
-                searches.append(_Search(key, one.first, one.stored, state, one))
+                searches.append((key, one, state, one.stored))
     for state in stored if searches else ():  # any sequence may continue while the store is searched
         for one in state.ring.sequences.all():
             found.firsts.setdefault((state.topic, one.publisher, one.epoch), one.newest + 1)
@@ -83,12 +74,15 @@ def find_continuations(
     def search_next() -> None:
         some = [searches.pop() for _ in range(min(len(searches), MAX_SEARCHES))]
         if some:
-            store.query(lambda reader: [_search(reader, one, watermark) for one in some], partial(on_found, some))
+            ranges = [(key, sequence.first, last) for key, sequence, _, last in some]
+            store.query(
+                lambda reader: [seek_sequence(reader, *one, watermark) for one in ranges], partial(finish, some)
+            )
         else:
             then(found)
 
-    def on_found(some: list[_Search], answers: list[tuple[int, bool]]) -> None:
-        for (key, _, _, state, sequence), (first, is_sure) in zip(some, answers, strict=True):
+    def finish(some: list[_Search], answers: list[tuple[int, bool]]) -> None:
+        for (key, sequence, state, _), (first, is_sure) in zip(some, answers, strict=True):
             found.firsts[key] = first
             if is_sure or (state.stored and state.stored.first <= state.ring.index_after_watermark(watermark)):
                 continue
@@ -99,22 +93,3 @@ def find_continuations(
         search_next()
 
     search_next()
-
-
-def _search(store: StoreReader, search: _Search, watermark: int) -> tuple[int, bool]:
-    """Return the number of a sequence's first stored event after ``watermark``, and whether the store shows that no
-    earlier one came after it too."""
-    rows = store.find(*search.key, search.first, 1)
-    if not rows or rows[0].watermark >= watermark:
-        first = min(rows[0].first, search.last + 1) if rows else search.last + 1
-        if first <= search.first:
-            return first, True
-        return first, any(row.watermark < watermark for row in store.oldest(search.key[0], 0, 1))
-    low, high = rows[0].last + 1, search.last + 1
-    while low < high:
-        rows = store.find(*search.key, probe := (low + high) // 2, 1)
-        if rows and rows[0].watermark < watermark:
-            low = rows[0].last + 1
-        else:
-            high = min(probe, rows[0].first) if rows else probe
-    return low, True

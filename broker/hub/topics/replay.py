@@ -18,10 +18,10 @@ from operator import itemgetter
 from typing import Final
 
 from broker.hub.history.cursor import MISSING
+from broker.hub.history.seek import SeekTarget, seek
 from broker.hub.store import BLOCK_BYTES, BLOCK_OFFSETS, LogPage, PlainPage
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.lagging import MAX_READ_BYTES, LaggingSubscribers
-from broker.hub.topics.seeks import SeekTarget, seek
 from broker.hub.topics.state import TopicState, lost_frame
 from broker.hub.topics.stored_frames import Members, StoredFrames
 

@@ -1,0 +1,192 @@
+"""Finds in the store where a reader starts, given a time, a watermark or sequence numbers.
+
+The functions that take a `StoreReader` block, so they run on the store's worker, and use nothing but their arguments.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+from broker.hub.store import StoredRun, StoreReader
+from broker.hub.store.stored_topic import StoredTopic
+from broker.hub.store.topic_store import TopicStore
+from broker.protocol.topics.cursor import RingSequence
+
+__all__ = ["SeekTarget", "SequenceKey", "TimeStart", "seek", "seek_indexes", "seek_sequence", "seek_time"]
+
+SequenceKey = tuple[str, str, str]
+"""A topic, a publisher and an epoch."""
+
+
+@dataclass(slots=True)
+class SeekTarget:
+    """The points at which a subscriber asked to start on one topic, of which the earliest counts."""
+
+    watermark: tuple[int, int] | None = None
+    """The watermark from which the subscriber resumes, with a lower bound for the matching topic index."""
+    first_seqs: dict[tuple[str, str], int] = field(default_factory=dict)
+    """The sequence number at which the subscriber starts, by (publisher, epoch)."""
+
+
+def seek(
+    store: StoreReader, indexes: Mapping[str, int], targets: Mapping[str, SeekTarget]
+) -> dict[str, tuple[int, int | None]]:
+    """Find where a subscriber starts in each of some topics.
+
+    Args:
+        indexes: By topic, the topic index at which it starts at the latest. None exceeds the stored events' end.
+        targets: By topic, the earlier starts that it may have.
+    Returns:
+        By topic, the topic index, and the offset of the first stored event from there on, or None if there is none.
+    """
+    watermarks = {name: target.watermark for name, target in targets.items() if target.watermark}
+    found = {**indexes, **_after_watermarks(store, watermarks, indexes)}
+    for name, target in targets.items():
+        for key, first in target.first_seqs.items():
+            for run in store.find(name, *key, first, 1):
+                found[name] = min(found[name], run.start + max(0, first - run.first))
+    rows = store.rows_at(found, None)
+    return {
+        name: (index, row.offsets[max(0, index - row.start)] if (row := rows[name]) else None)
+        for name, index in found.items()
+    }
+
+
+def _after_watermarks(
+    store: StoreReader, watermarks: Mapping[str, tuple[int, int]], ends: Mapping[str, int]
+) -> dict[str, int]:
+    """Return the index of each topic's first row that arrived after a watermark, or else its value in ``ends``.
+
+    Watermarks rise within a topic, but not quite along the log, so the topics are bisected side by side. The first
+    probe is at the lower bound, which is exact unless the hub has restarted.
+    """
+    bounds = {name: (min(low, ends[name]), ends[name]) for name, (_, low) in watermarks.items()}
+    probes = {name: low for name, (low, high) in bounds.items() if low < high}
+    while probes:
+        for name, run in store.rows_at(probes, None).items():
+            low, high = bounds[name]
+            if run and run.watermark < watermarks[name][0]:
+                bounds[name] = min(run.end, high), high
+            else:
+                bounds[name] = low, min(probes[name], run.start) if run else probes[name]
+        probes = {name: (low + high) // 2 for name, (low, high) in bounds.items() if low < high}
+    return {name: low for name, (low, _) in bounds.items()}
+
+
+def seek_sequence(store: StoreReader, key: SequenceKey, first: int, last: int, watermark: int) -> tuple[int, bool]:
+    """Find the first of a sequence's stored events ``first`` to ``last`` that arrived after a watermark.
+
+    Returns:
+        Its number, and whether the store shows that no earlier event came after the watermark too.
+    """
+    rows = store.find(*key, first, 1)
+    if rows and rows[0].watermark < watermark:
+        return _bisect(store, key, rows[0].last + 1, last, lambda run: run.events * (run.watermark < watermark)), True
+    found = min(rows[0].first, last + 1) if rows else last + 1
+    return found, found <= first or any(row.watermark < watermark for row in store.oldest(key[0], 0, 1))
+
+
+def _bisect(
+    store: StoreReader, key: SequenceKey, low: int, high: int, count_earlier: Callable[[StoredRun], int]
+) -> int:
+    """Bisect a sequence's stored numbers ``low`` to ``high`` for a start, given how many events of a row precede it."""
+    probe = low
+    while low <= high:
+        runs = store.find(*key, probe, 1)
+        if not runs or (earlier := count_earlier(runs[0])) <= 0:
+            high = min(probe, runs[0].first if runs else probe) - 1
+        elif earlier < runs[0].events:
+            return runs[0].first + earlier
+        else:
+            low = runs[0].last + 1
+        probe = (low + high) // 2
+    return low
+
+
+# By time.
+
+
+class TimeStart(NamedTuple):
+    """A topic's first index from a time on, the first number there of each sequence that has earlier events, and
+    whether an event from the time on may be gone."""
+
+    index: int  # type: ignore[assignment]
+    first_seqs: dict[tuple[str, str], int]
+    is_cut: bool
+
+
+class _Snapshot(NamedTuple):
+    """A stored topic at the start of a look-up. ``sequences`` has the lowest and highest retained number of each, and
+    the topic index of its newest event."""
+
+    first: int
+    stored: int
+    removed_offset: int
+    sequences: dict[tuple[str, str], tuple[int, int, int]]
+
+
+def seek_indexes(
+    store: TopicStore, topics: list[StoredTopic], time: float, then: Callable[[int, dict[StoredTopic, int]], object]
+) -> None:
+    """Pass to ``then`` the offset at which a system time was reached, and each topic's first index from there on."""
+
+    def with_offset(offset: int) -> None:
+        store.indexes_at(topics, offset, lambda found: then(offset, {one: found[one.name] for one in topics}))
+
+    store.offset_at(time, with_offset)
+
+
+def seek_time(
+    store: TopicStore,
+    get_topics: Callable[[], Mapping[StoredTopic, Iterable[RingSequence]]],
+    time: float,
+    then: Callable[[dict[StoredTopic, TimeStart]], object],
+) -> None:
+    """Pass to ``then`` the start at a system time of some topics.
+
+    ``get_topics`` is called during the search, and returns them, each with its sequences.
+    """
+
+    def with_offset(offset: int) -> None:
+        topics = {topic: _snapshot(topic, sequences) for topic, sequences in get_topics().items()}
+        store.query(partial(_find_starts, topics, offset, time - store.now.jump), then)
+
+    store.offset_at(time, with_offset)
+
+
+def _snapshot(topic: StoredTopic, sequences: Iterable[RingSequence]) -> _Snapshot:
+    ranges = {
+        (one.publisher, one.epoch): (max(one.first, one.removed + 1), one.stored, one.newest_index) for one in sequences
+    }
+    return _Snapshot(topic.first, topic.stored, topic.removed_offset, ranges)
+
+
+def _find_starts(
+    topics: Mapping[StoredTopic, _Snapshot], offset: int, time: float, store: StoreReader
+) -> dict[StoredTopic, TimeStart]:
+    """Find each topic's start, given an offset before which all events are older than ``time``."""
+    rows = store.rows_from({one.name for one in topics}, offset)
+    return {one: _find_start(store, one.name, topics[one], rows.get(one.name), offset, time) for one in topics}
+
+
+def _find_start(
+    store: StoreReader, name: str, topic: _Snapshot, run: StoredRun | None, offset: int, time: float
+) -> TimeStart:
+    """Find one topic's start, given its first row from the offset on."""
+    while run and run.at < time and run.end <= topic.stored:
+        run = next(iter(store.oldest(name, run.end, 1)), None)
+    index = min(max(topic.first, run.start), topic.stored) if run else topic.stored
+    first_seqs = {(run.publisher, run.epoch): run.first} if run and run.start == index else {}
+    for key, (low, high, newest_index) in topic.sequences.items():
+        if key not in first_seqs:
+            begin = high + 1 if newest_index < index else low
+            first_seqs[key] = _bisect(store, (name, *key), begin, high, lambda row: index - row.start)
+    if index == topic.first > 0:  # the removed events are too old only if a later event of any topic is
+        later = store.next_row(topic.removed_offset + 1) if topic.removed_offset >= 0 else None
+        return TimeStart(index, first_seqs, later is None or later.offsets[-1] >= offset)
+    # If the row before the start is missing, its time is not known.
+    is_cut = index > topic.first and not any(row.start < index for row in store.oldest(name, index - 1, 1))
+    return TimeStart(index, first_seqs, is_cut)
