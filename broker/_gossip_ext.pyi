@@ -28,7 +28,7 @@ CLOSED: Final[int]  # (CLOSED, conn: int, code: int | None, reason: str, remote:
 # truncated frame, 32 not admitted, 33 banned, 36 second stream, 37 no stream or first frame in time (or too many silent
 # peers), 39 frame too slow.
 DRAINED: Final[int]  # (DRAINED, conn: int) a lane that refused a send has capacity again
-DIAL_FAILED: Final[int]  # (DIAL_FAILED, token: int, kind: str, code: int | None, message: str)
+DIAL_FAILED: Final[int]  # (DIAL_FAILED, token: int, kind: str, code: int | None, findings: list[tuple[str, str, str]])
 DATAGRAM: Final[int]  # (DATAGRAM, conn: int, payload: bytes)
 NEIGHBOUR: Final[int]  # (NEIGHBOUR, swarm: int, node_id: str, up: bool)
 BATCH: Final[int]  # (BATCH, swarm: int, author: str, epoch: str, first_seq: int, events: list | tuple | int)
@@ -359,9 +359,6 @@ class Endpoint:
         the probe).
         """
 
-    def network_change(self) -> None:
-        """Make iroh check addresses and routes again, for systems that do not notify it of changes."""
-
     def fileno(self) -> int:
         """Return a descriptor that is readable while the endpoint has input for :meth:`drain`, for use with
         ``loop.add_reader``."""
@@ -608,9 +605,12 @@ class Diagnostics:
     """Questions about the dials, relays and network of one endpoint."""
 
     def __new__(cls, endpoint: Endpoint) -> Diagnostics: ...
-    def dial_progress(self, node_id: str) -> tuple[str, bool] | None:
-        """Describe each address and relay of the newest dial of a peer, or return None if no dial is in progress. The
-        flag says that every relay has refused this endpoint or failed verification, and no address shows any sign."""
+    def dial_progress(self, node_id: str) -> tuple[list[tuple[str, str, str]], bool] | None:
+        """Return the findings of the newest dial of a peer, or None if no dial is in progress.
+
+        Each has the fields of `broker.protocol.dial_findings.DialFinding`. The flag says that every relay has refused
+        this endpoint or failed verification, and no address shows any sign.
+        """
 
     def net_report(self) -> tuple[str | None, str | None, bool | None, list[str]] | None:
         """Return iroh's last network report, or None before the first: the public IPv4 and IPv6 address, whether two

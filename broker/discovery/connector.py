@@ -21,10 +21,10 @@ from typing import Final, NamedTuple, Protocol
 from broker import _gossip_ext as ext
 from broker.discovery.resolver import RESOLVE_TIMEOUT, ResolveError, last_answer, resolve
 from broker.errors import Closed
+from broker.protocol.dial_findings import DialFinding, Fact, as_message, facts_of, findings_of
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock, Timer
-from broker.runtime.ffi import is_wrong_node
 
 __all__ = ["Connector"]
 
@@ -102,7 +102,7 @@ class _Dial:
     hub_link: bool
     resolved: dict[str, tuple[str, ...]]
     lookups: dict[str, asyncio.Task[None]] = field(default_factory=dict)
-    problems: list[str] = field(default_factory=list)
+    problems: list[DialFinding] = field(default_factory=list)
     attempts: set[int] = field(default_factory=set)
     """The tokens of the attempts whose failure still matters."""
     tried: list[str] = field(default_factory=list)
@@ -176,16 +176,16 @@ class Connector:
         for host in resolved:
             dial.lookups[host] = asyncio.create_task(self._resolve(dial, host), name="broker-resolve")
 
-    def lookup_problems(self, token: int) -> list[str]:
-        """Describe the host names that a dial in progress has not resolved and the addresses that it has ruled out, for
-        a caller that stops waiting for it."""
+    def lookup_problems(self, token: int) -> list[DialFinding]:
+        """Return the host names that a dial in progress has not resolved, and the addresses that it has ruled out."""
         if (dial := self._dials.get(token)) is None:
             return []
         wrong = self._ruled_out(dial)
+        pending = (f"the host name {host.rpartition(':')[0]} is not resolved yet" for host in dial.lookups)
         return [
-            *([f"another node answers at {', '.join(wrong)}"] if wrong else ()),
+            *([DialFinding(Fact.ADDRESS_TAKEN, ", ".join(wrong))] if wrong else ()),
             *dial.problems,
-            *(f"the host name {host.rpartition(':')[0]} is not resolved yet" for host in dial.lookups),
+            *(DialFinding(Fact.LOOKUP_PENDING, detail=text) for text in pending),
         ]
 
     def cancel(self, token: int) -> bool:
@@ -227,7 +227,7 @@ class Connector:
             return
         dial.attempts.remove(token)
         failure = _Failure(kind, code, message)
-        if is_wrong_node(message):
+        if Fact.WRONG_NODE in facts_of(findings_of(message)):
             dial.wrong_answer = dial.wrong_answer or failure
             if dial.may_search:
                 self._on_wrong_answer(dial)
@@ -244,7 +244,7 @@ class Connector:
         try:
             dial.resolved[host] = await resolve(host, min(dial.timeout, RESOLVE_TIMEOUT))
         except ResolveError as error:
-            dial.problems.append(str(error))
+            dial.problems.append(DialFinding(Fact.LOOKUP_FAILED, detail=str(error)))
         del dial.lookups[host]
         self._continue(dial)
 
@@ -362,15 +362,15 @@ class Connector:
         wrong = self._ruled_out(dial)
         if dial.wrong_answer is not None and not dial.may_be_elsewhere(wrong):
             return dial.wrong_answer
-        reasons = [*dial.problems, *([dial.failure.message] if dial.failure is not None else ())]
+        findings = [*dial.problems, *(findings_of(dial.failure.message) if dial.failure is not None else ())]
         others = [one for one in dial.tried if one and one not in wrong]
         if dial.wrong_answer is not None and not wrong:
-            reasons.append(f"another node answers at one of {', '.join(others)}")
+            findings.append(DialFinding(Fact.ADDRESS_TAKEN, f"one of {', '.join(others)}"))
         elif dial.failure is None and others:
-            reasons.append(f"nobody answered at {', '.join(others)}")
+            findings.append(DialFinding(Fact.UNANSWERED, ", ".join(others)))
         if wrong:
-            reasons.append(f"another node answers at {', '.join(wrong)}")
-        return _Failure("unreachable", None, "; ".join(reasons))
+            findings.append(DialFinding(Fact.ADDRESS_TAKEN, ", ".join(wrong)))
+        return _Failure("unreachable", None, as_message(findings))
 
     def _fail(self, dial: _Dial, failure: _Failure) -> None:
         self.cancel(dial.token)

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import errno
 import logging
-import os
 import secrets
 from collections import Counter
 from collections.abc import Callable
@@ -62,7 +61,7 @@ from broker.monitoring.process import watch_loop_lag
 from broker.monitoring.reloads import Reloader
 from broker.protocol.access.policy import ADMIN
 from broker.protocol.address import bind_addresses, split_address
-from broker.protocol.dial_failure import is_turned_away
+from broker.protocol.dial_findings import is_turned_away, read_findings
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.url import HubUrl
 from broker.runtime.binding import bind_exactly, port_to_remember
@@ -487,7 +486,7 @@ class Hub:
         dial_progress = ext.Diagnostics(endpoint).dial_progress
 
         def is_down(node_id: str) -> bool:
-            return (progress := dial_progress(node_id)) is not None and is_turned_away(progress[0])
+            return (progress := dial_progress(node_id)) is not None and is_turned_away(read_findings(progress[0]))
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LINK_TIMEOUT):
@@ -544,9 +543,10 @@ class Hub:
         try:
             return bind_exactly(partial(self._create_endpoint, secret, advertise), bind, port)
         except BindError as error:
-            first_line, is_in_use = str(error).partition("\n")[0], os.strerror(errno.EADDRINUSE) in str(error)
+            is_in_use = isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.EADDRINUSE
             if not is_in_use or port is None or all(split_address(one)[1] for one in bind_addresses(bind)):
                 raise
+            first_line = str(error).partition("\n")[0]
             raise BindError(
                 f"{first_line}\nthis port is in the tickets of the hub that {self.config.data} belongs to. If that hub "
                 "is already running from a copy of the directory, stop it, or give this hub an empty directory\n"

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import date
 from typing import Final, Literal, NamedTuple
 from urllib.parse import urlsplit
 
-from broker.protocol.dial_failure import names_a_cause
+from broker.protocol.dial_findings import (
+    ADDRESS_WORDING,
+    DialFinding,
+    Fact,
+    facts_of,
+    names_a_cause,
+    read_hub_refusal,
+    read_relay_refusal,
+)
 
 __all__ = [
     "ANSWERS",
-    "WRONG_NODE",
     "Finding",
     "HubTest",
     "NetworkTest",
@@ -26,7 +33,7 @@ __all__ = [
 Status = Literal["ok", "unknown", "warning", "failed"]
 
 ANSWERS: Final = "the hub answers"
-WRONG_NODE: Final = "another node answers"
+ADDRESS_RESULTS: Final[Mapping[str, str]] = {**ADDRESS_WORDING, Fact.WRONG_NODE: "another node answers"}
 MAX_CLOCK_ERROR: Final = 60.0
 """Seconds by which this machine's clock may differ from a relay's without a warning."""
 SLOW_LATENCY: Final = 0.5
@@ -44,10 +51,10 @@ RELAY_ADVICE: Final = {
     "proxy": "correct the proxy's URL, or have the proxy allow CONNECT to the relay's port",
 }
 """The advice for a relay's fault, by its cause. The messages of the other causes include their own advice."""
-ADDRESS_ADVICE: Final = {
-    "port closed": "start the hub, or get its current ticket",
-    "rejected by a firewall": "allow UDP to this address",
-    WRONG_NODE: "get the hub's current ticket, unless the address belongs to another private network",
+ADDRESS_ADVICE: Final[Mapping[str, str]] = {
+    Fact.PORT_CLOSED: "start the hub, or get its current ticket",
+    Fact.REJECTED: "allow UDP to this address",
+    Fact.WRONG_NODE: "get the hub's current ticket, unless the address belongs to another private network",
 }
 ALLOW_UDP: Final = "allow outgoing UDP in this network's firewall"
 FORWARD_PORT: Final = "forward a UDP port to the hub, and name it with `broker hub --advertise HOST:PORT`"
@@ -79,8 +86,8 @@ class RelayTest:
     """How far this machine's clock is ahead of the relay's."""
     server: str | None = None
     """The name of the web server in front of the relay, if it gives one."""
-    udp_port: str | None = None
-    """The result of testing the UDP port of the relay's address discovery, such as ``port closed``."""
+    udp_port: Fact | None = None
+    """The result of testing the UDP port of the relay's address discovery."""
     proxy_variable: str | None = None
     proxy: str | None = None
     """The proxy that the variable names, without its credentials."""
@@ -100,7 +107,7 @@ class RelayTest:
 
     @property
     def is_key_in_use(self) -> bool:
-        return self.cause == "refused" and self.fault.startswith("key in use:")
+        return self.cause == "refused" and read_relay_refusal(self.fault) == "key in use"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,10 +132,12 @@ class HubTest:
 
     name: str
     addresses: dict[str, str] = field(default_factory=dict)
-    """The result for each address and host name."""
+    """The result for each address and host name: `ANSWERS`, a `Fact`, or the text of another failure."""
     outcome: Literal["admitted", "guest", "refused", "unreachable"]
     """``guest`` is a hub that would look at an invite, because it has unspent ones."""
     reason: str = ""
+    findings: Sequence[DialFinding] = ()
+    """The findings behind ``reason``, if the hub was not reached."""
     path: str | None = None
     """``direct``, ``relay`` or ``websocket``; None if no connection lasted."""
     remote: str = ""
@@ -195,12 +204,12 @@ def _is_public(address: str) -> bool:
 
 def _udp_state(seen: Observations, network: NetworkTest) -> Literal["works", "local", "blocked", "unknown"]:
     """Return whether UDP gets out. Silence alone shows nothing, because the relay may have no address discovery."""
-    replies = (ANSWERS, WRONG_NODE, "port closed")
+    replies = (ANSWERS, Fact.WRONG_NODE, Fact.PORT_CLOSED)
     answered = [address for hub in seen.hubs for address, result in hub.addresses.items() if result in replies]
     answered += [hub.remote for hub in seen.hubs if hub.path == "direct"]
     if network.discovering or any(map(_is_public, answered)):
         return "works"
-    if any(relay.udp_port == "port closed" for relay in seen.relays):
+    if any(relay.udp_port is Fact.PORT_CLOSED for relay in seen.relays):
         return "works"
     if any(relay.is_slow for relay in seen.relays):
         return "unknown"
@@ -208,7 +217,7 @@ def _udp_state(seen: Observations, network: NetworkTest) -> Literal["works", "lo
     reached = [hub for hub in seen.hubs if hub.path == "relay"]
     if any(_is_public(address) for hub in reached for address in hub.announced):
         return "blocked" if any(relay.udp_port is not None for relay in seen.relays) else "unknown"
-    if any(relay.udp_port == "rejected by a firewall" for relay in seen.relays):
+    if any(relay.udp_port is Fact.REJECTED for relay in seen.relays):
         return "blocked"
     return "local" if answered else "unknown"
 
@@ -357,7 +366,7 @@ def _no_discovery(seen: Observations, network: NetworkTest, relay: RelayTest) ->
     state = _udp_state(seen, network)
     if state == "blocked":
         return "no address discovery, because UDP seems blocked here", ALLOW_UDP
-    if relay.is_slow and relay.udp_port == "no reply":
+    if relay.is_slow and relay.udp_port is Fact.NO_REPLY:
         return "address discovery has not answered in time on this slow link", "a running spoke keeps trying"
     if relay.server:
         text = f"the relay behind {relay.server} offers no address discovery on {port}"
@@ -376,9 +385,10 @@ def _address(hub: HubTest, address: str, result: str) -> Finding:
         return Finding("address", "ok", result, subject=address)
     if hub.path == "direct" and hub.remote == address:
         return Finding("address", "ok", f"{ANSWERS} after hole punching", subject=address)
+    text = ADDRESS_RESULTS.get(result, result)
     if hub.outcome != "unreachable":  # most addresses of a hub behind NAT lead nowhere, and need not
-        return Finding("address", "unknown", result, subject=address)
-    return Finding("address", "warning", result, ADDRESS_ADVICE.get(result, ""), address)
+        return Finding("address", "unknown", text, subject=address)
+    return Finding("address", "warning", text, ADDRESS_ADVICE.get(result, ""), address)
 
 
 def _admission(seen: Observations, hub: HubTest) -> Finding:
@@ -390,19 +400,19 @@ def _admission(seen: Observations, hub: HubTest) -> Finding:
     if hub.outcome == "guest" and seen.is_invite:
         return finding("ok", "answers, and has unspent invites; this one was not presented, so it is not spent")
     if hub.outcome != "unreachable":
-        if seen.is_invite and "allow list" in hub.reason:
+        if seen.is_invite and read_hub_refusal(hub.reason).is_unlisted:
             return finding("failed", "has no unspent invite, so this one is spent or expired", "ask for a new invite")
         return finding("failed", f"refuses this key: {hub.reason}", _key_advice(seen))
     if seen.network is None:
         return finding("failed", hub.reason)
     if any(relay.is_key_in_use for relay in seen.relays):
         return finding("unknown", "not reached, because another program with this key has the relay")
-    if "the link is slow" in hub.reason:
+    if Fact.RELAY_SLOW in facts_of(hub.findings):
         return finding("failed", "has not answered in time on this slow link", "give a longer --connect-timeout")
-    if any(relay.cause is None for relay in seen.relays) and "works, but" in hub.reason:
+    if any(relay.cause is None for relay in seen.relays) and Fact.RELAY_WORKS in facts_of(hub.findings):
         advice = "start the hub; if it runs, its log says why it cannot use the relay"
         return finding("failed", "is not connected to the relay, or is silent", advice)
-    if seen.relays or names_a_cause(hub.reason):
+    if seen.relays or names_a_cause(hub.findings):
         return finding("failed", "not reached by any address or relay", "see the findings above")
     advice = "check that the hub runs and that the ticket is its current one; behind NAT it needs a relay"
     return finding("failed", "not reached at any address", advice)

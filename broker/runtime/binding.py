@@ -49,7 +49,7 @@ def bind_exactly(
         bind: The setting. Its addresses with port 0 all get the same port.
         remembered_port: The port to use in place of 0, or None for a free one.
     Raises:
-        BindError: An address cannot be bound.
+        BindError: An address cannot be bound. If its port is in use, the cause is an OSError with EADDRINUSE.
         ValueError: An address is malformed.
     """
     given = bind_addresses(bind)
@@ -143,4 +143,4 @@ def _probe(address: str) -> int:
     except OSError as error:
         raise BindError(
             f"cannot bind {address}: {error.strerror}\n{ADVICE.get(error.errno or 0, '')}".strip()
-        ) from None
+        ) from error

@@ -13,10 +13,11 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from broker import _gossip_ext as ext
+from broker.protocol.dial_findings import Fact, as_message, findings_of, read_findings
 from broker.protocol.wire import CloseCode
 from broker.runtime.loop import watch
 
-__all__ = ["Handler", "SwarmHandler", "attach", "explain", "is_wrong_node"]
+__all__ = ["Handler", "SwarmHandler", "attach", "explain"]
 
 log = logging.getLogger("broker.border")
 
@@ -38,7 +39,10 @@ class Handler(Protocol):
         """Resume sending on a connection whose full send queue has capacity again."""
 
     def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
-        """Handle a failed connection attempt. ``kind`` is ``unreachable``, ``refused`` or ``closed``."""
+        """Handle a failed connection attempt. ``kind`` is ``unreachable``, ``refused`` or ``closed``.
+
+        ``message`` is for the user. `broker.protocol.dial_findings.findings_of` returns the data behind it.
+        """
 
     def datagram(self, conn: int, payload: bytes) -> None:
         """Handle one received datagram."""
@@ -72,23 +76,19 @@ class SwarmHandler(Protocol):
         """Resume publishing to a swarm whose full send queue has capacity again."""
 
 
-def is_wrong_node(message: str) -> bool:
-    """Return whether the error message of a failed dial means that a node with another NodeId answered."""
-    return "invalid peer certificate" in message
-
-
 def explain(message: str) -> str:
-    """Reword the error message of a failed connection attempt for the user.
+    """Reword the message that `Handler.dial_failed` has received for the user.
 
     A TLS certificate error is explained as the peer having a different NodeId from the ticket's. Other messages are
     returned unchanged.
     """
-    if not is_wrong_node(message):
-        return message
-    return (
-        f"{message.partition(': ')[0]} is another NodeId than the ticket's: a new hub, or one whose data directory was "
-        "replaced\nuse the hub's current ticket, or restore its data directory"
-    )
+    for fact, address, _ in findings_of(message):
+        if fact is Fact.WRONG_NODE:
+            return (
+                f"{address} is another NodeId than the ticket's: a new hub, or one whose data directory was "
+                "replaced\nuse the hub's current ticket, or restore its data directory"
+            )
+    return message
 
 
 def _has_several_messages(items: list[tuple[Any, ...]]) -> bool:
@@ -106,12 +106,16 @@ def attach(endpoint: ext.Endpoint, handler: Handler, swarms: SwarmHandler | None
     Returns:
         A function that detaches the handlers.
     """
+
+    def dial_failed(token: int, kind: str, code: int | None, rows: list[tuple[str, str, str]]) -> None:
+        handler.dial_failed(token, kind, code, as_message(read_findings(rows)))
+
     methods: dict[int, Callable[..., None]] = {
         ext.OPENED: handler.opened,
         ext.FRAMES: handler.frames,
         ext.CLOSED: handler.closed,
         ext.DRAINED: handler.drained,
-        ext.DIAL_FAILED: handler.dial_failed,
+        ext.DIAL_FAILED: dial_failed,
         ext.DATAGRAM: handler.datagram,
     }
     swarm_methods: dict[int, Callable[..., None]] = {}

@@ -18,7 +18,8 @@ def refused(s: Node, h: Node) -> tuple[int | None, str]:
     item = s.wait(ext.DIAL_FAILED, ext.OPENED)
     if item[0] == ext.DIAL_FAILED:
         assert item[2] == "refused"
-        return item[3], item[4]
+        ((_, _, reason),) = item[4]
+        return item[3], reason
     closed = s.wait(ext.CLOSED, conn=item[1])
     assert closed[4] is True
     return closed[2], closed[3]

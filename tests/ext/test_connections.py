@@ -196,9 +196,9 @@ def test_a_dial_that_nobody_answers() -> None:
         silent.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         s.endpoint.dial(5, ext.node_id(ext.generate_secret()), [address], timeout=0.3)
-        kind, token, what, code, message = s.wait(ext.DIAL_FAILED)
+        kind, token, what, code, findings = s.wait(ext.DIAL_FAILED)
         assert (kind, token, what, code) == (ext.DIAL_FAILED, 5, "unreachable", None)
-        assert message == f"nobody answered at {address} (no reply) within 0.3 s"
+        assert findings == [("unanswered", "", "0.3"), ("no_reply", address, "")]
 
 
 def test_an_endpoint_that_accepts_no_connections_is_unreachable() -> None:
@@ -210,7 +210,8 @@ def test_an_endpoint_that_accepts_no_connections_is_unreachable() -> None:
 def test_a_dial_to_another_key_than_the_one_asked_for_fails() -> None:
     with hub() as h, node() as s:
         s.endpoint.dial(5, ext.node_id(ext.generate_secret()), h.endpoint.addrs())
-        assert s.wait(ext.DIAL_FAILED)[2] == "refused"
+        _, _, what, _, ((fact, _, _),) = s.wait(ext.DIAL_FAILED)
+        assert (what, fact) == ("refused", "wrong_node")
 
 
 def test_datagrams() -> None:

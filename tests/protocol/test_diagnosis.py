@@ -1,4 +1,4 @@
-"""The rules that turn observations into the doctor's findings, and a failed dial's message into advice."""
+"""The rules that turn observations into the doctor's findings."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from broker.protocol.diagnosis import HubTest, NetworkTest, Observations, RelayTest, diagnose, exit_status
-from broker.protocol.dial_failure import may_pass, with_advice
+from broker.protocol.dial_findings import DialFinding, Fact
 
 URL = "https://relay.test"
 NOW = 1_800_000_000.0
-RELAY = RelayTest(url=URL, latency=0.02, expires=NOW + 1e7, clock_error=0.5, udp_port="no reply", proxied=False)
+RELAY = RelayTest(url=URL, latency=0.02, expires=NOW + 1e7, clock_error=0.5, udp_port=Fact.NO_REPLY, proxied=False)
 NETWORK = NetworkTest(public_v4="198.51.100.7:5000", local_port=5000, discovering=frozenset({URL}))
 UNDISCOVERED = NetworkTest(local_port=5000)
 HUB = HubTest(name="hub", outcome="admitted", path="relay", announced=("10.0.0.2:4433", "203.0.113.9:4433"))
@@ -33,7 +33,7 @@ def _diagnose(network=NETWORK, relay=RELAY, hub=HUB, is_invite=False):
         ({"network": UNDISCOVERED, "relay": replace(RELAY, server="nginx")}, "UDP seems blocked in this network"),
         ({"network": UNDISCOVERED, "relay": replace(RELAY, server="nginx"), "hub": HIDDEN_HUB}, "behind nginx"),
         ({"network": UNDISCOVERED, "relay": replace(RELAY, url="http://relay.test", udp_port=None)}, "without TLS"),
-        ({"network": UNDISCOVERED, "relay": replace(RELAY, udp_port="port closed")}, "offers no address discovery"),
+        ({"network": UNDISCOVERED, "relay": replace(RELAY, udp_port=Fact.PORT_CLOSED)}, "offers no address discovery"),
         ({"network": UNDISCOVERED, "hub": HIDDEN_HUB}, "blocked here or there"),
         ({"hub": HIDDEN_HUB}, "the hub has no public address"),
         ({"hub": replace(HUB, announced=("[2001:db8::1]:4433",))}, "no IP version in common"),
@@ -80,28 +80,7 @@ def test_the_exit_status_tells_a_fault_from_an_unusable_hub():
     assert [_diagnose(hub=guest, is_invite=is_invite)[1] for is_invite in (True, False)] == [0, 3]
 
 
-@pytest.mark.parametrize(
-    ("message", "ending"),
-    [
-        ("nobody answered at 10.0.0.1:1 (no reply)", "running?"),
-        ("wss://hub.test/ws: no answer in time", "running?"),
-        ("nobody answered at 10.0.0.1:1 (no reply), [fd00::1]:1 (no route)", "running?"),
-        ("nobody answered at 10.0.0.1:1 (port closed); the relay U cannot be used: why", "running?"),
-        ("nobody answered at 10.0.0.1:1 (no route); the relay U works, but the peer is silent", "running?"),
-        ("nobody answered at 10.0.0.1:1 (no reply); the relay U refuses this NodeId: hub not connected: x?", "x?"),
-        ("nobody answered at 10.0.0.1:1 (no reply); the relay U refuses this NodeId: banned: why", "why"),
-        ("another node answers at 10.0.0.1:1; nobody answered at [fd00::1]:1 (no route)", "running?"),
-        ("the relay U works, but the peer is silent; the relay V refuses this NodeId: invite spent: why", "why"),
-        ("nobody answered at 10.0.0.1:1 (rejected by a firewall)", "firewall)"),
-        ("nobody answered at 10.0.0.1:1 (no reply); the relay U took 6 s to connect, so it is slow", "slow"),
-        ("the host name hub.test cannot be resolved: why", "why"),
-        ("nobody answered at 10.0.0.1:1 (no route), [fd00::1]:1 (no local socket)", "network up?"),
-    ],
-)
-def test_the_peer_is_suspected_only_if_nothing_else_explains_the_failure(message, ending):
-    assert with_advice(message, "running?").endswith(ending)
-
-
-def test_only_some_refusals_may_pass():
-    assert may_pass("the relay U refuses this NodeId: key in use: x")
-    assert not may_pass("the relay U refuses this NodeId: invite spent: x")
+@pytest.mark.parametrize(("fact", "text"), [(Fact.RELAY_SLOW, "slow link"), (Fact.RELAY_WORKS, "or is silent")])
+def test_the_reason_for_an_unreached_hub_follows_from_the_facts(fact, text):
+    hub = HubTest(name="hub", outcome="unreachable", reason="other words", findings=[DialFinding(fact, URL)])
+    assert text in _diagnose(hub=hub)[0]["hub"].text

@@ -107,9 +107,9 @@ async def test_retries_for_an_absent_hub_open_no_connection_to_a_relay_that_work
             for token in range(3):
                 endpoint.dial(token, ABSENT, [], [relay.url], 0.6)
                 await until(endpoint.pending)
-                ((kind, *_, message),) = endpoint.drain()
+                ((kind, *_, findings),) = endpoint.drain()
                 assert kind == ext.DIAL_FAILED
-                assert "works, but" in message
+                assert findings[-1][0] == "relay_works"
             assert relay.relay.counters()["accepted"] == 1
         finally:
             endpoint.close(0.1)

@@ -194,7 +194,7 @@ class Dialler(Component):
 
     def _on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         """Schedule a retry after the dial with this ``token`` reached nobody, or the wrong node."""
-        self._on_dial_result(token, f"{kind}: {message}", None)
+        self._on_dial_result(token, f"{kind}: {message}", None, None if kind == "closed" else explain(message))
 
     def secret_for(self, token: int) -> str | None:
         """Return the secret that the hub must present to be admitted by a spoke that it has dialled, or None.
@@ -207,9 +207,9 @@ class Dialler(Component):
         known = self.book.find(node_id)
         return self._targets[node_id].ticket.secret or (None if known is None else known.secret)
 
-    def _on_dial_result(self, token: int, failure: str | None, conn: int | None) -> None:
+    def _on_dial_result(self, token: int, failure: str | None, conn: int | None, reason: str | None = None) -> None:
         """Record that a dialled peer has registered (``failure`` is None), or schedule a retry after a failure or
-        disconnect."""
+        disconnect. ``reason`` rewords the failure for the cluster's log."""
         dialled = self._targets.get(self._tokens.get(token, ""))
         if dialled is None:
             return
@@ -230,8 +230,7 @@ class Dialler(Component):
         log.info("dialling %s again in %.1f s: %s", dialled.ticket.node_id[:10], delay, failure)
         self._schedule_retry(delay, dialled)
         if dialled.on_failure is not None:
-            reason = explain(failure.removeprefix("unreachable: ").removeprefix("refused: "))
-            dialled.on_failure(dialled.ticket.node_id, reason.partition("\n")[0])
+            dialled.on_failure(dialled.ticket.node_id, (reason or failure).partition("\n")[0])
 
     def _record_address(self, dialled: _DialTarget) -> None:
         """Save the address at which a dialled peer answered, so that it is tried first next time."""

@@ -1,11 +1,13 @@
-"""A spoke's connections other than the one to its hub, both dialled and accepted.
+"""A spoke's connections other than the one to its hub, both dialled and accepted, and its sender to a hub.
 
 Each connection has one `ConnectionHandler`, which receives all of its events. incoming.py decides who is admitted.
 """
 
 from __future__ import annotations
 
+import logging
 import math
+from collections import deque
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final, Protocol
@@ -15,13 +17,18 @@ from broker.runtime.clock import Clock
 from broker.spoke.link.incoming import PendingConnections
 from broker.transport import CALLS, Transport
 
-__all__ = ["ConnectionHandler", "PeerConnections"]
+__all__ = ["ConnectionHandler", "HubSender", "PeerConnections"]
+
+log = logging.getLogger("broker.spoke")
 
 FIRST_MESSAGE_TIMEOUT: Final = 10.0
 """Seconds that an unknown peer has, after connecting to a spoke, to send its first message, which decides whether it is
 admitted."""
 HANDSHAKE_LINGER: Final = 4.0
 """Seconds for which QUIC keeps the state of an unanswered handshake."""
+MAX_BACKLOG_BYTES: Final = 8 * 1024 * 1024
+"""Maximum bytes of control messages that wait for capacity in a spoke's send queue to the hub. Beyond it, the spoke
+assumes that the hub is not reading, and reconnects."""
 
 NOT_ADMITTED_REASON: Final = (
     "this NodeId is not one of the hubs that may dial this spoke, and presented neither the secret of its ticket "
@@ -189,3 +196,35 @@ class PeerConnections:
     def _close_if_pending(self, conn: int) -> None:
         if self.incoming.remove(conn) is not None:
             self.close(conn, CloseCode.NOT_ADMITTED, f"not admitted: {NOT_ADMITTED_REASON}")
+
+
+class HubSender:
+    """The priority lane of one connection to a hub, with the control messages that wait for capacity in it."""
+
+    def __init__(self, connections: PeerConnections, conn: int) -> None:
+        self._connections, self.conn = connections, conn
+        self._backlog: deque[bytes] = deque()
+        self._backlog_bytes = 0
+
+    @property
+    def has_backlog(self) -> bool:
+        return bool(self._backlog)
+
+    def try_send(self, frame: bytes) -> bool:
+        """Send a frame, or return False if the send queue is full or the connection is gone."""
+        return self._connections.send(self.conn, [frame])
+
+    def send_or_queue(self, frame: bytes) -> None:
+        """Send a frame, or queue it in order until the send queue has capacity."""
+        if not self._backlog and self.try_send(frame):
+            return
+        self._backlog.append(frame)
+        self._backlog_bytes += len(frame)
+        if self._backlog_bytes > MAX_BACKLOG_BYTES:
+            log.warning("the hub does not read what this spoke sends; connecting again")
+            self._connections.close(self.conn, CloseCode.SLOW_CONSUMER, "the hub does not read")
+
+    def send_backlog(self) -> None:
+        """Send the queued frames, as far as the send queue has capacity."""
+        while self._backlog and self.try_send(self._backlog[0]):
+            self._backlog_bytes -= len(self._backlog.popleft())

@@ -11,27 +11,28 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final, NamedTuple, Protocol
 
 from broker.discovery.connector import Connector
+from broker.discovery.member_list import MemberListError, fetch_members
 from broker.discovery.routes import NetworkReader, NetworkWatch
 from broker.discovery.ticket_file import POLL_INTERVAL
-from broker.errors import Closed, ConnectError, ConnectionLost, Refused, Unreachable
+from broker.errors import Closed, ConnectError, ConnectionLost, Unreachable
 from broker.protocol.backoff import backoff_delay
-from broker.protocol.dial_failure import is_turned_away
-from broker.protocol.ticket import Ticket
+from broker.protocol.dial_findings import DialFinding, Fact, describe, facts_of, findings_of, is_turned_away
+from broker.protocol.ticket import ClusterAddress, Ticket
 from broker.runtime.clock import Clock, Timer
-from broker.runtime.ffi import explain, is_wrong_node
+from broker.runtime.ffi import explain
 from broker.runtime.files import FileWatcher
 from broker.spoke.link.connections import HANDSHAKE_LINGER
-from broker.spoke.link.failures import FailureLog, dial_error
+from broker.spoke.link.failures import DialProgress, FailureLog, refusal_error, unreachable_error
 from broker.spoke.link.hubs import KnownHubs
-from broker.spoke.link.members import MemberSearch
 from broker.spoke.link.upkeep import EndpointUpkeep
 from broker.spoke.options import SpokeOptions
 
@@ -61,6 +62,10 @@ MEMBER_LIST_WAIT: Final = 1.0
 """Seconds that a starting spoke waits for its cluster's member list, before it dials the hubs that its ticket names."""
 NETWORK_JITTER: Final = 0.25
 """The longest random wait, in seconds, between a change of the network and the dial, since a whole site shares it."""
+MIN_MEMBER_LIST_INTERVAL: Final = 0.5
+"""The least seconds between two requests for the member list to one URL."""
+MEMBER_LIST_DELAY: Final = 1.0
+"""Seconds after a disconnect before the first such request. A failover to a known hub needs none."""
 
 
 class _Link(Protocol):
@@ -84,7 +89,7 @@ class _Link(Protocol):
     def up(self) -> bool: ...
     def failure(self) -> ConnectError | Closed | None: ...
     def set_failure(self, failure: ConnectError) -> None: ...
-    def dial_findings(self, node_id: str) -> str: ...
+    def dial_progress(self, node_id: str) -> DialProgress: ...
     def network_reader(self) -> NetworkReader | None: ...
 
 
@@ -94,6 +99,61 @@ class _Dial(NamedTuple):
     is_long: bool
     overdue: float
     """The time at which the dial is given up if its transport has not reported it."""
+
+
+class MemberSearch:
+    """Asks each URL of a cluster ticket for the cluster's present hubs, with backoff, until it is stopped.
+
+    Args:
+        is_reconnect: Whether the spoke has had a hub, and so knows a recent list.
+        on_result: Called after each request with the verified hubs, or with none if it has failed.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterAddress,
+        options: SpokeOptions,
+        rng: Random,
+        on_result: Callable[[list[Ticket]], None],
+        *,
+        is_reconnect: bool,
+    ) -> None:
+        self.cluster, self._options, self._rng, self._on_result = cluster, options, rng, on_result
+        self._results: dict[str, MemberListError | None] = {}
+        """The outcome of the latest request to each URL; None for a success."""
+        delay = MEMBER_LIST_DELAY if is_reconnect else 0.0
+        self._tasks = [asyncio.create_task(self._poll(url, delay), name="broker-members") for url in cluster.urls]
+
+    @property
+    def has_answer(self) -> bool:
+        """Whether a URL has given a list, or all have failed."""
+        return None in self._results.values() or self._results.keys() >= set(self.cluster.urls)
+
+    def problems(self, *, pending: bool) -> list[DialFinding]:
+        """Return why each URL has given no list, unless one has. ``pending`` includes those without an answer."""
+        if None in self._results.values():
+            return []
+        return [
+            DialFinding(Fact.LOOKUP_FAILED if error else Fact.LOOKUP_PENDING, detail=str(error or MemberListError(url)))
+            for url in self.cluster.urls
+            if (error := self._results.get(url)) or pending
+        ]
+
+    def stop(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    async def _poll(self, url: str, delay: float) -> None:
+        options = self._options
+        for attempt in itertools.count():
+            await asyncio.sleep(delay)
+            try:
+                hubs, self._results[url] = await fetch_members(url, self.cluster.key, options.hub_ca), None
+            except MemberListError as error:
+                hubs, self._results[url] = [], error
+            self._on_result(hubs)
+            backoff = backoff_delay(self._rng.uniform, attempt, options.backoff_first, options.backoff_most)
+            delay = max(backoff, MIN_MEMBER_LIST_INTERVAL)
 
 
 class HubDialler:
@@ -138,9 +198,8 @@ class HubDialler:
         """Whether QUIC may still keep the handshake of a dial that was given up. Closing would wait for it."""
         return self._link.clock.monotonic() < self._abandoned_at + HANDSHAKE_LINGER
 
-    def lookup_problems(self) -> list[str]:
-        """Describe the URLs that have given no member list, and the host names that the dials in progress have not
-        resolved."""
+    def lookup_problems(self) -> list[DialFinding]:
+        """Return the URLs that have given no member list, and the host names that the dials have not resolved."""
         hosts = (one for token in self._dials for one in self._link.connector.lookup_problems(token))
         return [*(self._search.problems(pending=True) if self._search else ()), *dict.fromkeys(hosts)]
 
@@ -156,15 +215,19 @@ class HubDialler:
 
     def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         node_id, hubs = self._dials.pop(token).node_id, self._link.hubs
-        failure = dial_error(kind, code, message, self._link.node_id, has_invite=hubs.invite_for(node_id) is not None)
-        if isinstance(failure, Refused) and is_wrong_node(message):
+        findings, failure = findings_of(message), None
+        if Fact.WRONG_NODE in facts_of(findings):
             self._replaced.add(node_id)
             # A refusal would end the program's wait.
             if self._search is not None or not self._replaced.issuperset(hubs.dial_order()):
                 failure = Unreachable(f"hub {node_id[:10]} is skipped: {explain(message)}")
-        if isinstance(failure, Unreachable) and self._search and (problems := self._search.problems(pending=False)):
-            failure = Unreachable("; ".join([*problems, str(failure)]))
-        self._fail(failure)
+        if failure is None and kind == "refused":
+            has_invite = hubs.invite_for(node_id) is not None
+            self._fail(refusal_error(code, explain(message), self._link.node_id, has_invite=has_invite))
+            return
+        failure = failure or unreachable_error(findings)
+        problems = self._search.problems(pending=False) if self._search else []
+        self._fail(Unreachable(f"{describe(problems)}; {failure}") if problems else failure, [*problems, *findings])
 
     def _on_member_list(self, hubs: list[Ticket]) -> None:
         """Use the result of a request for the member list, and dial immediately if it names a new hub."""
@@ -326,14 +389,14 @@ class HubDialler:
                     if not (may_skip or self._is_hurried()):
                         await self._wait(seconds, lambda: token not in self._dials or self._is_hurried())
                         continue
-                    findings = link.dial_findings(dial.node_id)
+                    findings = link.dial_progress(dial.node_id).findings
                     may_find_more = link.options.lookup or link.connector.lookup_problems(token)
                     if is_turned_away(findings) and not may_find_more:
                         if may_skip:
                             return
                         if link.clock.monotonic() >= dial.started + HURRIED_BACKOFF:
                             self._cancel_dial(token)
-                            self._fail(dial_error("unreachable", None, findings, link.node_id))
+                            self._fail(unreachable_error(findings), findings)
                             return
                     await self._wait(DIAL_POLL_INTERVAL, lambda: token not in self._dials)
 
@@ -368,12 +431,12 @@ class HubDialler:
             self._changed.clear()
             await self._changed.wait()
 
-    def _fail(self, failure: ConnectError) -> None:
+    def _fail(self, failure: ConnectError, findings: Sequence[DialFinding] = ()) -> None:
         self._link.set_failure(failure)
-        self._log_failure()
+        self._log_failure(findings)
 
-    def _log_failure(self) -> None:
-        if not isinstance(failure := self._link.failure(), Closed) and self._logged.is_new(failure):
+    def _log_failure(self, findings: Sequence[DialFinding] = ()) -> None:
+        if not isinstance(failure := self._link.failure(), Closed) and self._logged.is_new(failure, findings):
             log.warning("not connected yet, still trying: %s", failure)
 
     def _cancel_dial(self, token: int) -> None:

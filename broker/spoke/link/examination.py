@@ -17,22 +17,21 @@ from functools import partial
 from typing import Any, Final, cast
 
 from broker import _gossip_ext as ext
-from broker.discovery.connector import Connector
 from broker.discovery.member_list import MemberListError, fetch_members
 from broker.discovery.relays import plan_endpoint
 from broker.discovery.resolver import ResolveError, resolve
-from broker.errors import FrameError
 from broker.monitoring.certificates import not_after
-from broker.protocol.codec import decode, encode
-from broker.protocol.diagnosis import ANSWERS, WRONG_NODE, HubTest, NetworkTest, Observations, RelayTest
-from broker.protocol.dial_failure import address_results
-from broker.protocol.registration import Registration, parse, to_detail
+from broker.protocol.codec import encode
+from broker.protocol.diagnosis import ANSWERS, HubTest, NetworkTest, Observations, RelayTest
+from broker.protocol.dial_findings import ADDRESS_WORDING, Fact, facts_of, findings_of, read_hub_refusal
+from broker.protocol.registration import Registration, to_detail
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import SystemClock
-from broker.runtime.ffi import SwarmHandler, is_wrong_node
-from broker.spoke.link.failures import refusal_error
-from broker.spoke.link.network import BoundTransport, bind_for_ticket, bind_iroh
+from broker.runtime.ffi import SwarmHandler
+from broker.spoke.link.failures import refusal_text
+from broker.spoke.link.network import bind_for_ticket, bind_iroh
+from broker.spoke.link.visitor import Visit, Visitor
 from broker.spoke.options import SpokeOptions
 from broker.transport import CALLS
 
@@ -106,80 +105,28 @@ async def _until(condition: Callable[[], object], timeout: float) -> None:
         await asyncio.sleep(POLL_INTERVAL)
 
 
-class _Visit:
-    """One dial, and the connection that it makes."""
-
-    def __init__(self) -> None:
-        self.conn: int | None = None
-        self.registration: Registration | None = None
-        self.end: tuple[bool, int | None, str] | None = None
-        """Whether the peer refused, the close code, and the reason why the dial failed or the connection ended."""
-
-
-class _Visitor:
-    """A transport that only dials, and the handler of its events (`broker.runtime.ffi.Handler`)."""
-
-    def __init__(self, secret: bytes, options: SpokeOptions, ticket: Ticket) -> None:
-        self._visits: list[_Visit] = []
-        # Without gossip there are no swarm events.
-        bind = bind_for_ticket if ticket.url else partial(bind_iroh, defer_reports=False)
-        self.bound: BoundTransport = bind(secret, options, ticket, self, cast("SwarmHandler", None))
-        self.connector = Connector(self.bound.transport, self.bound.endpoint, SystemClock(), self._on_failed)
-
-    async def dial(self, ticket: Ticket, timeout: float, *, search: bool) -> _Visit:
-        """Dial a node, and return when it has answered or the dial has failed."""
-        self._visits.append(visit := _Visit())
-        try:
-            self.connector.dial(len(self._visits) - 1, ticket, timeout, search=search)
-        except ValueError as error:
-            visit.end = False, None, str(error)
-        await _until(lambda: visit.conn is not None or visit.end, 2 * timeout + ADDRESS_TIMEOUT)
-        if visit.conn is None and visit.end is None:
-            visit.end = False, None, "no reply"
-        return visit
-
-    def _on_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
-        self._visits[token].end = kind == "refused", code, message
-
-    def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
-        if not incoming and (dial := self.connector.on_opened(conn, token)) is not None:
-            self._visits[dial].conn = conn
-
-    def frames(self, conn: int, frames: list[bytes]) -> None:
-        for visit in self._visits:
-            if visit.conn == conn and visit.registration is None:
-                with contextlib.suppress(FrameError):
-                    kind, detail, _meta = decode(frames[0])
-                    visit.registration = parse(detail, from_hub=True) if kind == "hub.register" else None
-
-    def closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
-        for visit in self._visits:
-            if visit.conn == conn:
-                visit.end = remote and code not in (None, CloseCode.NORMAL, CloseCode.GOING_AWAY), code, reason
-
-    def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
-        self.connector.on_dial_failed(token, kind, code, message)
-
-    def drained(self, conn: int) -> None: ...
-
-    def datagram(self, conn: int, payload: bytes) -> None: ...
-
-    def batch_done(self, size: int) -> None: ...
+async def _dial(visitor: Visitor, ticket: Ticket, timeout: float, *, search: bool) -> Visit:
+    """Dial a node, and return when it has answered or the dial has failed."""
+    visit = visitor.dial(ticket, timeout, search=search)
+    await _until(lambda: visit.conn is not None or visit.end, 2 * timeout + ADDRESS_TIMEOUT)
+    if visit.conn is None and visit.end is None:
+        visit.end = False, None, "no reply"
+    return visit
 
 
 @contextlib.contextmanager
-def _open(secret: bytes, options: SpokeOptions, ticket: Ticket) -> Iterator[_Visitor]:
-    visitor = _Visitor(secret, options, ticket)
+def _open(secret: bytes, options: SpokeOptions, ticket: Ticket) -> Iterator[Visitor]:
+    bind = bind_for_ticket if ticket.url else partial(bind_iroh, defer_reports=False)
+    no_swarms = cast("SwarmHandler", None)  # without gossip there are no swarm events
+    visitor = Visitor(lambda handler: bind(secret, options, ticket, handler, no_swarms), SystemClock())
     try:
         yield visitor
     finally:
-        visitor.connector.close()
-        visitor.bound.detach()
-        visitor.bound.close(CLOSE_TIMEOUT)
+        visitor.close(CLOSE_TIMEOUT)
 
 
 async def _test_hub(
-    visitor: _Visitor, hub: Ticket, secret: bytes, options: SpokeOptions, relays: list[asyncio.Task[RelayTest]]
+    visitor: Visitor, hub: Ticket, secret: bytes, options: SpokeOptions, relays: list[asyncio.Task[RelayTest]]
 ) -> HubTest:
     # The addresses come second, so that their handshakes do not fill a slow link while the hub is dialled.
     test = await _visit_hub(visitor, hub, options)
@@ -199,22 +146,22 @@ async def _test_hub(
         # Each address needs an endpoint of its own, because iroh sends a handshake to all addresses that it knows.
         tickets = [Ticket(hub.node_id, (address,)) for address in untested]
         visitors = [stack.enter_context(_open(secret, replace(options, relays=()), one)) for one in tickets]
-        dials = [one.dial(ticket, timeout, search=False) for one, ticket in zip(visitors, tickets, strict=True)]
+        dials = [_dial(one, ticket, timeout, search=False) for one, ticket in zip(visitors, tickets, strict=True)]
         addresses |= zip(untested, map(_address_result, await asyncio.gather(*dials)), strict=True)
     return replace(test, addresses=addresses, announced=test.announced or tuple(addresses))
 
 
-def _address_result(visit: _Visit) -> str:
+def _address_result(visit: Visit) -> str:
     if visit.conn is not None or visit.end is None or visit.end[1] is not None:
         return ANSWERS
-    message = visit.end[2]
-    return WRONG_NODE if is_wrong_node(message) else next(iter(address_results(message).values()), message)
+    facts = (one.fact for one in findings_of(visit.end[2]))
+    return next((fact for fact in facts if fact is Fact.WRONG_NODE or fact in ADDRESS_WORDING), visit.end[2])
 
 
-async def _visit_hub(visitor: _Visitor, hub: Ticket, options: SpokeOptions) -> HubTest:
+async def _visit_hub(visitor: Visitor, hub: Ticket, options: SpokeOptions) -> HubTest:
     """Connect as a spoke would, wait for a direct path, and register without the ticket's invite."""
     transport = visitor.bound.transport
-    visit = await visitor.dial(hub, options.dial_timeout, search=True)
+    visit = await _dial(visitor, hub, options.dial_timeout, search=True)
     test = HubTest(name=hub.url or hub.node_id[:10], outcome="unreachable")
     if (conn := visit.conn) is not None:
         if not hub.url:
@@ -228,10 +175,10 @@ async def _visit_hub(visitor: _Visitor, hub: Ticket, options: SpokeOptions) -> H
     if visit.registration is not None:
         return replace(test, outcome="admitted", announced=visit.registration.addrs)
     refused, code, reason = visit.end or (False, None, "the hub accepts the connection but sends no hub.register")
-    if not refused or is_wrong_node(reason):
-        return replace(test, reason=reason)
-    reason = str(refusal_error(code, reason, transport.node_id)).partition(": ")[2].partition(" (code ")[0]
-    return replace(test, outcome="guest" if "brings no unspent invite" in reason else "refused", reason=reason)
+    if not refused or Fact.WRONG_NODE in facts_of(findings_of(reason)):
+        return replace(test, reason=str(reason), findings=findings_of(reason))
+    reason = refusal_text(code, reason, transport.node_id)
+    return replace(test, outcome="guest" if read_hub_refusal(reason).awaits_invite else "refused", reason=reason)
 
 
 async def _test_relay(endpoint: ext.Endpoint, url: str, options: SpokeOptions) -> RelayTest:
@@ -248,6 +195,7 @@ async def _test_relay(endpoint: ext.Endpoint, url: str, options: SpokeOptions) -
         found["clock_error"] = answered_at - parsedate_to_datetime(date).timestamp() if date else None
     with contextlib.suppress(ValueError, IndexError):
         found["expires"] = not_after(certificate) if certificate else None
+    found["udp_port"] = found["udp_port"] and Fact(found["udp_port"])
     return RelayTest(url=url, **found)
 
 

@@ -3,22 +3,31 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
 from broker.errors import ConnectError, Refused, Unreachable
-from broker.protocol.dial_failure import may_pass, names_a_cause, unanswered, with_advice
+from broker.protocol.dial_findings import (
+    ADDRESS_WORDING,
+    DialFinding,
+    Fact,
+    may_pass,
+    names_a_cause,
+    read_hub_refusal,
+    unanswered,
+    with_advice,
+)
 from broker.protocol.wire import CloseCode
-from broker.runtime.ffi import explain
 
 __all__ = [
     "MAX_IMPATIENT_WAIT",
     "POLL_INTERVAL",
     "DialProgress",
     "FailureLog",
-    "dial_error",
     "is_refusal",
     "refusal_error",
+    "refusal_text",
+    "unreachable_error",
 ]
 
 ADMISSION_CODES = (CloseCode.NOT_ADMITTED, CloseCode.BANNED, CloseCode.KICKED)
@@ -33,52 +42,47 @@ MAX_LOGGED_FAILURES: Final = 8
 """Maximum number of different failures that are logged during one outage."""
 
 
-class DialProgress:
-    """The findings so far of a spoke's dial that has neither succeeded nor failed yet.
+class DialProgress(NamedTuple):
+    """The findings so far of a spoke's dials that have neither succeeded nor failed yet."""
 
-    Args:
-        dials: For each hub that the spoke knows, the result of `ext.Diagnostics.dial_progress`.
-        lookups: Descriptions of the host names that are not resolved.
-    """
+    findings: Sequence[DialFinding] = ()
+    is_final: bool = False
+    """Whether the only hub's relays have all given a verdict, and nothing else may lead to it."""
 
-    def __init__(self, dials: list[tuple[str, bool] | None], lookups: Iterable[str]) -> None:
-        self._message = "; ".join([*lookups, *(dial[0] for dial in dials if dial is not None)])
-        self.is_hopeless = dials == [(self._message, True)] and not may_pass(self._message)
-        """Whether the only hub's relays have given a final verdict, and nothing else may lead to it."""
-
-    def error(self, timeout: float | None = None) -> Unreachable:
-        """Build the error for a caller that stops waiting, after ``timeout`` seconds if that is the reason."""
-        within = "" if timeout is None else f" within {round(timeout, 1) or round(timeout, 2):g} s"
-        return Unreachable(with_advice(unanswered(self._message, within), QUESTION))
+    @property
+    def is_hopeless(self) -> bool:
+        """Whether only a change of settings can let a dial succeed."""
+        return self.is_final and not may_pass(self.findings)
 
     def cause(self) -> str | None:
-        """Return one line on why the dial is failing, or None if it may only be slow."""
-        return str(self.error()) if names_a_cause(self._message) else None
+        """Return one line on why the dials are failing, or None if they may only be slow."""
+        return str(unreachable_error(self.findings)) if names_a_cause(self.findings) else None
 
 
 class FailureLog:
     """Decides which failed dials of one outage are logged: the first of each type, and each new cause."""
 
     def __init__(self, known: Iterable[type[ConnectError]] = ()) -> None:
-        self._seen: set[tuple[type, str]] = {(kind, "") for kind in known}
+        self._seen: set[tuple[type, tuple[str, ...] | None]] = {(kind, None) for kind in known}
+        self._latest: Exception | None = None
 
-    def is_new(self, failure: Exception | None) -> bool:
-        """Record a failure, and return whether to log it."""
-        text = str(failure)
+    def is_new(self, failure: Exception | None, findings: Sequence[DialFinding] = ()) -> bool:
+        """Record a failure with the findings behind it, and return whether to log it."""
         # Times, and the results of addresses, change from one dial to the next.
-        key = type(failure), re.sub(r"nobody answered[^;]*|\d+", "", text) if names_a_cause(text) else ""
-        if key in self._seen or len(self._seen) >= MAX_LOGGED_FAILURES:
+        lasting = (one for one in findings if one.fact is not Fact.UNANSWERED and one.fact not in ADDRESS_WORDING)
+        cause = tuple(re.sub(r"\d+", "", " ".join(one)) for one in lasting)
+        key = type(failure), cause if names_a_cause(findings) else None
+        is_repeated, self._latest = failure is self._latest, failure
+        if is_repeated or key in self._seen or len(self._seen) >= MAX_LOGGED_FAILURES:
             return False
         self._seen.add(key)
         return True
 
 
-def dial_error(kind: str, code: int | None, message: str, node_id: str, *, has_invite: bool = False) -> ConnectError:
-    """Build the error for a failed dial of a hub. ``node_id`` is the spoke's own."""
-    message = explain(message)
-    if kind == "refused":
-        return refusal_error(code, message, node_id, has_invite=has_invite)
-    return Unreachable(with_advice(unanswered(message), QUESTION))
+def unreachable_error(findings: Sequence[DialFinding], timeout: float | None = None) -> Unreachable:
+    """Build the error for a hub that has not answered, within ``timeout`` seconds if those have ended the wait."""
+    within = "" if timeout is None else f" within {round(timeout, 1) or round(timeout, 2):g} s"
+    return Unreachable(with_advice(unanswered(findings, within), findings, QUESTION))
 
 
 def is_refusal(code: int | None, *, registered: bool) -> bool:
@@ -91,16 +95,21 @@ def is_refusal(code: int | None, *, registered: bool) -> bool:
     return code in ADMISSION_CODES or (code in PROTOCOL_ERROR_CODES and not registered)
 
 
+def refusal_text(code: int | None, reason: str, node_id: str) -> str:
+    """Reword a hub's reason for refusing the spoke with this NodeId."""
+    if read_hub_refusal(reason).is_about_origin:
+        return f"{reason}; add the scheme, host and port of this URL to web.origins, such as http://HOST:PORT for ws://"
+    if code in ADMISSION_CODES:  # the transport words its reason for any kind of endpoint, and includes the NodeId
+        return reason.replace(f"NodeId {node_id} is not on this node's", "it is not on the hub's")
+    return reason
+
+
 def refusal_error(code: int | None, reason: str, node_id: str, *, has_invite: bool = False) -> Refused:
     """Build the Refused error for a hub's close code and reason, with advice if the spoke was not admitted."""
-    text = f"the hub refused this spoke: {reason}"
-    if "web.origins" in reason:
-        text += "; add the scheme, host and port of this URL to web.origins, such as http://HOST:PORT for ws://"
-    elif code in ADMISSION_CODES:
-        # The transport words its reason for any kind of endpoint, and includes the NodeId.
-        text = text.replace(f"NodeId {node_id} is not on this node's", "it is not on the hub's")
+    text, refusal = f"the hub refused this spoke: {refusal_text(code, reason, node_id)}", read_hub_refusal(reason)
+    if code in ADMISSION_CODES and not refusal.is_about_origin:
         text += f" (code {code}); its NodeId is {node_id}: ask whoever runs the hub to admit it"
         # A hub with no unspent invite refuses before it sees this one. Otherwise its reason is about the invite.
-        if has_invite and code == CloseCode.NOT_ADMITTED and "invite" not in reason:
+        if has_invite and code == CloseCode.NOT_ADMITTED and not refusal.is_about_invite:
             text += ". The ticket's invite may be spent or expired; if an earlier run has used it, give that run's key"
     return Refused(text, close_code=code or 0, reason=reason)

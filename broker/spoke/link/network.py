@@ -57,8 +57,8 @@ class BoundTransport(NamedTuple):
     spokes need it; their connections start with ``options.max_frame_bytes``."""
     read_network: Callable[[Sequence[str]], NetworkState] | None = None
     """A function that reads the machine's routes to some addresses, or None if the transport does not use them."""
-    dial_progress: Callable[[str], tuple[str, bool] | None] = lambda _node_id: None
-    """A function that describes the dial of a NodeId that is in progress, as `ext.Diagnostics.dial_progress` does."""
+    dial_progress: Callable[[str], tuple[list[tuple[str, str, str]], bool] | None] = lambda _node_id: None
+    """A function that returns the findings of a dial in progress, as `ext.Diagnostics.dial_progress` does."""
 
 
 Network = Callable[[bytes, SpokeOptions, Ticket | None, Handler, SwarmHandler], BoundTransport]

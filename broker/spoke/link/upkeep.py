@@ -2,6 +2,9 @@
 
 An endpoint's sockets, and whether it supports relays, are fixed when it is bound. If the known hubs need more, whether
 by a rewritten ticket file, a hub's own word or the address book, the endpoint is replaced between two connections.
+
+Replacing it ends the spoke's direct connections and swarms, which work without a hub, and may expose a spoke that was
+only on loopback. A hub that is merely down is no reason for either, so a *trial* on a temporary endpoint comes first.
 """
 
 from __future__ import annotations
@@ -19,12 +22,12 @@ from broker.errors import BindError, ConfigError
 from broker.protocol.access.invites import relay_grounds
 from broker.protocol.address import bind_addresses
 from broker.protocol.ticket import Ticket
+from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
 from broker.runtime.ffi import Handler
 from broker.spoke.link.hubs import KnownHubs
-from broker.spoke.link.network import BoundTransport
-from broker.spoke.link.renewal import RelayRenewal, connection_paths
-from broker.spoke.link.trial import is_any_hub_reachable
+from broker.spoke.link.network import QUICK_CLOSE_TIMEOUT, BoundTransport
+from broker.spoke.link.visitor import Visitor
 from broker.spoke.options import SpokeOptions
 
 __all__ = ["EndpointUpkeep"]
@@ -37,6 +40,11 @@ REBIND_DELAY: Final = 0.1
 """Seconds between attempts to bind a fixed port that the former endpoint is still releasing."""
 MAX_RELAYS_IN_USE: Final = 32
 """Number of relays beyond which an endpoint gets no more to choose its home relay from. Dials use the others too."""
+STUCK_AFTER: Final = 8
+"""Failed attempts to connect to a relay after which iroh's backoff, which doubles from 10 ms, exceeds a second."""
+REBUILD_TIMEOUT, REBUILD_POLL = 2.0, 0.01
+"""Seconds that a dial waits for a new socket, and between checks for it."""
+GOSSIP_ALPN: Final = "/iroh-gossip/1"
 
 
 class _Link(Handler, Protocol):
@@ -50,6 +58,57 @@ class _Link(Handler, Protocol):
     def open_transport(self, options: SpokeOptions, ticket: Ticket | None, handler: Handler) -> BoundTransport: ...
     def drop_transport(self) -> None: ...
     def use_transport(self, bound: BoundTransport, ticket: Ticket | None) -> None: ...
+
+
+class RelayRenewal:
+    """Gets an endpoint's relay connection out of iroh's reconnect backoff, which grows to 16 s and cannot be reset.
+
+    A connection that works, or is still being set up, is left alone: renewing it costs traffic, restarts a slow
+    handshake, and takes the relay away from another program with the same key.
+    """
+
+    def __init__(self, endpoint: ext.Endpoint) -> None:
+        self._endpoint = endpoint
+        self._first_sockets = len(endpoint.overview(()).sockets)
+        self._excused = 0
+        """iroh's count of failed relay connections when the relay last worked or was renewed."""
+        self._network_changed = self._presumed_dead = False
+
+    def on_network_change(self, presumed_dead: bool) -> None:
+        """Note a change of the network. With ``presumed_dead``, as after sleep, a relay connection that iroh takes to
+        be open is renewed too."""
+        self._network_changed, self._presumed_dead = True, self._presumed_dead or presumed_dead
+
+    def is_due(self, former_hub: int | None) -> bool:
+        """Return whether the relay connection is dead or stuck, and no connection but ``former_hub`` depends on it.
+        Each network change counts for one call."""
+        changed, dead = self._network_changed, self._presumed_dead
+        self._network_changed = self._presumed_dead = False
+        counters, home = self._endpoint.counters(), self._endpoint.home_relay()
+        failures = counters["relay_connects_failed"]
+        # A metered endpoint has no home relay.
+        if counters["relay_connects"] > counters["relay_disconnects"] if home is None else home[1]:
+            self._excused = failures
+        stuck = dead or failures - self._excused >= (1 if changed else STUCK_AFTER)
+        return stuck and _connection_paths(self._endpoint, former_hub) <= {"direct"}
+
+    async def renew(self, former_hub: int | None) -> None:
+        """Reconnect to the relays. Dials in progress may be lost."""
+        endpoint = self._endpoint
+        self._excused = endpoint.counters()["relay_connects_failed"]
+        # A new socket also gets rid of the packets that wait for the old relay connection and block all others. But it
+        # closes the connections of an earlier replacement, and only TLS keeps the old socket away from a relay.
+        is_replacement = len(endpoint.overview(()).sockets) > self._first_sockets
+        if (is_replacement and _connection_paths(endpoint, former_hub)) or any(
+            not url.startswith("https:") for url in endpoint.relay_urls()
+        ):
+            endpoint.renew_relays()
+            return
+        endpoint.rebuild()
+        for _ in range(round(REBUILD_TIMEOUT / REBUILD_POLL)):
+            await asyncio.sleep(REBUILD_POLL)
+            if endpoint.rebuilt() is not None:
+                break
 
 
 class EndpointUpkeep:
@@ -90,7 +149,7 @@ class EndpointUpkeep:
         if (known := self._unserved_ticket()) is None or self._bound_for is None:
             return
         exposes = not self._link.options.bind and leaves_loopback(self._bound_for, known, self._link.options.relays)
-        has_peers = self._has_swarms() or connection_paths(self._endpoint, self._link.former_conn)
+        has_peers = self._has_swarms() or _connection_paths(self._endpoint, self._link.former_conn)
         if self._must_replace or not (exposes or has_peers):
             self.stop_trial()
             await self._replace(known)
@@ -98,22 +157,31 @@ class EndpointUpkeep:
             self._trial = asyncio.create_task(self._try(redial), name="broker-trial")
 
     async def finds_hub_elsewhere(self) -> bool:
-        """Return whether the endpoint lacks something, and a hub answers a temporary endpoint that has it."""
+        """Return whether the endpoint lacks something, and a hub answers a temporary endpoint that has it.
+
+        No message is sent, so the hub does not see a spoke. A refusal counts as an answer, which the spoke should hear.
+        """
         if (known := self._unserved_ticket()) is None:
             return False
         link = self._link
         bind = ",".join(f"{address.rpartition(':')[0]}:0" for address in _bound_addresses(link.options))
         options = replace(link.options, bind=bind or None, advertise=(), accept=False, gossip=False, direct=False)
         try:
-            return await is_any_hub_reachable(
-                lambda handler: link.open_transport(options, known, handler),
-                [link.hubs.nth(turn) for turn in range(len(link.hubs))],
-                link.clock,
-                3 * options.dial_timeout,
-            )
+            visitor = Visitor(lambda handler: link.open_transport(options, known, handler), link.clock)
         except (BindError, ConfigError, ValueError) as error:
             self._give_up(known, error)
             return False
+        try:
+            timeout = 3 * options.dial_timeout
+            visits = [visitor.dial(link.hubs.nth(turn), timeout) for turn in range(len(link.hubs))]
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout):
+                    await visitor.answered.wait()
+            for conn in (visit.conn for visit in visits if visit.conn is not None):
+                visitor.bound.transport.close_connection(conn, CloseCode.NORMAL, "this connection was only a trial")
+            return visitor.answered.is_set()
+        finally:
+            visitor.close(QUICK_CLOSE_TIMEOUT)
 
     def stop_trial(self) -> None:
         self._must_replace = False
@@ -173,3 +241,11 @@ def _holds_fixed_port(endpoint: ext.Endpoint, options: SpokeOptions) -> bool:
     """Return whether the endpoint occupies a port that its successor must have too."""
     ports = {address.rpartition(":")[2] for address in endpoint.overview(()).sockets}
     return any(address.rpartition(":")[2] in ports for address in _bound_addresses(options))
+
+
+def _connection_paths(endpoint: ext.Endpoint, ignored: int | None = None) -> set[str]:
+    """Return the kinds of network path (such as ``direct``) that an endpoint's connections use, including gossip.
+    ``ignored`` is a connection that is being closed."""
+    overview = endpoint.overview(())
+    gossip = {path for path, (counts, _) in overview.rtt.get(GOSSIP_ALPN, {}).items() if any(counts)}
+    return gossip | {path for conn, path in overview.paths if conn != ignored}

@@ -7,6 +7,7 @@ use iroh::EndpointAddr;
 use iroh::endpoint::{
     ConnectError, ConnectWithOptsError, ConnectingError, ConnectionError, TransportErrorCode,
 };
+use noq_proto::TransportError;
 
 use crate::endpoint::findings::Watch;
 use crate::endpoint::state::EndpointState;
@@ -14,9 +15,12 @@ use crate::net::handshake::Handshake;
 use crate::net::open::{Opened, open};
 use crate::net::quic::Profile;
 use crate::relay::diagnosis::display_url;
-use crate::runtime::inbox::Item;
+use crate::runtime::inbox::{Finding, Item};
 use crate::wire::close;
 use crate::wire::frame::Decoder;
+
+/// The kind of a failure, the peer's close code, and the findings.
+type Failure = (&'static str, Option<u64>, Vec<Finding>);
 
 /// Dials a peer and puts `OPENED` or `DIAL_FAILED` into the inbox.
 pub async fn dial(
@@ -50,7 +54,7 @@ pub async fn dial(
         connected = socket.drain.until_released(connected) => connected,
         never = watch.run(&socket.iroh, state.relays.as_deref()) => never,
     };
-    let (kind, code, message) = match connected {
+    let (kind, code, findings) = match connected {
         Some(Ok(Ok((quic, send, recv)))) => {
             let decoder = Decoder::new(core.options.bounds.frame);
             let number = socket.number;
@@ -66,17 +70,17 @@ pub async fn dial(
             }
             let close = close::going_away();
             quic.close(close.code.into(), close.reason.as_bytes());
-            ("closed", None, "this endpoint is closed".to_owned())
+            closed()
         }
         Some(Ok(Err(error))) => dial_error(&error, &target, &watch),
-        Some(Err(_)) => ("unreachable", None, watch.describe(Some(limit))),
-        None => ("closed", None, "this endpoint is closed".to_owned()),
+        Some(Err(_)) => ("unreachable", None, watch.report(Some(limit))),
+        None => closed(),
     };
     core.inbox.push(Item::DialFailed {
         token,
         kind,
         code,
-        message,
+        findings,
     });
 }
 
@@ -89,11 +93,22 @@ fn describe(addr: &EndpointAddr) -> String {
     }
 }
 
-fn dial_error(
-    error: &ConnectError,
-    target: &str,
-    watch: &Watch,
-) -> (&'static str, Option<u64>, String) {
+/// Returns the findings for a cause from which nothing is decided.
+fn other(text: impl Into<String>) -> Vec<Finding> {
+    vec![("other", String::new(), text.into())]
+}
+
+fn closed() -> Failure {
+    ("closed", None, other("this endpoint is closed"))
+}
+
+/// Returns whether the peer has failed to prove that it has the NodeId that was dialled.
+fn is_wrong_node(error: &TransportError) -> bool {
+    let tls = error.crypto.as_ref().and_then(|tls| tls.downcast_ref());
+    matches!(tls, Some(rustls::Error::InvalidCertificate(_)))
+}
+
+fn dial_error(error: &ConnectError, target: &str, watch: &Watch) -> Failure {
     let quic = match error {
         ConnectError::Connection { source, .. } => Some(source),
         ConnectError::Connecting {
@@ -108,13 +123,13 @@ fn dial_error(
             source: ConnectWithOptsError::LocallyRejected { .. },
             ..
         } => {
-            let text = "the peer is on this node's own deny list".to_owned();
-            return ("refused", Some(close::BANNED.into()), text);
+            let text = "the peer is on this node's own deny list";
+            return ("refused", Some(close::BANNED.into()), other(text));
         }
         ConnectError::Connect {
             source: ConnectWithOptsError::EndpointClosed { .. },
             ..
-        } => return ("closed", None, "this endpoint is closed".to_owned()),
+        } => return closed(),
         _ => None,
     };
     match quic {
@@ -126,23 +141,25 @@ fn dial_error(
                 true => "unreachable",
                 false => "refused",
             };
-            let reason = String::from_utf8_lossy(&close.reason).into_owned();
-            (kind, Some(code), reason)
+            let reason = String::from_utf8_lossy(&close.reason);
+            (kind, Some(code), other(reason))
         }
         // QUIC sends this itself while an endpoint closes, or if it accepts no connections.
         Some(ConnectionError::ConnectionClosed(close))
             if close.error_code == TransportErrorCode::CONNECTION_REFUSED =>
         {
             let text = "the peer is stopping or accepts no connections";
-            ("unreachable", None, format!("{target}: {text}"))
+            ("unreachable", None, other(format!("{target}: {text}")))
         }
-        Some(ConnectionError::LocallyClosed) => {
-            ("closed", None, "this endpoint is closed".to_owned())
+        Some(ConnectionError::LocallyClosed) => closed(),
+        Some(error @ ConnectionError::TransportError(inner)) if is_wrong_node(inner) => {
+            let finding = ("wrong_node", target.to_owned(), error.to_string());
+            ("refused", None, vec![finding])
         }
         Some(
             error @ (ConnectionError::ConnectionClosed(_) | ConnectionError::TransportError(_)),
-        ) => ("refused", None, format!("{target}: {error}")),
-        Some(ConnectionError::TimedOut) => ("unreachable", None, watch.describe(None)),
-        _ => ("unreachable", None, format!("{target}: {error:#}")),
+        ) => ("refused", None, other(format!("{target}: {error}"))),
+        Some(ConnectionError::TimedOut) => ("unreachable", None, watch.report(None)),
+        _ => ("unreachable", None, other(format!("{target}: {error:#}"))),
     }
 }

@@ -202,7 +202,8 @@ fn bind_error(address: SocketAddr, error: &BindError) -> Error {
     };
     let hint = match source.kind() {
         std::io::ErrorKind::AddrInUse => {
-            "another process uses that port; choose another, or 0 for a free one"
+            let hint = "another process uses that port; choose another, or 0 for a free one";
+            return Error::PortInUse(format!("cannot bind {address}: {source}\n{hint}"));
         }
         std::io::ErrorKind::AddrNotAvailable => "this machine has no such address",
         std::io::ErrorKind::PermissionDenied => {

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use iroh::{EndpointAddr, PublicKey, RelayUrl};
@@ -23,6 +23,8 @@ use crate::relay::diagnosis::{self, Pong};
 use crate::relay::fault::{Cause, Fault};
 use crate::relay::proxy;
 use crate::relay::tunnel::{self, Target};
+use crate::runtime::inbox::Finding;
+use crate::runtime::lock;
 use crate::wire::proxy::Variable;
 
 /// The time that a dial has to itself. Most succeed within it.
@@ -70,14 +72,14 @@ pub enum AddressFinding {
 }
 
 impl AddressFinding {
-    /// Returns the words that follow the address in a message.
-    pub fn text(self) -> &'static str {
+    /// Returns the name under which Python receives the finding.
+    pub fn name(self) -> &'static str {
         match self {
-            Self::Silent => "no reply",
-            Self::PortClosed => "port closed",
-            Self::Rejected => "rejected by a firewall",
-            Self::NoRoute => "no route",
-            Self::NoSocket => "no local socket",
+            Self::Silent => "no_reply",
+            Self::PortClosed => "port_closed",
+            Self::Rejected => "rejected",
+            Self::NoRoute => "no_route",
+            Self::NoSocket => "no_socket",
         }
     }
 }
@@ -185,36 +187,28 @@ struct Findings {
 }
 
 impl Findings {
-    fn describe(&self, within: Option<Duration>) -> String {
-        let within = within.map_or(String::new(), |limit| {
-            format!(" within {} s", limit.as_secs_f64())
-        });
-        let addresses = self.addresses.iter();
-        let addresses: Vec<_> = addresses
-            .map(|(address, finding)| format!("{address} ({})", finding.text()))
-            .collect();
-        let mut parts = vec![match addresses.is_empty() {
-            true => format!("nobody answered{within}, and no address is known"),
-            false => format!("nobody answered at {}{within}", addresses.join(", ")),
-        }];
-        parts.extend(self.relays.iter().map(|(url, finding, after)| {
+    fn report(&self, within: Option<Duration>) -> Vec<Finding> {
+        let limit = within.map_or(String::new(), |limit| limit.as_secs_f64().to_string());
+        let mut report = vec![("unanswered", String::new(), limit)];
+        for (address, finding) in &self.addresses {
+            report.push((finding.name(), address.to_string(), String::new()));
+        }
+        for (url, finding, after) in &self.relays {
             let is_late = *after >= SLOW_RELAY_CONNECT && self.began.elapsed() < 4 * *after;
-            let text = match finding {
-                RelayFinding::Failed(fault) => return diagnosis::describe(url, fault),
-                RelayFinding::Connecting => "has not answered yet",
-                RelayFinding::Handshaking => {
-                    "has not finished its handshake yet (a slow link, or a relay that hangs)"
-                }
-                RelayFinding::Works if is_late => &format!(
-                    "took {} s to connect, so the link is slow and the peer may yet answer",
-                    after.as_secs()
-                ),
-                RelayFinding::Works => "works, but the peer is not connected to it, or is silent",
-                RelayFinding::Unused => "was not tried, because this endpoint has no relays",
+            let (fact, detail) = match finding {
+                RelayFinding::Failed(fault) => match fault.cause {
+                    Cause::Refused => ("relay_refuses", fault.text.clone()),
+                    _ => ("relay_failed", fault.text.clone()),
+                },
+                RelayFinding::Connecting => ("relay_connecting", String::new()),
+                RelayFinding::Handshaking => ("relay_handshaking", String::new()),
+                RelayFinding::Works if is_late => ("relay_slow", after.as_secs().to_string()),
+                RelayFinding::Works => ("relay_works", String::new()),
+                RelayFinding::Unused => ("relay_unused", String::new()),
             };
-            format!("the relay {} {text}", diagnosis::display_url(url))
-        }));
-        parts.join("; ")
+            report.push((fact, diagnosis::display_url(url), detail));
+        }
+        report
     }
 
     /// Returns whether only a change of settings can let the dial succeed: every relay has given its verdict, and no
@@ -232,10 +226,6 @@ impl Findings {
             && self.relays.iter().all(is_final)
             && self.addresses.iter().all(is_dead)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// When a relay was last checked, and the result.
@@ -269,11 +259,11 @@ impl Dials {
         }
     }
 
-    /// Describes the newest dial of a peer that is in progress, and returns whether it is hopeless.
-    pub fn progress(&self, peer: &PublicKey) -> Option<(String, bool)> {
+    /// Returns the findings of the newest dial of a peer that is in progress, and whether it is hopeless.
+    pub fn progress(&self, peer: &PublicKey) -> Option<(Vec<Finding>, bool)> {
         let running = lock(&self.running);
         let findings = lock(&running.iter().rfind(|(id, _)| id == peer)?.1);
-        Some((findings.describe(None), findings.is_hopeless()))
+        Some((findings.report(None), findings.is_hopeless()))
     }
 
     fn remember(&self, url: &RelayUrl, result: Result<(), Fault>) {
@@ -306,9 +296,9 @@ impl Drop for Watch<'_> {
 }
 
 impl Watch<'_> {
-    /// Describes the dial as one that nobody has answered, `within` a time limit if that has ended it.
-    pub fn describe(&self, within: Option<Duration>) -> String {
-        lock(&self.findings).describe(within)
+    /// Returns the findings of a dial that nobody has answered, `within` a time limit if that has ended it.
+    pub fn report(&self, within: Option<Duration>) -> Vec<Finding> {
+        lock(&self.findings).report(within)
     }
 
     /// Updates the findings, and never returns.

@@ -16,9 +16,9 @@ use iroh_gossip::proto::TopicId;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
-use crate::gossip::lock;
 use crate::gossip::message::{self, FramedMessage, Kind};
 use crate::runtime::counters::Counters;
+use crate::runtime::lock;
 use crate::wire::close;
 
 /// The queue size at which senders wait, in addition to the megabyte that QUIC buffers. A hub keeps less than that in

@@ -20,7 +20,6 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::gossip::link::{self, PeerLink};
-use crate::gossip::lock;
 use crate::gossip::message::{self, FramedMessage, Kind};
 use crate::gossip::node::{Host, Node};
 use crate::gossip::swarm::SwarmState;
@@ -31,6 +30,7 @@ use crate::net::paths;
 use crate::net::sockets::Sockets;
 use crate::net::stream;
 use crate::runtime::counters::{Counters, Traffic};
+use crate::runtime::lock;
 use crate::wire::alpn::GOSSIP_ALPN;
 use crate::wire::close;
 use crate::wire::frame::Decoder;

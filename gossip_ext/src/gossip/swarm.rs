@@ -11,12 +11,12 @@ use iroh_gossip::proto::TopicId;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::gossip::lock;
 use crate::gossip::protocol::Protocol;
 use crate::gossip::repair_cache::RepairCache;
 use crate::net::core::Core;
 use crate::runtime::counters::SwarmCounters;
 use crate::runtime::inbox::{EventFormat, FRAME_COST, InboxShare, Item, SwarmInbox, SwarmItem};
+use crate::runtime::lock;
 use crate::runtime::writers::{self, Writer};
 use crate::wire::batch;
 use crate::wire::chunk::Reassembly;

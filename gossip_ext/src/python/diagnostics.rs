@@ -1,7 +1,7 @@
 //! The Python class through which errors and `broker doctor` ask what an endpoint knows about the network.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use iroh::unstable_net_report::Probe;
 use iroh::{RelayUrl, Watcher};
@@ -15,7 +15,8 @@ use crate::python::args::seconds;
 use crate::python::endpoint::Endpoint;
 use crate::relay::diagnosis::display_url;
 use crate::runtime::error::{Error, Result};
-use crate::runtime::executor;
+use crate::runtime::inbox::Finding;
+use crate::runtime::{executor, lock};
 
 /// The public IPv4 and IPv6 address, whether they vary by destination, and the relays that reported them.
 type NetReport = (Option<String>, Option<String>, Option<bool>, Vec<String>);
@@ -40,7 +41,7 @@ impl Diagnostics {
         })
     }
 
-    fn dial_progress(&self, node_id: &str) -> Result<Option<(String, bool)>> {
+    fn dial_progress(&self, node_id: &str) -> Result<Option<(Vec<Finding>, bool)>> {
         Ok(self.state.dials.progress(&keys::public(node_id)?))
     }
 
@@ -81,7 +82,7 @@ impl Diagnostics {
         };
         let found = PyDict::new(py);
         found.set_item("proxied", test.proxied)?;
-        found.set_item("udp_port", test.udp_port.map(AddressFinding::text))?;
+        found.set_item("udp_port", test.udp_port.map(AddressFinding::name))?;
         if let Some(variable) = test.variable {
             found.set_item("proxy_variable", variable.name)?;
             match variable.proxy {
@@ -102,8 +103,4 @@ impl Diagnostics {
         }
         Ok(Some(found))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

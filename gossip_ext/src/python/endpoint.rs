@@ -286,13 +286,6 @@ impl Endpoint {
         Some((probed.kind, probed.seconds, probed.message))
     }
 
-    fn network_change(&self) -> Result<()> {
-        for socket in self.core.sockets.active() {
-            executor::runtime()?.spawn(async move { socket.iroh.network_change().await });
-        }
-        Ok(())
-    }
-
     fn fileno(&self) -> RawFd {
         self.core.inbox.fileno()
     }

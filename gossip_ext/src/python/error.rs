@@ -15,6 +15,12 @@ impl From<Error> for PyErr {
         match error {
             Error::Value(text) => PyValueError::new_err(text),
             Error::Bind(text) => BindError::new_err(text),
+            Error::PortInUse(text) => {
+                let cause = std::io::Error::from(rustix::io::Errno::ADDRINUSE);
+                let error = BindError::new_err(text);
+                Python::attach(|py| error.set_cause(py, Some(Error::Os(cause).into())));
+                error
+            }
             Error::Datagram { size, limit } => too_large(size, limit),
             Error::Closed => Closed::new_err("the endpoint is closed"),
             Error::Forked => Closed::new_err(

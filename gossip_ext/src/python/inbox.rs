@@ -70,8 +70,8 @@ fn convert(py: Python<'_>, item: Item) -> PyResult<Bound<'_, PyTuple>> {
             token,
             kind,
             code,
-            message,
-        } => (DIAL_FAILED, token, kind, code, message).into_pyobject(py),
+            findings,
+        } => (DIAL_FAILED, token, kind, code, findings).into_pyobject(py),
         Item::Datagram {
             conn,
             share,

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use iroh::{
@@ -16,6 +16,7 @@ use crate::net::addresses::without_fragment;
 use crate::net::core::Core;
 use crate::relay::probe::{ProbeResult, Prober};
 use crate::relay::tls::TrustRoots;
+use crate::runtime::lock;
 use crate::wire::alpn::UNSERVED_ALPN;
 
 /// How long the dummy dial lasts that makes iroh connect to a relay. It only has to send one packet.
@@ -73,10 +74,6 @@ impl RelayEntry {
             enabled: true,
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Relays {

@@ -7,6 +7,8 @@ pub enum Error {
     Value(String),
     /// The local address cannot be bound.
     Bind(String),
+    /// The local address cannot be bound, because another socket has its port.
+    PortInUse(String),
     /// A datagram exceeds the size limit of the connection's path.
     Datagram {
         /// The payload's size in bytes.

@@ -159,8 +159,8 @@ pub enum Item {
         kind: &'static str,
         /// The peer's close code.
         code: Option<u64>,
-        /// A human-readable explanation.
-        message: String,
+        /// What is known about the cause.
+        findings: Vec<Finding>,
     },
     /// One datagram.
     Datagram {
@@ -181,6 +181,10 @@ pub enum Item {
         cost: usize,
     },
 }
+
+/// One thing that is known about a dial: the name of a `Fact` in broker/protocol/dial_findings.py, the address or relay
+/// that it is about, and its detail. Python decides from the fact, and writes the sentence.
+pub type Finding = (&'static str, String, String);
 
 /// The content of an inbox item from a swarm.
 #[derive(Debug)]

@@ -13,6 +13,7 @@ from broker.discovery.routes import NetworkState
 from broker.discovery.ticket_file import TicketFile
 from broker.errors import Unreachable
 from broker.protocol.connect_timeout import StepTimeout
+from broker.protocol.dial_findings import ADDRESS_WORDING, Fact
 from broker.protocol.ticket import Ticket
 from broker.spoke.link.network import BoundTransport
 from tests.rig import TIMEOUT, until
@@ -31,10 +32,13 @@ class FakeNetwork:
     def __init__(self):
         self.dials, self.ended, self.readings = [], [], 0
         self.state = NetworkState(frozenset({"eth0"}), 0.0)
+        self.progress = {}
         self.carried = self.bytes_per_check = self.checks = 0
 
     def start(self, ticket, file=None, **options):
-        bound = BoundTransport(self, lambda: None, lambda _: None, read_network=self.read)
+        bound = BoundTransport(
+            self, lambda: None, lambda _: None, read_network=self.read, dial_progress=self.progress.get
+        )
         link = hub_link(Spoke(options=SpokeOptions(gossip=False, **options), network=lambda *_: bound))
         link.bind(ticket)
         link.start(ticket, file)
@@ -81,6 +85,21 @@ async def test_a_slow_hub_may_answer_after_the_next_has_been_dialled(monkeypatch
     await asyncio.sleep(0)
     link.closed(1, None, "gone", False)
     assert (await network.dial_number(3)).node_id == TWO.node_id, "the hub that was lost comes last"
+    await link.close()
+
+
+@pytest.mark.parametrize(("fact", "dials"), [("port_closed", 2), ("no_reply", 1)])
+async def test_failover_follows_the_facts_of_a_dial_and_not_their_wording(monkeypatch, fact, dials):
+    monkeypatch.setattr("broker.spoke.link.dialler.FAILOVER_DELAY", 1e6)
+    monkeypatch.setattr("broker.discovery.routes.POLL_INTERVAL", 0.01)
+    monkeypatch.setitem(ADDRESS_WORDING, Fact.PORT_CLOSED, "no reply")
+    monkeypatch.setitem(ADDRESS_WORDING, Fact.NO_REPLY, "port closed")
+    network = FakeNetwork()
+    network.progress[ONE.node_id] = [("unanswered", "", ""), (fact, ONE.addrs[0], "")], False
+    link = network.start(BOTH, dial_timeout=1e6)
+    await network.dial_number(dials)
+    await network.change("eth0")  # many polls pass
+    assert [one.node_id for one in network.dials] == [ONE.node_id, TWO.node_id][:dials]
     await link.close()
 
 
