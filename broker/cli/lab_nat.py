@@ -199,8 +199,8 @@ def router(
     nat: Annotated[str, typer.Option("--nat", metavar="NAT", help="port-keeping, symmetric or udp-blocked.")],
 ) -> int:
     """Configure this container as a NAT router, and run until stopped."""
+    from broker.lab.internet import configure_router
     from broker.lab.nat import parse_nat
-    from broker.lab.router import configure_router
 
     note(f"running as a {nat} router with the public interface {configure_router(parse_nat(nat), outside)}")
     return run(_wait_for_stop())

@@ -4,7 +4,7 @@ Values come from a TOML file, ``BROKER_*`` environment variables and flags; each
 A spoke is configured with :class:`broker.SpokeOptions` instead.
 """
 
-from broker.config.loading import ENVIRONMENT_PREFIX, KeyDescription, describe_keys, load, load_config
+from broker.config.loading import ENVIRONMENT_PREFIX, KeyDescription, describe_keys, key_lines, load, load_config
 from broker.config.models import (
     AccessConfig,
     AdmissionConfig,
@@ -24,7 +24,6 @@ from broker.config.models import (
     WebConfig,
 )
 from broker.config.table import Table
-from broker.config.toml_lines import key_lines
 from broker.config.values import relay_url, scope_name, split_address
 
 __all__ = [

@@ -27,7 +27,6 @@ from broker.config.models import HubConfig, RetentionConfig, ScopeConfig
 from broker.config.paths import expand_home, is_empty_path_in_use
 from broker.config.quantities import Unit
 from broker.config.table import Table, describe_both_names, old_names
-from broker.config.toml_lines import key_lines
 from broker.errors import ConfigError
 from broker.protocol.values import as_utf8
 from broker.redis import SCHEMES
@@ -40,6 +39,7 @@ __all__ = [
     "Overridden",
     "describe_keys",
     "describe_old_keys",
+    "key_lines",
     "load",
     "load_config",
     "load_with_defaults",
@@ -52,6 +52,12 @@ ENVIRONMENT_PREFIX: Final = "BROKER_"
 """The prefix of the environment variables that configure a hub."""
 ENTRY_MODELS: Final[dict[str, type[Table]]] = {"access.scopes": ScopeConfig, "topics.retention": RetentionConfig}
 """The hub's config keys that map user-chosen names to TOML tables, each with the pydantic model of one such table."""
+
+_TOKEN: Final = re.compile(
+    r'"""(?:\\.|[^\\])*?"{3,5}(?!")' + r"|'''.*?'{3,5}(?!')" + r'|"(?:\\.|[^"\\\n])*"' + r"|'[^'\n]*'"
+    r"|#[^\n]*|\n|[\[\]{}=.,]|[^\s\"'#\[\]{}=.,]+",
+    re.DOTALL,
+)
 
 
 def load_config(
@@ -487,3 +493,37 @@ def _suggestion(key: str, last_part: str, model: type[Table]) -> str:
     if not near:  # perhaps the right key in the wrong table
         near = [spelling for spelling in known if spelling.rpartition(".")[2] == last_part]
     return f"; did you mean {candidates[near[0]]}?" if near else "; `broker check --keys` lists the keys"
+
+
+def key_lines(text: str) -> dict[tuple[str, ...], int]:
+    """Find the line of each table header and assignment in a TOML text. tomllib returns only values.
+
+    Args:
+        text: A text that tomllib has parsed without error.
+
+    Returns:
+        Line numbers, from 1, by key. A key is the tuple of its parts.
+    """
+    lines: dict[tuple[str, ...], int] = {}
+    table: tuple[str, ...] = ()
+    parts: list[str] = []
+    line, depth, in_value, in_header = 1, 0, False, False
+    for match in _TOKEN.finditer(text):
+        token = match[0]
+        if token == "\n":
+            if not depth:
+                parts, in_value, in_header = [], False, False
+        elif in_value:
+            depth += (token in ("[", "{")) - (token in ("]", "}"))
+        elif token == "[":
+            in_header = True
+        elif token == "]" and in_header and parts:
+            table, parts = tuple(parts), []
+            lines.setdefault(table, line)
+        elif token == "=":
+            lines.setdefault((*table, *parts), line)
+            in_value = True
+        elif token not in (".", "]") and not token.startswith("#"):
+            parts.append(token[1:-1] if token[0] in "\"'" else token)
+        line += token.count("\n")
+    return lines

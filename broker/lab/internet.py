@@ -2,12 +2,13 @@
 
 Routers admit only packets of flows that started on the inside, so that hole punching is really needed. By default only
 the lab's own hosts are on the public segment, which therefore uses an address range reserved for documentation. The
-requirements are those of network.py. router.py applies the same rules in containers.
+requirements are those of network.py. `configure_router` applies the same rules in a container.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import secrets
@@ -23,7 +24,7 @@ from broker.errors import UsageError
 from broker.lab.access_link import AccessLink
 from broker.lab.network import GATEWAY, TABLE, Network, run_command
 
-__all__ = ["CHAINS", "NATS", "Internet", "Lan", "Nat", "nat_rules", "sweep"]
+__all__ = ["NATS", "Internet", "Lan", "Nat", "configure_router", "sweep"]
 
 Nat = Literal["port-keeping", "symmetric", "udp-blocked"]
 """The type of a NAT router.
@@ -313,3 +314,28 @@ def _kill_all(namespace: str) -> None:
         if time.monotonic() > deadline:
             return
         time.sleep(0.02)
+
+
+def configure_router(nat: Nat, outside: str) -> str:
+    """Install NAT rules in this container, and return the name of its public interface.
+
+    ``outside`` is the name of any host on the public network, and identifies that interface. This needs root,
+    NET_ADMIN and ``net.ipv4.ip_forward``. docker-compose.yml provides these, and the routes of the hosts behind it.
+    """
+    if os.getppid() != 1:  # outside a dedicated container, this would delete the host's default route
+        raise UsageError("a router must run in its own container; see the profile nat in docker-compose.yml")
+    try:
+        address = socket.gethostbyname(outside)
+    except OSError as error:
+        raise UsageError(f"cannot resolve {outside}: {error.strerror}; attach the router to its network") from None
+    (route,) = json.loads(run_command("ip", "-json", "route", "get", address))
+    if "gateway" in route:
+        raise UsageError(f"{outside} ({address}) is not on a network of this router")
+    device: str = route["dev"]
+    # Delete Docker's default route, which would bypass the public network.
+    run_command("ip", "route", "flush", "default")
+    rules = [f"add table {TABLE}", f"delete table {TABLE}", f"add table {TABLE}"]
+    rules += [f"add chain {TABLE} {chain} {{ type {hook}; }}" for chain, hook in CHAINS.items()]
+    rules += [f"add rule {TABLE} {chain} {rule}" for chain, some in nat_rules(nat, device).items() for rule in some]
+    run_command("nft", "; ".join(rules))
+    return device

@@ -12,17 +12,18 @@ import contextvars
 import os
 import threading
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from copy import copy
 from typing import Final, Protocol
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
+from prometheus_client.samples import Sample
 
 from broker import _gossip_ext as ext
 from broker.monitoring.calls import CallStats
-from broker.monitoring.direct import direct_families
 from broker.monitoring.exposition import Histogram
 from broker.monitoring.extension import (
     RTT_BUCKETS,
@@ -34,7 +35,6 @@ from broker.monitoring.extension import (
 )
 from broker.monitoring.process import LAG_BUCKETS, LAG_INTERVAL, process_families
 from broker.monitoring.swarms import swarm_families
-from broker.monitoring.totals import Counted, Totals
 from broker.runtime.batch_sizes import BatchSizes
 from broker.version import VERSION
 
@@ -81,6 +81,86 @@ READY_HELP: Final = (
     "1 while this spoke can take all its work, and 0 while it is starting, disconnected or draining, or the hub "
     "refuses one of its operations or handlers. With several spokes, 1 while all open ones are ready."
 )
+
+DIRECT_HELP: Final = {
+    "answered": "Calls that this spoke received over direct connections.",
+    "denied": "Calls received over direct connections that were denied because no grant covers them.",
+    "again": "Outgoing calls that were resumed through the hub because their direct connection ended.",
+    "resumed": "Incoming calls that the caller resumed through the hub because their direct connection ended.",
+    "forgotten": "Incoming calls that were cancelled because their direct connection ended and they were not resumed.",
+    "cut": "Direct connections and grants that the hub has revoked.",
+}
+
+CUMULATIVE_TYPES: Final = ("counter", "histogram")
+
+Series = tuple[str, tuple[tuple[str, str], ...]]
+"""A sample's name and labels."""
+Counted = dict[Series, float]
+"""The highest value of each counter that one source has reported so far."""
+
+
+class Totals:
+    """The sum of each series over all sources. No series disappears, and no counter decreases.
+
+    Counters and histograms grow by the increase that each source reports, so they keep the share of a source that has
+    ended. Gauges are summed again after each :meth:`clear_gauges`.
+    """
+
+    def __init__(self) -> None:
+        self._families: dict[str, tuple[Metric, dict[Series, float]]] = {}
+
+    def add(self, families: Iterable[Metric], counted: Counted) -> None:
+        """Add a reading of one source, and update ``counted``, which starts empty and belongs to that source.
+
+        A counter that is lower than before is ignored, because Prometheus would take it for a restart. A reading can
+        be too low if another thread changed the source meanwhile.
+        """
+        for family in families:
+            values = self._families.setdefault(family.name, (family, {}))[1]
+            for sample in family.samples:
+                series, value = (sample.name, tuple(sample.labels.items())), sample.value
+                if family.type in CUMULATIVE_TYPES:
+                    before = counted.get(series, 0)
+                    counted[series] = max(before, value)
+                    value = counted[series] - before
+                values[series] = values.get(series, 0) + value
+
+    def clear_gauges(self) -> None:
+        """Set all gauges to 0."""
+        for family, values in self._families.values():
+            if family.type not in CUMULATIVE_TYPES:
+                values.update(dict.fromkeys(values, 0))
+
+    def families(self) -> list[Metric]:
+        """Return a snapshot of the sums."""
+        found = []
+        for template, values in self._families.values():
+            family = copy(template)
+            family.samples = [Sample(name, dict(labels), value) for (name, labels), value in values.items()]
+            found.append(family)
+        return found
+
+
+def direct_families(counts: Mapping[str, int]) -> Iterator[Metric]:
+    """Yield the metrics of a spoke's direct connections and their calls, given ``Spoke.direct_counts()``."""
+    text = "Other spokes that this spoke can currently call over a direct connection."
+    yield GaugeMetricFamily("broker_spoke_direct_connections", text, value=counts["connections"])
+    text = "Calls that this spoke has made, by path: direct (to the other spoke) or hub (through the hub)."
+    asked = CounterMetricFamily("broker_spoke_calls_asked", text, labels=("path",))
+    for path, key in (("direct", "asked"), ("hub", "by_hub")):
+        asked.add_metric((path,), counts[key])
+    yield asked
+    for key, text in DIRECT_HELP.items():
+        yield CounterMetricFamily(f"broker_spoke_direct_{key}", text, value=counts.get(key, 0))
+    refused = CounterMetricFamily(
+        "broker_spoke_grants_refused",
+        "Grants for direct connections that this spoke rejected, by reason.",
+        labels=("reason",),
+    )
+    for key, count in counts.items():
+        if key.startswith("refused_"):
+            refused.add_metric((key.removeprefix("refused_"),), count)
+    yield refused
 
 
 class SpokeCounts(Protocol):

@@ -10,14 +10,14 @@ from contextlib import contextmanager
 from urllib.request import urlopen
 
 import pytest
+from broker.relay_server import RelayConfig, RelayServer
 from prometheus_client import CollectorRegistry, Gauge, generate_latest, start_http_server
 from prometheus_client.core import CounterMetricFamily
 from prometheus_client.openmetrics import exposition, parser
 
 from broker import Spoke, connect
 from broker.monitoring.process import LAG_INTERVAL
-from broker.monitoring.totals import Totals
-from broker.relay_server import RelayConfig, RelayServer
+from broker.monitoring.spoke import Totals
 from tests.cli.processes import environment
 from tests.rig import FAST, TIMEOUT, a_hub, serving, spokes, take, until
 from tests.spoke.gossip.rig import publish, reading, swarm_of

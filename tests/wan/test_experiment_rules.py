@@ -15,7 +15,7 @@ from rich.console import Console
 from broker.cli.app import main
 from broker.cli.lab_run import render
 from broker.lab import experiment
-from broker.lab.experiment_cpu import CpuWatch
+from broker.lab.experiment import CpuWatch
 from broker.lab.experiment_plan import Plan
 from broker.lab.experiment_result import NodeRecord, Result, count_deliveries, find_failures, to_json
 from broker.lab.fleet import FleetDelivery, FleetSubscriberReport

@@ -9,8 +9,7 @@ from broker.hub.cluster_state import Cluster
 from broker.hub.gossip.directory import GossipDirectory
 from broker.hub.sessions import Sessions
 from broker.protocol.chunks import split_message
-from broker.protocol.gossip.instructions import AllowPeers, Invite
-from broker.protocol.gossip.overlay import Overlay
+from broker.protocol.gossip.overlay import AllowPeers, Invite, Overlay
 from broker.protocol.registration import GossipAddress
 
 __all__ = ["Invitations"]

@@ -16,9 +16,8 @@ from broker.hub.gossip.repairs import Key
 from broker.hub.topics.ordered import ask_to_replay
 from broker.hub.topics.state import TopicState
 from broker.protocol.gossip.heartbeat import HeartbeatSchedule
-from broker.protocol.gossip.instructions import Action, AllowPeers, Invite
 from broker.protocol.gossip.mode import ModeSelector
-from broker.protocol.gossip.overlay import Member, Overlay
+from broker.protocol.gossip.overlay import Action, AllowPeers, Invite, Member, Overlay
 from broker.protocol.gossip.pacing import Pacing
 from broker.protocol.gossip.progress import SwarmProgress
 from broker.protocol.gossip.topology import HUB_CHILDREN

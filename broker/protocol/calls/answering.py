@@ -102,12 +102,11 @@ class IncomingCalls:
     """Tracks the running RPC calls that arrived on one connection, and how many stream items each may still send (its
     credit)."""
 
-    def __init__(self, *, max_running: int = MAX_RUNNING):
+    def __init__(self) -> None:
         self.stray = 0
         self.peer_gives_credit = True
         """Whether the peer supports flow control for streaming calls (``call.credit``). If not, only the connection's
         send queue limits a stream."""
-        self._max_running = max_running
         self._credit: dict[str, int] = {}
 
     def __len__(self) -> int:
@@ -133,8 +132,8 @@ class IncomingCalls:
             timeout = parse_timeout(detail, None, MAX_TIMEOUT)
             credit = parse_credit(detail) if "credit" in detail else None
             headers = parse_headers(detail) if "headers" in detail else None
-            if len(self._credit) >= self._max_running:
-                message = f"busy: {self._max_running} calls are running, which is the limit"
+            if len(self._credit) >= MAX_RUNNING:
+                message = f"busy: {MAX_RUNNING} calls are running, which is the limit"
                 raise CallRefused("EXECUTION_ERROR", message, {"retryable": True})
         except CallRefused as refusal:
             return Send("call.error", error_detail(request_id, refusal.code, refusal.message, refusal.details))

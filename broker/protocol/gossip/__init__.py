@@ -8,7 +8,6 @@ mode         chooses stream or gossip delivery for a topic
 uplink       detects whether a topic's streams saturate the hub's uplink
 topology     who is whose neighbour
 overlay      the hub's view of a swarm's members
-timers       the deadlines of those members
 membership   a spoke's view of its own membership
 pacing       how far a publisher may run ahead of the hub and of the members
 batching     when a publisher delays a gossip message to collect more events

@@ -25,15 +25,14 @@ other spoke is served by stream. A ``peer`` is a connection; of several with one
 
 from __future__ import annotations
 
+import heapq
 import math
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import islice
-from typing import Final, Literal
+from itertools import count, islice
+from typing import Any, Final, Literal, NamedTuple
 
-from broker.protocol.gossip.instructions import Action, AllowPeers, Effect, Invite
-from broker.protocol.gossip.timers import Timers
 from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, Node, Sample, Topology
 from broker.protocol.messages import Mode, Place, SwarmStateMessage
 
@@ -79,6 +78,75 @@ SITE_PATIENCE: Final = 20.0
 """`PATIENCE` for a member that shares its line, on which a second copy would slow the whole site."""
 MAX_INFORMED_NODES: Final = 20_000
 """The most NodeIds that are remembered as knowing a swarm's secret id. Beyond that, all are assumed to know it."""
+
+
+class Invite(NamedTuple):
+    """An instruction to send ``topic.swarm`` with the addresses of the NodeIds in ``bootstrap``.
+
+    Without a ``place``, the spoke keeps the one that it has. With ``reserve``, it joins only while it has no hub.
+    """
+
+    peer: int
+    bootstrap: tuple[str, ...] = ()
+    reserve: bool = False
+    place: Place | None = None
+    patience: float = 0.0
+
+
+class AllowPeers(NamedTuple):
+    """An instruction to tell a spoke that these NodeIds may gossip with it."""
+
+    peer: int
+    node_ids: list[str]
+
+
+class Action(NamedTuple):
+    """Any other instruction. Its ``subject`` is a generation for "join" and "leave", and otherwise a connection.
+
+    "relink" means that `Overlay.hub_neighbours` may have changed, and "finish" that all have left a swarm that ends.
+    """
+
+    name: Literal["dismiss", "stop_stream", "resume_stream", "join", "leave", "relink", "finish"]
+    subject: int = 0
+
+
+Effect = Invite | AllowPeers | Action
+
+
+class Timers:
+    """Calls that are due at a time, in a heap, so that no step of an `Overlay` visits them all.
+
+    A *call* is a function and its arguments, to which `run` adds the time.
+    """
+
+    def __init__(self) -> None:
+        self.due: dict[tuple[Any, ...], float] = {}
+        self._heap: list[tuple[float, int, tuple[Any, ...]]] = []
+        self._serial = count()
+
+    def set(self, at: float, *call: Any) -> None:
+        """Schedule a call, in place of any earlier time for it."""
+        self.due[call] = at
+        heapq.heappush(self._heap, (at, next(self._serial), call))
+
+    def by(self, at: float, *call: Any) -> None:
+        """Schedule a call, unless it is due sooner."""
+        if at < self.due.get(call, math.inf):
+            self.set(at, *call)
+
+    def cancel(self, *call: Any) -> None:
+        self.due.pop(call, None)
+
+    def next_due(self) -> float | None:
+        while self._heap and self.due.get(self._heap[0][2]) != self._heap[0][0]:
+            heapq.heappop(self._heap)
+        return self._heap[0][0] if self._heap else None
+
+    def run(self, now: float) -> None:
+        """Make the calls that are due, including those that they schedule."""
+        while (at := self.next_due()) is not None and at <= now:
+            del self.due[call := heapq.heappop(self._heap)[2]]
+            call[0](*call[1:], now)
 
 
 @dataclass(slots=True, eq=False)

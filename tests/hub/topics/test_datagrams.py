@@ -14,8 +14,7 @@ from broker.errors import EventTooLarge, TopicError
 from broker.hub.topics import datagrams
 from broker.spoke.topics.readable import MAX_UNREAD_DATAGRAMS
 from broker.targets.event_target import Event as TargetEvent
-from broker.targets.iroh import create_spoke_iroh_event_target
-from broker.targets.iroh_endpoint import IrohEndpoint
+from broker.targets.iroh import IrohEndpoint, create_spoke_iroh_event_target
 from tests.hub.rig import cached_datagram_topics
 from tests.rig import MetricValues, Peer, a_hub, a_peer, conn_of, details, spokes, take, until
 
