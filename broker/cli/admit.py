@@ -32,11 +32,7 @@ __all__ = ["assign", "ban", "forget", "invite", "kick", "unban", "withdraw"]
 
 NodeIdArgument = Annotated[
     str,
-    typer.Argument(
-        metavar="NODE_ID",
-        help="The NodeId (64 hex digits), as `broker ls TICKET spokes --json` shows it.",
-        show_default=False,
-    ),
+    typer.Argument(metavar="NODE_ID", help="The NodeId (64 hex digits), as `broker ls TICKET spokes --json` shows it."),
 ]
 
 
@@ -45,12 +41,7 @@ def invite(
     ticket: TicketArgument,
     scopes: Annotated[
         list[str] | None,
-        typer.Option(
-            "--scopes",
-            metavar="NAME[,NAME]",
-            help="Scopes that the invited NodeId gets. Repeatable.",
-            show_default=False,
-        ),
+        typer.Option("--scopes", metavar="NAME[,NAME]", help="Scopes that the invited NodeId gets. Repeatable."),
     ] = None,
     ttl: Annotated[
         float | None,
@@ -60,16 +51,12 @@ def invite(
             min=0.001,
             help="Seconds for which the invite can be used; the access that it grants does not expire. "
             "\\[default: one day]",
-            show_default=False,
         ),
     ] = None,
     web: Annotated[
         str | None,
         typer.Option(
-            "--web",
-            metavar="URL",
-            help="Print an invite link for browsers instead, for the hub at this https:// URL.",
-            show_default=False,
+            "--web", metavar="URL", help="Print an invite link for browsers instead, for the hub at this https:// URL."
         ),
     ] = None,
     uses: Annotated[
@@ -79,7 +66,6 @@ def invite(
             metavar="N",
             min=1,
             help="Admit this many devices, and record the name of each. \\[default: one NodeId]",
-            show_default=False,
         ),
     ] = None,
     *,
@@ -128,7 +114,6 @@ def withdraw(
         typer.Argument(
             metavar="[INVITE]",
             help="The invite, @FILE with it, or its id from hub.admissions. \\[default: TICKET is the invite]",
-            show_default=False,
         ),
     ] = None,
     *,
@@ -148,7 +133,7 @@ def withdraw(
 @client_command
 def assign(
     ticket: TicketArgument,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The device's name.", show_default=False)],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The device's name.")],
     node_id: NodeIdArgument,
     *,
     common: ClientOptions,

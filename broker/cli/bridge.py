@@ -39,13 +39,7 @@ STATUS_TEXTS = {
 def bridge(
     ticket: TicketArgument,
     url: Annotated[
-        str,
-        typer.Argument(
-            metavar="URL",
-            envvar="BROKER_BRIDGE_URL",
-            help="The Redis server, as redis://HOST:PORT.",
-            show_default=False,
-        ),
+        str, typer.Argument(metavar="URL", envvar="BROKER_BRIDGE_URL", help="The Redis server, as redis://HOST:PORT.")
     ],
     outward: Annotated[
         list[str] | None,

@@ -38,14 +38,10 @@ Headers = dict[str, str] | None
 @client_command
 def call(
     ticket: TicketArgument,
-    operation: Annotated[str, typer.Argument(metavar="OPERATION", help="The operation to call.", show_default=False)],
+    operation: Annotated[str, typer.Argument(metavar="OPERATION", help="The operation to call.")],
     input: Annotated[
         str | None,
-        typer.Argument(
-            metavar="[INPUT]",
-            help="The input as JSON, @FILE to read it from a file, or - for stdin.",
-            show_default=False,
-        ),
+        typer.Argument(metavar="[INPUT]", help="The input as JSON, @FILE to read it from a file, or - for stdin."),
     ] = None,
     timeout: Annotated[
         float | None,
@@ -55,7 +51,6 @@ def call(
             min=0.001,
             help=f"Seconds to wait for the result. \\[default: {CALL_TIMEOUT:g}; {ROLL_CALL_TIMEOUT:g} with --all; "
             "none with --stream]",
-            show_default=False,
         ),
     ] = None,
     all: Annotated[

@@ -25,9 +25,7 @@ __all__ = ["check"]
 
 def check(
     context: typer.Context,
-    file: Annotated[
-        Path | None, typer.Argument(metavar="FILE", help="The TOML file to validate.", show_default=False)
-    ] = None,
+    file: Annotated[Path | None, typer.Argument(metavar="FILE", help="The TOML file to validate.")] = None,
     keys: Annotated[
         bool, typer.Option("--keys", help="List every config key with its variable, default and description.")
     ] = False,

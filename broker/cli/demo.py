@@ -47,11 +47,7 @@ def demo(
     seconds: Annotated[
         float | None,
         typer.Option(
-            "--seconds",
-            metavar="S",
-            min=0.1,
-            help="Stop after S seconds. \\[default: run until interrupted]",
-            show_default=False,
+            "--seconds", metavar="S", min=0.1, help="Stop after S seconds. \\[default: run until interrupted]"
         ),
     ] = None,
     http: Annotated[
@@ -60,7 +56,6 @@ def demo(
             "--http",
             metavar="HOST:PORT",
             help=f"Address for metrics and the console. \\[default: {HTTP}, or a free port]",
-            show_default=False,
         ),
     ] = None,
     json: Json = False,

@@ -24,14 +24,14 @@ if TYPE_CHECKING:
 
 __all__ = ["receive", "send"]
 
-Topic = Annotated[str, typer.Argument(metavar="TOPIC", help="The topic of the file.", show_default=False)]
+Topic = Annotated[str, typer.Argument(metavar="TOPIC", help="The topic of the file.")]
 
 
 @client_command
 def send(
     ticket: TicketArgument,
     topic: Topic,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to send.", show_default=False)],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to send.")],
     receipts: Annotated[
         float | None,
         typer.Option(
@@ -78,13 +78,12 @@ def send(
 def receive(
     ticket: TicketArgument,
     topic: Topic,
-    path: Annotated[Path, typer.Argument(metavar="PATH", help="The file to create or replace.", show_default=False)],
+    path: Annotated[Path, typer.Argument(metavar="PATH", help="The file to create or replace.")],
     follow: Annotated[
         bool, typer.Option("--follow", help="Keep running, and print a line whenever a new file has replaced PATH.")
     ] = False,
     timeout: Annotated[
-        float | None,
-        typer.Option(metavar="S", min=0.001, help="Give up after S seconds, with status 3.", show_default=False),
+        float | None, typer.Option(metavar="S", min=0.001, help="Give up after S seconds, with status 3.")
     ] = None,
     http: HttpOption = None,
     *,

@@ -28,18 +28,12 @@ TOO_OLD = "this hub is too old for --accept-loss: upgrade it, or stop the group'
 def group(
     ticket: TicketArgument,
     which: Annotated[
-        str | None,
-        typer.Argument(
-            metavar="NAME", help="The consumer group; `broker ls TICKET groups` lists them.", show_default=False
-        ),
+        str | None, typer.Argument(metavar="NAME", help="The consumer group; `broker ls TICKET groups` lists them.")
     ] = None,
     rewind: Annotated[
         str | None,
         typer.Option(
-            "--rewind",
-            metavar="WHEN",
-            help=f"Restart the group at {WHEN}. Earlier unacknowledged events are dropped.",
-            show_default=False,
+            "--rewind", metavar="WHEN", help=f"Restart the group at {WHEN}. Earlier unacknowledged events are dropped."
         ),
     ] = None,
     forget: Annotated[
@@ -51,7 +45,6 @@ def group(
             "--pattern",
             metavar="PATTERN",
             help="Replace the group's patterns, and keep its progress. Give it once for each pattern.",
-            show_default=False,
         ),
     ] = None,
     since: Annotated[
@@ -59,7 +52,6 @@ def group(
         typer.Option(
             metavar="WHEN",
             help="Where the group starts in the topics that --pattern adds; by default where the group itself started.",
-            show_default=False,
         ),
     ] = None,
     list_dead: Annotated[
@@ -69,9 +61,7 @@ def group(
     discard_dead: Annotated[bool, typer.Option("--discard-dead", help="Dismiss the group's dead letters.")] = False,
     ids: Annotated[
         list[int] | None,
-        typer.Option(
-            "--id", metavar="N", help="Retry or discard only this dead letter; can be repeated.", show_default=False
-        ),
+        typer.Option("--id", metavar="N", help="Retry or discard only this dead letter; can be repeated."),
     ] = None,
     accept_loss: Annotated[
         bool,

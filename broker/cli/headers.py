@@ -12,8 +12,7 @@ from broker.protocol.headers import check_headers
 __all__ = ["HeaderOption", "parse_headers"]
 
 HeaderOption = Annotated[
-    list[str] | None,
-    typer.Option("--header", metavar="NAME=VALUE", help="A header to send. Can be repeated.", show_default=False),
+    list[str] | None, typer.Option("--header", metavar="NAME=VALUE", help="A header to send. Can be repeated.")
 ]
 
 

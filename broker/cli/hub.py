@@ -40,7 +40,7 @@ def _flag(name: str, metavar: str, text: str, key: str = "") -> Any:
     Nor does typer check that a path is readable, because the hub's own error names the uid and the owner.
     """
     variable = "BROKER_" + (key or name.removeprefix("--").replace("-", "_")).upper()
-    return typer.Option(name, metavar=metavar, help=f"{text} \\[{variable}]", show_default=False, readable=False)
+    return typer.Option(name, metavar=metavar, help=f"{text} \\[{variable}]", readable=False)
 
 
 def hub(
@@ -52,7 +52,6 @@ def hub(
             envvar="BROKER_CONFIG",
             metavar="F",
             help="TOML config file; `broker check` validates it.",
-            show_default=False,
             readable=False,
         ),
     ] = None,
@@ -121,7 +120,6 @@ def hub(
             "--open/--closed",
             help="--open admits every NodeId that is not denied; --closed admits only those that are allowed or "
             "invited. \\[BROKER_OPEN]",
-            show_default=False,
         ),
     ] = None,
     name: Annotated[str | None, _flag("--name", "NAME", "Display name of the hub.")] = None,

@@ -18,7 +18,7 @@ __all__ = ["app"]
 
 app = typer.Typer(name="key", help="Create and inspect identities (Ed25519 keys).", no_args_is_help=True)
 
-KeyPath = Annotated[Path, typer.Argument(metavar="FILE", help="The identity file.", show_default=False)]
+KeyPath = Annotated[Path, typer.Argument(metavar="FILE", help="The identity file.")]
 
 
 @app.command()

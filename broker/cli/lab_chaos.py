@@ -57,7 +57,6 @@ ScenarioNames = Annotated[
         envvar="BROKER_LAB_SCENARIOS",
         metavar="NAME",
         help="Scenario to run; repeatable. \\[default: all]",
-        show_default=False,
     ),
 ]
 ScenarioFile = Annotated[
@@ -66,7 +65,6 @@ ScenarioFile = Annotated[
         "--scenario-file",
         metavar="F",
         help="TOML file of your own scenarios, which run instead of the built-in ones unless --scenario names those.",
-        show_default=False,
     ),
 ]
 Strict = Annotated[
@@ -134,7 +132,6 @@ def havoc(
             "--shared",
             metavar="DIR",
             help="Shared directory for Prometheus discovery and for running one scenario at a time.",
-            show_default=False,
         ),
     ] = None,
     json: Json = False,

@@ -53,7 +53,6 @@ def nat(
             "--pair",
             metavar="HUB/SPOKE",
             help="NAT types to test, each port-keeping, symmetric or udp-blocked; repeatable. \\[default: all]",
-            show_default=False,
         ),
     ] = None,
     runs: Annotated[int, typer.Option("--runs", metavar="N", min=1, max=1_000, help="Runs per pair.")] = 1,
@@ -65,8 +64,7 @@ def nat(
     ] = 2.0,
     inflight: Annotated[int, typer.Option("--inflight", metavar="N", min=1, max=1_024, help="Concurrent calls.")] = 16,
     logs: Annotated[
-        Path | None,
-        typer.Option("--logs", metavar="DIR", help="Save the programs' logs in this directory.", show_default=False),
+        Path | None, typer.Option("--logs", metavar="DIR", help="Save the programs' logs in this directory.")
     ] = None,
     json: Json = False,
 ) -> int:

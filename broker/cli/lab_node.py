@@ -36,10 +36,7 @@ __all__ = ["node", "observer"]
 
 STDERR = 2
 
-Http = Annotated[
-    str | None,
-    typer.Option("--http", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz.", show_default=False),
-]
+Http = Annotated[str | None, typer.Option("--http", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz.")]
 
 
 def node(

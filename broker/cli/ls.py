@@ -88,7 +88,6 @@ def ls(
         typer.Argument(
             metavar="[spokes|operations|topics|groups]",
             help="The list to show. \\[default: spokes, operations and topics]",
-            show_default=False,
             show_choices=False,
         ),
     ] = None,

@@ -61,19 +61,15 @@ TicketArgument = Annotated[
         metavar="TICKET",
         help="The hub's ticket, NODE_ID@HOST:PORT or wss:// URL, or @FILE to read it from a file. Can be left out if "
         "BROKER_TICKET is set.",
-        show_default=False,
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print only JSON to stdout, one value per line.")]
 LogLevelOption = Annotated[
     LogLevel | None,
-    typer.Option(
-        "--log-level", envvar="BROKER_LOG_LEVEL", help="Lowest level that is logged to stderr.", show_default=False
-    ),
+    typer.Option("--log-level", envvar="BROKER_LOG_LEVEL", help="Lowest level that is logged to stderr."),
 ]
 LogFormatOption = Annotated[
-    LogFormat | None,
-    typer.Option("--log-format", envvar="BROKER_LOG_FORMAT", help="Format of the log on stderr.", show_default=False),
+    LogFormat | None, typer.Option("--log-format", envvar="BROKER_LOG_FORMAT", help="Format of the log on stderr.")
 ]
 KeyFile = Annotated[
     Path | None,
@@ -83,13 +79,11 @@ KeyFile = Annotated[
         metavar="FILE",
         help="Identity file, from `broker key new FILE`; with an invite it is created if it is missing. Without it, "
         "each run has a new identity.",
-        show_default=False,
         readable=False,  # the error of `keys.load` names the uid and the owner
     ),
 ]
 SpokeName = Annotated[
-    str | None,
-    typer.Option("--name", metavar="NAME", help="Display name of this spoke in `broker ls`.", show_default=False),
+    str | None, typer.Option("--name", metavar="NAME", help="Display name of this spoke in `broker ls`.")
 ]
 CommandName = Annotated[
     str | None,
@@ -98,7 +92,6 @@ CommandName = Annotated[
         envvar="BROKER_SPOKE_NAME",
         metavar="NAME",
         help="Name of this spoke, which a fleet's invite records. \\[default: the command's name]",
-        show_default=False,
     ),
 ]
 
@@ -128,7 +121,6 @@ RelaysOption = Annotated[
         envvar="BROKER_RELAYS",
         metavar="URL",
         help="Relay to use in addition to those in the ticket. Repeatable.",
-        show_default=False,
     ),
 ]
 RelayCaOption = Annotated[
@@ -138,7 +130,6 @@ RelayCaOption = Annotated[
         envvar="BROKER_RELAY_CA",
         metavar="F",
         help="PEM file of the CAs to trust for relays; the public web's if not given.",
-        show_default=False,
     ),
 ]
 NoGossip = Annotated[

@@ -47,29 +47,23 @@ def _keep_default_timeout(context: typer.Context, value: float) -> float:
 @client_command
 def pub(
     ticket: TicketArgument,
-    topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The topic to publish to.", show_default=False)],
+    topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The topic to publish to.")],
     data: Annotated[
         str | None,
         typer.Argument(
             metavar="[DATA]",
             help="The event's payload as JSON. Without DATA or --file, each line of a redirected stdin is an event; "
             "otherwise the payload is null.",
-            show_default=False,
         ),
     ] = None,
     file: Annotated[
         str | None,
         typer.Option(
-            "--file",
-            "-f",
-            metavar="FILE|-",
-            help="Publish each line of this file, or of stdin, as an event (NDJSON).",
-            show_default=False,
+            "--file", "-f", metavar="FILE|-", help="Publish each line of this file, or of stdin, as an event (NDJSON)."
         ),
     ] = None,
     rate: Annotated[
-        float | None,
-        typer.Option("--rate", metavar="N", min=0.001, help="Maximum number of events per second.", show_default=False),
+        float | None, typer.Option("--rate", metavar="N", min=0.001, help="Maximum number of events per second.")
     ] = None,
     carrier: CarrierOption = "auto",
     event_key: Annotated[

@@ -22,10 +22,8 @@ __all__ = ["purge"]
 @client_command
 def purge(
     ticket: TicketArgument,
-    pattern: Annotated[str, typer.Argument(metavar="PATTERN", help="A topic or pattern.", show_default=False)],
-    before: Annotated[
-        str | None, typer.Option(metavar="WHEN", help=f"Delete only events from before {PAST}.", show_default=False)
-    ] = None,
+    pattern: Annotated[str, typer.Argument(metavar="PATTERN", help="A topic or pattern.")],
+    before: Annotated[str | None, typer.Option(metavar="WHEN", help=f"Delete only events from before {PAST}.")] = None,
     force: Annotated[
         bool, typer.Option("--force", help="Also delete unacknowledged events that `until_acked` protects.")
     ] = False,

@@ -34,7 +34,7 @@ def _flag(name: str, metavar: str, text: str) -> Any:
     The help text names the key's environment variable, but typer does not read it, because the config loader does.
     """
     variable = "BROKER_RELAY_" + name.removeprefix("--").replace("-", "_").upper()
-    return typer.Option(name, metavar=metavar, help=f"{text} \\[{variable}]", show_default=False)
+    return typer.Option(name, metavar=metavar, help=f"{text} \\[{variable}]")
 
 
 def relay(
@@ -73,8 +73,7 @@ def relay(
         str | None, _flag("--name", "HOST", "Public host name or IPv4 address, for the relay's URL.")
     ] = None,
     open_: Annotated[
-        bool | None,
-        typer.Option("--open/--closed", help="Admit every NodeId. \\[BROKER_RELAY_OPEN]", show_default=False),
+        bool | None, typer.Option("--open/--closed", help="Admit every NodeId. \\[BROKER_RELAY_OPEN]")
     ] = None,
     allow: Annotated[list[str] | None, _flag("--allow", "NODE_ID", "Admit this NodeId. Repeatable.")] = None,
     allow_file: Annotated[

@@ -82,14 +82,11 @@ def serve(
             metavar="[TICKET]",
             help="The hub's ticket or NODE_ID@HOST:PORT, or @FILE to read it from a file. Can be left out if "
             "BROKER_TICKET is set.",
-            show_default=False,
         ),
     ] = None,
     second: Annotated[
         str | None,
-        typer.Argument(
-            metavar="[MODULE:APP]", help="Import path of the Spoke object, such as shop.stock:app.", show_default=False
-        ),
+        typer.Argument(metavar="[MODULE:APP]", help="Import path of the Spoke object, such as shop.stock:app."),
     ] = None,
     execs: Annotated[
         list[str] | None,
@@ -143,7 +140,6 @@ def serve(
             envvar="BROKER_LOOKUP",
             metavar="URL",
             help="pkarr service for looking up the hub and, with --listen, publishing this spoke's address.",
-            show_default=False,
         ),
     ] = None,
     address_book: Annotated[
@@ -153,7 +149,6 @@ def serve(
             envvar="BROKER_ADDRESS_BOOK",
             metavar="F",
             help="File that stores the hub's last known address for the next start.",
-            show_default=False,
         ),
     ] = None,
     direct: Annotated[
@@ -161,7 +156,6 @@ def serve(
         typer.Option(
             "--direct/--no-direct",
             help="Let frequent calls bypass the hub over direct connections. \\[default: the app's setting]",
-            show_default=False,
         ),
     ] = None,
     drain_timeout: DrainTimeout = 10.0,

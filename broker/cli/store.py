@@ -32,9 +32,7 @@ ON_REDIS = "this hub has stored events in Redis: check and back those up with th
 
 
 def store(
-    directory: Annotated[
-        Path, typer.Argument(metavar="DIR", help="A hub's data directory, or a backup file.", show_default=False)
-    ],
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="A hub's data directory, or a backup file.")],
     check: Annotated[
         bool, typer.Option("--check", help="Read every event, and exit with status 1 if any is damaged.")
     ] = False,

@@ -53,8 +53,7 @@ the consumer, so it must poll."""
 def sub(
     ticket: TicketArgument,
     topics: Annotated[
-        list[str],
-        typer.Argument(metavar="TOPIC...", help="Topic names or patterns, such as a.* or a.>", show_default=False),
+        list[str], typer.Argument(metavar="TOPIC...", help="Topic names or patterns, such as a.* or a.>")
     ],
     count: Annotated[
         int | None,
@@ -64,12 +63,10 @@ def sub(
             min=1,
             help="Stop after N events. Exit with status 1 if fewer arrive because the others were lost. "
             "With --exec, only commands that succeed count.",
-            show_default=False,
         ),
     ] = None,
     seconds: Annotated[
-        float | None,
-        typer.Option("--seconds", metavar="S", min=0.001, help="Stop after S seconds.", show_default=False),
+        float | None, typer.Option("--seconds", metavar="S", min=0.001, help="Stop after S seconds.")
     ] = None,
     since: Annotated[
         str | None,
@@ -78,7 +75,6 @@ def sub(
             metavar="WHEN",
             help="Replay from: start, last (each topic's last event), a duration ago (90s, 15m, 1d), a time "
             "(2031-05-04T12:00), or a sequence number of each publisher. \\[default: now]",
-            show_default=False,
         ),
     ] = None,
     carrier: Annotated[
@@ -99,7 +95,6 @@ def sub(
             min=0.0,
             help="Seconds for which this subscriber may delay publishers under --policy block. "
             "\\[default: the hub's topics.max_block]",
-            show_default=False,
         ),
     ] = None,
     check: Annotated[
@@ -117,7 +112,6 @@ def sub(
             envvar=["BROKER_SUB_GROUP", "BROKER_SUB_NAME"],
             metavar="NAME",
             help="Join this consumer group: resume from its stored progress, and share events with its other members.",
-            show_default=False,
         ),
     ] = None,
     in_order: Annotated[
@@ -129,7 +123,6 @@ def sub(
             "--exec",
             metavar="COMMAND",
             help="With --group: run COMMAND for each event, with its payload on stdin. Status 0 acknowledges it.",
-            show_default=False,
         ),
     ] = None,
     concurrency: Annotated[
@@ -150,7 +143,6 @@ def sub(
             "--max-attempts",
             metavar="N|unlimited",
             help="With --group: attempts after which an event becomes a dead letter. Stored with the group.",
-            show_default=False,
         ),
     ] = None,
     backoff: Annotated[
@@ -160,7 +152,6 @@ def sub(
             metavar="DURATION,...",
             help="With --group: the delay before each retry, such as 10s or 1s,30s,5m; the last repeats. "
             "Stored with the group.",
-            show_default=False,
         ),
     ] = None,
     handler_timeout: Annotated[
@@ -170,7 +161,6 @@ def sub(
             metavar="DURATION|unlimited",
             help="With --group: how long a job may run before its attempt fails and its command is killed. "
             "Stored with the group.",
-            show_default=False,
         ),
     ] = None,
     reject_status: Annotated[
@@ -181,7 +171,6 @@ def sub(
             min=1,
             max=255,
             help="With --exec: the exit status that makes an event a dead letter without further attempts.",
-            show_default=False,
         ),
     ] = None,
     postpone_status: Annotated[
@@ -192,7 +181,6 @@ def sub(
             min=1,
             max=255,
             help="With --exec: the exit status that has an event redelivered without using up an attempt.",
-            show_default=False,
         ),
     ] = None,
     postpone_after: Annotated[
@@ -201,7 +189,6 @@ def sub(
             "--postpone-after",
             metavar="DURATION",
             help="With --postpone-status: the delay before the event is redelivered. \\[default: 10s]",
-            show_default=False,
         ),
     ] = None,
     http: HttpOption = None,

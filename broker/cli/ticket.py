@@ -24,9 +24,7 @@ LABELS: Final = {"addrs": "address", "hosts": "host name", "relays": "relay"}
 
 @app.command()
 def show(
-    ticket: Annotated[
-        str, typer.Argument(metavar="TICKET", help="A ticket, or @FILE to read it from a file.", show_default=False)
-    ],
+    ticket: Annotated[str, typer.Argument(metavar="TICKET", help="A ticket, or @FILE to read it from a file.")],
     secret: Annotated[bool, typer.Option("--secret", help="Also print the ticket's secret, if it has one.")] = False,
     json: Json = False,
 ) -> None:
@@ -47,16 +45,12 @@ def show(
 
 @app.command()
 def new(
-    node_id: Annotated[
-        str, typer.Argument(metavar="NODE_ID", help="The NodeId of a hub or listening spoke.", show_default=False)
-    ],
+    node_id: Annotated[str, typer.Argument(metavar="NODE_ID", help="The NodeId of a hub or listening spoke.")],
     addr: Annotated[
-        list[str] | None,
-        typer.Option("--addr", metavar="HOST:PORT", help="Its address or host name. Repeatable.", show_default=False),
+        list[str] | None, typer.Option("--addr", metavar="HOST:PORT", help="Its address or host name. Repeatable.")
     ] = None,
     relay: Annotated[
-        list[str] | None,
-        typer.Option("--relay", metavar="URL", help="A relay that it uses. Repeatable.", show_default=False),
+        list[str] | None, typer.Option("--relay", metavar="URL", help="A relay that it uses. Repeatable.")
     ] = None,
     json: Json = False,
 ) -> None:
