@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import signal
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -22,10 +21,11 @@ from broker.cli.demo_view import View, make_view
 from broker.cli.logs import start_logging
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
 from broker.cli.output import LineWriter
-from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
+from broker.cli.running import exit_status, run, stop_signal, wait_for_either
 from broker.config import HubConfig
 from broker.errors import BindError, CallError
 from broker.lab.host import READINGS, cpu_usage, load
+from broker.runtime.tasks import cancel_and_wait, in_background
 
 if TYPE_CHECKING:
     from broker import Hub, Spoke
@@ -80,12 +80,12 @@ async def _demo(count: int, seconds: float | None, http: str | None, json: bool)
         for number in range(1, count + 1):
             await stack.enter_async_context(_host(f"host-{number}", hub.ticket))
         viewer = await stack.enter_async_context(connect(hub.ticket, name="viewer"))
-        viewing = asyncio.create_task(_run_viewer(hub, viewer, view))
-        stack.push_async_callback(_cancel_and_wait, viewing)
+        viewing = await stack.enter_async_context(in_background(_run_viewer(hub, viewer, view)))
         stopped = await wait_for_either(viewing, stop, seconds)
-        await _cancel_and_wait(viewing)  # nothing is shown after the summary
+        with contextlib.suppress(asyncio.CancelledError):  # a second signal does not prevent the summary
+            await cancel_and_wait(viewing)  # nothing is shown after it
         await view.end()
-    return INTERRUPTED if stopped is signal.SIGINT else 0
+    return exit_status(stopped)
 
 
 @asynccontextmanager
@@ -119,7 +119,7 @@ async def _host(name: str, ticket: str) -> AsyncIterator[None]:
         yield
     finally:
         await spoke.close()
-        await _cancel_and_wait(serving, publishing)
+        await cancel_and_wait(serving, publishing)
 
 
 async def _publish_load(spoke: Spoke, topic: str) -> None:
@@ -157,10 +157,3 @@ async def _call_in_turn(viewer: Spoke, view: View) -> None:
         await view.on_call(operation, time.perf_counter() - began, output)
         turn += 1
         await asyncio.sleep(INTERVAL / 2)
-
-
-async def _cancel_and_wait(*tasks: asyncio.Task[Any]) -> None:
-    for task in tasks:
-        task.cancel()
-    with contextlib.suppress(asyncio.CancelledError):
-        await asyncio.gather(*tasks, return_exceptions=True)

@@ -25,6 +25,7 @@ import orjson
 
 from broker.errors import ExecutionFailed, UsageError
 from broker.protocol.values import loads
+from broker.runtime.tasks import cancel_and_wait
 
 if TYPE_CHECKING:
     from broker import Spoke
@@ -205,9 +206,7 @@ async def _kill(process: Process, *helpers: asyncio.Task[Any]) -> None:
     """Kill a process group and drain its pipes, because asyncio reports a process's exit only once they are closed."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
-    for helper in helpers:
-        helper.cancel()
-    await asyncio.gather(*helpers, return_exceptions=True)
+    await cancel_and_wait(*helpers)
     with contextlib.suppress(TimeoutError):  # a child in another process group may hold a pipe open indefinitely
         async with asyncio.timeout(KILL_SECONDS):
             for stream in (process.stdout, process.stderr):

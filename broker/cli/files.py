@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -13,7 +12,7 @@ from broker.cli.ndjson import ProgressBar
 from broker.cli.options import ClientOptions, TicketArgument, client_command
 from broker.cli.output import LineWriter
 from broker.cli.pub_receipts import MaxOffline, ReceiptWait, print_receipts
-from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
+from broker.cli.running import INTERRUPTED, run, until_stopped
 from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_topic
@@ -97,13 +96,7 @@ def receive(
 
     async def main() -> int:
         async with common.connect(ticket, "broker receive") as spoke, optional_spoke_http(address, spoke):
-            with stop_signal() as stop:
-                work = asyncio.create_task(receive_files(spoke))
-                try:
-                    interrupted = await wait_for_either(work, stop)
-                finally:
-                    work.cancel()
-                    await asyncio.wait([work])
+            interrupted = await until_stopped(receive_files(spoke))
         return INTERRUPTED if interrupted and not follow else 0
 
     async def receive_files(spoke: Spoke) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import shlex
-import signal
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -17,7 +16,7 @@ from broker.cli.hangup import reloading
 from broker.cli.image import ImageDefaults
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
 from broker.cli.output import LineWriter, join_lines, labelled, note
-from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
+from broker.cli.running import exit_status, run, stop_signal, wait_for_either
 from broker.cli.settings import Settings
 from broker.config import ENVIRONMENT_PREFIX, HubConfig
 from broker.errors import ConfigError, ExecutionFailed
@@ -184,8 +183,7 @@ async def _serve(config: HubConfig, settings: Settings[HubConfig], json: bool) -
                         await _drain(hub, config.drain_timeout)
             finally:
                 serving.cancel()
-    # Status 130 reports an interrupt. SIGTERM is a supervisor's request for an orderly shutdown, which is a success.
-    return INTERRUPTED if stopped is signal.SIGINT else 0
+    return exit_status(stopped)
 
 
 def _reload(hub: Hub, settings: Settings[HubConfig]) -> None:

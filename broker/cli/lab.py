@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Coroutine
 from typing import Annotated, Any
 
@@ -13,7 +12,7 @@ from broker.cli.lab_chaos import DIRECTORY, Directory, columns
 from broker.cli.logs import start_logging
 from broker.cli.options import Json, TicketArgument
 from broker.cli.output import LineWriter, note, table
-from broker.cli.running import run, stop_signal, wait_for_either
+from broker.cli.running import run, until_stopped
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import UsageError
 
@@ -39,17 +38,11 @@ def misfit(ticket: TicketArgument, kind: Annotated[str, typer.Argument(metavar="
     if kind not in KINDS:
         raise UsageError(f"unknown kind {kind!r}; use one of {', '.join(KINDS)}")
     start_logging("warning", "text")
-    return run(_until_stopped(misbehave(read_ticket(ticket), kind)))
+    return run(_run_misfit(misbehave(read_ticket(ticket), kind)))
 
 
-async def _until_stopped(work: Coroutine[Any, Any, None]) -> int:
-    with stop_signal() as stop:
-        working = asyncio.create_task(work)
-        try:
-            await wait_for_either(working, stop)
-        finally:
-            working.cancel()
-            await asyncio.gather(working, return_exceptions=True)
+async def _run_misfit(work: Coroutine[Any, Any, None]) -> int:
+    await until_stopped(work)
     return 0
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import signal
 import sys
 import tempfile
 import threading
@@ -32,7 +31,7 @@ from broker.cli.options import (
     TicketArgument,
 )
 from broker.cli.output import LineWriter, dumps, note, table
-from broker.cli.running import INTERRUPTED, in_thread, run, stop_signal, wait_for_either
+from broker.cli.running import exit_status, in_thread, run, stop_signal, wait_for_either
 from broker.discovery.ticket_file import read_ticket
 
 if TYPE_CHECKING:
@@ -184,7 +183,7 @@ async def _run_probe(
                 await calling
         finally:
             await spoke.close()
-    return INTERRUPTED if stop.done() and stop.result() is signal.SIGINT else 0
+    return exit_status(stop.result() if stop.done() else None)
 
 
 def _write_row(row: dict[str, Any]) -> None:
@@ -206,7 +205,7 @@ def router(
 
 async def _wait_for_stop() -> int:
     with stop_signal() as stop:
-        return INTERRUPTED if await stop is signal.SIGINT else 0
+        return exit_status(await stop)
 
 
 def certificate(

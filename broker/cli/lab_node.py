@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import faulthandler
 import signal
 import socket
@@ -25,7 +24,8 @@ from broker.cli.options import (
     TicketArgument,
 )
 from broker.cli.output import LineWriter, note
-from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
+from broker.cli.running import exit_status, run, stop_signal, wait_for_either
+from broker.runtime.tasks import in_background
 
 if TYPE_CHECKING:
     from prometheus_client.registry import Collector
@@ -111,12 +111,8 @@ def observer(
     events, progress = spoke.subscribe(*topics), Progress(name or "observer")
 
     async def read() -> None:
-        async with events:
-            logger = asyncio.create_task(log_incomplete(events))
-            try:
-                await progress.read(events)
-            finally:
-                logger.cancel()
+        async with events, in_background(log_incomplete(events)):
+            await progress.read(events)
 
     return run(_LabSpoke(spoke, ticket, http, json, (VerdictCollector(events), progress)).serve(read))
 
@@ -150,13 +146,9 @@ class _LabSpoke:
                 )
                 address = await stack.enter_async_context(server)
             stack.push_async_callback(self.spoke.close)
-            working = asyncio.create_task(self._work(work, waiting, address))
-            try:
+            async with in_background(self._work(work, waiting, address)) as working:
                 stopped = await wait_for_either(working, stop)
-            finally:
-                working.cancel()
-                await asyncio.gather(working, return_exceptions=True)
-        return INTERRUPTED if stopped is signal.SIGINT else 0
+        return exit_status(stopped)
 
     async def _work(self, work: Callable[[], Awaitable[Any]], waiting: list[str], http: str | None) -> None:
         from broker.lab.node import wait_for_ticket

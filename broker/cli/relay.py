@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import signal
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -15,7 +14,7 @@ from broker.cli.hangup import reloading
 from broker.cli.image import ImageDefaults
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
 from broker.cli.output import LineWriter, join_lines, labelled, note
-from broker.cli.running import INTERRUPTED, run, stop_signal
+from broker.cli.running import exit_status, run, stop_signal
 from broker.cli.settings import Settings
 from broker.errors import ConfigError
 from broker.runtime.container import no_health_endpoint
@@ -131,7 +130,7 @@ async def _serve(config: RelayConfig, settings: Settings[RelayConfig], json: boo
                 with no_health_endpoint():  # has no effect if the relay has an HTTP server
                     stopped = await stop
             _announce_stop(server)
-    return INTERRUPTED if stopped is signal.SIGINT else 0
+    return exit_status(stopped)
 
 
 def _reload(server: RelayServer, settings: Settings[RelayConfig]) -> None:

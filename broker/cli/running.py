@@ -15,8 +15,9 @@ from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from broker.runtime.signals import Stopped, install_handlers, listening
+from broker.runtime.tasks import in_background
 
-__all__ = ["INTERRUPTED", "in_thread", "run", "stop_signal", "wait_for_either"]
+__all__ = ["INTERRUPTED", "exit_status", "in_thread", "run", "stop_signal", "until_stopped", "wait_for_either"]
 
 T = TypeVar("T")
 
@@ -74,6 +75,18 @@ async def wait_for_either(
     if work.done():
         work.result()
     return stop.result() if stop.done() else None
+
+
+async def until_stopped(work: Coroutine[Any, Any, Any]) -> signal.Signals | None:
+    """Run ``work`` until it ends, or cancel it when a signal arrives. Return the signal, if there was one."""
+    with stop_signal() as stop:
+        async with in_background(work) as working:
+            return await wait_for_either(working, stop)
+
+
+def exit_status(stopped: signal.Signals | None) -> int:
+    """Return the exit status of a server. SIGTERM is a supervisor's request for an orderly shutdown, so a success."""
+    return INTERRUPTED if stopped is signal.SIGINT else 0
 
 
 async def in_thread(work: Callable[[], T], stop: threading.Event) -> T:

@@ -47,6 +47,7 @@ from broker.protocol.address import bind_addresses
 from broker.protocol.url import is_url
 from broker.runtime.binding import join_flags
 from broker.runtime.signals import stop_on_hangup
+from broker.runtime.tasks import cancel_and_wait
 
 if TYPE_CHECKING:
     from broker import Spoke
@@ -328,9 +329,7 @@ class _Server:
                 log.exception("the application's lifespan failed")
                 return 1
             finally:
-                for task in announcing:
-                    task.cancel()
-                await asyncio.gather(*announcing, return_exceptions=True)
+                await cancel_and_wait(*announcing)
         stopped = stop.result() if stop.done() else None
         if self.service.was_interrupted or stopped is signal.SIGINT:
             return INTERRUPTED

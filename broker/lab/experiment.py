@@ -32,6 +32,7 @@ from broker.lab.quantity import BYTES
 from broker.lab.sites import add_routers
 from broker.lab.wan import HUB, PUBLISHER, Firewall, address, check_requirements, spoke_hosts
 from broker.runtime.memory import memory_limit
+from broker.runtime.tasks import in_background
 
 __all__ = ["ExperimentError", "OnProgress", "prepare", "run_carrier"]
 
@@ -167,8 +168,7 @@ class _Run:
         cpu = CpuWatch({kind: [one.pid for one in processes] for kind, processes in self._processes().items()})
         started_at = time.monotonic()
         deadline = started_at + plan.duration + plan.wait
-        publishing = asyncio.create_task(self._publish())
-        try:
+        async with in_background(self._publish()) as publishing:
             await self._follow(publishing, cpu, started_at + plan.duration, deadline)
             seconds = time.monotonic() - started_at
             traffic = {host: meter(host) for host in self._hosts}
@@ -176,9 +176,6 @@ class _Run:
             carriers = await self._ask(lambda fleet: fleet.carriers(TOPIC))
             acknowledged = publishing.done() and publishing.result()
             records = await self._collect()
-        finally:
-            publishing.cancel()
-            await asyncio.gather(publishing, return_exceptions=True)
         numbers = range(1, 1 + plan.events)  # the warm-up event was number 0
         return Result(
             carrier=self._carrier,

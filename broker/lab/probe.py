@@ -10,10 +10,11 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
 from broker.errors import CallError, ConnectionLost
+from broker.runtime.tasks import in_background
 from broker.spoke.options import SpokeOptions
 from broker.spoke.spoke import Spoke
 
@@ -55,23 +56,17 @@ class PathProbe:
         the context ends. Raises like ``Spoke.wait_connected``."""
         self._began = time.monotonic()
         self._spoke.start(ticket)
-        watching = asyncio.create_task(self._watch_path())
-        try:
+        async with in_background(self._watch_path()):
             await self._spoke.wait_connected(timeout)
             await self._spoke.call("hub.topics", timeout=timeout)
             self._emit({"event": "answer", "ms": self._elapsed_ms()})
             yield
-        finally:
-            watching.cancel()
-            await asyncio.gather(watching, return_exceptions=True)
 
     async def wait_direct(self, timeout: float) -> None:
         """Wait until the connection to the hub is direct rather than relayed, or until ``timeout`` seconds
         have passed."""
-        try:
+        with suppress(TimeoutError):
             await asyncio.wait_for(self._direct.wait(), timeout)
-        except TimeoutError:
-            return
 
     async def call_at_full_speed(self, seconds: float, inflight: int) -> None:
         """Make calls for ``seconds``, with ``inflight`` of them at a time, and then emit their statistics."""

@@ -17,6 +17,8 @@ from redis.asyncio import ConnectionPool
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 from redis.exceptions import ConnectionError as RedisConnectionError
 
+from broker.runtime.tasks import cancel_and_wait
+
 __all__ = ["Sentinels"]
 
 POLL_INTERVAL: Final = 0.25
@@ -102,9 +104,7 @@ class Sentinels:
         tasks = [*self._questions.values(), *filter(None, [self._polling])]
         self._primary = self._polling = None
         self._questions = {}
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
         with contextlib.suppress(TimeoutError):  # TLS needs a round trip to close, and the event loop may end next
             async with asyncio.timeout(ANSWER_TIMEOUT):
                 await asyncio.gather(*(one.disconnect() for one in self._connections), return_exceptions=True)

@@ -38,6 +38,7 @@ from broker.relay.keys import RelayKeys
 from broker.relay.refusals import RefusalLog
 from broker.runtime.files import FileWatcher
 from broker.runtime.loop import run_network
+from broker.runtime.tasks import in_background
 from broker.version import VERSION
 
 __all__ = ["RELAY_PREFIX", "RelayCollector", "RelayConfig", "RelayServer", "check_files"]
@@ -206,10 +207,8 @@ class RelayServer:
         registry.register(RelayCollector(self._relay, lambda: self._certificate.expiry))
         registry.register(self._reloader)
         ProcessCollector(registry=registry)
-        watching = asyncio.create_task(self._reload_changed_files(), name="broker-relay-files")
-        self._stack.push_async_callback(_cancel_and_wait, watching)
-        logging_refusals = asyncio.create_task(self._log_refusals(), name="broker-relay-refusals")
-        self._stack.push_async_callback(_cancel_and_wait, logging_refusals)
+        await self._stack.enter_async_context(in_background(self._reload_changed_files(), "broker-relay-files"))
+        await self._stack.enter_async_context(in_background(self._log_refusals(), "broker-relay-refusals"))
         if config.http:
             self.http_address = await self._stack.enter_async_context(
                 serve_http(config.http, registry=registry, not_ready=self._not_ready_reason, status=self._status_page)
@@ -403,8 +402,3 @@ class RelayCollector(Collector):
             for direction in ("in", "out"):
                 family.add_metric((direction,), counters[f"{name}_{direction}"])
             yield family
-
-
-async def _cancel_and_wait(task: asyncio.Task[None]) -> None:
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)
