@@ -183,7 +183,7 @@ def _parameter_row(parameter: Any, variable_prefix: str | None) -> list[str]:
     if parameter.param_type_name == "argument":
         return [_code(_argument_name(parameter)), _prose(text), default, _code(variable) if variable else ""]
     flags = [*parameter.opts, *parameter.secondary_opts]
-    if isinstance(variable, list):  # a renamed option: see CommandWithOldFlags
+    if isinstance(variable, list):  # a renamed option: see ConvertingCommand
         flags, variable = flags[:1], variable[0]
     if not variable and variable_prefix and parameter.allow_from_autoenv:
         variable = f"{variable_prefix}_{parameter.name.upper()}"

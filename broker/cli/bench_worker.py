@@ -11,27 +11,142 @@ import sys
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import orjson
 
+from broker import Spoke, connect, run
+from broker import _gossip_ext as ext
 from broker.cli.logs import start_logging
 from broker.cli.output import dumps, read_chunks
-from broker.errors import BrokerError
-
-if TYPE_CHECKING:
-    from broker.spoke.options import SpokeOptions
-    from broker.spoke.topics.subscription import Subscription
+from broker.discovery.connector import Connector
+from broker.discovery.relays import plan_endpoint, read_authorities
+from broker.errors import BrokerError, ConnectionLost, Unreachable
+from broker.protocol.codec import decode, encode
+from broker.protocol.ticket import Ticket
+from broker.runtime.clock import SystemClock
+from broker.runtime.ffi import attach
+from broker.spoke import Subscription
+from broker.spoke.options import SpokeOptions
 
 __all__: list[str] = []
 
 SAMPLE_EVERY = 16
 """The sampling interval of ``broker bench``: a subscriber records the latency of one event in this many."""
-POLL_SECONDS = 0.005
 VERDICT_TIMEOUT = 1.0
 """Seconds that a benchmark subscriber waits after the last event for its subscription to report whether any
 were lost."""
 MAX_CONCURRENT_CONNECTS = 50
+
+CONNECT_SECONDS = 20.0
+POLL_SECONDS = 0.005
+
+
+class NativeReader:
+    """A minimal benchmark subscriber that counts events in Rust without decoding them, on an endpoint and connection of
+    its own. It implements ``broker.runtime.ffi.Handler``.
+
+    It registers and subscribes like any spoke. After that the extension counts its frames without passing them to
+    Python, so ``broker bench --native`` measures the hub and not the subscriber.
+    """
+
+    def __init__(self, endpoint: ext.Endpoint, topic: str, expected: int, quiet: float) -> None:
+        self._endpoint, self._topic, self._expected, self._quiet = endpoint, topic, expected, quiet
+        self._conn: int | None = None
+        self.subscribed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.connector = Connector(endpoint, endpoint, SystemClock(), self._on_dial_failed)
+
+    def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
+        if self.connector.on_opened(conn, token) is None:
+            return
+        self._conn = conn
+        registration = {"operations": [], "protocol": 1, "name": "bench counts", "capabilities": ["topic.ack"]}
+        # The hub answers this call only after it has processed the subscription.
+        call = {"requestId": "ready", "operationId": "hub.topics", "input": None}
+        hello = [
+            encode("hub.register", registration),
+            encode("__subscribe", {"topics": [self._topic], "patience": self._quiet}),
+            encode("call.requested", call),
+        ]
+        self._endpoint.send(conn, hello)
+
+    def frames(self, conn: int, frames: list[bytes]) -> None:
+        for frame in frames:
+            message = decode(frame)
+            if message.type in ("call.responded", "call.error") and not self.subscribed.done():
+                self.subscribed.set_result(None)
+
+    def closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
+        if conn != self._conn:
+            return
+        self._conn = None
+        self._fail(ConnectionLost(f"the hub closed the connection: {reason}", close_code=code, reason=reason))
+
+    def drained(self, conn: int) -> None:
+        """Ignore the notification that the send queue has capacity again, because this subscriber never
+        waits to send."""
+
+    def dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
+        self.connector.on_dial_failed(token, kind, code, message)
+
+    def _on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
+        self._fail(Unreachable(f"the hub did not answer: {message}"))
+
+    def datagram(self, conn: int, payload: bytes) -> None:
+        """Ignore a datagram; the benchmark sends none."""
+
+    def batch_done(self, size: int) -> None:
+        """Ignore the notification that a batch of network input has been handled, because this subscriber buffers
+        nothing."""
+
+    def _fail(self, error: Exception) -> None:
+        if not self.subscribed.done():
+            self.subscribed.set_exception(error)
+
+    async def count(self) -> dict[str, Any]:
+        """Count the incoming events until all have arrived or none has for a while, and return the benchmark's result
+        for this subscriber.
+
+        This polls the connection's frame counter. The few other frames that the hub sends (``topic.head``) are counted
+        too, so the count is capped at the expected number.
+        """
+        assert self._conn is not None
+        self._endpoint.count_only(self._conn)
+        before = self._frames()
+        received, ended = 0, time.perf_counter()
+        while received < self._expected and time.perf_counter() - ended < self._quiet * (1 if received else 10):
+            await asyncio.sleep(POLL_SECONDS)
+            if (now := self._frames() - before) > received:
+                received, ended = now, time.perf_counter()
+        return {"received": min(received, self._expected), "ended": ended, "latencies": [], "verdict": None}
+
+    def _frames(self) -> int:
+        stats = self._endpoint.stats(self._conn) if self._conn is not None else None
+        return stats.frames_received if stats is not None else 0
+
+
+@asynccontextmanager
+async def _native_subscriber(job: dict[str, Any]) -> AsyncIterator[NativeReader]:
+    """Connect a benchmark subscriber that counts events in Rust, with an endpoint of its own, and yield it once it is
+    subscribed."""
+    hub, options = Ticket.decode(job["ticket"]), _options(job)
+    address, relays = plan_endpoint(hub, options.relays)
+    endpoint = ext.Endpoint.bind(
+        ext.generate_secret(), bind=address, relay_urls=relays, relay_ca=read_authorities(options.relay_ca)
+    )
+    try:
+        reader = NativeReader(endpoint, job["topic"], job["events"], job["quiet"])
+        detach = attach(endpoint, reader)
+        reader.connector.dial(1, hub)
+        try:
+            async with asyncio.timeout(CONNECT_SECONDS):
+                await reader.subscribed
+            yield reader
+        finally:
+            reader.connector.close()
+            detach()
+    finally:
+        endpoint.close(0.1)
 
 
 async def main() -> None:
@@ -59,8 +174,6 @@ def _write_line(value: dict[str, Any]) -> None:
 
 
 def _options(job: dict[str, Any]) -> SpokeOptions:
-    from broker.spoke.options import SpokeOptions
-
     counts = job.get("native", False)
     return SpokeOptions(
         relays=tuple(job["relays"]), relay_ca=job["relay_ca"], counts_gossip=counts, direct=job.get("direct")
@@ -68,8 +181,6 @@ def _options(job: dict[str, Any]) -> SpokeOptions:
 
 
 async def _answer(job: dict[str, Any]) -> None:
-    from broker import Spoke
-
     spoke = Spoke("bench answers", options=_options(job))
 
     async def echo(input: Any, _call: Any) -> Any:
@@ -136,8 +247,6 @@ class _CountingSubscriber:
 
 @asynccontextmanager
 async def _python_subscriber(job: dict[str, Any]) -> AsyncIterator[_CountingSubscriber]:
-    from broker import connect
-
     async with (
         connect(job["ticket"], name="bench subscribes", options=_options(job)) as spoke,
         spoke.subscribe(job["topic"], max_block=job["quiet"], carrier=job["carrier"]) as events,
@@ -146,17 +255,7 @@ async def _python_subscriber(job: dict[str, Any]) -> AsyncIterator[_CountingSubs
         yield _CountingSubscriber(events, job)
 
 
-@asynccontextmanager
-async def _native_subscriber(job: dict[str, Any]) -> AsyncIterator[Any]:
-    from broker.cli.bench_native import native_reader
-
-    async with native_reader(job["ticket"], _options(job), job["topic"], job["events"], job["quiet"]) as reader:
-        yield reader
-
-
 if __name__ == "__main__":
-    from broker.runtime.loop import run
-
     start_logging("warning", "text")
     try:
         run(main())

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 import typer
 from rich.text import Text
 
-from broker.cli.headers import HeaderOption, parse_headers
 from broker.cli.options import (
     ClientOptions,
+    HeaderOption,
     TicketArgument,
     client_command,
+    parse_headers,
     read_json,
 )
 from broker.cli.output import LineWriter, table

@@ -12,7 +12,7 @@ from broker.cli.image import data_default
 from broker.cli.logs import start_logging
 from broker.cli.options import Json
 from broker.cli.output import dumps, table
-from broker.cli.variables import warn_of_mistyped_variables
+from broker.cli.settings import warn_of_mistyped_variables
 from broker.config import ENVIRONMENT_PREFIX, HubConfig, KeyDescription, Table, describe_keys
 from broker.config.loading import describe_old_keys, load_with_defaults
 from broker.discovery.relays import read_authorities

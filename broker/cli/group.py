@@ -8,13 +8,14 @@ import typer
 
 from broker.admin import Admin, change_group, encode_when
 from broker.cli.options import (
+    PAST,
     ClientOptions,
     TicketArgument,
     client_command,
+    parse_past,
 )
 from broker.cli.output import LineWriter
 from broker.cli.running import run
-from broker.cli.times import PAST, parse_past
 from broker.errors import BrokerError, OperationNotFound, UsageError, ValidationFailed
 from broker.protocol.text import format_count
 

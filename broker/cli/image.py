@@ -12,7 +12,7 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from broker.cli.conversions import ConvertingCommand
+from broker.cli.parsing import ConvertingCommand
 from broker.errors import ConfigError
 from broker.runtime.container import is_main_process, no_health_endpoint, on_host_network
 

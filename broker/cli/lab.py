@@ -1,33 +1,250 @@
-"""The ``broker lab`` commands, which run the testbed. The implementation is in ``broker.lab``."""
+"""The ``broker lab`` commands, which run a testbed and its spokes, and inject faults into it.
+
+lab_run.py has ``broker lab run``, and lab_nat.py ``broker lab nat``. The implementation is in ``broker.lab``.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
-from typing import Annotated, Any
+import asyncio
+import faulthandler
+import math
+import signal
+import socket
+import tempfile
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
+from functools import partial
+from operator import itemgetter
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from broker.cli import lab_chaos, lab_nat, lab_node, lab_run
-from broker.cli.lab_chaos import DIRECTORY, Directory, columns
+from broker import keys
+from broker.cli import lab_nat, lab_run
 from broker.cli.logs import start_logging
-from broker.cli.options import Json, TicketArgument
+from broker.cli.options import (
+    Json,
+    KeyFile,
+    LogFormatOption,
+    LogLevelOption,
+    RelayCaOption,
+    SpokeName,
+    TicketArgument,
+)
 from broker.cli.output import LineWriter, note, table
-from broker.cli.running import run, until_stopped
+from broker.cli.running import exit_status, in_thread, run, stop_signal, until_stopped, wait_for_either
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import UsageError
+from broker.runtime.tasks import in_background
+
+if TYPE_CHECKING:
+    from prometheus_client.registry import Collector
+
+    from broker import Spoke
+    from broker.lab.chaos import ScenarioResult
+    from broker.lab.process_lab import ProcessLab
+    from broker.lab.rounds import Results, Rounds
+    from broker.lab.scenario import Scenario
 
 __all__ = ["app"]
 
 app = typer.Typer(name="lab", help="Run a local testbed with generated load and injected faults.", no_args_is_help=True)
 
-# Experiments: lab_run.py.
+
+STDERR = 2
+
+Http = Annotated[str | None, typer.Option("--http", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz.")]
+
+IDLE_POLL_INTERVAL = 1.0
+"""Seconds that ``broker lab havoc`` waits before it checks again whether its hub has the most spokes. It injects faults
+only into the hub that does."""
+MAX_IDLE_POLLS = 60
+"""The number of times in a row that ``broker lab havoc --rounds`` finds that the other hub's container should be
+running a scenario and is not, before it gives up."""
+MAX_JOIN_POLLS = 30
+"""The number of times that ``broker lab havoc``, before it ends, checks whether the other hub's container has
+started."""
+try:
+    DIRECTORY = Path(tempfile.gettempdir()) / "broker-lab"
+except FileNotFoundError:  # a read-only root file system must not stop the commands that need no lab directory
+    DIRECTORY = Path("/tmp/broker-lab")
+
+Directory = Annotated[
+    Path,
+    typer.Option("--dir", envvar="BROKER_LAB_DIR", metavar="DIR", help="Directory for the lab's state and logs."),
+]
+ScenarioNames = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--scenario",
+        envvar="BROKER_LAB_SCENARIOS",
+        metavar="NAME",
+        help="Scenario to run; repeatable. \\[default: all]",
+    ),
+]
+ScenarioFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--scenario-file",
+        metavar="F",
+        help="TOML file of your own scenarios, which run instead of the built-in ones unless --scenario names those.",
+    ),
+]
+Strict = Annotated[
+    bool,
+    typer.Option(
+        "--strict", envvar="BROKER_LAB_STRICT", help="Fail on warnings about your own scenarios and services."
+    ),
+]
+Seed = Annotated[int, typer.Option("--seed", metavar="N", help="Random seed that selects the affected spokes.")]
+
+
+# Experiments.
 
 app.command()(lab_run.run)
 
-# The spokes of a testbed: lab_node.py.
 
-app.command()(lab_node.node)
-app.command()(lab_node.observer)
+# The spokes of a testbed.
+
+
+@app.command()
+def node(
+    ticket: TicketArgument,
+    name: SpokeName = None,
+    rate: Annotated[float, typer.Option("--rate", metavar="N", min=0, help="Events per second.")] = 1.0,
+    size: Annotated[int, typer.Option("--size", metavar="BYTES", min=0, max=900_000, help="Padding per event.")] = 0,
+    calls: Annotated[float, typer.Option("--calls", metavar="N", min=0, help="Calls per second, to any node.")] = 1.0,
+    topic: Annotated[
+        list[str] | None,
+        typer.Option("--topic", metavar="TOPIC", help="Publish here instead of on lab.NAME.load. Repeatable."),
+    ] = None,
+    subscribe: Annotated[
+        list[str] | None, typer.Option("--subscribe", metavar="PATTERN", help="Read these topics. Repeatable.")
+    ] = None,
+    consume: Annotated[
+        list[str] | None,
+        typer.Option("--consume", metavar="PATTERN", help="Read these in the consumer group `workers`. Repeatable."),
+    ] = None,
+    http: Http = None,
+    key: KeyFile = None,
+    relay_ca: RelayCaOption = None,
+    json: Json = False,
+    log_level: LogLevelOption = None,
+    log_format: LogFormatOption = None,
+) -> int:
+    """Run a testbed node: a spoke that offers this host's statistics and generates events and calls.
+
+    If the ticket file does not exist yet, the node waits for it.
+    """
+    from broker.lab.node import Workload, generate_load, make_node
+    from broker.lab.observer import Progress
+    from broker.protocol.topics.patterns import check_pattern, check_topic
+
+    start_logging(log_level or "info", log_format or "text")
+    load = Workload(
+        events=rate,
+        bytes=size,
+        calls=calls,
+        topics=tuple(topic or ()),
+        subscribe=tuple(subscribe or ()),
+        consume=tuple(consume or ()),
+    )
+    for one in load.topics:
+        check_topic(one)
+    for one in (*load.subscribe, *load.consume):
+        check_pattern(one)
+    secret = keys.load(key) if key is not None else None
+    name = name or socket.gethostname()
+    spoke, progress = make_node(name, secret, relay_ca=relay_ca), Progress(name, events=rate, calls=calls)
+    return run(_LabSpoke(spoke, ticket, http, json, (progress,)).serve(lambda: generate_load(spoke, load, progress)))
+
+
+@app.command()
+def observer(
+    ticket: TicketArgument,
+    topics: Annotated[list[str], typer.Argument(metavar="TOPIC...", help="Topics or patterns to subscribe to.")],
+    name: SpokeName = None,
+    http: Http = None,
+    relay_ca: RelayCaOption = None,
+    json: Json = False,
+    log_level: LogLevelOption = None,
+    log_format: LogFormatOption = None,
+    key: KeyFile = None,
+) -> int:
+    """Subscribe to topics and expose metrics on whether their events arrived: complete, repaired or lost."""
+    from broker import Spoke, SpokeOptions
+    from broker.lab.observer import Progress, VerdictCollector, log_incomplete
+
+    start_logging(log_level or "info", log_format or "text")
+    secret = keys.load(key) if key is not None else None
+    spoke = Spoke(name or "observer", secret=secret, options=SpokeOptions(relay_ca=relay_ca))
+    events, progress = spoke.subscribe(*topics), Progress(name or "observer")
+
+    async def read() -> None:
+        async with events, in_background(log_incomplete(events)):
+            await progress.read(events)
+
+    return run(_LabSpoke(spoke, ticket, http, json, (VerdictCollector(events), progress)).serve(read))
+
+
+@dataclass(frozen=True, slots=True)
+class _LabSpoke:
+    """Runs a testbed node or observer, with its optional HTTP port, until a signal stops it. SIGUSR1 prints the stack
+    of each thread."""
+
+    spoke: Spoke
+    ticket: str
+    http: str | None
+    json: bool
+    collectors: tuple[Collector, ...] = ()
+
+    async def serve(self, work: Callable[[], Awaitable[Any]]) -> int:
+        from broker.cli.spoke_http import spoke_http
+
+        waiting: list[str] = []
+        async with AsyncExitStack() as stack:
+            stop = stack.enter_context(stop_signal())
+            faulthandler.register(signal.SIGUSR1, file=STDERR)  # it works even while the event loop is blocked
+            stack.callback(faulthandler.unregister, signal.SIGUSR1)
+            address = None
+            if self.http:
+                server = spoke_http(
+                    self.http,
+                    self.spoke,
+                    not_ready_reason=lambda: waiting[-1] if waiting else None,
+                    collectors=self.collectors,
+                )
+                address = await stack.enter_async_context(server)
+            stack.push_async_callback(self.spoke.close)
+            async with in_background(self._work(work, waiting, address)) as working:
+                stopped = await wait_for_either(working, stop)
+        return exit_status(stopped)
+
+    async def _work(self, work: Callable[[], Awaitable[Any]], waiting: list[str], http: str | None) -> None:
+        from broker.lab.node import wait_for_ticket
+
+        writer = LineWriter()
+
+        async def wait(reason: str) -> None:
+            if not waiting:
+                note(reason)
+                if self.json:
+                    await writer.json({"event": "waiting", "reason": reason, "http": http})
+            waiting[:] = [reason]
+
+        await wait_for_ticket(self.ticket, wait)
+        self.spoke.start(self.ticket)
+        waiting.clear()
+        await self.spoke.wait_connected()
+        if self.json:
+            row = {"event": "ready", "node_id": self.spoke.node_id, "hub": self.spoke.hub_node_id, "http": http}
+            await writer.json(row)
+        else:
+            note(f"connected to the hub {self.spoke.hub_node_id}")
+        await work()
 
 
 @app.command(hidden=True)
@@ -46,17 +263,270 @@ async def _run_misfit(work: Coroutine[Any, Any, None]) -> int:
     return 0
 
 
-# Fault injection: lab_chaos.py.
+# Fault injection.
 
-app.command()(lab_chaos.chaos)
-app.command()(lab_chaos.havoc)
-app.command()(lab_chaos.supervise)
 
-# NAT traversal: lab_nat.py.
+@app.command()
+def chaos(
+    scenario: ScenarioNames = None,
+    scenario_file: ScenarioFile = None,
+    strict: Strict = False,
+    seed: Seed = 1,
+    listing: Annotated[bool, typer.Option("--list", help="List the scenarios without running them.")] = False,
+    directory: Directory = DIRECTORY,
+    json: Json = False,
+) -> int:
+    """Inject faults into a lab, and check that it recovers.
+
+    If no lab is running, this starts a temporary one with 2 hubs and 6 spokes, and another for the NAT scenarios.
+    """
+    from broker.lab.process_lab import STATE_FILE
+
+    chosen = _select_scenarios(scenario, scenario_file, strict=strict)
+    if listing:
+        return run(_list_scenarios(chosen, json))
+    if (directory / STATE_FILE).exists():
+        return run(_run_on_existing_lab(chosen, scenario is None, seed, directory, json))
+    return run(_run_on_temporary_labs(chosen, seed, directory, json))
+
+
+@app.command()
+def havoc(
+    service: Annotated[
+        str, typer.Argument(metavar="SERVICE", help="The service whose namespaces this container shares, such as hub1.")
+    ],
+    guest: Annotated[bool, typer.Option("--guest", help="The service is one of your own, not a hub.")] = False,
+    scenario: ScenarioNames = None,
+    scenario_file: ScenarioFile = None,
+    strict: Strict = False,
+    seed: Annotated[
+        int, typer.Option("--seed", metavar="N", help="Random seed for the scenario order and the affected spokes.")
+    ] = 1,
+    rounds: Annotated[
+        int,
+        typer.Option(
+            "--rounds",
+            metavar="N",
+            min=0,
+            help="Scenarios to run, counted over all hubs with the same --shared; 0 runs until stopped.",
+        ),
+    ] = 0,
+    rest: Annotated[float, typer.Option("--rest", metavar="S", min=0, help="Seconds between two scenarios.")] = 15.0,
+    prometheus: Annotated[
+        str, typer.Option("--prometheus", metavar="HOST:PORT", help="The testbed's Prometheus.")
+    ] = "prometheus:9090",
+    http: Annotated[
+        str, typer.Option("--http", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz.")
+    ] = "0.0.0.0:9465",
+    shared: Annotated[
+        Path | None,
+        typer.Option(
+            "--shared",
+            metavar="DIR",
+            help="Shared directory for Prometheus discovery and for running one scenario at a time.",
+        ),
+    ] = None,
+    json: Json = False,
+) -> int:
+    """Repeatedly inject faults into a service of docker-compose.yml from inside its container, and check that the
+    testbed recovers.
+
+    With --rounds, the exit status is 1 if a scenario failed.
+    """
+    from broker.lab.rounds import Rounds
+    from broker.lab.scenario import scenarios
+
+    try:
+        chosen = _select_scenarios(scenario, scenario_file, strict=strict, guest=guest)
+        plan = Rounds(service, chosen, seed, prometheus, guest=guest)
+    except UsageError as error:
+        if shared and rounds and not guest:
+            run(_fail_with_other_hub(shared, error))
+        raise
+    if scenario or (scenario_file and scenarios(scenario_file)):  # most built-in ones cannot run here, which is no news
+        for reason in plan.skipped:
+            note(f"skipped: {reason}")
+    return run(_run_havoc(plan, rounds, rest, http, shared, json))
+
+
+@app.command()
+def supervise(
+    command: Annotated[list[str], typer.Argument(metavar="-- COMMAND...", help="The program and its arguments.")],
+) -> int:
+    """Run a container's command and restart it after SIGKILL, so that `broker lab havoc` can kill it."""
+    from broker.lab import supervisor
+
+    return run(supervisor.supervise(command, note))
+
+
+def columns(*keys: str) -> dict[str, Callable[[dict[str, Any]], Any]]:
+    return {key: itemgetter(key) for key in keys}
+
+
+def _select_scenarios(
+    names: list[str] | None, file: Path | None, *, strict: bool, guest: bool = False
+) -> list[Scenario]:
+    """Return the named fault injection scenarios. Without names, return all in the user's ``file``, or the built-in
+    ones for hubs or guests if it has none. Raise UsageError for an unknown name."""
+    from broker.lab.scenario import GUEST_FILE, scenarios
+
+    built_in = scenarios(GUEST_FILE) if guest else scenarios()
+    own = scenarios(file) if file else {}
+    known = built_in | own
+    if unknown := [name for name in names or () if name not in known]:
+        raise UsageError(f"there is no scenario {unknown[0]}; use one of {', '.join(known)}")
+    return [known[name].model_copy(update={"strict": True} if strict else {}) for name in names or own or built_in]
+
+
+async def _list_scenarios(known: Iterable[Scenario], json: bool) -> int:
+    rows = [{"scenario": one.name, "text": one.text, "verdict": one.verdict} for one in known]
+    writer = LineWriter()
+    if json or not writer.terminal:
+        await writer.lines(rows)
+    else:
+        await writer.text(table("Scenarios", columns("scenario", "text", "verdict"), rows))
+    return 0
+
+
+async def _run_on_existing_lab(
+    chosen: list[Scenario], only_matching: bool, seed: int, directory: Path, json: bool
+) -> int:
+    """Run fault injection scenarios on the running testbed in ``directory``, and return the exit status: 1 if any
+    failed.
+
+    With ``only_matching``, skip scenarios that need a lab with NAT if this one has none, and vice versa.
+    """
+    from broker.lab.process_lab import ProcessLab
+
+    lab = ProcessLab.load(directory)
+    nat = lab.internet is not None
+    return (
+        1
+        if await _run_scenarios(lab, [one for one in chosen if not only_matching or one.nat == nat], seed, json)
+        else 0
+    )
+
+
+async def _run_on_temporary_labs(chosen: list[Scenario], seed: int, directory: Path, json: bool) -> int:
+    """Run fault injection scenarios on temporary testbeds, with and without NAT as needed, and return the exit status:
+    1 if any failed."""
+    from broker.lab.process_lab import build
+
+    failed = 0
+    for nat in dict.fromkeys(one.nat for one in chosen):
+        hubs = 1 if nat else 2
+        lab = build(directory, hubs=hubs, spokes=6, rate=10, size=0, calls=2, plain=False, nat=nat)
+        try:
+            failed += await _run_scenarios(lab, [one for one in chosen if one.nat == nat], seed, json)
+        finally:
+            lab.down()
+    return 1 if failed else 0
+
+
+async def _run_scenarios(lab: ProcessLab, chosen: list[Scenario], seed: int, json: bool) -> int:
+    """Run fault injection scenarios on a testbed in order, print their results, and return the number that failed."""
+    from broker.lab.chaos import Chaos
+    from broker.lab.faults import LabFaults
+
+    writer, failed = LineWriter(), 0
+    for one in chosen:
+        note(f"{one.name}: {one.text}")
+        stop = threading.Event()
+        runner = Chaos(LabFaults(lab, seed), one, lambda text: note(f"  {text}"), stop=stop)
+        failed += not await _report_result(await in_thread(runner.run, stop), writer, json)
+    return failed
+
+
+async def _report_result(result: ScenarioResult, writer: LineWriter, json: bool) -> bool:
+    """Print a fault injection scenario's result, and return whether it passed."""
+    if json:
+        await writer.json(result.row())
+    else:
+        passed = "passed with warnings" if result.warnings else "passed"
+        note(f"{result.scenario}: {passed if result.passed else 'FAILED'}")
+    return result.passed
+
+
+async def _run_havoc(rounds: Rounds, count: int, rest: float, http: str, shared: Path | None, json: bool) -> int:
+    """Take part in ``count`` fault injection scenarios (0: without end) while serving metrics, and return the exit
+    status: 1 if any failed."""
+    from broker.lab.rounds import HUBS, Results, register_scrape_target
+    from broker.monitoring.http import serve_http
+
+    with Results.join(shared, rounds.team) as results:
+        try:
+            await asyncio.to_thread(rounds.restore)
+            async with serve_http(
+                http, registry=rounds.registry, not_ready=lambda: None, status=lambda: "broker lab havoc\n"
+            ) as address:
+                with register_scrape_target(shared, rounds.service, address.rpartition(":")[2]):
+                    await _take_turns(rounds, results, count or math.inf, rest, shared, json)
+            if shared and rounds.team == HUBS:
+                await _wait_for_other_hub(results)
+        except asyncio.CancelledError:
+            # Compose's --exit-code-from stops this container as soon as the other hub's has finished the run.
+            if results.refresh() < (count or math.inf):
+                raise
+        warned = f"; {results.warned} of the passed had warnings" if results.warned else ""
+        note(f"scenarios: {len(results.names) - results.failed} passed, {results.failed} failed{warned}")
+        return 1 if results.failed else 0
+
+
+async def _wait_for_other_hub(results: Results) -> None:
+    """Wait until the other hub's container has joined the run.
+
+    If this one ended first, that one would begin a run of its own, or Compose would kill it before it has a status.
+    """
+    for _ in range(MAX_JOIN_POLLS):
+        results.refresh()
+        if results.members > 1:
+            return
+        await asyncio.sleep(IDLE_POLL_INTERVAL)
+
+
+async def _fail_with_other_hub(shared: Path, error: UsageError) -> int:
+    """Raise an error that prevents any scenario, so that both hubs' containers end with it."""
+    from broker.lab.rounds import HUBS, Results
+
+    with Results.join(shared, HUBS) as results:
+        with suppress(asyncio.CancelledError):
+            await _wait_for_other_hub(results)
+        raise error
+
+
+async def _take_turns(
+    rounds: Rounds, results: Results, count: float, rest: float, shared: Path | None, json: bool
+) -> None:
+    """Run a scenario whenever this container is due, until its team has finished ``count`` of them."""
+    from broker.lab.rounds import take_turn
+
+    writer, finished, idle = LineWriter(), 0, 0
+    while finished < count:
+        async with take_turn(shared):
+            if results.refresh() == finished and await asyncio.to_thread(rounds.is_due):
+                stop = threading.Event()
+                if result := await in_thread(partial(rounds.run, results.names, note, stop), stop):
+                    results.append(result)
+                    await _report_result(result, writer, json)
+        idle = idle + 1 if len(results.names) == finished else 0
+        finished = len(results.names)
+        if shared and math.isfinite(count) and idle > MAX_IDLE_POLLS:
+            raise UsageError(
+                f"another hub than {rounds.service} has the most spokes, and nothing injects faults into it; "
+                "start both chaos1 and chaos2"
+            )
+        if finished < count:
+            await asyncio.sleep(IDLE_POLL_INTERVAL if idle else rest)
+
+
+# NAT traversal.
 
 app.command()(lab_nat.nat)
-for one in (lab_nat.probe, lab_nat.router, lab_nat.certificate):
-    app.command(hidden=True)(one)
+for hidden in (lab_nat.probe, lab_nat.router, lab_nat.certificate):
+    app.command(hidden=True)(hidden)
+
+
+# A lab of local processes.
 
 
 @app.command()

@@ -7,23 +7,25 @@ import inspect
 import logging
 import os
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager
+import time
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
-from typer.core import TyperCommand
 
 from broker import keys
-from broker.cli.default_ticket import with_default_ticket
 from broker.cli.logs import LogFormat, LogLevel, start_logging
 from broker.cli.output import LineWriter, note
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import TicketError, UsageError
 from broker.protocol.connect_timeout import CONNECT_TIMEOUT
+from broker.protocol.headers import check_headers
 from broker.protocol.ticket import Ticket
+from broker.protocol.units import parse_duration
 from broker.protocol.values import loads
 from broker.runtime.files import read_whole
 
@@ -31,12 +33,13 @@ if TYPE_CHECKING:
     from broker import Spoke
 
 __all__ = [
+    "PAST",
     "Carrier",
     "CarrierOption",
     "ClientOptions",
-    "CommandWithOldFlags",
     "ConnectTimeout",
     "DrainTimeout",
+    "HeaderOption",
     "Json",
     "KeyFile",
     "LogFormatOption",
@@ -50,6 +53,8 @@ __all__ = [
     "check_invite_has_key",
     "client_command",
     "load_key",
+    "parse_headers",
+    "parse_past",
     "read_json",
     "relay_urls",
     "split_commas",
@@ -94,6 +99,12 @@ CommandName = Annotated[
         help="Name of this spoke, which a fleet's invite records. \\[default: the command's name]",
     ),
 ]
+
+HeaderOption = Annotated[
+    list[str] | None, typer.Option("--header", metavar="NAME=VALUE", help="A header to send. Can be repeated.")
+]
+
+PAST = "a duration ago (90s, 15m, 1h30m, 1d) or a time (2031-05-04T12:00)"
 
 
 def _keep_default_timeout(context: typer.Context, param: typer.CallbackParam, value: float) -> float:
@@ -229,43 +240,6 @@ class ClientOptions:
             )
 
 
-class CommandWithOldFlags(TyperCommand):
-    """A typer command that accepts the old names of its renamed options, but hides them from the help.
-
-    Declare such an option as ``typer.Option("--new", "--old", envvar=["NEW", "OLD"])``.
-    """
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        ctx.meta["conflicts"] = list(self._describe_conflicts(args))
-        return super().parse_args(ctx, with_default_ticket(self, ctx, args))
-
-    def invoke(self, ctx: Any) -> Any:
-        for conflict in ctx.meta["conflicts"]:
-            start_logging(ctx.params.get("log_level") or "warning", ctx.params.get("log_format") or "text")
-            log.warning("%s", conflict)
-        return super().invoke(ctx)
-
-    def _describe_conflicts(self, args: list[str]) -> Iterator[str]:
-        """Yield a warning for each option that is given by both of its flags, or by two variables that differ."""
-        flags = [arg.partition("=")[0] for arg in args]
-        for option in self.params:
-            if not isinstance(option.envvar, list):
-                continue
-            typed = [flag for flag in flags if flag in option.opts]
-            if len(set(typed)) > 1:
-                new, old = option.opts
-                yield f"{old} is the old name of {new}, and both are given; using the last one, {typed[-1]}"
-            elif not typed and len({os.environ.get(name) or None for name in option.envvar} - {None}) > 1:
-                new, old = option.envvar
-                yield f"{old} is the old name of {new}, and both are set; using {new}"
-
-    def format_help(self, ctx: Any, formatter: Any) -> None:
-        for option in self.params:  # typer builds the command anew for each run, and the help ends the run
-            if isinstance(option.envvar, list):
-                option.opts, option.envvar = option.opts[:1], option.envvar[0]
-        super().format_help(ctx, formatter)
-
-
 def client_command(command: Callable[..., int]) -> Callable[..., int]:
     """Decorate a command so that it has the flags that all client commands share (those of `ClientOptions.start`). It
     receives them together as its argument ``common``."""
@@ -349,3 +323,36 @@ def read_json(argument: str | None, what: str) -> Any:
         raise UsageError(
             f"{what} is not JSON: {error}\ntext needs its own quotes inside the shell's, as in '\"hello\"'"
         ) from None
+
+
+def parse_headers(options: list[str] | None) -> dict[str, str] | None:
+    """Return the headers that the ``--header`` options give, or None if there are none. Raises UsageError."""
+    if not options:
+        return None
+    headers: dict[str, str] = {}
+    for option in options:
+        name, equals, value = option.partition("=")
+        if not equals:
+            raise UsageError(f"--header must be NAME=VALUE, such as request-id=42, not {option!r:.60}")
+        if name in headers:
+            raise UsageError(f"--header {name!r:.60} is given twice; a header has one value")
+        headers[name] = value
+    try:
+        return check_headers(headers)
+    except ValueError as error:
+        raise UsageError(f"--header: {error}") from None
+
+
+def parse_past(option: str, text: str, *, forms: str = PAST, if_future: str = "") -> datetime | timedelta:
+    """Return the time, or how long ago it was. Errors name the ``option``, list its ``forms``, and end in ``if_future``
+    for a time in the future."""
+    if text[:1].isdigit() and text[-1].isalpha():  # a plain number could be a date or a Unix time
+        with suppress(ValueError, OverflowError):
+            return timedelta(seconds=parse_duration(text))
+    try:
+        is_future = (at := datetime.fromisoformat(text)).timestamp() > time.time()
+    except (ValueError, OverflowError):
+        raise UsageError(f"{option} {text[:80]}: give {forms}") from None
+    if is_future:
+        raise UsageError(f"{option} {text}: that time is in the future{if_future}")
+    return at

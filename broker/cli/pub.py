@@ -10,15 +10,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from broker.cli.headers import HeaderOption, parse_headers
 from broker.cli.ndjson import EARLIER_LINES_PUBLISHED, Lines, ProgressBar, json_lines, stdin_is_redirected
 from broker.cli.options import (
     Carrier,
     CarrierOption,
     ClientOptions,
     DrainTimeout,
+    HeaderOption,
     TicketArgument,
     client_command,
+    parse_headers,
     read_json,
 )
 from broker.cli.output import LineWriter

@@ -8,10 +8,9 @@ from typing import Annotated
 import typer
 
 from broker.admin import Admin
-from broker.cli.options import ClientOptions, TicketArgument, client_command
+from broker.cli.options import PAST, ClientOptions, TicketArgument, client_command, parse_past
 from broker.cli.output import LineWriter
 from broker.cli.running import run
-from broker.cli.times import PAST, parse_past
 from broker.errors import BrokerError, OperationNotFound, ValidationFailed
 from broker.protocol.text import format_count
 from broker.protocol.topics.patterns import check_pattern

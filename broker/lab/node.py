@@ -1,7 +1,7 @@
 """A testbed node: a spoke that offers its host's statistics, publishes events and makes calls at a given rate, and
 reads topics, alone or in a consumer group.
 
-``broker lab node`` (cli/lab_node.py) runs one.
+``broker lab node`` (cli/lab.py) runs one.
 """
 
 from __future__ import annotations

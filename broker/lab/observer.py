@@ -1,6 +1,6 @@
 """The metrics of the testbed's nodes, and the log of its observer, which reports whether every event arrived.
 
-``broker lab node`` and ``broker lab observer`` (cli/lab_node.py) serve the metrics, and checks.py reads them. The
+``broker lab node`` and ``broker lab observer`` (cli/lab.py) serve the metrics, and checks.py reads them. The
 verdicts come from protocol/topics/sequence.py.
 """
 

@@ -5,7 +5,7 @@ import asyncio
 import orjson
 import pytest
 
-from broker.cli.headers import parse_headers
+from broker.cli.options import parse_headers
 from broker.errors import UsageError
 from tests.cli.processes import broker
 from tests.rig import a_hub, serving

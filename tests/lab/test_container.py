@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from broker.cli.lab_chaos import _run_havoc
+from broker.cli.lab import _run_havoc
 from broker.errors import UsageError
 from broker.lab.chaos import OtherHubChosen, ScenarioResult
 from broker.lab.container import ContainerFaults, HubProcess, guest_process, hub_process, paused_pids
@@ -188,7 +188,7 @@ def busiest(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     monkeypatch.setattr("broker.lab.rounds.Chaos", chaos)
     monkeypatch.setattr("broker.lab.rounds.busiest_hub", lambda _: hubs[-1])
     monkeypatch.setattr("broker.lab.rounds.LOCK_POLL_INTERVAL", 0.005)
-    monkeypatch.setattr("broker.cli.lab_chaos.IDLE_POLL_INTERVAL", 0.005)
+    monkeypatch.setattr("broker.cli.lab.IDLE_POLL_INTERVAL", 0.005)
     return hubs
 
 
@@ -216,7 +216,7 @@ async def test_the_other_container_takes_over_if_the_spokes_have_moved(busiest: 
 async def test_a_container_that_starts_after_the_last_round_has_its_status(
     busiest: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("broker.cli.lab_chaos.MAX_JOIN_POLLS", 100_000)
+    monkeypatch.setattr("broker.cli.lab.MAX_JOIN_POLLS", 100_000)
     first = asyncio.create_task(_havoc("hub1", {"lossy-hub"}, tmp_path))
     await until(lambda: len(busiest) == 2 and not list(tmp_path.glob("*.json")))
     assert (await _havoc("hub2", {"lossy-hub"}, tmp_path), await first) == (1, 1)
