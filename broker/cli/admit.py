@@ -18,6 +18,7 @@ from broker.cli.options import (
     ClientOptions,
     TicketArgument,
     client_command,
+    split_commas,
 )
 from broker.cli.output import LineWriter, print_stderr, warn_unanswered
 from broker.cli.running import run
@@ -72,13 +73,12 @@ def invite(
     common: ClientOptions,
 ) -> int:
     """Create an invite: a ticket that admits the first NodeId that connects with it, or a fleet of devices."""
-    names = [name.strip() for text in scopes or () for name in text.split(",") if name.strip()]
     try:
         page = None if web is None else HubUrl.parse(web)
     except ValueError as error:
         raise UsageError(f"--web must be a hub's URL, such as https://hub.example.org: {error}") from None
     given = {key: value for key, value in {"ttl": ttl, "uses": uses}.items() if value is not None}
-    return run(_invite(common, ticket, page, {"scopes": names, **given}))
+    return run(_invite(common, ticket, page, {"scopes": split_commas(scopes), **given}))
 
 
 async def _invite(common: ClientOptions, ticket: str, page: HubUrl | None, input: dict[str, Any]) -> int:
@@ -172,16 +172,12 @@ def _parse_node_id(node_id: str) -> str:
 
 
 async def _change(common: ClientOptions, ticket: str, verb: str, input: dict[str, str]) -> int:
-    writer = LineWriter()
     async with common.connect(ticket, f"broker {verb}") as spoke:
         answer = await spoke.call(f"hub.{verb}", input)
     until = " until it learns of the ban" if verb == "ban" else ""
     effect = "it may still list this NodeId" if verb == "forget" else f"connections to it may stay open{until}"
     warn_unanswered(answer.get("unanswered", ()), effect)
-    if common.plain(writer):
-        await writer.json({"event": verb, **answer})
-    else:
-        await writer.text(_describe(verb, answer))
+    await common.print_result({"event": verb, **answer}, lambda: _describe(verb, answer))
     return 0
 
 

@@ -9,14 +9,15 @@ import asyncio
 import secrets
 import sys
 import time
+from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Annotated, Any
 
 import orjson
 import typer
-from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
+from rich.progress import Progress
 from rich.text import Text
 
 from broker.cli.options import (
@@ -31,7 +32,7 @@ from broker.cli.options import (
     RelaysOption,
     TicketArgument,
 )
-from broker.cli.output import LineWriter, join_lines, labelled
+from broker.cli.output import counting_bar, join_lines, labelled
 from broker.cli.running import run
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import BrokerError, CallError, ConnectError, UsageError
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 
 __all__ = ["bench", "percentiles"]
 
+WORKER = (sys.executable, "-P", "-m", "broker.cli.bench_worker")
 WORKER_READY_SECONDS = 60.0
 QUIET_SECONDS = 10.0
 """Seconds without a delivery after which the benchmark counts the remaining events as missing. It is also the
@@ -97,67 +99,58 @@ def bench(
         log_format=log_format,
     )
     load = _Benchmark(
-        read_ticket(ticket), calls, inflight, events, subscribers, size, carrier, native, processes, direct
+        read_ticket(ticket),
+        calls,
+        inflight,
+        events,
+        subscribers,
+        size,
+        carrier,
+        native,
+        min(processes, subscribers),
+        direct,
     )
     return run(load.run(common))
 
 
+@dataclass
 class _Benchmark:
     """One run of ``broker bench``: it measures calls first and then events."""
 
-    def __init__(
-        self,
-        ticket: str,
-        calls: int,
-        inflight: int,
-        events: int,
-        subscribers: int,
-        size: int,
-        carrier: Carrier,
-        native: bool,
-        processes: int,
-        direct: bool,
-    ) -> None:
-        self._direct = direct
-        self._ticket, self._calls, self._inflight = ticket, calls, inflight
-        self._events, self._subscribers, self._size, self._carrier = events, subscribers, size, carrier
-        self._native, self._processes = native, min(processes, subscribers)
-        self._token = secrets.token_hex(4)
+    ticket: str
+    calls: int
+    inflight: int
+    events: int
+    subscribers: int
+    size: int
+    carrier: Carrier
+    native: bool
+    processes: int
+    direct: bool
+    token: str = field(default_factory=lambda: secrets.token_hex(4))
 
     async def run(self, common: ClientOptions) -> int:
-        writer = LineWriter()
         ca = str(common.relay_ca) if common.relay_ca else None
-        self._hub = {"ticket": self._ticket, "relays": common.relays, "relay_ca": ca}
+        self._hub = {"ticket": self.ticket, "relays": common.relays, "relay_ca": ca}
         result: dict[str, Any] = {"event": "bench"}
-        bar = Progress(
-            TextColumn("{task.description}"),
-            BarColumn(),
-            MofNCompleteColumn(),
-            console=Console(stderr=True),
-            transient=True,
-        )
-        bar.disable = common.json or not sys.stderr.isatty()
-        async with common.connect(self._ticket, "broker bench") as spoke:
-            with bar:
-                if self._calls:
+        async with common.connect(self.ticket, "broker bench") as spoke:
+            with counting_bar(quiet=common.json) as bar:
+                if self.calls:
                     result["calls"] = await self._measure_calls(spoke, bar)
-                if self._events:
+                if self.events:
                     result["events"] = await self._measure_events(spoke, bar)
-        if common.plain(writer):
-            await writer.json(result)
-        else:
-            await writer.text(_format_result(result))
+        await common.print_result(result, lambda: _format_result(result))
         return 0
 
     # Calls.
 
     async def _measure_calls(self, spoke: Spoke, bar: Progress) -> dict[str, Any]:
-        operation = f"bench.echo.{self._token}"
-        bar_task = bar.add_task("calls", total=self._calls)
-        async with _workers([{"role": "answer", "operation": operation, "direct": self._direct, **self._hub}]):
+        operation = f"bench.echo.{self.token}"
+        bar_task = bar.add_task("calls", total=self.calls)
+        async with _workers([{"role": "answer", "operation": operation, "direct": self.direct, **self._hub}]):
             seconds: list[float] = []
             failures: dict[str, int] = {}
-            left = iter(range(self._calls))
+            left = iter(range(self.calls))
             value = {"x": "x" * 150}  # about 200 B with the envelope
 
             async def caller() -> None:
@@ -173,15 +166,15 @@ class _Benchmark:
 
             began = time.perf_counter()
             async with asyncio.TaskGroup() as group:
-                for _ in range(self._inflight):
+                for _ in range(self.inflight):
                     group.create_task(caller())
             total = time.perf_counter() - began
         return {
-            "calls": self._calls,
-            "inflight": self._inflight,
+            "calls": self.calls,
+            "inflight": self.inflight,
             "seconds": round(total, 4),
-            "per_second": round(self._calls / total),
-            **({"direct": spoke.direct_counts()["asked"]} if self._direct else {}),
+            "per_second": round(self.calls / total),
+            **({"direct": spoke.direct_counts()["asked"]} if self.direct else {}),
             "failed": failures,
             **percentiles(seconds, "us", 1e6),
         }
@@ -189,10 +182,9 @@ class _Benchmark:
     # Events.
 
     async def _measure_events(self, spoke: Spoke, bar: Progress) -> dict[str, Any]:
-        topic = f"bench.{self._token}"
+        topic = f"bench.{self.token}"
         shares = [
-            self._subscribers // self._processes + (n < self._subscribers % self._processes)
-            for n in range(self._processes)
+            self.subscribers // self.processes + (n < self.subscribers % self.processes) for n in range(self.processes)
         ]
         jobs = [
             {
@@ -200,29 +192,29 @@ class _Benchmark:
                 **self._hub,
                 "topic": topic,
                 "subscribers": share,
-                "events": self._events,
-                "native": self._native,
-                "carrier": self._carrier,
+                "events": self.events,
+                "native": self.native,
+                "carrier": self.carrier,
                 "quiet": QUIET_SECONDS,
             }
             for share in shares
         ]
-        bar_task = bar.add_task("events", total=self._events)
+        bar_task = bar.add_task("events", total=self.events)
         async with _workers(jobs) as workers:
             began = time.perf_counter()
             await self._publish(spoke, topic, bar, bar_task)
             published = time.perf_counter() - began
             await spoke.flush(WORKER_READY_SECONDS)
             carrier = spoke.carrier(topic)
-            reports = [await worker.result() for worker in workers]
+            reports = [await _read_line(worker) for worker in workers]
         return self._summary(reports, began, published, carrier)
 
     async def _publish(self, spoke: Spoke, topic: str, bar: Progress, bar_task: Any) -> None:
-        size = max(0, self._size - OVERHEAD_BYTES)
-        for number in range(self._events):
+        size = max(0, self.size - OVERHEAD_BYTES)
+        for number in range(self.events):
             filler = secrets.token_urlsafe(size)[:size]  # the hub would compress repeated text to almost nothing
             detail = {"n": number, "t": time.monotonic_ns(), "x": filler}
-            await spoke.publish(topic, detail, carrier=self._carrier)
+            await spoke.publish(topic, detail, carrier=self.carrier)
             if number % 256 == 255:
                 bar.advance(bar_task, 256)
                 await asyncio.sleep(0)
@@ -235,17 +227,17 @@ class _Benchmark:
         deliveries = sum(report["received"] for report in reports)
         latencies = [one for report in reports for one in report["latencies"]]
         return {
-            "events": self._events,
-            "subscribers": self._subscribers,
-            "size": self._size,
+            "events": self.events,
+            "subscribers": self.subscribers,
+            "size": self.size,
             "carrier": carrier,
-            "native": self._native,
-            "processes": self._processes,
+            "native": self.native,
+            "processes": self.processes,
             "seconds": round(seconds, 4),
-            "published_per_second": round(self._events / published),
+            "published_per_second": round(self.events / published),
             "deliveries": deliveries,
             "deliveries_per_second": round(deliveries / seconds),
-            "missing": self._events * self._subscribers - deliveries,
+            "missing": self.events * self.subscribers - deliveries,
             "verdicts": sorted({status for report in reports for status in report["verdicts"]}),
             **percentiles(latencies, "ms", 1e3),
         }
@@ -288,59 +280,36 @@ def _format_result(result: dict[str, Any]) -> Text:
     return join_lines(lines)
 
 
-class _Worker:
-    """A child process of ``broker bench`` that answers calls or runs subscribers (bench_worker.py). It writes one line
-    when it is ready and one with its result."""
-
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
-        self._process = process
-
-    async def _read_line(self) -> dict[str, Any]:
-        assert self._process.stdout is not None
-        line = await self._process.stdout.readline()
-        if not line:
-            raise ConnectError(f"a bench process ended early, with status {await self._process.wait()}")
-        value: dict[str, Any] = orjson.loads(line)
-        if "error" in value:
-            raise BrokerError(f"a bench process failed: {value['error']}")
-        return value
-
-    async def wait_ready(self) -> None:
-        async with asyncio.timeout(WORKER_READY_SECONDS):
-            await self._read_line()
-
-    async def result(self) -> dict[str, Any]:
-        return await self._read_line()
-
-    async def stop(self) -> None:
-        if self._process.returncode is None:
-            self._process.terminate()
-        await self._process.wait()
-
-
 @asynccontextmanager
-async def _workers(jobs: Sequence[dict[str, Any]]) -> AsyncIterator[list[_Worker]]:
-    """Start one benchmark worker process for each job, wait until all are ready, and stop them when the block ends."""
-    workers: list[_Worker] = []
+async def _workers(jobs: Sequence[dict[str, Any]]) -> AsyncIterator[list[Process]]:
+    """Start one worker process for each job, wait until all are ready, and stop them when the block ends."""
+    workers: list[Process] = []
     try:
         for job in jobs:
-            worker = _Worker(await _start(job))
+            worker = await asyncio.create_subprocess_exec(*WORKER, stdin=PIPE, stdout=PIPE, limit=64 << 20)
             workers.append(worker)  # immediately, so that it is stopped even if the next one fails to start
+            assert worker.stdin is not None
+            # The ticket may contain a secret, so the job goes to stdin and not into an argument that `ps` would show.
+            worker.stdin.write(orjson.dumps(job) + b"\n")
+            await worker.stdin.drain()
         for worker in workers:
-            await worker.wait_ready()
+            async with asyncio.timeout(WORKER_READY_SECONDS):
+                await _read_line(worker)
         yield workers
     finally:
         for worker in workers:
-            await worker.stop()
+            if worker.returncode is None:
+                worker.terminate()
+            await worker.wait()
 
 
-async def _start(job: dict[str, Any]) -> asyncio.subprocess.Process:
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", "broker.cli.bench_worker"), stdin=pipe, stdout=pipe, limit=64 << 20
-    )
-    assert process.stdin is not None
-    # The ticket may contain a secret, so the job goes to stdin and not into an argument that `ps` would show.
-    process.stdin.write(orjson.dumps(job) + b"\n")
-    await process.stdin.drain()
-    return process
+async def _read_line(worker: Process) -> dict[str, Any]:
+    """Return a worker's next line. It writes one when it is ready, and one with its result."""
+    assert worker.stdout is not None
+    line = await worker.stdout.readline()
+    if not line:
+        raise ConnectError(f"a bench process ended early, with status {await worker.wait()}")
+    value: dict[str, Any] = orjson.loads(line)
+    if "error" in value:
+        raise BrokerError(f"a bench process failed: {value['error']}")
+    return value

@@ -7,7 +7,6 @@ when stdin is closed.
 from __future__ import annotations
 
 import asyncio
-import sys
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -18,7 +17,7 @@ import orjson
 from broker import Spoke, connect, run
 from broker import _gossip_ext as ext
 from broker.cli.logs import start_logging
-from broker.cli.output import dumps, read_chunks
+from broker.cli.output import print_json, read_chunks
 from broker.discovery.connector import Connector
 from broker.discovery.relays import plan_endpoint, read_authorities
 from broker.errors import BrokerError, ConnectionLost, Unreachable
@@ -168,11 +167,6 @@ async def _read_to_end(chunks: AsyncIterator[bytes]) -> None:
         pass
 
 
-def _write_line(value: dict[str, Any]) -> None:
-    sys.stdout.buffer.write(dumps(value))
-    sys.stdout.buffer.flush()
-
-
 def _options(job: dict[str, Any]) -> SpokeOptions:
     counts = job.get("native", False)
     return SpokeOptions(
@@ -189,7 +183,7 @@ async def _answer(job: dict[str, Any]) -> None:
     spoke.offer(job["operation"], echo, kind="query", description="Return the input unchanged")
     serving = asyncio.create_task(spoke.run(job["ticket"]))
     await spoke.wait_connected(10.0)
-    _write_line({"ready": True})
+    print_json({"ready": True})
     await serving
 
 
@@ -203,11 +197,11 @@ async def _subscribe(job: dict[str, Any]) -> None:
                 return await stack.enter_async_context(open_one(job))
 
         readers = await asyncio.gather(*(opened() for _ in range(job["subscribers"])))
-        _write_line({"ready": True})
+        print_json({"ready": True})
         async with asyncio.TaskGroup() as group:
             counting = [group.create_task(reader.count()) for reader in readers]
         reports = [task.result() for task in counting]
-    _write_line(
+    print_json(
         {
             "received": sum(report["received"] for report in reports),
             "ended": max(report["ended"] for report in reports),
@@ -260,4 +254,4 @@ if __name__ == "__main__":
     try:
         run(main())
     except BrokerError as error:
-        _write_line({"error": str(error)})
+        print_json({"error": str(error)})

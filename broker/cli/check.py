@@ -68,14 +68,9 @@ def _read_files(config: HubConfig) -> None:
 
 
 def _list_keys(program: str, described: list[KeyDescription], json: bool) -> None:
-    rows = [
-        {"key": row.key, "variable": row.variable, "default": row.default, "description": row.description}
-        for row in described
-    ]
+    rows = [one._asdict() for one in described]
     if json:
-        for row in rows:
-            typer.echo(dumps(row), nl=False)
-        return
-    columns = {header: (lambda row, header=header: row[header]) for header in ("key", "variable", "default")}
-    description = {"description": lambda row: row["description"].replace("``", "")}
-    Console().print(table(f"Keys of a {program}'s config", {**columns, **description}, rows))
+        typer.echo(b"".join(map(dumps, rows)), nl=False)
+    else:
+        rows = [row | {"description": row["description"].replace("``", "")} for row in rows]
+        Console().print(table(f"Keys of a {program}'s config", KeyDescription._fields, rows))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -24,7 +23,7 @@ from broker.cli.output import LineWriter
 from broker.cli.running import exit_status, run, stop_signal, wait_for_either
 from broker.config import HubConfig
 from broker.errors import BindError, CallError
-from broker.lab.host import READINGS, cpu_usage, load
+from broker.lab.host import READINGS, cpu_usage, load, offer_readings
 from broker.runtime.tasks import cancel_and_wait, in_background
 
 if TYPE_CHECKING:
@@ -32,7 +31,6 @@ if TYPE_CHECKING:
 
 __all__ = ["demo"]
 
-log = logging.getLogger("broker.cli")
 
 INTERVAL = 1.0
 """Seconds between the events of each demo spoke. The viewer makes a call twice as often."""
@@ -110,8 +108,7 @@ async def _host(name: str, ticket: str) -> AsyncIterator[None]:
     from broker import Spoke
 
     spoke = Spoke(name)
-    for operation in OPERATIONS:
-        spoke.offer(operation, _make_handler(operation), kind="query", description=READINGS[operation].__doc__)
+    offer_readings(spoke)
     serving = asyncio.create_task(spoke.run(ticket))
     publishing = asyncio.create_task(_publish_load(spoke, f"host.{name}.load"))
     try:
@@ -125,14 +122,6 @@ async def _host(name: str, ticket: str) -> AsyncIterator[None]:
 async def _publish_load(spoke: Spoke, topic: str) -> None:
     while True:
         await asyncio.gather(spoke.publish(topic, load()), asyncio.sleep(INTERVAL))
-
-
-def _make_handler(operation: str) -> Any:
-    async def handler(_input: Any, _call: Any) -> Any:
-        # Reading every process takes tens of milliseconds, which must not block the event loop.
-        return await asyncio.to_thread(READINGS[operation])
-
-    return handler
 
 
 async def _run_viewer(hub: Hub, viewer: Spoke, view: View) -> None:

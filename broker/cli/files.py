@@ -11,7 +11,7 @@ import typer
 from broker.cli.ndjson import ProgressBar
 from broker.cli.options import ClientOptions, TicketArgument, client_command
 from broker.cli.output import LineWriter
-from broker.cli.pub_receipts import MaxOffline, ReceiptWait, print_receipts
+from broker.cli.pub_receipts import MaxOffline, ReceiptWait
 from broker.cli.running import INTERRUPTED, run, until_stopped
 from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import UsageError
@@ -64,11 +64,7 @@ def send(
                     f"{sent.size:,} bytes on {topic}, acknowledged by the hub in {time.monotonic() - started:.1f} s: "
                     f"SHA-256 {sent.sha256}"
                 )
-            if wait is None:
-                return 0
-            found = await wait.wait(spoke, sent.first, sent.last)
-            await print_receipts(writer, found, plain=common.plain(writer))
-            return 0 if found.complete else 1
+            return 0 if wait is None else await wait.confirm(common, spoke, sent.first, sent.last)
 
     return run(main())
 
@@ -100,22 +96,19 @@ def receive(
         return INTERRUPTED if interrupted and not follow else 0
 
     async def receive_files(spoke: Spoke) -> None:
-        writer = LineWriter()
         async with receiving(spoke._runtime, topic, path) as receiver:
             while True:
                 bar = ProgressBar.on_terminal("-", quiet=common.json)
                 with bar.shown():
                     received = await receiver.receive(until_changed=follow, timeout=timeout, progress=bar.update)
-                await _print_received(writer, path, received, plain=common.plain(writer))
+                await _print_received(common, path, received)
                 if not follow:
                     return
 
     return run(main())
 
 
-async def _print_received(writer: LineWriter, path: Path, received: ReceivedFile, *, plain: bool) -> None:
-    if plain:
-        await writer.json({"event": "received", **received._asdict()})
-        return
+async def _print_received(common: ClientOptions, path: Path, received: ReceivedFile) -> None:
     outcome = "now has" if received.changed else "already has"
-    await writer.text(f"{path} {outcome} the newest file: {received.size:,} bytes, SHA-256 {received.sha256}")
+    text = f"{path} {outcome} the newest file: {received.size:,} bytes, SHA-256 {received.sha256}"
+    await common.print_result({"event": "received", **received._asdict()}, lambda: text)

@@ -111,26 +111,23 @@ def _parse_when(option: str, text: str) -> str | float:
 
 
 async def _change(common: ClientOptions, ticket: str, input: dict[str, Any]) -> int:
-    writer = LineWriter()
     async with common.connect(ticket, "broker group") as spoke:
         try:
             if "listDead" in input:
-                await _list_dead(Admin(spoke), input["name"], writer, as_json=common.plain(writer))
+                await _list_dead(common, Admin(spoke), input["name"])
                 return 0
             answer = await change_group(spoke, input)
         except OperationNotFound as error:
             raise BrokerError(TOO_OLD if "acceptLoss" in input else error.message) from None
         except ValidationFailed as error:  # the message has its own advice, so omit the usual hint about the schema
             raise BrokerError(error.message) from None
-    if common.plain(writer):
-        await writer.json({"event": "name", **answer})
-    else:
-        await writer.text(_describe(answer))
+    await common.print_result({"event": "name", **answer}, lambda: _describe(answer))
     return 0
 
 
-async def _list_dead(admin: Admin, group: str, writer: LineWriter, *, as_json: bool) -> None:
-    count = 0
+async def _list_dead(common: ClientOptions, admin: Admin, group: str) -> None:
+    writer = LineWriter()
+    as_json, count = common.plain(writer), 0
     async for id, event, attempts, reason, at, truncated in admin.dead_letters(group):
         count += 1
         if as_json:

@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import shlex
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.text import Text
 
-from broker.cli.hangup import reloading
-from broker.cli.image import ImageDefaults
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
 from broker.cli.output import LineWriter, join_lines, labelled, note
 from broker.cli.running import exit_status, run, stop_signal, wait_for_either
 from broker.cli.settings import Settings
 from broker.config import ENVIRONMENT_PREFIX, HubConfig
-from broker.errors import ConfigError, ExecutionFailed
+from broker.errors import ExecutionFailed
 from broker.runtime.binding import join_flags
 from broker.runtime.container import no_health_endpoint
 from broker.runtime.descriptors import raise_open_file_limit
@@ -28,8 +24,6 @@ if TYPE_CHECKING:
     from broker import Hub
 
 __all__ = ["hub"]
-
-log = logging.getLogger("broker.cli")
 
 
 def _flag(name: str, metavar: str, text: str, key: str = "") -> Any:
@@ -134,12 +128,10 @@ def hub(
 
     SIGHUP reloads admission, access rules and the TLS certificate.
     """
-    image = ImageDefaults()
     settings = Settings(
         HubConfig,
         ENVIRONMENT_PREFIX,
         config,
-        defaults=image.for_hub,
         flags={
             "data": data,
             "key": key,
@@ -161,8 +153,6 @@ def hub(
         },
     )
     loaded = settings.start(context)
-    for warning in image.warnings:
-        log.warning("%s", warning)
     raise_open_file_limit()
     return run(_serve(loaded, settings, json))
 
@@ -175,7 +165,7 @@ async def _serve(config: HubConfig, settings: Settings[HubConfig], json: bool) -
         async with Hub(config) as hub:
             serving = asyncio.create_task(hub.serve_forever())
             try:
-                with reloading(lambda: _reload(hub, settings)):
+                with settings.reloading(hub.reload):
                     await _announce(hub, writer, json)
                     with no_health_endpoint():  # has no effect if the hub has an HTTP server
                         stopped = await wait_for_either(serving, stop)
@@ -184,11 +174,6 @@ async def _serve(config: HubConfig, settings: Settings[HubConfig], json: bool) -
             finally:
                 serving.cancel()
     return exit_status(stopped)
-
-
-def _reload(hub: Hub, settings: Settings[HubConfig]) -> None:
-    with suppress(ConfigError):  # the hub has logged it
-        hub.reload(settings.read_again)
 
 
 async def _announce(hub: Hub, writer: LineWriter, json: bool) -> None:

@@ -12,11 +12,10 @@ import signal
 import socket
 import tempfile
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
-from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -55,6 +54,7 @@ app = typer.Typer(name="lab", help="Run a local testbed with generated load and 
 
 
 STDERR = 2
+PROCESS_COLUMNS = ("name", "role", "running", "http", "log")
 
 Http = Annotated[str | None, typer.Option("--http", metavar="HOST:PORT", help="Serve /metrics, /healthz and /readyz.")]
 
@@ -284,7 +284,8 @@ def chaos(
 
     chosen = _select_scenarios(scenario, scenario_file, strict=strict)
     if listing:
-        return run(_list_scenarios(chosen, json))
+        rows = [{"scenario": one.name, "text": one.text, "verdict": one.verdict} for one in chosen]
+        return run(_show("Scenarios", ("scenario", "text", "verdict"), rows, json))
     if (directory / STATE_FILE).exists():
         return run(_run_on_existing_lab(chosen, scenario is None, seed, directory, json))
     return run(_run_on_temporary_labs(chosen, seed, directory, json))
@@ -359,10 +360,6 @@ def supervise(
     return run(supervisor.supervise(command, note))
 
 
-def columns(*keys: str) -> dict[str, Callable[[dict[str, Any]], Any]]:
-    return {key: itemgetter(key) for key in keys}
-
-
 def _select_scenarios(
     names: list[str] | None, file: Path | None, *, strict: bool, guest: bool = False
 ) -> list[Scenario]:
@@ -378,16 +375,6 @@ def _select_scenarios(
     return [known[name].model_copy(update={"strict": True} if strict else {}) for name in names or own or built_in]
 
 
-async def _list_scenarios(known: Iterable[Scenario], json: bool) -> int:
-    rows = [{"scenario": one.name, "text": one.text, "verdict": one.verdict} for one in known]
-    writer = LineWriter()
-    if json or not writer.terminal:
-        await writer.lines(rows)
-    else:
-        await writer.text(table("Scenarios", columns("scenario", "text", "verdict"), rows))
-    return 0
-
-
 async def _run_on_existing_lab(
     chosen: list[Scenario], only_matching: bool, seed: int, directory: Path, json: bool
 ) -> int:
@@ -400,11 +387,8 @@ async def _run_on_existing_lab(
 
     lab = ProcessLab.load(directory)
     nat = lab.internet is not None
-    return (
-        1
-        if await _run_scenarios(lab, [one for one in chosen if not only_matching or one.nat == nat], seed, json)
-        else 0
-    )
+    matching = [one for one in chosen if not only_matching or one.nat == nat]
+    return 1 if await _run_scenarios(lab, matching, seed, json) else 0
 
 
 async def _run_on_temporary_labs(chosen: list[Scenario], seed: int, directory: Path, json: bool) -> int:
@@ -553,7 +537,7 @@ def up(
         raise UsageError("--nat and --plain cannot be combined, because a lab on loopback has no routers")
     count = hubs or (1 if nat else 2)
     lab = build(directory, hubs=count, spokes=spokes, rate=rate, size=size, calls=calls, plain=plain, nat=nat)
-    return run(_show(lab.rows(), json))
+    return run(_show("Lab", PROCESS_COLUMNS, lab.rows(), json))
 
 
 @app.command()
@@ -561,7 +545,7 @@ def status(directory: Directory = DIRECTORY, json: Json = False) -> int:
     """List the lab's processes, with their HTTP addresses and log files."""
     from broker.lab.process_lab import ProcessLab
 
-    return run(_show(ProcessLab.load(directory).rows(), json))
+    return run(_show("Lab", PROCESS_COLUMNS, ProcessLab.load(directory).rows(), json))
 
 
 @app.command()
@@ -574,10 +558,10 @@ def down(directory: Directory = DIRECTORY) -> int:
     return 0
 
 
-async def _show(rows: list[dict[str, Any]], json: bool) -> int:
+async def _show(title: str, columns: Sequence[str], rows: list[dict[str, Any]], json: bool) -> int:
     writer = LineWriter()
     if json or not writer.terminal:
         await writer.lines(rows)
     else:
-        await writer.text(table("Lab", columns("name", "role", "running", "http", "log"), rows))
+        await writer.text(table(title, columns, rows))
     return 0

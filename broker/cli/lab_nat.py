@@ -8,19 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import sys
 import tempfile
 import threading
-from dataclasses import replace
 from functools import partial
-from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
-from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
+from broker import Spoke, SpokeOptions
 from broker.cli.logs import start_logging
 from broker.cli.options import (
     ConnectTimeout,
@@ -30,17 +26,15 @@ from broker.cli.options import (
     RelayCaOption,
     TicketArgument,
 )
-from broker.cli.output import LineWriter, dumps, note, table
+from broker.cli.output import LineWriter, counting_bar, note, print_json, table
 from broker.cli.running import exit_status, in_thread, run, stop_signal, wait_for_either
 from broker.discovery.ticket_file import read_ticket
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Iterable
 
-    from broker import Spoke
     from broker.lab.internet import Nat
     from broker.lab.nat import NatLab, Pair
-    from broker.lab.probe import PathProbe
 
 __all__ = ["certificate", "nat", "probe", "router"]
 
@@ -91,15 +85,7 @@ async def _measure(lab: NatLab, pairs: list[tuple[Nat, Nat]], runs: int, stop: t
     from broker.lab.nat import Pair
 
     writer, measured = LineWriter(), list[Pair]()
-    bar = Progress(
-        TextColumn("{task.description}"),
-        BarColumn(),
-        MofNCompleteColumn(),
-        console=Console(stderr=True),
-        transient=True,
-    )
-    bar.disable = json or not sys.stderr.isatty()
-    with bar:
+    with counting_bar(quiet=json) as bar:
         shown = bar.add_task("creating the lab", total=len(pairs) * runs)
         try:
             await in_thread(lab.open, stop)
@@ -131,8 +117,7 @@ COLUMNS = {
 
 async def _show(pairs: Iterable[Pair], writer: LineWriter) -> None:
     rows = [pair.row() for pair in pairs]
-    columns: dict[str, Callable[[dict[str, Any]], Any]] = {head: itemgetter(key) for head, key in COLUMNS.items()}
-    await writer.text(table("NAT traversal (first byte and direct: milliseconds after the start)", columns, rows))
+    await writer.text(table("NAT traversal (first byte and direct: milliseconds after the start)", COLUMNS, rows))
     for row in rows:
         if not row["passed"]:
             reason = "; ".join(row["faults"]) or f"paths: {row['paths']}, calls failed: {row['failed']}"
@@ -153,42 +138,30 @@ def probe(
     log_format: LogFormatOption = None,
 ) -> int:
     """Call lab.echo through the hub, and print the connection's path and the call statistics as JSON lines."""
-    from broker import Spoke, SpokeOptions
     from broker.lab.probe import PathProbe
 
     start_logging(log_level or "info", log_format or "text")
-    spoke = Spoke("probe", options=replace(SpokeOptions(), relay_ca=relay_ca))
-    return run(
-        _run_probe(
-            PathProbe(spoke, _write_row), spoke, read_ticket(ticket), (watch, seconds, inflight, rate), connect_timeout
-        )
-    )
+    spoke, hub = Spoke("probe", options=SpokeOptions(relay_ca=relay_ca)), read_ticket(ticket)
+    probe = PathProbe(spoke, print_json)
 
+    async def main() -> int:
+        with stop_signal() as stop:
+            try:
+                async with probe.connect(hub, connect_timeout):
+                    await probe.wait_direct(watch)
+                    if not rate:
+                        await probe.call_at_full_speed(seconds, inflight)
+                        return 0
+                    stopping = asyncio.Event()
+                    calling = asyncio.create_task(probe.call_at_rate(rate, stopping))
+                    await wait_for_either(calling, stop)
+                    stopping.set()
+                    await calling
+            finally:
+                await spoke.close()
+        return exit_status(stop.result() if stop.done() else None)
 
-async def _run_probe(
-    probe: PathProbe, spoke: Spoke, ticket: str, load: tuple[float, float, int, float], connect_timeout: float
-) -> int:
-    watch, seconds, inflight, rate = load
-    with stop_signal() as stop:
-        try:
-            async with probe.connect(ticket, connect_timeout):
-                await probe.wait_direct(watch)
-                if not rate:
-                    await probe.call_at_full_speed(seconds, inflight)
-                    return 0
-                stopping = asyncio.Event()
-                calling = asyncio.create_task(probe.call_at_rate(rate, stopping))
-                await wait_for_either(calling, stop)
-                stopping.set()
-                await calling
-        finally:
-            await spoke.close()
-    return exit_status(stop.result() if stop.done() else None)
-
-
-def _write_row(row: dict[str, Any]) -> None:
-    sys.stdout.buffer.write(dumps(row))
-    sys.stdout.buffer.flush()
+    return run(main())
 
 
 def router(

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from operator import itemgetter
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
@@ -13,7 +12,7 @@ from broker.cli.options import (
     TicketArgument,
     client_command,
 )
-from broker.cli.output import LineWriter, table, warn_unanswered
+from broker.cli.output import Columns, LineWriter, table, warn_unanswered
 from broker.cli.running import run
 from broker.errors import ExecutionFailed
 from broker.protocol.groups.policy import GroupPolicy
@@ -29,54 +28,53 @@ KINDS: tuple[Kind, ...] = ("spokes", "operations", "topics")
 
 PAGE_ROWS = 1_000
 
-Columns = dict[str, Callable[[dict[str, Any]], Any]]
 
 COLUMNS: dict[Kind, Columns] = {
     "spokes": {
-        "name": lambda row: row.get("name"),
+        "name": "name",
         "NodeId": lambda row: f"{row['node_id'][:10]}…",
-        "transport": lambda row: row.get("transport"),
-        "path": lambda row: row.get("path"),
-        "carrier": lambda row: row.get("carrier"),
-        "RTT ms": lambda row: row.get("rtt_ms"),
-        "queued": lambda row: row.get("queued"),
-        "dropped": lambda row: row.get("dropped"),
-        "behind": lambda row: row.get("lagging"),
+        "transport": "transport",
+        "path": "path",
+        "carrier": "carrier",
+        "RTT ms": "rtt_ms",
+        "queued": "queued",
+        "dropped": "dropped",
+        "behind": "lagging",
         "silent s": lambda row: row.get("silent_for") or None,
     },
     "operations": {
-        "operation": lambda row: row["operation"],
-        "kind": lambda row: row.get("kind"),
+        "operation": "operation",
+        "kind": "kind",
         "spokes": lambda row: ", ".join(
             _name(spoke) + (" (silent)" if spoke.get("silent") else "") for spoke in row.get("spokes", [])
         ),
         "description": lambda row: (row.get("description") or "").partition("\n")[0],
     },
     "topics": {
-        "topic": lambda row: row["topic"],
-        "subscribers": lambda row: row.get("subscribers"),
-        "by gossip": lambda row: row.get("by_gossip"),
-        "carrier": lambda row: row.get("carrier"),
-        "publishers": lambda row: row.get("authors"),
-        "events": lambda row: row.get("events"),
+        "topic": "topic",
+        "subscribers": "subscribers",
+        "by gossip": "by_gossip",
+        "carrier": "carrier",
+        "publishers": "authors",
+        "events": "events",
     },
     "groups": {
-        "group": lambda row: row["name"],
+        "group": "name",
         "patterns": lambda row: " ".join(row["patterns"]) + " (in order)" * row["inOrder"],
-        "members": lambda row: row["connected"],
-        "waiting": itemgetter("waiting"),
-        "in flight": itemgetter("out"),
-        **{count: itemgetter(count) for count in ("failed", "dead", "lost")},
+        "members": "connected",
+        "waiting": "waiting",
+        "in flight": "out",
+        **{count: count for count in ("failed", "dead", "lost")},
         "oldest s": lambda row: round(row["oldest"]),
         "policy": lambda row: str(GroupPolicy.from_json(row.get("policy"))) or "default",
     },
 }
 
 
-FULL_NODE_ID: Columns = {"NodeId": lambda row: row["node_id"]}
+FULL_NODE_ID: Columns = {"NodeId": "node_id"}
 """The column of a ``broker ls`` table that has the unabbreviated NodeId, used when the output is not a terminal."""
 
-HUB_NAME: Columns = {"hub": lambda row: row.get("hub_name")}
+HUB_NAME: Columns = {"hub": "hub_name"}
 """The column that names each spoke's hub in a cluster."""
 
 
@@ -101,7 +99,7 @@ def ls(
 
 async def _list(common: ClientOptions, ticket: str, kinds: tuple[Kind, ...]) -> int:
     writer = LineWriter()
-    columns = COLUMNS if writer.terminal else {**COLUMNS, "spokes": COLUMNS["spokes"] | FULL_NODE_ID}
+    columns = COLUMNS if writer.terminal else {**COLUMNS, "spokes": {**COLUMNS["spokes"], **FULL_NODE_ID}}
     unanswered: dict[str, dict[str, Any]] = {}
     async with common.connect(ticket, "broker ls") as spoke:
         for kind in kinds:
@@ -116,7 +114,7 @@ async def _list(common: ClientOptions, ticket: str, kinds: tuple[Kind, ...]) -> 
                     listed += rows
             if not common.json:
                 hub = HUB_NAME if any("hub_name" in row for row in listed) else {}
-                await writer.text(table(kind.capitalize(), columns[kind] | hub, listed))
+                await writer.text(table(kind.capitalize(), {**columns[kind], **hub}, listed))
     warn_unanswered(unanswered.values(), "its spokes are missing from the output")
     return 0
 

@@ -52,6 +52,7 @@ __all__ = [
     "TicketArgument",
     "check_invite_has_key",
     "client_command",
+    "keep_default",
     "load_key",
     "parse_headers",
     "parse_past",
@@ -107,11 +108,10 @@ HeaderOption = Annotated[
 PAST = "a duration ago (90s, 15m, 1h30m, 1d) or a time (2031-05-04T12:00)"
 
 
-def _keep_default_timeout(context: typer.Context, param: typer.CallbackParam, value: float) -> float:
-    """Return `CONNECT_TIMEOUT` itself if that default applies, since parsing has made it an ordinary number."""
+def keep_default(context: typer.Context, param: typer.CallbackParam, value: float) -> Any:
+    """Return a timeout's default itself if it applies. Parsing has made it an ordinary number, which means less."""
     source = context.get_parameter_source(param.name or "")
-    is_default = source is not None and source.name == "DEFAULT" and param.default is CONNECT_TIMEOUT
-    return CONNECT_TIMEOUT if is_default else value
+    return param.default if source is not None and source.name == "DEFAULT" else value
 
 
 ConnectTimeout = Annotated[
@@ -121,7 +121,7 @@ ConnectTimeout = Annotated[
         envvar="BROKER_CONNECT_TIMEOUT",
         metavar="S",
         min=0.1,
-        callback=_keep_default_timeout,
+        callback=keep_default,
         help="Seconds to wait for a connection to the hub.",
     ),
 ]
@@ -231,6 +231,11 @@ class ClientOptions:
     def plain(self, writer: LineWriter) -> bool:
         """Return whether to print JSON, which is the case with ``--json`` or when stdout is not a terminal."""
         return self.json or not writer.terminal
+
+    async def print_result(self, row: Any, describe: Callable[[], Any]) -> None:
+        """Print a command's result: ``row`` as JSON if that is `plain`, otherwise the text from ``describe``."""
+        writer = LineWriter()
+        await (writer.json(row) if self.plain(writer) else writer.text(describe()))
 
     def check_carrier(self, carrier: Carrier) -> None:
         """Raise UsageError for ``--carrier gossip`` together with ``--no-gossip`` or ``--metered``."""

@@ -14,8 +14,8 @@ import os
 import select
 import stat
 import sys
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from typing import Any, Final
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 from rich.console import Console, ConsoleOptions
@@ -26,14 +26,20 @@ from rich.text import Text
 from broker.cli.logs import JsonFormatter
 from broker.protocol.text import escape_unprintable
 
+if TYPE_CHECKING:
+    from rich.progress import Progress
+
 __all__ = [
     "MAX_ERROR_LINES",
+    "Columns",
     "LineWriter",
+    "counting_bar",
     "dumps",
     "error_lines",
     "join_lines",
     "labelled",
     "note",
+    "print_json",
     "print_stderr",
     "read_chunks",
     "table",
@@ -55,10 +61,19 @@ FILE_BYTES: Final = 1 << 20
 READ_BYTES: Final = 1 << 18
 JSON_OPTIONS: Final = orjson.OPT_NON_STR_KEYS
 
+Columns = Mapping[str, str | Callable[[dict[str, Any]], Any]]
+"""For each header of a table, the key of its cell in a row, or a function that gets the cell from a row."""
+
 
 def dumps(value: Any) -> bytes:
     """Serialise a value as one line of JSON, including the newline."""
     return orjson.dumps(value, option=JSON_OPTIONS) + b"\n"
+
+
+def print_json(value: Any) -> None:
+    """Write a value to stdout as one line of JSON, at once. Unlike `LineWriter`, this may block."""
+    sys.stdout.buffer.write(dumps(value))
+    sys.stdout.buffer.flush()
 
 
 class LineWriter:
@@ -194,16 +209,25 @@ def print_stderr(level: int, lines: list[str]) -> None:
         console.print(Text(escape_unprintable(line), style="red" if line.startswith("error: ") else ""))
 
 
-def table(title: str, columns: dict[str, Callable[[dict[str, Any]], Any]], rows: Iterable[dict[str, Any]]) -> Table:
-    """Build a rich table. ``columns`` maps each header to a function that gets its cell from a row."""
+def table(title: str, columns: Columns | Sequence[str], rows: Iterable[dict[str, Any]]) -> Table:
+    """Build a rich table. A sequence of ``columns`` has keys of the rows, which are the headers too."""
+    sources = list(columns.values() if isinstance(columns, Mapping) else columns)
     result = Table(title=title, title_justify="left", title_style="bold", header_style="bold")
-    filled = [[fill(row) for fill in columns.values()] for row in rows]
+    filled = [[row.get(source) if isinstance(source, str) else source(row) for source in sources] for row in rows]
     for index, header in enumerate(columns):
         numeric = bool(filled) and all(isinstance(cells[index], int | float) for cells in filled)
         result.add_column(header, justify="right" if numeric else "left", overflow="fold")
     for cells in filled:
         result.add_row(*(Text("" if cell is None else escape_unprintable(str(cell))) for cell in cells))
     return result
+
+
+def counting_bar(*, quiet: bool) -> Progress:
+    """Return a progress bar on stderr that counts steps. It is hidden if ``quiet``, or unless stderr is a terminal."""
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
+
+    columns = TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn()
+    return Progress(*columns, console=Console(stderr=True), transient=True, disable=quiet or not sys.stderr.isatty())
 
 
 def labelled(label: str, text: str) -> Text:

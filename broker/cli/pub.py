@@ -6,10 +6,11 @@ import asyncio
 import signal
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import typer
 
+from broker import Published, Spoke
 from broker.cli.ndjson import EARLIER_LINES_PUBLISHED, Lines, ProgressBar, json_lines, stdin_is_redirected
 from broker.cli.options import (
     Carrier,
@@ -19,30 +20,21 @@ from broker.cli.options import (
     HeaderOption,
     TicketArgument,
     client_command,
+    keep_default,
     parse_headers,
     read_json,
 )
-from broker.cli.output import LineWriter
-from broker.cli.pub_receipts import MaxOffline, ReceiptWait, print_receipts
+from broker.cli.pub_receipts import MaxOffline, ReceiptWait
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.errors import CallTimeout, ConnectionLost, EventTooLarge, UsageError
 from broker.protocol.progress_timeout import ProgressTimeout
 from broker.protocol.topics.retention import event_options
-
-if TYPE_CHECKING:
-    from broker import Spoke
 
 __all__ = ["pub"]
 
 DATAGRAMS_PER_YIELD = 64
 """Number of datagrams to send before yielding to the event loop. It is far below what QUIC can buffer."""
 ACK_TIMEOUT = ProgressTimeout(60.0)
-
-
-def _keep_default_timeout(context: typer.Context, value: float) -> float:
-    """Return `ACK_TIMEOUT` itself if that default applies, since parsing has made it an ordinary number."""
-    source = context.get_parameter_source("timeout")
-    return ACK_TIMEOUT if source is not None and source.name == "DEFAULT" else value
 
 
 @client_command
@@ -81,7 +73,7 @@ def pub(
             "--timeout",
             metavar="S",
             min=0.001,
-            callback=_keep_default_timeout,
+            callback=keep_default,
             help="Seconds to wait for the hub's acknowledgement. The default counts only time without progress.",
         ),
     ] = ACK_TIMEOUT,
@@ -179,6 +171,17 @@ class _Publishing:
         )
         return CallTimeout(message) if trouble is None else ConnectionLost(f"{message}\n{trouble}")
 
+    def describe(self, seconds: float) -> str:
+        if self.carrier == "datagram":
+            return (
+                f"{self.count - self.dropped:,} datagrams on {self.topic} sent, "
+                f"{self.dropped:,} dropped locally; datagrams are not acknowledged"
+            )
+        return (
+            f"{self.count:,} event(s) on {self.topic}, acknowledged by the hub in {seconds:.2f} s "
+            f"({self.count / seconds:,.0f}/s): seq {self.first} to {self.last}, epoch {self.epoch}"
+        )
+
     def summary(self, publisher: str) -> dict[str, Any]:
         return {
             "event": "published",
@@ -210,25 +213,18 @@ async def _pub(
             if isinstance(error, CallTimeout):
                 raise publishing.unacknowledged_error(error, trouble) from None
             raise
-        return status if status or wait is None else await _confirm(common, spoke, publishing, wait)
-
-
-async def _confirm(common: ClientOptions, spoke: Spoke, publishing: _Publishing, wait: ReceiptWait) -> int:
-    """Wait until the subscribers confirm all published events, print their receipts, and return the exit status."""
-    from broker import Published
-
-    if not publishing.count:
-        raise UsageError("--receipts: the input had no events")
-    first, last = Published(publishing.epoch, publishing.first), Published(publishing.epoch, publishing.last)
-    receipts, writer = await wait.wait(spoke, first, last), LineWriter()
-    await print_receipts(writer, receipts, plain=common.plain(writer))
-    return 0 if receipts.complete else 1
+        if status or wait is None:
+            return status
+        if not publishing.count:
+            raise UsageError("--receipts: the input had no events")
+        first, last = Published(publishing.epoch, publishing.first), Published(publishing.epoch, publishing.last)
+        return await wait.confirm(common, spoke, first, last)
 
 
 async def _publish(
     common: ClientOptions, spoke: Spoke, events: Lines, publishing: _Publishing, drain_timeout: float
 ) -> int:
-    writer, started = LineWriter(), time.monotonic()
+    started = time.monotonic()
     with stop_signal() as stop:
         work = asyncio.create_task(publishing.publish_all(spoke, events))
         try:
@@ -237,13 +233,13 @@ async def _publish(
             # The lines before the bad one were published, so flush and report them first.
             if publishing.count:
                 await _flush_until_signal(spoke, publishing.timeout, stop)
-                await _finish(common, writer, spoke, publishing, drain_timeout, started)
+                await _finish(common, spoke, publishing, drain_timeout, started)
             raise
         finally:
             work.cancel()
         if interrupted is None:
             await _flush_until_signal(spoke, publishing.timeout, stop)  # which leaves only drain_timeout
-        await _finish(common, writer, spoke, publishing, drain_timeout, started)
+        await _finish(common, spoke, publishing, drain_timeout, started)
     return 0 if interrupted is None else INTERRUPTED
 
 
@@ -255,21 +251,7 @@ async def _flush_until_signal(spoke: Spoke, timeout: float, stop: asyncio.Future
         flushing.cancel()
 
 
-async def _finish(
-    common: ClientOptions, writer: LineWriter, spoke: Spoke, publishing: _Publishing, timeout: float, started: float
-) -> None:
+async def _finish(common: ClientOptions, spoke: Spoke, publishing: _Publishing, timeout: float, started: float) -> None:
     await spoke.flush(timeout)  # returns immediately for datagrams
-    if common.plain(writer):
-        await writer.json(publishing.summary(spoke.node_id))
-        return
     seconds = time.monotonic() - started
-    if publishing.carrier == "datagram":
-        await writer.text(
-            f"{publishing.count - publishing.dropped:,} datagrams on {publishing.topic} sent, "
-            f"{publishing.dropped:,} dropped locally; datagrams are not acknowledged"
-        )
-        return
-    await writer.text(
-        f"{publishing.count:,} event(s) on {publishing.topic}, acknowledged by the hub in {seconds:.2f} s "
-        f"({publishing.count / seconds:,.0f}/s): seq {publishing.first} to {publishing.last}, epoch {publishing.epoch}"
-    )
+    await common.print_result(publishing.summary(spoke.node_id), lambda: publishing.describe(seconds))

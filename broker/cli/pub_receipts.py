@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
-from broker.cli.output import LineWriter, table
+from broker import Published, Spoke
+from broker.cli.options import ClientOptions
+from broker.cli.output import Columns, LineWriter, table
 from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_topic
+from broker.spoke import Receipts
 
-if TYPE_CHECKING:
-    from broker import Published, Spoke
-    from broker.spoke import Receipts
-
-__all__ = ["MaxOffline", "ReceiptWait", "print_receipts"]
+__all__ = ["MaxOffline", "ReceiptWait"]
 
 MaxOffline = Annotated[
     float | None,
@@ -51,16 +50,18 @@ class ReceiptWait:
     async def check(self, spoke: Spoke) -> None:
         """Check, before anything is published, that the hub supports and allows delivery receipts for the topic. Raise
         an error if not."""
-        from broker import Published
-
         check_topic(self.topic)
         await spoke.receipts(self.topic, Published("0" * 16, 1), max_offline=0)
 
-    async def wait(self, spoke: Spoke, first: Published, last: Published) -> Receipts:
-        return await spoke.receipts(self.topic, first, last, timeout=self.timeout, max_offline=self.max_offline)
+    async def confirm(self, common: ClientOptions, spoke: Spoke, first: Published, last: Published) -> int:
+        """Wait until the subscribers confirm these events, print their receipts, and return the exit status."""
+        receipts = await spoke.receipts(self.topic, first, last, timeout=self.timeout, max_offline=self.max_offline)
+        writer = LineWriter()
+        await _print_receipts(writer, receipts, plain=common.plain(writer))
+        return 0 if receipts.complete else 1
 
 
-async def print_receipts(writer: LineWriter, receipts: Receipts, *, plain: bool) -> None:
+async def _print_receipts(writer: LineWriter, receipts: Receipts, *, plain: bool) -> None:
     """Print how many subscribers confirmed the published events, and which did not: as one JSON line if ``plain``, else
     as text and a table."""
     missing = [asdict(one) for one in receipts.missing]
@@ -78,10 +79,10 @@ async def print_receipts(writer: LineWriter, receipts: Receipts, *, plain: bool)
         line += f"; the list may be incomplete: {PARTIAL.get(receipts.partial, receipts.partial)}"
     await writer.text(line)
     if missing:
-        columns = {
-            "name": lambda row: row["name"],
+        columns: Columns = {
+            "name": "name",
             "NodeId": lambda row: f"{row['node_id'][:10]}…",
-            "status": lambda row: row["status"],
+            "status": "status",
             "offline s": lambda row: None if row["offline_for"] is None else round(row["offline_for"]),
         }
         await writer.text(table("Missing", columns, missing))

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.text import Text
 
-from broker.cli.hangup import reloading
-from broker.cli.image import ImageDefaults
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
 from broker.cli.output import LineWriter, join_lines, labelled, note
 from broker.cli.running import exit_status, run, stop_signal
 from broker.cli.settings import Settings
-from broker.errors import ConfigError
 from broker.runtime.container import no_health_endpoint
 
 if TYPE_CHECKING:
@@ -92,12 +88,10 @@ def relay(
     """
     from broker.relay import RELAY_PREFIX, RelayConfig
 
-    image = ImageDefaults()
     settings = Settings(
         RelayConfig,
         RELAY_PREFIX,
         config,
-        defaults=image.for_relay,
         flags={
             "data": data,
             "bind": bind,
@@ -113,10 +107,7 @@ def relay(
             "log_format": log_format,
         },
     )
-    loaded = settings.start(context)
-    for warning in image.warnings:
-        log.warning("%s", warning)
-    return run(_serve(loaded, settings, json))
+    return run(_serve(settings.start(context), settings, json))
 
 
 async def _serve(config: RelayConfig, settings: Settings[RelayConfig], json: bool) -> int:
@@ -125,17 +116,12 @@ async def _serve(config: RelayConfig, settings: Settings[RelayConfig], json: boo
     writer = LineWriter()
     with stop_signal() as stop:
         async with RelayServer(config) as server:
-            with reloading(lambda: _reload(server, settings)):
+            with settings.reloading(server.reload):
                 await _announce(server, writer, json)
                 with no_health_endpoint():  # has no effect if the relay has an HTTP server
                     stopped = await stop
             _announce_stop(server)
     return exit_status(stopped)
-
-
-def _reload(server: RelayServer, settings: Settings[RelayConfig]) -> None:
-    with suppress(ConfigError):  # the relay has logged it
-        server.reload(settings.read_again)
 
 
 async def _announce(server: RelayServer, writer: LineWriter, json: bool) -> None:

@@ -12,13 +12,15 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import typer
 
+from broker.cli.hangup import reloading
+from broker.cli.image import ImageDefaults
 from broker.cli.logs import start_logging
 from broker.config import ENVIRONMENT_PREFIX, HubConfig, describe_keys
 from broker.config.loading import Overridden, load_with_defaults, spellings
@@ -43,21 +45,13 @@ MIN_SIMILARITY: Final = 0.75
 class Settings(Generic[Config]):
     """The sources of a server's config: a file, the ``prefix`` of its variables, and its ``flags`` by config key.
 
-    ``defaults`` is as for `load_with_defaults`. It is asked only once, because it probes the ports and the directory
-    that the server then takes.
+    The image's defaults are chosen only once, because that probes the ports and the directory that the server then
+    takes.
     """
 
-    def __init__(
-        self,
-        model: type[Config],
-        prefix: str,
-        file: Path | None,
-        *,
-        flags: Mapping[str, Any],
-        defaults: Callable[[Mapping[str, Any]], Mapping[str, Any]],
-    ) -> None:
+    def __init__(self, model: type[Config], prefix: str, file: Path | None, *, flags: Mapping[str, Any]) -> None:
         self._model, self._prefix, self._file, self._flags = model, prefix, file, flags
-        self._choose_defaults = defaults
+        self._image = ImageDefaults()
         self._chosen_defaults: Mapping[str, Any] | None = None
         self._started_empty = _is_empty(file)
         self._overridden_at_start: dict[str, Overridden] = {}
@@ -68,9 +62,20 @@ class Settings(Generic[Config]):
             warn_of_mistyped_variables(context)
             config = self._load(self._overridden_at_start)
             start_logging(config.log_level, config.log_format)
+        for warning in self._image.warnings:
+            logging.getLogger("broker.cli").warning("%s", warning)
         return config
 
-    def read_again(self) -> Config:
+    def reloading(self, reload: Callable[[Callable[[], Config]], object]) -> AbstractContextManager[None]:
+        """Return a context in which each SIGHUP calls a server's ``reload`` with the config as it is then."""
+
+        def on_hangup() -> None:
+            with suppress(ConfigError):  # the server has logged it
+                reload(self._read_again)
+
+        return reloading(on_hangup)
+
+    def _read_again(self) -> Config:
         """Load the config with the present content of its file, and warn of edits that a variable or flag overrides.
         Raises ConfigError."""
         file = self._file
@@ -93,7 +98,8 @@ class Settings(Generic[Config]):
 
     def _defaults(self, given: Mapping[str, Any]) -> Mapping[str, Any]:
         if self._chosen_defaults is None:
-            self._chosen_defaults = self._choose_defaults(given)
+            choose = self._image.for_hub if self._model is HubConfig else self._image.for_relay
+            self._chosen_defaults = choose(given)
         return self._chosen_defaults
 
 

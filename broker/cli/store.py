@@ -7,7 +7,6 @@ import logging
 import shutil
 import tempfile
 from collections.abc import Iterator
-from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -111,8 +110,7 @@ def _list(state: StoreState, json: bool) -> None:
     if json:
         typer.echo(b"".join(map(dumps, rows)), nl=False)
     else:
-        columns = "topic", "events", "bytes", "removed"
-        Console().print(table("Durable topics", {name: itemgetter(name) for name in columns}, rows))
+        Console().print(table("Durable topics", ("topic", "events", "bytes", "removed"), rows))
 
 
 def _find_damage(opened: SqliteStore, state: StoreState) -> Iterator[str]:

@@ -26,7 +26,7 @@ from broker.cli.options import (
     TicketArgument,
     client_command,
 )
-from broker.cli.output import LineWriter, dumps, note, table
+from broker.cli.output import Columns, LineWriter, dumps, note, table
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import ExecutionFailed, Postpone, Reject, Retry, UsageError
@@ -449,12 +449,12 @@ def _datagram_rows(events: Subscription) -> list[dict[str, Any]]:
 
 
 def _verdict_table(rows: list[dict[str, Any]]) -> Any:
-    columns = {
-        "topic": lambda row: row["topic"],
+    columns: Columns = {
+        "topic": "topic",
         "publisher": lambda row: f"{row['author'][:10]}…",
-        "received": lambda row: row["received"],
-        "duplicates": lambda row: row["duplicates"],
-        "verdict": lambda row: row["verdict"],
+        "received": "received",
+        "duplicates": "duplicates",
+        "verdict": "verdict",
     }
     return table("Verdicts", columns, rows)
 

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
+from collections.abc import Awaitable, Callable
 from typing import Any
 
-__all__ = ["READINGS", "cpu_usage", "disks", "load", "memory", "processes"]
+from broker.spoke import Spoke
+
+__all__ = ["READINGS", "cpu_usage", "disks", "load", "memory", "offer_readings", "processes"]
 
 CPU_CACHE_SECONDS = 0.5
 """Seconds for which a measurement of CPU usage is reused."""
@@ -83,3 +87,17 @@ def processes() -> dict[str, Any]:
 
 
 READINGS = {"host.load": load, "host.memory": memory, "host.disks": disks, "host.processes": processes}
+
+
+def offer_readings(spoke: Spoke) -> None:
+    """Offer each of `READINGS` as an operation of a spoke."""
+    for operation, reading in READINGS.items():
+        spoke.offer(operation, _make_handler(reading), kind="query", description=reading.__doc__)
+
+
+def _make_handler(reading: Callable[[], Any]) -> Callable[[Any, Any], Awaitable[Any]]:
+    async def handler(_input: Any, _call: Any) -> Any:
+        # Listing all processes takes tens of milliseconds, which would block the event loop.
+        return await asyncio.to_thread(reading)
+
+    return handler

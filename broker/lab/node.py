@@ -15,11 +15,10 @@ import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import CallError, ConnectionLost, TicketError, TopicError
-from broker.lab.host import READINGS, cpu_usage, load
+from broker.lab.host import cpu_usage, load, offer_readings
 from broker.lab.observer import Progress
 from broker.protocol.ticket import Ticket
 from broker.spoke.options import SpokeOptions
@@ -68,17 +67,8 @@ def make_node(name: str, secret: bytes | None = None, *, relay_ca: Path | None =
     """Create a testbed spoke that offers this host's statistics, such as load and memory, as operations. The caller
     connects it."""
     spoke = Spoke(name, secret=secret, options=SpokeOptions(relay_ca=relay_ca, direct=False))  # the hub is under test
-    for operation, reading in READINGS.items():
-        spoke.offer(operation, _make_handler(reading), kind="query", description=reading.__doc__)
+    offer_readings(spoke)
     return spoke
-
-
-def _make_handler(reading: Callable[[], Any]) -> Callable[[Any, Any], Awaitable[Any]]:
-    async def handler(_input: Any, _call: Any) -> Any:
-        # Listing all processes takes tens of milliseconds, which would block the event loop.
-        return await asyncio.to_thread(reading)
-
-    return handler
 
 
 async def wait_for_ticket(argument: str, waiting: Callable[[str], Awaitable[None]]) -> str:
