@@ -13,13 +13,14 @@ from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import orjson
 import typer
 from rich.progress import Progress
 from rich.text import Text
 
+from broker import Spoke
 from broker.cli.options import (
     Carrier,
     CarrierOption,
@@ -36,9 +37,6 @@ from broker.cli.output import counting_bar, join_lines, labelled
 from broker.cli.running import run
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import BrokerError, CallError, ConnectError, UsageError
-
-if TYPE_CHECKING:
-    from broker import Spoke
 
 __all__ = ["bench", "percentiles"]
 

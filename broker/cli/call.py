@@ -6,11 +6,12 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager
-from typing import TYPE_CHECKING, Annotated, Any, cast
+from typing import Annotated, Any, cast
 
 import typer
 from rich.text import Text
 
+from broker import Spoke
 from broker.cli.options import (
     ClientOptions,
     HeaderOption,
@@ -24,9 +25,6 @@ from broker.cli.running import run
 from broker.discovery.ticket_file import POLL_INTERVAL, is_ticket_pending
 from broker.errors import CallError, ConnectionLost, HubAway, OperationNotFound, UsageError
 from broker.protocol.calls.caller import check_target
-
-if TYPE_CHECKING:
-    from broker import Spoke
 
 __all__ = ["call"]
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from broker import Spoke, connect
 from broker.cli.demo_broadcast import broadcast
 from broker.cli.demo_view import View, make_view
 from broker.cli.logs import start_logging
@@ -27,7 +28,7 @@ from broker.lab.host import READINGS, cpu_usage, load, offer_readings
 from broker.runtime.tasks import cancel_and_wait, in_background
 
 if TYPE_CHECKING:
-    from broker import Hub, Spoke
+    from broker import Hub
 
 __all__ = ["demo"]
 
@@ -66,8 +67,6 @@ def demo(
 
 
 async def _demo(count: int, seconds: float | None, http: str | None, json: bool) -> int:
-    from broker import connect
-
     writer = LineWriter()
     cpu_usage.percent()
     async with AsyncExitStack() as stack:
@@ -105,8 +104,6 @@ async def _hub(http: str | None) -> AsyncIterator[Hub]:
 @asynccontextmanager
 async def _host(name: str, ticket: str) -> AsyncIterator[None]:
     """Run a spoke that publishes this machine's load and offers its readings as operations."""
-    from broker import Spoke
-
     spoke = Spoke(name)
     offer_readings(spoke)
     serving = asyncio.create_task(spoke.run(ticket))

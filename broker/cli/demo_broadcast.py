@@ -10,10 +10,11 @@ from contextlib import suppress
 from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from broker import Spoke
 from broker.errors import BrokerError
 
 if TYPE_CHECKING:
-    from broker import Hub, Spoke
+    from broker import Hub
 
 __all__ = ["Broadcast", "broadcast"]
 
@@ -58,8 +59,6 @@ class Broadcast(NamedTuple):
 async def broadcast(hub: Hub, show: Callable[[Broadcast], Awaitable[None]]) -> None:
     """Start the demo's fleet of subscriber spokes and broadcast a configuration to them until cancelled, calling
     ``show`` with each result."""
-    from broker import Spoke
-
     operator, fleet = Spoke("operator"), [Spoke(f"device-{number}") for number in range(1, DEVICES + 1)]
     try:
         async with asyncio.TaskGroup() as group:

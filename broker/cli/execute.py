@@ -19,17 +19,14 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import orjson
 
+from broker import Call, Spoke
 from broker.errors import ExecutionFailed, UsageError
 from broker.protocol.values import loads
 from broker.runtime.tasks import cancel_and_wait
-
-if TYPE_CHECKING:
-    from broker import Spoke
-    from broker.spoke.calls.operations import Call
 
 __all__ = ["Command", "offer_commands"]
 

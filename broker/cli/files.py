@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -16,10 +16,8 @@ from broker.cli.running import INTERRUPTED, run, until_stopped
 from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_topic
+from broker.spoke import ReceivedFile, Spoke
 from broker.spoke.files.receiving import receiving
-
-if TYPE_CHECKING:
-    from broker.spoke import ReceivedFile, Spoke
 
 __all__ = ["receive", "send"]
 

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from broker import _gossip_ext as ext
 from broker import keys
 from broker.cli.options import Json
 from broker.cli.output import dumps
@@ -40,8 +41,6 @@ def show(file: KeyPath, json: Json = False) -> None:
 @app.command()
 def token(json: Json = False) -> None:
     """Create an identity for WebSocket clients that cannot sign. Print its secret token, then its NodeId."""
-    from broker import _gossip_ext as ext
-
     made = TOKEN_PREFIX + secrets.token_hex(32)
     node_id = ext.node_id(keys.secret_of(made))
     typer.echo(dumps({"token": made, "node_id": node_id}) if json else f"{made}\n{node_id}\n", nl=False)
@@ -71,8 +70,6 @@ def admin(
 
 
 def _show(file: Path, secret: bytes, json: bool) -> None:
-    from broker import _gossip_ext as ext
-
     node_id = ext.node_id(secret)
     line = dumps({"node_id": node_id, "file": str(file)}) if json else node_id.encode() + b"\n"
     typer.echo(line, nl=False)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from broker import keys
+from broker import Spoke, SpokeOptions, keys
 from broker.cli import lab_nat, lab_run
 from broker.cli.logs import start_logging
 from broker.cli.options import (
@@ -37,12 +37,12 @@ from broker.cli.output import LineWriter, note, table
 from broker.cli.running import exit_status, in_thread, run, stop_signal, until_stopped, wait_for_either
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import UsageError
+from broker.protocol.topics.patterns import check_pattern, check_topic
 from broker.runtime.tasks import in_background
 
 if TYPE_CHECKING:
     from prometheus_client.registry import Collector
 
-    from broker import Spoke
     from broker.lab.chaos import ScenarioResult
     from broker.lab.process_lab import ProcessLab
     from broker.lab.rounds import Results, Rounds
@@ -141,7 +141,6 @@ def node(
     """
     from broker.lab.node import Workload, generate_load, make_node
     from broker.lab.observer import Progress
-    from broker.protocol.topics.patterns import check_pattern, check_topic
 
     start_logging(log_level or "info", log_format or "text")
     load = Workload(
@@ -175,7 +174,6 @@ def observer(
     key: KeyFile = None,
 ) -> int:
     """Subscribe to topics and expose metrics on whether their events arrived: complete, repaired or lost."""
-    from broker import Spoke, SpokeOptions
     from broker.lab.observer import Progress, VerdictCollector, log_incomplete
 
     start_logging(log_level or "info", log_format or "text")

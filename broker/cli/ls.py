@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 import typer
 
+from broker import Spoke
 from broker.cli.options import (
     ClientOptions,
     TicketArgument,
@@ -16,9 +17,6 @@ from broker.cli.output import Columns, LineWriter, table, warn_unanswered
 from broker.cli.running import run
 from broker.errors import ExecutionFailed
 from broker.protocol.groups.policy import GroupPolicy
-
-if TYPE_CHECKING:
-    from broker import Spoke
 
 __all__ = ["ls"]
 

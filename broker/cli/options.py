@@ -13,11 +13,11 @@ from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 import typer
 
-from broker import keys
+from broker import Spoke, connect, keys
 from broker.cli.logs import LogFormat, LogLevel, start_logging
 from broker.cli.output import LineWriter, note
 from broker.discovery.ticket_file import read_ticket
@@ -28,9 +28,8 @@ from broker.protocol.ticket import Ticket
 from broker.protocol.units import parse_duration
 from broker.protocol.values import loads
 from broker.runtime.files import read_whole
-
-if TYPE_CHECKING:
-    from broker import Spoke
+from broker.spoke.draining import LEAVE_TIMEOUT
+from broker.spoke.options import SpokeOptions
 
 __all__ = [
     "PAST",
@@ -214,10 +213,6 @@ class ClientOptions:
 
     def connect(self, ticket: str, name: str) -> AbstractAsyncContextManager[Spoke]:
         """Return a context manager that connects a spoke, by default called ``name``, to the ticket's hub."""
-        from broker import connect
-        from broker.spoke.draining import LEAVE_TIMEOUT
-        from broker.spoke.options import SpokeOptions
-
         log.info("connecting")
         return connect(
             check_invite_has_key(ticket, self.key),

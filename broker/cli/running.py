@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
+from broker.runtime.loop import run as run_loop
 from broker.runtime.signals import Stopped, install_handlers, listening
 from broker.runtime.tasks import in_background
 
@@ -27,8 +28,6 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 def run(main: Coroutine[Any, Any, int]) -> int:
     """Run a command's coroutine and return its exit status. Signals that arrive after it has finished are ignored."""
-    from broker.runtime.loop import run as run_loop
-
     status = INTERRUPTED
 
     async def command() -> None:

@@ -15,11 +15,12 @@ from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
-from broker import keys
+from broker import Spoke, keys
+from broker import _gossip_ext as ext
 from broker.cli.execute import offer_commands
 from broker.cli.logs import application_logging, start_logging
 from broker.cli.options import (
@@ -48,10 +49,9 @@ from broker.protocol.url import is_url
 from broker.runtime.binding import join_flags
 from broker.runtime.signals import stop_on_hangup
 from broker.runtime.tasks import cancel_and_wait
-
-if TYPE_CHECKING:
-    from broker import Spoke
-    from broker.spoke.service import Service
+from broker.spoke.listening import advertised
+from broker.spoke.options import SpokeOptions
+from broker.spoke.service import Service
 
 __all__ = ["serve"]
 
@@ -215,9 +215,6 @@ def _ticket_and_module(first: str | None, second: str | None, listen: bool) -> t
 
 def _addresses(bind: list[str] | None, advertise: list[str] | None) -> dict[str, Any]:
     """Return the spoke's options for ``--bind`` and ``--advertise``, with None for a flag that is not given."""
-    from broker.spoke.listening import advertised
-    from broker.spoke.options import SpokeOptions
-
     local, public = join_flags(bind or ()), tuple(split_commas(advertise))
     try:
         advertised(SpokeOptions(advertise=public))
@@ -230,8 +227,6 @@ def _addresses(bind: list[str] | None, advertise: list[str] | None) -> dict[str,
 
 
 def _node_ids(values: list[str] | None) -> tuple[str, ...]:
-    from broker import _gossip_ext as ext
-
     node_ids = tuple(text.lower() for text in split_commas(values))
     if wrong := [text for text in node_ids if len(text) != 64 or not ext.is_node_id(text)]:
         raise UsageError(f"--allow-hub: {wrong[0][:80]!r} is not a NodeId; `broker ticket show TICKET` prints a hub's")
@@ -239,15 +234,11 @@ def _node_ids(values: list[str] | None) -> tuple[str, ...]:
 
 
 def _spoke(module: str | None) -> Spoke:
-    from broker import Spoke
-
     return Spoke() if module is None else load_app(module)
 
 
 def load_app(path: str) -> Spoke:
     """Import and return the Spoke at ``module:attribute``. The working directory is added to the import path."""
-    from broker import Spoke
-
     module_name, colon, attribute = path.partition(":")
     if not colon or not module_name or not attribute:
         raise UsageError(f"{path!r} is not MODULE:APP, as in shop.stock:app")

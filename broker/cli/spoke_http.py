@@ -5,15 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
+from broker import Spoke
 from broker.errors import UsageError
 from broker.spoke.http import spoke_http
-
-if TYPE_CHECKING:
-    from broker import Spoke
 
 __all__ = ["HttpOption", "http_address", "optional_spoke_http", "spoke_http"]
 

@@ -15,11 +15,12 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import typer
 from rich.text import Text
 
+from broker import Event, Verdict
 from broker.cli.execute import Command
 from broker.cli.options import (
     ClientOptions,
@@ -34,11 +35,8 @@ from broker.protocol.groups.policy import MAX_DELAY, GroupPolicy
 from broker.protocol.text import format_count
 from broker.protocol.topics.times import parse_start_time
 from broker.protocol.units import parse_duration
-
-if TYPE_CHECKING:
-    from broker import Event, Verdict
-    from broker.spoke.groups.subscription import GroupSubscription
-    from broker.spoke.topics.subscription import Subscription
+from broker.spoke.groups.subscription import GroupSubscription
+from broker.spoke.topics.subscription import Subscription
 
 __all__ = ["sub"]
 

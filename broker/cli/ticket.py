@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from broker import _gossip_ext as ext
 from broker.cli.options import Json, relay_urls, split_commas
 from broker.cli.output import dumps
 from broker.discovery.ticket_file import read_ticket
@@ -55,8 +56,6 @@ def new(
     json: Json = False,
 ) -> None:
     """Make a ticket without a secret, and print it."""
-    from broker import _gossip_ext as ext
-
     ticket = make_ticket(node_id.strip(), split_commas(addr), relay_urls(relay))
     if not ext.is_node_id(ticket.node_id):
         raise TicketError(f"{ticket.node_id} is not a NodeId: its 64 hex digits are not a valid public key")
