@@ -44,6 +44,7 @@ from broker.hub.groups.handler import NEEDS_SHARED_STORE, GroupHandler
 from broker.hub.groups.manager import GroupManager
 from broker.hub.groups.presence import PresenceTracker
 from broker.hub.groups.publisher import HubPublisher
+from broker.hub.history.losses import Losses, SharedLosses
 from broker.hub.log.service import LogService
 from broker.hub.metrics.groups import GroupMetrics, GroupWorkMetrics
 from broker.hub.metrics.metrics import HubMetrics
@@ -61,10 +62,8 @@ from broker.hub.spokes.introductions import Introductions
 from broker.hub.spokes.registrations import Registrations
 from broker.hub.spokes.shortcuts import ShortcutGrants
 from broker.hub.spokes.silence import SilenceWatch
-from broker.hub.store.log_history import LogHistory
 from broker.hub.store.metrics import StoreMetrics
 from broker.hub.store.opening import open_memory_store
-from broker.hub.store.shared_history import SharedHistory
 from broker.hub.store.shared_log import SharedLog
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.topic_store import OpenedStore, TopicStore
@@ -72,9 +71,8 @@ from broker.hub.topics.datagrams import DatagramForwarder
 from broker.hub.topics.holding import Holding
 from broker.hub.topics.messages import TopicMessages
 from broker.hub.topics.shared_topics import SharedTopics
-from broker.hub.topics.shared_watermarks import SharedWatermarks
 from broker.hub.topics.topics import Topics
-from broker.hub.topics.watermarks import Watermarks
+from broker.hub.topics.watermarks import SharedWatermarks, Watermarks
 from broker.hub.topics.writer import SharedWriter, StoreWriter
 from broker.protocol.access.admissions import AdmissionState
 from broker.protocol.calls.table import CallLimits, CallTable
@@ -211,9 +209,14 @@ class HubRouter(Router):
             after_callbacks=lambda: scheduler.flush_now(topics),
             on_required=lambda pattern: topics.on_pattern_required(pattern),
         )  # fmt: skip
+        losses = self.losses = (SharedLosses if is_shared else Losses)(
+            topic_store, opened.state, saved_state,
+            lambda patterns: [state.stored for state in topics.matching(patterns) if state.stored], rng,
+            alone=not cluster.has_other_hubs,
+        )  # fmt: skip
         topics: Topics = (SharedTopics if is_shared else Topics)(
-            config, transport, sessions, subscriptions, cluster, metrics, scheduler, clock, rng,
-            store=topic_store, send=limits.send, make_ring=factories.ring,
+            config, transport, sessions, subscriptions, cluster, metrics, scheduler, clock,
+            store=topic_store, losses=losses, send=limits.send, make_ring=factories.ring,
             make_writer=SharedWriter if is_shared else StoreWriter,
             make_watermarks=SharedWatermarks if is_shared else factories.watermarks,
         )  # fmt: skip
@@ -223,17 +226,12 @@ class HubRouter(Router):
         )  # fmt: skip
         self.topics, self.swarms = topics, swarms
         topics.add_listener(swarms)
-        history = (SharedHistory if is_shared else LogHistory)(
-            topic_store, opened.state.topics,
-            lambda patterns: [state.stored for state in topics.matching(patterns) if state.stored], rng,
-        )  # fmt: skip
-        topics.on_events_missed = history.record_gap
-        log = LogService(transport, sessions, topics, history, cluster, limits, metrics, scheduler)
+        log = LogService(transport, sessions, topics, losses, cluster, limits, metrics, scheduler)
         shared_roster = None
         if isinstance(topic_store, SharedStore):  # before the first commit, so that no spoke finds an unrecorded hub
             has_secret = config.cluster.secret is not None
             shared_roster = SharedRoster(config.name, topic_store, cluster, clock, has_secret=has_secret)
-        topics.restore(opened, saved_state)
+        topics.restore(opened)
         metrics.registry.register(StoreMetrics(topic_store, clock))
         self.datagrams = DatagramForwarder(transport, subscriptions, limits, metrics, sessions)
         self.throttle = IngressThrottle(transport, sessions, swarms, metrics, scheduler, clock)
@@ -260,12 +258,14 @@ class HubRouter(Router):
 
         # Consumer groups, presence and wills.
         publisher = HubPublisher(transport.node_id, topics, rng, config.topics.max_topics)
-        groups = self.groups = GroupManager(config, topics, history, publisher, scheduler, clock, rng)
+        groups = self.groups = GroupManager(
+            config, topics, topic_store, losses, topics.missing, publisher, scheduler, clock, rng
+        )
         self.coordinator = CoordinatorProxy(groups, sessions, scheduler)
         if not cluster.shares_store:  # with a shared store, a lease selects the group coordinator
             self.coordinator.begin_term()
         presence = PresenceTracker(
-            topics, publisher, transport, sessions, admission, cluster, metrics, scheduler, clock,
+            topics, topic_store, publisher, transport, sessions, admission, cluster, metrics, scheduler, clock,
             absent_after=config.limits.idle_timeout,
         )  # fmt: skip
         metrics.registry.register(GroupMetrics(groups.rows))
@@ -294,7 +294,7 @@ class HubRouter(Router):
             StoreWatch(topic_store, sessions, self.coordinator, clock) if isinstance(topic_store, SharedStore) else None
         )
         self.links: ClusterLinks = ClusterLinks(
-            sessions, cluster, admission, dialling, self.registrations, swarms, clock,
+            sessions, cluster, admission, dialling, self.registrations, swarms, losses, clock,
             own_address=lambda: Ticket(cluster.hub, tuple(addrs()), config.relays, hosts=hosts),
             on_change=on_cluster_changed, can_store=lambda: not (storing and storing.is_failing),
             join_refusal=lambda: NEEDS_SHARED_STORE if len(groups) and not cluster.shares_store else "",

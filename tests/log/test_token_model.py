@@ -21,10 +21,10 @@ import pytest
 from broker import Event, HubConfig
 from broker.hub.cluster_state import Cluster
 from broker.hub.data_dir import HubState
+from broker.hub.history.losses import Losses
 from broker.hub.log.reader import LogReader
 from broker.hub.store import INCARNATION_RECORD, WriteBatch, log_history
 from broker.hub.store.blocks import frames_in_order
-from broker.hub.store.log_history import LogHistory
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.topic_store import OpenedStore, StoreListener
 from broker.hub.store.worker import LoopWorker
@@ -132,7 +132,7 @@ class World(StoreListener):
         self.clock.advance(self.rng.choice((0, 0, 0.002, 0.002, 0.6)))
 
     def crash(self):
-        self.start(HubState(port=1, life=self.hub.topics.watermarks.incarnation))
+        self.start(HubState(port=1, life=self.hub.losses.incarnation))
 
     def damage(self):
         if rows := self.disk.rows():
@@ -276,7 +276,7 @@ def test_a_subscriber_misses_nothing_silently_and_counts_losses_exactly():
     assert min(verdicts[one] for one in ("complete", "lost", "unknown")) > SEEDS // 15
 
 
-COUNT_LOSSES = vars(LogHistory)["_losses"]
+COUNT_LOSSES = vars(Losses)["since_token"]
 
 
 def ignore(*_arguments):
@@ -293,11 +293,11 @@ def trust_old_counts(self, token, patterns, start):
 
 MISTAKES = {
     "one incarnation for each store": (Incarnations, "check", trust_any_fork),
-    "a marked restore is ignored": (LogHistory, "on_loss", ignore),
-    "an evicted topic leaves no tombstone": (LogHistory, "_bury", ignore),
-    "dropped tombstones leave no floor": (LogHistory, "_losses", trust_old_counts),
-    "losses while away are not counted": (LogHistory, "_losses", lambda *_: (0, "")),
-    "a token counts uncommitted removals": (LogHistory, "confirm", lambda _, then: then()),
+    "a marked restore is ignored": (Losses, "on_loss", ignore),
+    "an evicted topic leaves no tombstone": (Losses, "_bury", ignore),
+    "dropped tombstones leave no floor": (Losses, "since_token", trust_old_counts),
+    "losses while away are not counted": (Losses, "since_token", lambda *_: (0, "")),
+    "a token counts uncommitted removals": (Losses, "confirm", lambda _, then: then()),
     "an eviction is not reported live": (LogReader, "on_topic_deleted", lambda self, topic: self.unread.pop(topic, 0)),
     "losses while reading are silent": (LogReader, "_lose", lambda *_: 0),
     "positions pass unread events": (

@@ -179,9 +179,7 @@ class SimHub(Process):
             admissions=None if previous is None else previous.admission._state,
             factories=factories,
             store=self.disk and self.disk.opened_by(self),
-            saved_state=HubState(
-                port=7, mark=previous.last_watermark, life=previous.router.topics.watermarks.incarnation
-            )
+            saved_state=HubState(port=7, mark=previous.last_watermark, life=previous.router.losses.incarnation)
             if previous
             else HubState(),
         )
@@ -189,7 +187,7 @@ class SimHub(Process):
         router.topics.abridger.max_listed = 0
         if previous is not None:
             router.topics.reservations.expect_reconnects(config.topics.max_block)
-        self._checker.verdicts.on_hub_started(self.name, router.topics.watermarks.incarnation)
+        self._checker.verdicts.on_hub_started(self.name, router.losses.incarnation)
         if self.disk is not None:
             self._checker.verdicts.by_process[self.name].on_restored(self.disk.ever, router.topics.store.policy_for)
         self.endpoint.swarm_handler = router.swarms
@@ -287,7 +285,7 @@ class SimHub(Process):
     def forgot(self) -> bool:
         """Return whether the hub has evicted any topic or sequence."""
         topics = self.router.topics
-        return bool(topics.watermarks._evicted) or any(
+        return bool(self.router.losses._evicted) or any(
             one.ring.sequences.evicted_count for one in topics.by_name.values()
         )
 
@@ -341,7 +339,7 @@ class RecordedWatermarks(Watermarks):
             and (one := self._checker.by_tag.get((spoke, name)))
         ):
             one.interrupted = True
-        self._checker.on_subscribe_reply(spoke, name, self.incarnation, self.number, peer)
+        self._checker.on_subscribe_reply(spoke, name, self._losses.incarnation, self.number, peer)
 
 
 class RecordedCalls(CallTable):

@@ -13,6 +13,7 @@ import pytest
 
 from broker.hub.gossip.forwarding import HeadTimers
 from broker.hub.gossip.messages import SwarmMessages
+from broker.hub.history import losses
 from broker.hub.topics import watermarks
 from broker.hub.topics.backlog import Backlog
 from broker.hub.topics.lagging import LaggingSubscribers
@@ -205,8 +206,8 @@ def events_relayed_by_another_hub_are_ignored(patch: pytest.MonkeyPatch) -> None
 STORE_BUGS = {
     "acknowledged before the commit": (Ring, "_ack_limit", lambda _ring, source: source.newest),
     "repairs ignore the store": (Backlog, "_repair", LaggingSubscribers._repair),
-    "watermarks are reused after a kill": (watermarks, "RESTART_INCREMENT", 0),
-    "history that is not durable counts as known": (watermarks, "all_durable", lambda _rules, _pattern: True),
+    "watermarks are reused after a kill": (losses, "RESTART_INCREMENT", 0),
+    "history that is not durable counts as known": (losses, "all_durable", lambda _rules, _pattern: True),
 }
 """Bugs in a hub with a store, as arguments for ``MonkeyPatch.setattr`` (test_disks.py)."""
 

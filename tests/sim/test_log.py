@@ -5,11 +5,11 @@ from itertools import count, islice
 
 import pytest
 
+from broker.hub.history.losses import Losses
 from broker.hub.log.reader import LogReader
 from broker.hub.store import blocks, topic_store
 from broker.hub.store.consumers import Consumption
 from broker.hub.topics.topics import Topics
-from broker.hub.topics.watermarks import Watermarks
 from broker.protocol.groups.progress import GroupProgress
 from broker.spoke.topics.stream import StreamSender
 from tests.sim.runner import run
@@ -98,7 +98,7 @@ def a_log_reader_counts_no_losses(patch):
 
 
 def a_restore_goes_unnoticed(patch):
-    patch.setattr(Watermarks, "_report_loss", lambda *_, **__: None)
+    patch.setattr(Losses, "_report_loss", lambda *_, **__: None)
 
 
 def a_replay_starts_after_what_is_being_resent(patch):

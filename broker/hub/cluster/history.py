@@ -7,7 +7,7 @@ When a hub joins a topic's gossip swarm, the other hub announces each publisher'
 2. Hub B sends ``joined`` after its replies to them.
 3. Hub A sends the report, ``told``, after its announcements.
 
-topics/inherited.py derives from the reports what subscribers are told.
+history/losses.py derives from the reports what subscribers are told.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from typing import Any, Literal
 
 from broker.errors import FrameError, TopicError
 from broker.hub.gossip.swarms import SwarmManager
+from broker.hub.history.losses import Losses, UnknownHistory
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
-from broker.hub.topics.inherited import UnknownHistory
 from broker.protocol.messages import Flag, Schema
 from broker.protocol.registration import HISTORY
 from broker.protocol.topics.patterns import check_pattern, check_topic
@@ -51,12 +51,10 @@ class HistoryExchange:
     """Tells the cluster's other hubs on which topics this hub may lack past events, and receives their reports of the
     same."""
 
-    def __init__(self, sessions: Sessions, swarms: SwarmManager) -> None:
+    def __init__(self, sessions: Sessions, swarms: SwarmManager, losses: Losses) -> None:
         self._sessions, self._swarms, self._cluster, self._topics = sessions, swarms, swarms.cluster, swarms.topics
-        self._inherited = self._topics.watermarks.inherited
-        self._inherited.joining = self._cluster.has_other_hubs and not self._topics.watermarks.unknown_history().all
-        self._inherited.copied_rules = self._topics.store.rules if self._cluster.shares_store else None
-        self._losses: dict[str, float] = {}
+        self._losses = losses
+        self._last_losses: dict[str, float] = {}
         """By NodeId, when each other hub last found that its store had lost events. Only hubs that have reported since
         this hub's start are listed."""
 
@@ -67,22 +65,22 @@ class HistoryExchange:
             return
         if HISTORY in hub.registration.capabilities:
             self._sessions.queue(hub.peer, _HistoryMessage("invited").frame())
-        elif self._inherited.joining:  # an earlier release does not report which history it lacks
+        elif self._losses.joining:  # an earlier release does not report which history it lacks
             self._inherit(hub, _HistoryMessage("told", UnknownHistory(all=True)))
 
     def forget(self, node_id: str) -> None:
         """Drop what is known of a hub that has left the cluster. If its events did not reach this hub, the history of
         topics that are not stored stays unknown."""
-        self._losses.pop(node_id, None)
+        self._last_losses.pop(node_id, None)
         if self._topics.missing.discard_hub(node_id):
-            self._topics.watermarks.inherit(UnknownHistory(all=True))
+            self._losses.inherit(UnknownHistory(all=True))
 
     def on_hubs_departed(self) -> None:
         """Stop waiting for a report if every hub that could send one has left. The history of topics that are not
         stored is then unknown."""
-        if self._inherited.joining and self._losses.keys() >= self._cluster.others.keys():
-            self._inherited.joining = False
-            self._topics.watermarks.inherit(UnknownHistory(all=True))
+        if self._losses.joining and self._last_losses.keys() >= self._cluster.others.keys():
+            self._losses.joining = False
+            self._losses.inherit(UnknownHistory(all=True))
 
     def on_message(self, session: Session, detail: Any) -> None:
         if not session.is_hub:
@@ -100,10 +98,9 @@ class HistoryExchange:
             self._inherit(session, message)
 
     def _report(self, hub: Session) -> bytes:
-        topics, inherited = self._topics, self._inherited
-        report = _HistoryMessage(
-            "told", topics.watermarks.unknown_history(), inherited.unknown, inherited.joining, topics.store.last_loss
-        )
+        losses, topics = self._losses, self._topics.by_name
+        own = losses.report(name for name, state in topics.items() if state.ring.sequences.newest_evicted_index >= 0)
+        report = _HistoryMessage("told", own, losses.inherited, losses.joining, self._topics.store.last_loss)
         max_bytes = min(self._sessions.max_frame_bytes, hub.registration.max_frame_bytes or 65_536)
         if len(frame := report.frame()) <= max_bytes:
             return frame
@@ -115,14 +112,13 @@ class HistoryExchange:
         The report is ignored if this hub was running when those events were published. A report of a lost store counts
         even then, because that store may have held events that had not been passed on.
         """
-        inherited = self._inherited
-        if self._losses.get(hub.node_id) == report.loss and not inherited.joining:
+        if self._last_losses.get(hub.node_id) == report.loss and not self._losses.joining:
             return
-        self._losses[hub.node_id] = report.loss
-        unknown = report.own | report.inherited if inherited.joining else report.own
-        if not report.joining or self._losses.keys() >= self._cluster.others.keys():
-            inherited.joining = False
-        if self._topics.watermarks.inherit(unknown) and inherited.unknown_history_reason([">"]) == "inherited":
+        self._last_losses[hub.node_id] = report.loss
+        unknown = report.own | report.inherited if self._losses.joining else report.own
+        if not report.joining or self._last_losses.keys() >= self._cluster.others.keys():
+            self._losses.joining = False
+        if self._losses.inherit(unknown) and self._losses.at_other_hubs([">"]) == "inherited":
             log.warning(
                 "hub %s cannot tell whether earlier events of %s topic(s) are missing, so subscribers that ask for "
                 "them get the verdict unknown here too",

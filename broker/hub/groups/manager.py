@@ -20,11 +20,12 @@ from broker.hub.component import Component, Scheduler, earliest
 from broker.hub.groups.listing import describe_group
 from broker.hub.groups.log import GroupLog, Starts, bounds_of
 from broker.hub.groups.publisher import HubPublisher
-from broker.hub.store.log_history import ACCEPTED_LOSS, LogHistory
-from broker.hub.store.topic_store import StoredTopic, StoreListener
+from broker.hub.history.losses import Losses
+from broker.hub.store.topic_store import StoredTopic, StoreListener, TopicStore
+from broker.hub.topics.missing import MissingTopics
 from broker.hub.topics.topics import Topics
 from broker.protocol.groups.dispatcher import GroupRules, MemberState, WorkCounts
-from broker.protocol.groups.durability import hides_events, rules_for
+from broker.protocol.groups.durability import rules_for
 from broker.protocol.groups.group import KIND, ConsumerGroup, restore
 from broker.protocol.groups.messages import (
     REJOIN,
@@ -134,16 +135,17 @@ class GroupManager(Component, StoreListener):
         self,
         config: HubConfig,
         topics: Topics,
-        history: LogHistory,
+        store: TopicStore,
+        losses: Losses,
+        missing: MissingTopics,
         publisher: HubPublisher,
         scheduler: Scheduler,
         clock: Clock,
         rng: Random,
     ) -> None:
-        self.store, self._dropped_at_start = topics.store, topics.dropped_at_start
-        self._topics = topics.by_name
+        self.store, self._losses, self._topics = store, losses, topics.by_name
         self._publisher, self._scheduler, self._clock, self._rng = publisher, scheduler, clock, rng
-        self._missing, self._reconnects_until = topics.missing, clock.monotonic() + RECONNECT_TIME
+        self._missing, self._reconnects_until = missing, clock.monotonic() + RECONNECT_TIME
         settings = config.groups
         self._rules = GroupRules(settings.max_attempts, settings.delay, settings.session_timeout, settings.grace)
         self._max_groups, self._frame_bytes = settings.max_groups, config.limits.max_frame_bytes
@@ -157,12 +159,11 @@ class GroupManager(Component, StoreListener):
         When the hub loads the groups, numbering jumps over this range to the current time, so that the numbers of lost
         commits are not reused.
         """
-        self._accepted_loss = 0.0
         self._groups: dict[str, _ActiveGroup] = {}
         self.counts: dict[str, WorkCounts] = {}
         """The work that this hub has dispatched, by group. The counts outlast `stop`, so that the sum over a cluster's
         hubs does not fall when another hub takes over."""
-        self.log = GroupLog(topics, history, self.schedule)
+        self.log = GroupLog(topics, losses, self.schedule)
         self._starting: dict[str, set[tuple[MemberConnection, str]]] = {}
         """The groups whose start time is being looked up in the log, each with the members that wait to join it."""
         self._pauses = PauseDetector()
@@ -192,7 +193,6 @@ class GroupManager(Component, StoreListener):
         if unfolded is None:
             unfolded = self.store.query_now(self.log.prepare_loading())
         records, now = self.store.records(KIND), self._clock.monotonic()
-        self._accepted_loss = self.store.records(ACCEPTED_LOSS[0]).get(ACCEPTED_LOSS[1], 0.0)
         self._store_id, last = records.get("", ("", 0))
         self._commit = max(last, int(self.store.now() * 1e6))
         self._skipped_commits = range(last + 1, self._commit)
@@ -200,7 +200,10 @@ class GroupManager(Component, StoreListener):
             group, saved = self._restore(name, unfolded[name], now), stored[""]
             group.replace_records(stored)
             self._add(group)
-            self._check_durability(group)
+            group.bypassed |= self._losses.rules_hid_events(group)
+            group.durability_rules = rules_for(self.store.rules, group.patterns)
+            if group.bypassed:
+                log.warning("consumer group %s reports `unknown`: %s", name, NOT_DURABLE.format(name))
             self.store.retention.count_unacknowledged(name, group.progress.lost - saved["lost"])
             if not self._store_id or last < _commit_at(self.store.last_loss):
                 group.mark_restored(self._rng.getrandbits(40))
@@ -210,7 +213,7 @@ class GroupManager(Component, StoreListener):
         self.counts = {name: self.counts[name] for name in self._groups}
         if self._groups:
             self._write_store_record()
-        self._dropped_at_start.clear()
+        self._losses.dropped_at_start.clear()
         self.store.retention.set_consumers(self.log.first_unfinished)
         self._warn_of_loss()
 
@@ -219,21 +222,6 @@ class GroupManager(Component, StoreListener):
         bounds = {topic.name: bounds_of(topic) for topic in topics if topic is not None}
         records = self.log.refresh(name, records, bounds)
         return restore(name, records, bounds, self.store.head, self._rules, now, self.store.now())
-
-    def _check_durability(self, group: ConsumerGroup) -> None:
-        """Flag a consumer group as possibly missing events if changed retention rules mean that some of them are not
-        stored.
-
-        This is checked when the group is loaded from the store. Its verdict (whether it missed events) becomes
-        `unknown`.
-        """
-        rules = self.store.rules
-        old = rules if group.durability_rules is None else group.durability_rules
-        group.durability_rules = rules_for(rules, group.patterns)
-        group.bypassed |= any(hides_events(old, rules, pattern) for pattern in group.patterns)
-        group.bypassed |= any(map(group.consumes, self._dropped_at_start))
-        if group.bypassed:
-            log.warning("consumer group %s reports `unknown`: %s", group.name, NOT_DURABLE.format(group.name))
 
     def on_events_missed(self, topic: str) -> None:
         """Make the verdict `unknown` for the groups that consume a topic, or for all if it is ">", because another hub
@@ -557,45 +545,31 @@ class GroupManager(Component, StoreListener):
 
     # Losses of the store. A group's verdict is `unknown` from when one is found until an operator accepts it.
 
-    def accept_loss(self, loss: float) -> bool:
-        """Record that an operator accepts the store's data losses up to the time ``loss``, for all consumer groups,
-        future ones included. Return False if they were already accepted."""
-        if loss <= self._accepted_loss:
-            return False
-        self._accepted_loss = loss
-        self.store.put(*ACCEPTED_LOSS, loss)
-        for active in self._groups.values():
-            self._notify_members(active)
-        return True
-
     def accept_all_losses(self) -> bool:
         """Record that an operator accepts all losses so far, of the store and of each consumer group, so that none
         reports `unknown` or `lost` for them. Return False if there was nothing to accept."""
         affected = [one.group for one in self._groups.values() if one.group.bypassed or one.group.progress.lost]
         for group in affected:
             self.accept_loss_for(group)
-        return self.accept_loss(self.store.last_loss) or bool(affected)
+        if is_new := self._losses.accept():
+            for active in self._groups.values():
+                self._notify_members(active)
+        return is_new or bool(affected)
 
     def accept_loss_for(self, group: ConsumerGroup) -> bool:
         """Record that an operator accepts all losses so far for one consumer group, so that it does not report
         `unknown` or `lost` for them. Return False if there was nothing to accept."""
-        active, had_loss = self._groups[group.name], self._is_unknown(group) or group.progress.lost > 0
+        active, had_loss = self._groups[group.name], self._losses.is_unknown(group) or group.progress.lost > 0
         group.accepted_loss = max(group.accepted_loss, self.store.last_loss)
         group.progress.lost = active.reported_lost = 0
         group.progress.losses.clear()
         if group.bypassed:  # a member ends its `unknown` when this number rises
-            group.bypassed, group.accepted_loss = False, self._accepted_for(group) + 1e-6
+            group.bypassed, group.accepted_loss = False, max(group.accepted_loss, self._losses.accepted) + 1e-6
         self._notify_members(active)
         return had_loss
 
-    def _accepted_for(self, group: ConsumerGroup) -> float:
-        return max(group.accepted_loss, self._accepted_loss)
-
-    def _is_unknown(self, group: ConsumerGroup) -> bool:
-        return group.bypassed or self._accepted_for(group) < self.store.last_loss
-
     def _warn_of_loss(self) -> None:
-        if self._accepted_loss < self.store.last_loss:
+        if self._losses.accepted < self.store.last_loss:
             log.warning("consumer groups report `unknown`: %s", self._loss_reason)
 
     def _notify_members(self, active: _ActiveGroup) -> None:
@@ -679,7 +653,8 @@ class GroupManager(Component, StoreListener):
 
     def _send_status(self, member: _ConnectedMember) -> None:
         group = member.active.group
-        progress, accepted, unknown = group.progress, self._accepted_for(group), self._is_unknown(group)
+        progress, unknown = group.progress, self._losses.is_unknown(group)
+        accepted = max(group.accepted_loss, self._losses.accepted)
         reasons = [f"{events} of {topic} ({why})" for topic, why, events in progress.losses]
         if not_copied := self._missing.lacks(group.patterns, "not_copied"):
             reasons.append("another hub stores events that topics.retention excludes at the group's hub")
@@ -706,7 +681,7 @@ class GroupManager(Component, StoreListener):
 
     def _row(self, active: _ActiveGroup) -> dict[str, Any]:
         members = [member.connection.label for member in active.members.values() if _is_active(member)]
-        unknown, now = self._is_unknown(active.group), self._clock.monotonic()
+        unknown, now = self._losses.is_unknown(active.group), self._clock.monotonic()
         return describe_group(active.group, members, self.store, self.log, unknown=unknown, monotonic=now)
 
 

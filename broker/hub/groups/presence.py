@@ -32,7 +32,7 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.store import StoredRun
-from broker.hub.store.topic_store import StoreListener
+from broker.hub.store.topic_store import StoreListener, TopicStore
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import decode, encode
 from broker.protocol.groups.messages import MAX_WILL_BYTES, Presence
@@ -96,6 +96,7 @@ class PresenceTracker(Component, StoreListener):
     def __init__(
         self,
         topics: Topics,
+        store: TopicStore,
         publisher: HubPublisher,
         transport: Transport,
         sessions: Sessions,
@@ -107,7 +108,7 @@ class PresenceTracker(Component, StoreListener):
         *,
         absent_after: float,
     ) -> None:
-        self._store, self._publisher, self._sessions, self._admission = topics.store, publisher, sessions, admission
+        self._store, self._publisher, self._sessions, self._admission = store, publisher, sessions, admission
         self._topics, self._transport, self._cluster, self._clock = topics, transport, cluster, clock
         self._metrics, self._scheduler = metrics, scheduler
         self._connections: dict[str, set[int]] = {}

@@ -2,26 +2,29 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from broker.errors import FrameError
+from broker.hub.history.losses import Losses
 from broker.hub.log.reader import LogReader
 from broker.hub.store import StoredRun
-from broker.hub.store.log_history import LogHistory, LogStart
+from broker.hub.store.log_history import LogStart
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.topics.topics import Topics
-from broker.protocol.calls.table import HUB
 from broker.protocol.log.progress import LOG_KEY, is_log_position
 from broker.protocol.log.token import Token
-from broker.protocol.topics.patterns import matches
 from broker.protocol.topics.positions import parse_since
 from broker.protocol.topics.times import StartTime
-from broker.protocol.wire import CloseCode
+from broker.protocol.wire import HUB_TOPIC_PREFIXES, CloseCode
 
 __all__ = ["Search", "Starts"]
+
+MAX_CLOCK_SKEW: Final = 60.0
+"""Seconds by which a reader starts before its `Token.origin` in another log, since the hubs' clocks may differ."""
 
 Search = Callable[[Callable[[], None]], None]
 """A function that reads the store in order to place a reader, and then calls its argument."""
@@ -30,8 +33,9 @@ Search = Callable[[Callable[[], None]], None]
 class Starts:
     """Places new readers in the log."""
 
-    def __init__(self, topics: Topics, history: LogHistory) -> None:
-        self._topics, self._store, self._history = topics, topics.store, history
+    def __init__(self, topics: Topics, losses: Losses) -> None:
+        self._store, self._watermarks, self._matching = topics.store, topics.watermarks, topics.matching
+        self._losses = losses
 
     def place(self, reader: LogReader, since: Any) -> Search | None:
         """Start a reader immediately if no read is needed, and otherwise return the search that will.
@@ -39,44 +43,35 @@ class Starts:
         Raises:
             FrameError: ``since`` is malformed.
         """
-        history, patterns = self._history, reader.patterns
-
-        def started(done: Callable[[], None]) -> Callable[[LogStart], None]:
-            def start(start: LogStart) -> None:
-                reader.start(start, {})
-                reader.values = None if start.token.values else deque()
-                done()
-
-            return start
-
+        losses, patterns = self._losses, reader.patterns
         if since in (None, "last"):
             self._place_at_head(reader, with_values=since == "last")
             if since == "last" and self._store.has_other_hubs():
                 return partial(self._refresh_values, reader, self._count_published(patterns))
-        elif since == "start":
-            start = history.at_start(patterns)
-            reader.start(start._replace(unknown=start.unknown or self._unknown_history(patterns)), {})
+        elif since == "start":  # the events that were removed count as lost
+            start = losses.at_offset(0, patterns, {}, 0)
+            reader.start(start._replace(lost=start.token.count, unknown=self._since_start(patterns)), {})
         elif time := StartTime.from_wire(since):
-            at = time.resolve(self._store.now.date())
-            reader.fields["gap"] = self._unknown_history(patterns)
-            return lambda done: history.at_time(at, patterns, started(done))
+            reader.fields["gap"] = self._before_log(patterns)
+            return partial(self._place_at_time, reader, time.resolve(self._store.now.date()))
         elif is_log_position(since):
             try:
-                token = Token.decode(since[LOG_KEY])
+                search = partial(self._resume, reader, Token.decode(since[LOG_KEY]))
             except ValueError as error:
                 raise FrameError(f"since: {error}", close_code=CloseCode.BAD_MESSAGE) from None
-            return lambda done: history.resume(token, patterns, started(done))
+            # In a shared log, the token may be from a hub that had seen more of it than this one.
+            return (lambda done: self._store.when_stored(partial(search, done))) if self._store.is_shared else search
         elif isinstance(positions := parse_since(since), Mapping):
-            return lambda done: self._place_at_watermark(reader, positions, done)
+            return partial(self._place_at_watermark, reader, positions)
         else:
             raise FrameError("since: the log has no sequence numbers", close_code=CloseCode.BAD_MESSAGE)
         return None
 
     def _place_at_head(self, reader: LogReader, *, with_values: bool) -> None:
         """Start a reader after the events that the hub has accepted, some of which may not be committed yet."""
-        start = self._history.at_head(reader.patterns)
+        start = self._losses.at_head(reader.patterns)
         if with_values:
-            unknown = self._history.unknown_in_past(reader.patterns, 0) or self._unknown_history(reader.patterns)
+            unknown = self._since_start(reader.patterns)
             start = start._replace(token=start.token._replace(values=1, origin=0), unknown=unknown)
             reader.values = None
         now = self._store.now()
@@ -95,48 +90,106 @@ class Starts:
         self._store.when_stored(looked)
 
     def _count_published(self, patterns: Sequence[str]) -> int:
-        return sum(state.ring.newest(*key) for state in self._topics.matching(patterns) for key in state.publishers)
+        return sum(state.ring.newest(*key) for state in self._matching(patterns) for key in state.publishers)
+
+    def _place_at_time(self, reader: LogReader, time: float, done: Callable[[], None]) -> None:
+        """Start a reader that wants the events from a system time on."""
+        losses, patterns = self._losses, reader.patterns
+
+        def find_later(offset: int) -> None:
+            # Removed events have no times. They are known to be too old only if a retained event after them is.
+            if end := max(losses.removed_end(self._stored(patterns), patterns), losses.floor):
+                self._store.query(
+                    lambda store: store.next_row(end),
+                    lambda later: seek(offset, is_cut=later is None or later.offsets[-1] >= offset),
+                )
+            else:
+                seek(offset, is_cut=False)
+
+        def seek(offset: int, *, is_cut: bool) -> None:
+            def counted(start: LogStart) -> None:
+                removed = is_cut or losses.removed_end(start.indexes, patterns) > offset
+                unknown = "forgot" if removed else losses.since_offset(offset, patterns, time)
+                reader.start(start._replace(unknown=unknown), {})
+                done()
+
+            self._seek(patterns, time, counted, offset)
+
+        self._store.offset_at(time, find_later)
+
+    def _resume(self, reader: LogReader, token: Token, done: Callable[[], None]) -> None:
+        """Start the holder of a token.
+
+        No retained event that it may lack is skipped, except those before ``token.offset`` that only new patterns
+        match. If the token is not from this log's history, events may be repeated.
+        """
+        offset, unknown = self._losses.find_offset(token, reader.patterns)
+
+        def counted(start: LogStart) -> None:
+            lost, reason = (0, unknown) if unknown else self._losses.since_token(token, reader.patterns, start)
+            values = token.values if offset == token.offset else min(token.values, 1)
+            reader.start(start._replace(token=start.token._replace(values=values), lost=lost, unknown=reason), {})
+            reader.values = None if values else deque()
+            done()
+
+        seek = partial(self._seek, reader.patterns, token.origin, counted)
+        if offset is None:
+            self._store.offset_at(token.origin - MAX_CLOCK_SKEW if token.origin else -math.inf, seek)
+        else:
+            seek(offset)
 
     def _place_at_watermark(self, reader: LogReader, positions: Mapping[str, Any], done: Callable[[], None]) -> None:
         """Start a reader at the watermark of an ordinary subscription. The subscriber drops what it has read since."""
-        patterns, watermark = reader.patterns, self._topics.watermarks.watermark_of(positions)
-        indexes = {
-            state.stored: state.ring.index_after_watermark(watermark or 0)
-            for state in self._topics.matching(patterns)
-            if state.stored
-        }
-        unread = {topic.name: max(index, topic.first) for topic, index in indexes.items() if index < topic.stored}
+        losses, patterns, watermark = self._losses, reader.patterns, self._watermarks.watermark_of(positions)
         head, reader.watermark = self._store.head, watermark or 0
+        states = self._matching(patterns)
+        indexes = {one.stored: one.ring.index_after_watermark(reader.watermark) for one in states if one.stored}
+        unread = {topic.name: max(index, topic.first) for topic, index in indexes.items() if index < topic.stored}
 
         def found(rows: dict[str, StoredRun | None]) -> None:
-            self._history.at_offset(
-                min((row.offsets[0] for row in rows.values() if row), default=head), patterns, start
-            )
+            self._seek(patterns, 0, start, min((row.offsets[0] for row in rows.values() if row), default=head))
 
         def start(start: LogStart) -> None:
             skipped = any(index > indexes.get(topic, 0) for topic, index in start.indexes.items())
-            is_forgotten = self._topics.watermarks.has_forgotten_since(HUB, (), (), reader.watermark, fresh=False)
-            forgot = "forgot" if skipped or is_forgotten or self._history.has_deleted(patterns) else ""
-            unknown = forgot or self._history.unknown_in_past(patterns, 0) or self._unknown_history(patterns)
-            reader.start(start._replace(unknown="other_log" if watermark is None else unknown), indexes)
+            if watermark is None:
+                unknown = "other_log"
+            elif skipped or losses.has_deleted_since(watermark, patterns):
+                unknown = "forgot"
+            else:
+                unknown = losses.since_watermark(watermark, (), fresh=False) or self._since_start(patterns)
+            reader.start(start._replace(unknown=unknown), indexes)
             done()
 
         self._store.query(lambda store: store.rows_at(unread, None), found)
 
-    def _unknown_history(self, patterns: Sequence[str]) -> str:
+    def _seek(self, patterns: Sequence[str], origin: float, then: Callable[[LogStart], None], offset: int) -> None:
+        """Find the start of a reader at an offset, without judging what it has missed, and pass it to ``then``."""
+        topics = self._stored(patterns)
+
+        def found(indexes: dict[str, int]) -> None:
+            then(self._losses.at_offset(offset, patterns, {topic: indexes[topic.name] for topic in topics}, origin))
+
+        self._store.indexes_at(topics, offset, found)
+
+    def _stored(self, patterns: Sequence[str]) -> list[StoredTopic]:
+        return [state.stored for state in self._matching(patterns) if state.stored]
+
+    def _since_start(self, patterns: Sequence[str]) -> str:
+        """Return why a reader of all matching events may miss some that cannot be counted, or an empty string."""
+        return self._losses.since_offset(0, patterns) or self._before_log(patterns)
+
+    def _before_log(self, patterns: Sequence[str]) -> str:
         """Return why earlier matching events may never have reached this hub's log, or an empty string."""
-        watermarks = self._topics.watermarks
-        unstored = () if self._store.persistent else watermarks.unknown_history().topics
-        is_evicted = any(matches(pattern, topic) for topic in unstored for pattern in patterns)
-        if is_evicted or watermarks.has_forgotten_since(HUB, (), (), 0):
+        # A store in memory takes up a topic's events only when a reader asks for them.
+        late = [] if self._store.persistent else [one for one in patterns if not one.startswith(HUB_TOPIC_PREFIXES)]
+        if any(state.ring.sequences.newest_evicted_index >= 0 for state in self._matching(late)):
             return "forgot"
-        return watermarks.inherited.unknown_history_reason(patterns) or ""
+        return self._losses.since_watermark(0, late) or self._losses.at_other_hubs(patterns)
 
     def find_values(self, reader: LogReader, done: Callable[[], None]) -> None:
         """Look up the last values that a started reader's token says are due, and then call ``done``."""
-        topics = [state.stored for state in self._topics.matching(reader.patterns) if state.stored]
         wanted: dict[StoredTopic, int] = {}
-        for topic in topics:
+        for topic in self._stored(reader.patterns):
             index = reader.unread.get(topic, topic.stored) - 1
             if index >= topic.first and topic not in reader.skip:  # otherwise a newer value is being committed
                 wanted[topic] = index

@@ -2,7 +2,7 @@
 
 memory, sqlite          the engines of one hub, which block, make no decisions, and are used by one thread at a time
 shared_log              the interface of an engine that several hubs write to
-shared_store            what topic_store is to the other engines; likewise shared_topic, shared_history and shared_clock
+shared_store            what topic_store is to the other engines; likewise shared_topic and shared_clock
 redis                   the shared log on Redis
 redis_history           reads its keys
 redis_scripts           changes them

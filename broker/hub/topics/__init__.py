@@ -9,7 +9,6 @@ seeks          finds a subscriber's start in the store
 log_reader     replays the topics of a subscription in the order of arrival
 backlog        runs the replays, and all other reads from the store for subscribers
 ingress        appends incoming events to the ring
-inherited      history that other hubs of the cluster no longer know
 compact_positions  finds where the sequences continue that saved positions leave out
 watermarks     tells subscribers where sequences begin and how far they are up to date
 requests       subscribe requests that wait for the store
@@ -21,7 +20,7 @@ replays        the history that subscribers asked to have replayed
 resends        events that a reconnected publisher is sending again
 reservations   backpressure on behalf of subscribers whose connection broke
 topics         the component that ties these together
-shared_watermarks, shared_topics   the variants of those two for a log that several hubs share
+shared_topics  its variant for a log that several hubs share
 messages       validation and access checks of incoming messages
 datagrams      unreliable events, which have no sequence number
 """

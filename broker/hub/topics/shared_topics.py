@@ -12,17 +12,17 @@ from functools import partial
 from typing import Any, Final, cast
 
 from broker.errors import TopicError
+from broker.hub.history.losses import Burial, SharedLosses
 from broker.hub.session import Session
 from broker.hub.store import SequenceRow, StoredRun, TopicRow
-from broker.hub.store.shared_history import Burial, burials
 from broker.hub.store.shared_log import LogUpdate
 from broker.hub.store.shared_store import Followed, SharedStore
 from broker.hub.store.shared_topic import SharedTopic
 from broker.hub.store.topic_store import StoreListener
 from broker.hub.topics.requests import SubscribeRequest
-from broker.hub.topics.shared_watermarks import SharedWatermarks
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
+from broker.hub.topics.watermarks import SharedWatermarks
 from broker.protocol.messages import ProgressMessage
 from broker.protocol.topics.patterns import check_pattern
 from broker.protocol.topics.retention import any_durable
@@ -50,6 +50,7 @@ class SharedTopics(Topics, StoreListener):
 
     store: SharedStore
     watermarks: SharedWatermarks
+    _losses: SharedLosses
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -78,7 +79,7 @@ class SharedTopics(Topics, StoreListener):
         if self.store.capability not in hub.registration.capabilities and not self.store.has_outsiders:
             log.warning("hub %s has another store, so all events pass to it and are stored twice", hub.label)
             self.store.has_outsiders = True
-            self.watermarks.on_outsider()
+            self._losses.on_outsider()
 
     # Events of other hubs, and publishers that come from them.
 
@@ -198,7 +199,7 @@ class SharedTopics(Topics, StoreListener):
         if update.is_reset:
             self._reset()
         records = store.adopt_records(update)
-        for burial in () if update.is_reset else burials(store, records, update.head):
+        for burial in () if update.is_reset else self._losses.burials(records, update.head):
             self._on_buried(burial)
         followed: list[Followed] = []
         for name, row in (dict.fromkeys(store.topics) | update.topics if update.is_whole else update.topics).items():
@@ -211,9 +212,10 @@ class SharedTopics(Topics, StoreListener):
         store.finish_update(update, followed, records)
         if update.is_reset:
             self.watermarks.on_reset()
-            store.record_loss(max(store.now(), store.last_loss + 0.001))
+            self._losses.on_reset()
         # Beyond the floor, topics have come and gone whose tombstones this hub never saw.
-        self.watermarks.on_updated(has_missed=update.head.floor > max(before.offset, before.floor))
+        if update.head.floor > max(before.offset, before.floor) or update.head.lost > before.lost:
+            self.watermarks.announce_loss()
         for topic, _, begin, runs in followed:
             state = self.by_name[topic.name]
             self._registry.changed[state] = None
@@ -308,7 +310,7 @@ class SharedTopics(Topics, StoreListener):
         """Handle a topic that the log has deleted, or of which it has recorded that events are missing."""
         name, events, tombstone, has_new_watermark = burial
         if has_new_watermark:
-            self.watermarks.record_missed(name, tombstone.watermark)
+            self._losses.record_evicted(name, tombstone.watermark)
         if not events or self.store.policy_for(name) is None:
             if has_new_watermark and not events:
                 self._on_missed(name, tombstone.watermark)
@@ -318,7 +320,7 @@ class SharedTopics(Topics, StoreListener):
         self._drop(state, events, tombstone.end - 1)
 
     def _on_missed(self, name: str, watermark: int) -> None:
-        self.watermarks.record_missed(name, watermark)
+        self._losses.record_evicted(name, watermark)
         self.missing.notify_subscribers([name], "forgot")
 
     def _drop(self, state: TopicState, end: int = 0, last_offset: int = -1) -> None:

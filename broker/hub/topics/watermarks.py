@@ -5,45 +5,34 @@ subscribe request carries one, and while events flow, every subscriber that is c
 reconnecting subscriber sends its watermark and is told of the sequences that have had events since. If the hub has
 forgotten some of them, it reports unknown history (the ``gap`` field of ``topic.begin``).
 
-Watermarks are valid within one incarnation. Without a persistent store a crash starts a new incarnation, because nobody
-can say which events came last. With one, the incarnation survives any restart, and only the topics that were not stored
-are forgotten. A store that was restored starts a new incarnation too, but still knows the watermarks of the one that it
-was copied from, up to the copy.
+history/losses.py knows what the hub has forgotten, and in which incarnation of its history a watermark is valid.
 
 Older spokes send their position in each sequence instead, and topics.py answers them with ``topic.head``.
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
-from random import Random
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from broker.hub.cluster_state import Cluster
-from broker.hub.data_dir import HubState
-from broker.hub.store import FORMER_INCARNATION_RECORD, INCARNATION_RECORD
-from broker.hub.store.log_history import ACCEPTED_LOSS
+from broker.hub.history.losses import EVICTED_RECORDS, Losses
+from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.compact_positions import Continuations
-from broker.hub.topics.inherited import InheritedHistory, UnknownHistory
 from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.state import TopicState
 from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import encode
-from broker.protocol.groups.group import KIND as GROUP_RECORDS
 from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.patterns import SubscriptionTable
 from broker.protocol.topics.positions import COMPACT_KEY, WATERMARKS_KEY, RingSince, SequenceStart
 from broker.protocol.topics.retention import all_durable
-from broker.protocol.wire import HUB_TOPIC_PREFIXES
 from broker.runtime.clock import Clock
 
-__all__ = ["Watermarks"]
-
-log = logging.getLogger("broker.hub")
+__all__ = ["EVICTED_RECORDS", "SharedWatermarks", "Watermarks"]
 
 WATERMARK_INTERVAL: Final = 1.0
 """Seconds between the resume positions (watermarks) that the hub sends to subscribers. Up to this much of a stream is
@@ -61,20 +50,6 @@ received.
 MAX_SWARM_ROWS: Final = 1_000
 """Maximum number of a topic's publishers whose newest sequence numbers are sent to gossip subscribers together with a
 resume position (watermark). If more have changed, those subscribers keep their old watermark."""
-MAX_EVICTED_TOPICS: Final = 4_096
-"""Maximum number of evicted topics that the hub remembers by name, to tell resuming subscribers that they may have
-missed events there. When an older one is dropped, every subscriber with an earlier watermark is assumed to have missed
-events."""
-EVICTED_RECORDS: Final = "ended"
-"""Kind of the stored records that list evicted topics."""
-RESTART_INCREMENT: Final = 2**32
-"""Amount by which the hub advances its stored resume counter (watermark) at each start, so that no value is issued
-twice. It exceeds the number of watermarks that the previous process can have sent without storing them."""
-MAX_RULE_SETS: Final = 16
-"""Maximum number of past configurations of retention rules that the hub remembers, to tell resuming subscribers whether
-their topics were stored at the time. Under an older set, no topic is assumed to have been stored."""
-MAX_FORKS: Final = 16
-"""Maximum number of incarnations before restores whose watermarks the hub remembers."""
 MAX_PENDING_TAGS: Final = 1_000
 """Maximum number of one subscriber's requests, identified by tag, that wait for a notification that it has caught up.
 The oldest is dropped, since the spoke no longer waits for it."""
@@ -112,8 +87,7 @@ def _may_have_returned(state: TopicState, start: SequenceStart) -> bool:
 
 
 class Watermarks:
-    """Issues the resume positions (watermarks) that a hub sends to subscribers, builds the replies to subscribe
-    requests, and tracks which past events the hub no longer knows of.
+    """Issues the watermarks that a hub sends to subscribers, and builds the replies to subscribe requests.
 
     ``max_frame_bytes`` limits each chunk of a reply.
     """
@@ -125,35 +99,15 @@ class Watermarks:
         lagging: LaggingSubscribers,
         subscriptions: SubscriptionTable,
         store: TopicStore,
+        losses: Losses,
         cluster: Cluster,
         max_frame_bytes: int,
         clock: Clock,
-        rng: Random,
     ) -> None:
         self._node_id, self._max_frame_bytes, self._clock = node_id, max_frame_bytes, clock
         self._registry, self._lagging, self._subscriptions = registry, lagging, subscriptions
-        self.incarnation, self._number, self._forgotten_through = rng.randbytes(8).hex(), 1, -1
-        self._lost_through = -1
-        """The watermark up to which history is unknown because the store was restored or replaced."""
-        self._forks: dict[str, int] = {}
-        """The incarnations whose beginning the restored store shares, each with the first watermark that lies after all
-        the shared events."""
-        self._store, self._cluster = store, cluster
-        self._rule_sets: list[tuple[dict[str, bool], int]] = []
-        """The configurations of retention rules that the hub has run with, the current one last. They show which topics
-        were not stored, and so lost their events in a restart.
-
-        Each is paired with the value of the hub-wide resume counter (watermark) up to which those topics' events are
-        forgotten.
-        """
-        self._evicted: dict[str, int] = {}
-        """The topics that the hub has evicted, remembered to warn resuming subscribers that they may have missed events
-        there.
-
-        Each maps to the last value of the hub-wide resume counter (watermark) before the topic's newest event.
-        Subscribers that resume from that value or an earlier one are warned.
-        """
-        self.inherited = InheritedHistory()
+        self._store, self._losses, self._cluster = store, losses, cluster
+        self._number = losses.saved_watermark
         self._evicting: dict[TopicState, list[SequenceStart]] = {}
         """The evicted topics whose deletion is not committed yet, each with its publishers' last sequence numbers. A
         crash would bring their events back, so a new subscriber is told that it begins after them."""
@@ -164,115 +118,6 @@ class Watermarks:
         self._intervals = 0.0
         self._any_stale = False
         """Whether some subscriber has not yet been sent the hub's current resume position (watermark)."""
-
-    def restart_without_store(self, last: tuple[str, int] | None) -> None:
-        """Initialise the hub-wide counter from which subscribers resume (watermark), after a restart without a
-        persistent store.
-
-        All earlier events are marked as forgotten. ``last`` is the id of the previous run's history (incarnation id)
-        with its final watermark, or None if that run crashed. Watermark 1 means that the hub has never received an
-        event.
-        """
-        if last is None:
-            self._number = 2
-        else:
-            self.incarnation, self._number = last
-        self._forgotten_through = self._number - 1 if self._number > 1 else -1
-
-    def restore(self, saved_state: HubState, newest: int, *, alone: bool) -> None:
-        """Initialise the hub's resume counter (watermark) and its record of forgotten events from a persistent store,
-        whose events go up to the watermark ``newest``.
-
-        If the hub is not ``alone``, other hubs of its cluster may have accepted events while it was down.
-        """
-        kind, key = INCARNATION_RECORD
-        records, rules = self._store.records(kind), self._store.rules
-        record = records.get(key)
-        former = record or records.get(FORMER_INCARNATION_RECORD[1])
-        self._evicted = dict(sorted(self._store.records(EVICTED_RECORDS).items(), key=lambda one: one[1]))
-        self._number = max(newest, former["number"] if former else 0) + RESTART_INCREMENT
-        self._rule_sets = [(rules, -1)]
-        if record and (saved_state.port is None or saved_state.life == record["life"]):
-            self.incarnation, forgot = record["life"], (saved_state.mark[1] if saved_state.mark else self._number) - 1
-            self._lost_through, self._forks = record.get("lost", -1), record.get("forks", {})
-            self._forgotten_through = record["forgot"] if alone else max(forgot, record["forgot"])
-            rule_sets = [*record["eras"][:-1], (record["eras"][-1][0], forgot)]
-            self._rule_sets = [*((of, watermark) for of, watermark in rule_sets if of != rules), (rules, forgot)]
-            if len(self._rule_sets) > MAX_RULE_SETS:
-                self._forgotten_through = max(self._forgotten_through, self._rule_sets.pop(0)[1])
-        else:
-            if newest or saved_state.port is not None:
-                self._forgotten_through = self._number - 1
-            if newest and former:
-                self._forks = dict([*former.get("forks", {}).items(), (former["life"], newest + 1)][-MAX_FORKS:])
-            self._store.put(*FORMER_INCARNATION_RECORD, None)
-            self._report_loss(saved_state, has_incarnation=bool(record), has_events=bool(newest))
-        self._save()
-
-    def _report_loss(self, saved_state: HubState, *, has_incarnation: bool, has_events: bool) -> None:
-        """Log and record a possible data loss if the hub starts with a different store than last time, such as a backup
-        or an empty one.
-
-        A hub's first store is no loss. The loss is committed together with the id of the hub's new history (incarnation
-        id), so no restart can forget it.
-        """
-        has_groups = bool(self._store.records(GROUP_RECORDS))
-        if not has_incarnation and (has_events or has_groups):
-            cause = "was restored from a backup"
-        elif not has_incarnation and saved_state.life:
-            cause = "is empty, although the hub has had one before"
-        elif has_incarnation and (saved_state.life or has_groups):
-            cause = "is not the one that the hub last ran with"
-        else:
-            return
-        log.error("the store %s: acknowledged events may be missing, and earlier history is `unknown`", cause)
-        self._lost_through = self._forgotten_through
-        self._store.record_loss(max(self._store.now(), self._store.last_loss + 0.001))
-
-    def _save(self) -> None:
-        forgot = max(self._forgotten_through, 0) if self.inherited.unknown else self._forgotten_through
-        record = {"life": self.incarnation, "number": self._number, "forgot": forgot, "eras": self._rule_sets}
-        self._store.put(*INCARNATION_RECORD, record | {"lost": self._lost_through, "forks": self._forks})
-
-    def _is_forgotten(self, watermark: int, *, fresh: bool) -> bool:
-        """Return whether events after ``watermark`` may be missing on every topic.
-
-        A loss of the store that an operator has accepted no longer counts for a ``fresh`` subscription, which resumes
-        from nothing.
-        """
-        if self._forgotten_through < watermark:
-            return False
-        if not fresh or self._forgotten_through > self._lost_through:
-            return True
-        kind, key = ACCEPTED_LOSS
-        return bool(self._store.records(kind).get(key, 0.0) < self._store.last_loss)
-
-    def unknown_history(self) -> UnknownHistory:
-        """Return the topics of which this hub itself may have forgotten or lost events."""
-        with_forgotten_sequences = [
-            topic for topic, one in self._registry.by_name.items() if one.ring.sequences.newest_evicted_index >= 0
-        ]
-        return UnknownHistory(
-            all=self._forgotten_through >= 0,
-            rules=[rules for rules, forgot in self._rule_sets if forgot >= 0 and not all(rules.values())],
-            topics=[
-                topic
-                for topic in (*self._evicted, *with_forgotten_sequences)
-                if not topic.startswith(HUB_TOPIC_PREFIXES)
-            ],
-        )
-
-    def inherit(self, unknown: UnknownHistory) -> bool:
-        """Adopt another hub's report of the topics whose past events may be missing. Return whether any of
-        it is new."""
-        if (is_new := self.inherited.add(unknown)) and self._store.persistent:
-            self._save()
-        return is_new
-
-    @property
-    def life(self) -> str:
-        """The id by which the hub recognises at its next start that it has the same store."""
-        return self.incarnation
 
     # The counter.
 
@@ -293,51 +138,20 @@ class Watermarks:
         """Record that an evicted topic's events are gone, so that subscribers resuming from before them are told that
         they may have missed some. The topic may have been evicted before, and have had no event since."""
         self.advance()
-        self._forget(state.topic, state.ring.last_watermark - 1)
+        self._losses.record_evicted(state.topic, state.ring.last_watermark - 1)
         if state.stored:
             self._evicting[state] = state.beginnings(None)
             self._store.when_stored(lambda: self._evicting.pop(state, None))
 
-    def _forget(self, name: str, watermark: int) -> None:
-        """Record that the hub no longer knows the past events of the topic ``name``.
-
-        Subscribers that resume from ``watermark`` (a value of the hub-wide resume counter) or earlier will be warned
-        that they may have missed some.
-        """
-        changed = self._remember_evicted(name, watermark)
-        if self._store.persistent:
-            self._save()
-            for topic in changed:
-                self._store.put(EVICTED_RECORDS, topic, self._evicted.get(topic))
-
-    def _remember_evicted(self, name: str, watermark: int) -> list[str]:
-        """Add a topic to the evicted ones. Return it, and the oldest if that had to go."""
-        self._evicted[name] = max(self._evicted.pop(name, -1), watermark)
-        changed = [name]
-        if len(self._evicted) > MAX_EVICTED_TOPICS:
-            changed.append(next(iter(self._evicted)))
-            self._forgotten_through = max(self._forgotten_through, self._evicted.pop(changed[-1]))
-        return changed
-
-    def _watermark_for(self, since: Any, patterns: Sequence[str]) -> int | None:
-        """Return the watermark in ``since`` that is valid for all topics that match the patterns."""
-        return self.watermark_of(since)
-
     def watermark_of(self, since: Any, *, is_stored: bool = True) -> int | None:
-        """Return the value of this hub's resume counter (watermark) that a subscriber sent in the ``since`` of its
-        subscribe request.
+        """Return this hub's watermark in the ``since`` of a subscribe request.
 
-        Return 0 if ``since`` has no watermarks at all, which asks for the whole history. Return None if none of them is
-        valid here, for example because the hub has lost its history since it issued one. A watermark from before a
-        restore counts at most up to the backup, and `has_forgotten_since` is true for it. ``is_stored`` says
-        whether the watermark is for topics that are stored, which matters in a shared log.
+        Return 0 if ``since`` has no watermarks at all, which asks for the whole history, and None if none of them is
+        valid here. ``is_stored`` is as for `Losses.find_watermark`.
         """
         if not isinstance(since, Mapping) or WATERMARKS_KEY not in since:
             return 0
-        incarnation, number = since[WATERMARKS_KEY].get(self._node_id, ("", 0))
-        if incarnation in self._forks:
-            return min(number, self._forks[incarnation]) or None
-        return number if incarnation == self.incarnation and number <= self._number else None
+        return self._losses.find_watermark(since[WATERMARKS_KEY], self._node_id, self._number, is_stored=is_stored)
 
     def compact_watermark(self, since: Any) -> int | None:
         """Return the watermark in ``since``, if it is valid here and the positions leave out sequences that it
@@ -354,8 +168,8 @@ class Watermarks:
     def _notice(self, number: int) -> dict[str, Any]:
         """Return the message which tells a subscriber that it has been sent everything before a watermark."""
         if number == self._number and not self._registry.changed and self.can_cover:
-            return {"mark": [self.incarnation, number], "durable": self._store.rules}
-        return {"mark": [self.incarnation, number]}
+            return {"mark": [self._losses.incarnation, number], "durable": self._store.rules}
+        return {"mark": [self._losses.incarnation, number]}
 
     # Replies to subscribers.
 
@@ -403,7 +217,8 @@ class Watermarks:
             continuations: Where sequences continue after the subscriber's watermark, if that was looked up.
             listed: For the topics of which the reply omits sequences, the other ones.
         """
-        number, known = self.advance(), self._watermark_for(since, patterns)
+        is_stored = not self._store.is_shared or all(all_durable(self._store.rules, one) for one in patterns)
+        number, known = self.advance(), self.watermark_of(since, is_stored=is_stored)
         last_sent = self._lagging.last_watermarks.setdefault(peer, number)
         checked = () if since == "last" else states  # forgotten publishers do not matter for a last value
         unlisted = self._unlisted_events(checked, known) if tag and since is not None and known is not None else {}
@@ -421,20 +236,15 @@ class Watermarks:
             if self._subscriptions.count_matching(peer, state.topic):
                 rows += [[state.topic, *one] for one in ends]
         # A resubscribing spoke may receive other topics by gossip, so it keeps its current watermark.
-        detail: dict[str, Any] = {"at": rows, "mark": [self.incarnation, last_sent if resubscribe else number]}
+        detail: dict[str, Any] = {"at": rows, "mark": [self._losses.incarnation, last_sent if resubscribe else number]}
         if tag is not None:
             detail["tag"] = tag
         if unlisted:  # until it has those events, the subscriber must resume from where it does now
-            detail |= {"mark": [self.incarnation, known], "unlisted": True, "gap": "unlisted"}
+            detail |= {"mark": [self._losses.incarnation, known], "unlisted": True, "gap": "unlisted"}
             checked = [state for state in checked if not unlisted.get(state)]
         if refused:  # the hub.error travels in another lane, and may arrive later
             detail["gap"] = "refused"
-        elif since is not None and (
-            known is None
-            or self.has_forgotten_since(peer, patterns, checked, known, fresh=not isinstance(since, Mapping))
-        ):
-            detail["gap"] = "life" if known is None else "forgot"
-        elif since is not None and known == 0 and (gap := self.inherited.unknown_history_reason(patterns)):
+        elif since is not None and (gap := self._gap(known, patterns, checked, fresh=not isinstance(since, Mapping))):
             detail["gap"] = gap
         if continuations and continuations.unsure:  # before the rows, which would make the sequences known
             unsure = {"unsure": continuations.unsure, "gap": "trimmed", "tag": tag or "", **MORE}
@@ -448,30 +258,30 @@ class Watermarks:
             peer, split_message("topic.begin", detail, self._max_frame_bytes, cut=("at",), first=MORE)
         )
 
-    def has_forgotten_since(
-        self, peer: int, patterns: Sequence[str], states: Sequence[TopicState], watermark: int, *, fresh: bool = True
-    ) -> bool:
-        """Return whether the hub has forgotten events that a resuming subscriber may have missed on its patterns.
+    def _gap(self, watermark: int | None, patterns: Sequence[str], states: Sequence[TopicState], *, fresh: bool) -> str:
+        """Return why a subscriber may have missed events after its watermark that the hub cannot name, if it may."""
+        if watermark is None:
+            return "life"
+        if any(one.ring.sequences.newest_evicted_index >= one.ring.index_after_watermark(watermark) for one in states):
+            return "forgot"
+        forgot = self._losses.since_watermark(watermark, patterns, fresh=fresh)
+        return forgot or ("" if watermark else self._losses.at_other_hubs(patterns))
 
-        ``watermark`` is the value of the hub-wide resume counter that the subscriber resumes from. ``fresh`` means that
-        it is new, and does not start from saved positions.
-        """
-        return (
-            self._is_forgotten(watermark, fresh=fresh)
-            or any(
-                not all_durable(rules, one)
-                for rules, forgot in self._rule_sets
-                if forgot >= watermark
-                for one in patterns
-            )
-            or any(
-                one.ring.sequences.newest_evicted_index >= one.ring.index_after_watermark(watermark) for one in states
-            )
-            or any(
-                at >= watermark and self._subscriptions.count_matching(peer, topic)
-                for topic, at in self._evicted.items()
-            )
-        )
+    def has_forgotten_since(
+        self, peer: int, patterns: Sequence[str], states: Sequence[TopicState], watermark: int
+    ) -> bool:
+        """Return whether the hub has forgotten events after a watermark, for start_times.py."""
+        return bool(self._losses.since_watermark(watermark, patterns))
+
+    @property
+    def inherited(self) -> Losses:
+        """The hub's losses, for start_times.py and hub.py."""
+        return self._losses
+
+    @property
+    def life(self) -> str:
+        """`Losses.life`, for hub.py."""
+        return self._losses.life
 
     def _unlisted_events(self, states: Sequence[TopicState], watermark: int) -> dict[TopicState, bool]:
         """Return the stored topics that have had events after ``watermark`` in sequences that the hub has forgotten,
@@ -503,7 +313,8 @@ class Watermarks:
             tags, number = self.awaiting_catch_up[peer], self._lagging.last_watermarks.get(peer, self._number)
             self._any_stale = self._any_stale or number < self._number
             details = [
-                {"mark": [self.incarnation, number], "tag": tag} if tag else self._notice(number) for tag in tags
+                {"mark": [self._losses.incarnation, number], "tag": tag} if tag else self._notice(number)
+                for tag in tags
             ]
             if self._lagging.try_send(peer, [encode("topic.begin", detail) for detail in details]):
                 del self.awaiting_catch_up[peer]
@@ -549,12 +360,48 @@ class Watermarks:
             if peer not in skipped and self._lagging.try_send(peer, [frame]):
                 last_sent[peer] = number
         self._any_stale = any(one < number for one in last_sent.values())
-        return self.incarnation, number
+        return self._losses.incarnation, number
 
     def checkpoint(self) -> tuple[str, int]:
         """Return the id of the hub's unbroken history and its current resume position (watermark), to be saved for the
         hub's next start."""
-        return self.incarnation, self.advance()
+        return self._losses.incarnation, self.advance()
 
     def on_disconnected(self, peer: int) -> None:
         self.awaiting_catch_up.pop(peer, None)
+
+
+class SharedWatermarks(Watermarks):
+    """The `Watermarks` of a hub on a shared log. A watermark is a version of the log.
+
+    For stored topics it is valid at every hub, and events that are not committed yet come after it. For other topics it
+    is valid only at the hub that issued it, which makes the version rise when they have had events.
+    """
+
+    _store: SharedStore
+
+    def advance(self) -> int:
+        if (version := self._store.log_head.version) > self._number:
+            self._number = version
+            self._registry.add_watermark(version)
+        elif any(state.stored is None for state in self._registry.changed):
+            self._store.raise_version()
+        return self._number
+
+    def checkpoint(self) -> tuple[str, int]:
+        incarnation, number = super().checkpoint()
+        return incarnation, number + any(state.stored is None for state in self._registry.changed)
+
+    def on_topic_evicted(self, state: TopicState) -> None:
+        if state.stored is None:
+            watermark = self._number if state in self._registry.changed else state.ring.last_watermark - 1
+            self._losses.record_evicted(state.topic, watermark)
+
+    def on_reset(self) -> None:
+        """Start again from the version of a log that has gone back."""
+        self._number = self._store.log_head.version
+
+    def announce_loss(self) -> None:
+        """Tell all subscribers that they may have missed events of any topic."""
+        for peer in list(self._lagging.last_watermarks):
+            self._lagging.send_now(peer, [encode("topic.begin", {"gap": "forgot"})])

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from broker.protocol.groups.durability import hides_events
 from broker.protocol.log.token import Token
 
-__all__ = ["MAX_INCARNATIONS", "REASONS", "Incarnations"]
+__all__ = ["MAX_INCARNATIONS", "REASONS", "Ended", "Incarnations"]
 
 MAX_INCARNATIONS: Final = 1_000
 """Maximum number of ended incarnations that a store remembers. A token of an older one is not recognised."""
@@ -29,7 +29,7 @@ REASONS: Final = {
 """The explanation for each code with which a hub says that it cannot tell what a reader of its log has missed."""
 
 
-class _Ended(NamedTuple):
+class Ended(NamedTuple):
     """An incarnation with its last head and version. ``rules`` are its durability rules if the next one had others."""
 
     id: int
@@ -38,53 +38,44 @@ class _Ended(NamedTuple):
     rules: Mapping[str, bool] | None
 
 
-class Incarnations:
+class Incarnations(NamedTuple):
     """The current incarnation of a store, and a bounded list of the earlier ones.
 
-    Args:
-        saved: The result of `record` in the previous incarnation, or None for a new store.
-        new_id: A random 63-bit number.
-        head: The offset at which the stored log ends.
-        version: The store's version, which every commit of events raises.
-        rules: By pattern, whether topics are stored from now on.
+    Attributes:
+        store: The id of the store's first incarnation.
+        rules: By pattern, whether topics are stored now.
+        forgot_rules: Whether the rules changed at the end of an incarnation that is no longer listed.
     """
 
-    def __init__(
-        self, saved: Mapping[str, Any] | None, new_id: int, head: int, version: int, rules: Mapping[str, bool]
-    ) -> None:
-        self.current, self._rules = new_id, rules
-        self.store: int = saved["store"] if saved else new_id
-        self._ended: list[_Ended] = []
-        self._forgot_rules = False
-        if saved:
-            last = _Ended(saved["current"], head, version, None if saved["rules"] == rules else saved["rules"])
-            ended = [*map(_Ended._make, saved["ended"]), last]
-            self._ended, dropped = ended[-MAX_INCARNATIONS:], ended[:-MAX_INCARNATIONS]
-            self._forgot_rules = saved["forgot_rules"] or any(one.rules is not None for one in dropped)
+    store: int
+    current: int
+    rules: Mapping[str, bool]
+    ended: Sequence[Ended] = ()
+    forgot_rules: bool = False
 
     @classmethod
-    def of_shared_log(
-        cls,
-        store: int,
-        current: int,
-        rules: Mapping[str, bool],
-        ended: Sequence[tuple[int, int, int, Mapping[str, bool] | None]],
+    def begin(
+        cls, saved: Mapping[str, Any] | None, new_id: int, head: int, version: int, rules: Mapping[str, bool]
     ) -> Incarnations:
-        """Return the incarnations of a log that records them itself: the id, last head, last version and rules of each
-        that has ``ended``."""
-        incarnations = cls(None, current, 0, 0, rules)
-        incarnations.store, incarnations._ended = store, list(map(_Ended._make, ended))
-        return incarnations
+        """Return a store's incarnations with a new one.
+
+        Args:
+            saved: The result of `record` in the previous incarnation, or None for a new store.
+            new_id: A random 63-bit number.
+            head: The offset at which the stored log ends.
+            version: The store's version, which every commit of events raises.
+            rules: By pattern, whether topics are stored from now on.
+        """
+        if not saved:
+            return cls(new_id, new_id, rules)
+        last = Ended(saved["current"], head, version, None if saved["rules"] == rules else saved["rules"])
+        ended = [*map(Ended._make, saved["ended"]), last]
+        forgot_rules = saved["forgot_rules"] or any(one.rules is not None for one in ended[:-MAX_INCARNATIONS])
+        return cls(saved["store"], new_id, rules, ended[-MAX_INCARNATIONS:], forgot_rules)
 
     def record(self) -> dict[str, Any]:
         """Return the incarnations as JSON, to be stored before any token is issued."""
-        return {
-            "store": self.store,
-            "current": self.current,
-            "rules": self._rules,
-            "ended": list(map(list, self._ended)),
-            "forgot_rules": self._forgot_rules,
-        }
+        return self._asdict() | {"ended": list(map(list, self.ended))}
 
     def check(self, token: Token, patterns: Sequence[str], head: int, version: int) -> tuple[int | None, str]:
         """Return the offset at which the holder of a token resumes, and a key of `REASONS` if its history is unknown.
@@ -95,17 +86,17 @@ class Incarnations:
             return None, "other_log"
         if token.incarnation == self.current:
             return (token.offset, "") if token.issued <= version and token.offset <= head else (None, "restored")
-        at = next((at for at, one in enumerate(self._ended) if one.id == token.incarnation), None)
+        at = next((at for at, one in enumerate(self.ended) if one.id == token.incarnation), None)
         if at is None:
             return None, "restored"
-        if token.issued > (ended := self._ended[at]).version or token.offset > ended.head:
+        if token.issued > (ended := self.ended[at]).version or token.offset > ended.head:
             return min(token.offset, ended.head), "restored"
         return token.offset, "rules" if self._hid_events(patterns, at) else ""
 
     def ever_hid_events(self, patterns: Sequence[str]) -> bool:
         """Return whether a change of the retention rules may ever have kept matching events out of the log."""
-        return self._forgot_rules or self._hid_events(patterns, 0)
+        return self.forgot_rules or self._hid_events(patterns, 0)
 
     def _hid_events(self, patterns: Sequence[str], since: int) -> bool:
-        rules = [*(one.rules for one in self._ended[since:] if one.rules is not None), self._rules]
+        rules = [*(one.rules for one in self.ended[since:] if one.rules is not None), self.rules]
         return any(hides_events(old, new, pattern) for old, new in pairwise(rules) for pattern in patterns)

@@ -72,7 +72,7 @@ async def test_history_is_unknown_until_the_other_hub_has_reported_it(tmp_path, 
                 exchange.on_hub_connected(hub)
             first.router.flush_all()
             second.router.flush_all()
-            await until(lambda: not second.router.topics.watermarks.inherited.joining)
+            await until(lambda: not second.router.losses.joining)
             assert await verdict(second, "jobs.*", since="start") in ("complete", "repaired(1)")
 
 

@@ -136,3 +136,22 @@ async def test_a_restart_without_a_store_is_unknown_to_readers_with_positions(tm
     await nothing(tmp_path, **MEMORY)
     async with stage(data=tmp_path, **MEMORY) as (hub, _):
         assert [(await read(hub, 0, **how))[1] for how in (subscription, log_reader)] == ["unknown", "unknown"]
+
+
+@pytest.mark.parametrize("carrier", ["stream", "log"])
+async def test_an_eviction_counts_only_for_positions_from_before_the_events_of_its_topic(tmp_path, carrier):
+    async with stage(data=tmp_path, topics={"max_topics": 1}) as (hub, admin):
+        *_, before = await read(hub, 0, since="start")
+        await publish(admin, "abc", "o.evicted")
+        *_, after = await read(hub, 3, since="start")
+        await publish(admin, MISSED, "o.a")
+        assert (await read(hub, 10, carrier=carrier, **before))[:2] == (MISSED, "unknown")
+        assert (await read(hub, 10, carrier=carrier, **after))[:2] == (MISSED, "complete")
+
+
+async def test_an_eviction_does_not_concern_other_subscriptions_of_the_spoke():
+    async with stage(topics={"max_topics": 1}) as (_, admin):
+        await publish(admin, [0], "evicted")
+        await publish(admin, [0], "kept")
+        async with admin.subscribe("evicted", since="start") as evicted, admin.subscribe("kept", since="start") as kept:
+            assert [await evicted.settle(TIMEOUT), await kept.settle(TIMEOUT)] == ["unknown", "complete"]

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from broker.errors import CallTimeout, Closed, TopicError
-from broker.hub.topics import watermarks
+from broker.hub.history import losses
 from broker.protocol.codec import encode
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, conn_of, details, spokes, take, until
 
@@ -382,7 +382,7 @@ async def test_an_eviction_does_not_affect_unrelated_or_up_to_date_subscribers()
 async def test_more_evictions_than_are_remembered_make_all_history_unknown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(watermarks, "MAX_EVICTED_TOPICS", 2)
+    monkeypatch.setattr(losses, "MAX_EVICTED_TOPICS", 2)
     async with a_hub(topics={"max_topics": 1}) as hub, spokes(hub.ticket, "pub", "sub") as (pub, sub):
         for topic, status in zip("abcdef", ("complete", "complete", "complete", "unknown", "unknown"), strict=False):
             await pub.publish(topic, 1)

@@ -1,0 +1,676 @@
+"""The hub's one record of all that has hidden past events: restores, changes of rules, deleted topics and gaps.
+
+Each kind of reader has its own kind of position, and asks what was lost since:
+
+- A subscription holds a *watermark* (topics/watermarks.py), and counts its losses itself, by sequence number.
+- A log reader holds a *token* (protocol/log/token.py), or starts at an offset.
+- A consumer group stores its progress, and the retention rules under which it last ran.
+
+Watermarks are valid within one *incarnation*. Without a persistent store a crash starts a new one, because nobody can
+say which events came last. With one, it survives any restart, and only the topics that were not stored are forgotten. A
+restored store starts a new one too, but knows the watermarks of the one that it was copied from, up to the copy. Tokens
+have incarnations of their own, one for each run (protocol/log/incarnations.py).
+
+Offsets cannot count losses, because a removed offset may have belonged to any topic. Topic indexes can: the sum, over
+the matching topics, of the index of the first retained event from an offset on is the number of matching events that
+lie before that offset or were removed. A token holds that sum as it was, so the difference is the loss. A deleted topic
+leaves a *tombstone* with its share of the sum.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from random import Random
+from typing import Annotated, Final, NamedTuple, TypeVar
+
+import orjson
+
+from broker.hub.data_dir import HubState
+from broker.hub.store import FORMER_INCARNATION_RECORD, INCARNATION_RECORD, StoreState, log_history
+from broker.hub.store.log_history import ACCEPTED_LOSS, TOMBSTONE_RECORDS, LogStart, Tombstone
+from broker.hub.store.shared_log import GROUP_RECORDS, MIGRATED_RECORD, Era, LogHead
+from broker.hub.store.shared_store import SharedStore
+from broker.hub.store.stored_topic import StoredTopic
+from broker.hub.store.topic_store import StoreListener, TopicStore
+from broker.protocol.groups.durability import hides_events
+from broker.protocol.groups.group import ConsumerGroup
+from broker.protocol.groups.records import Deleted
+from broker.protocol.log.incarnations import Ended, Incarnations
+from broker.protocol.log.token import Token, hash_patterns
+from broker.protocol.schema import Field
+from broker.protocol.topics.retention import all_durable
+from broker.protocol.topics.trie import TopicTrie
+from broker.protocol.wire import HUB_TOPIC_PREFIXES
+
+__all__ = ["Burial", "Loss", "Losses", "SharedLosses", "UnknownHistory"]
+
+log = logging.getLogger("broker.hub")
+
+T = TypeVar("T")
+
+LOG_RECORDS: Final = "log"
+EVICTED_RECORDS: Final = "ended"
+"""Kind of the stored records that list evicted topics."""
+MAX_EVICTED_TOPICS: Final = 4_096
+"""Maximum number of evicted topics that the hub remembers by name. When the oldest is dropped, every subscriber with an
+earlier watermark is assumed to have missed events."""
+MAX_INHERITED_TOPICS: Final = 4_096
+"""Maximum number of topics that an `UnknownHistory` lists. With more, all topics count as affected."""
+MAX_RULE_SETS: Final = 16
+"""Maximum number of configurations of retention rules that the hub remembers, or that an `UnknownHistory` lists. Beyond
+it, no topic is assumed to have been stored."""
+MAX_FORKS: Final = 16
+"""Maximum number of incarnations before restores whose watermarks the hub remembers."""
+RESTART_INCREMENT: Final = 2**32
+"""Amount by which the hub advances its stored watermark at each start, so that no value is issued twice. It exceeds the
+number of watermarks that the previous process can have sent without storing them."""
+
+Marks = Mapping[str, tuple[str, int]]
+"""A subscriber's incarnation and watermark for each hub, by NodeId."""
+
+
+class Loss(NamedTuple):
+    """What a reader has missed: a number of events, and the code for why there may be more, or an empty string."""
+
+    events: int = 0
+    unknown_reason: str = ""
+
+
+@dataclass(frozen=True)
+class UnknownHistory:
+    """Describes the topics whose past events may be missing at a hub. Hubs exchange it in cluster/history.py.
+
+    Attributes:
+        all: Whether every topic is affected.
+        rules: Configurations of retention rules, each saying by topic pattern whether events are stored. A topic is
+            affected if any of the configurations does not store it.
+        topics: Further affected topics, by name.
+    """
+
+    all: bool = False
+    rules: Annotated[list[dict[str, bool]], Field(fail_fast=True)] = field(default_factory=list)
+    topics: Annotated[list[str], Field(fail_fast=True)] = field(default_factory=list)
+
+    def __bool__(self) -> bool:
+        return bool(self.all or self.rules or self.topics)
+
+    def __or__(self, other: UnknownHistory) -> UnknownHistory:
+        rules = self.rules + [one for one in other.rules if one not in self.rules]
+        topics = list(dict.fromkeys(self.topics + other.topics))
+        if len(rules) > MAX_RULE_SETS or len(topics) > MAX_INHERITED_TOPICS:
+            return UnknownHistory(all=True)
+        return UnknownHistory(self.all or other.all, rules, topics)
+
+
+class _TopicTable(dict[str, T]):
+    """Values by topic, least recently put first, that can be found by pattern. Change it only by `put` and `remove`."""
+
+    def __init__(self, items: Iterable[tuple[str, T]] = ()) -> None:
+        self._index = TopicTrie()
+        for topic, value in items:
+            self.put(topic, value)
+
+    def put(self, topic: str, value: T) -> None:
+        if self.pop(topic, None) is None:
+            self._index.add(topic)
+        self[topic] = value
+
+    def remove(self, topic: str) -> T:
+        self._index.remove(topic)
+        return self.pop(topic)
+
+    def matching(self, patterns: Iterable[str]) -> dict[str, T]:
+        return {topic: self[topic] for pattern in patterns for topic in self._index.topics_matching(pattern)}
+
+
+class Losses(StoreListener):
+    """Records what has hidden events, and tells readers what they have lost. Create it before the store's first commit.
+
+    Args:
+        stored: What the store held at startup.
+        saved_state: What the hub's previous run left in its data directory.
+        matching: Returns the stored topics that match any of some patterns.
+        alone: Whether the cluster has no other hubs, which may have accepted events while this one was down.
+    """
+
+    def __init__(
+        self,
+        store: TopicStore,
+        stored: StoreState,
+        saved_state: HubState,
+        matching: Callable[[Sequence[str]], Iterable[StoredTopic]],
+        rng: Random,
+        *,
+        alone: bool,
+    ) -> None:
+        self._store, self._matching, self._rng = store, matching, rng
+        self.accepted: float = store.records(ACCEPTED_LOSS[0]).get(ACCEPTED_LOSS[1], 0.0)
+        """The time up to which an operator has accepted the store's losses, for all readers that begin afresh."""
+        self.dropped_at_start = {name for name in stored.topics if store.policy_for(name) is None}
+        """The stored topics that the retention rules now exclude. The hub deletes them without ever opening them."""
+
+        # By watermark.
+        self.incarnation = rng.randbytes(8).hex()
+        self.saved_watermark = 1
+        """The highest watermark that these records know, at which the counter starts. 1 precedes every event."""
+        self._forgotten_through = -1
+        """The watermark up to which events of any topic may be missing."""
+        self._lost_through = -1
+        """The watermark up to which that is so because the store was restored or replaced."""
+        self._forks: dict[str, int] = {}
+        """The incarnations whose beginning the restored store shares, each with the first watermark that lies after all
+        the shared events."""
+        self._rule_sets: list[tuple[dict[str, bool], int]] = []
+        """The configurations of retention rules that the hub has run with, the current one last. Each has the watermark
+        up to which a restart has lost the events of the topics that it does not store."""
+        self._evicted = _TopicTable[int]()
+        """The evicted topics, each with the last watermark before its newest event."""
+
+        # By offset and version.
+        state = store.records(LOG_RECORDS).get("state", {})
+        self.is_new = not state and not store.is_shared
+        """Whether the store had no history until this start, as after an upgrade."""
+        self._revision: int = state.get("revision", 0)
+        """Counts the changes that a token can depend on although they add no event. See `version`."""
+        self._committed_revision: int = self._revision
+        self._deleting = 0
+        """The number of uncommitted deletions of topics that had uncommitted events."""
+        self.floor: int = state.get("floor", 0)
+        """The offset below which events may have been deleted whose tombstones are gone."""
+        self._trusted_from: int = state.get("trusted_from", 0)
+        """The version before which a token may have missed events on any topic."""
+        self._complete_from: int = state.get("complete_from", 0)
+        """The offset before which the log may lack events of any topic, apart from those of ``_last_loss``."""
+        self._last_loss: float = state.get("loss", 0.0)
+        self.numbering: int = state.get("numbering") or rng.getrandbits(63)
+        """Changes whenever tombstones are dropped, which makes the counts of earlier tokens meaningless."""
+        self.on_unknown: Callable[[str | None], None] = lambda topic: None
+        """Called with a topic whose events have failed to reach the log, or with None if any topic's may have."""
+        self.on_renumbered: Callable[[], None] = lambda: None
+        saved = ((name, Tombstone(*one)) for name, one in store.records(TOMBSTONE_RECORDS).items())
+        self._tombstones = _TopicTable(sorted(saved, key=lambda item: item[1].end))
+
+        # At other hubs.
+        self.inherited = UnknownHistory()
+        """The topics whose past events may be missing here because other hubs of the cluster have reported so."""
+        self._inherited_topics = TopicTrie()
+
+        store.add_listener(self)
+        self._open(stored, saved_state, alone=alone)
+        self.joining = not alone and not self.report(()).all
+        """Whether this hub has no history of its own, and has not learned yet which events the other hubs have."""
+
+    # The hub's start.
+
+    def _open(self, stored: StoreState, saved_state: HubState, *, alone: bool) -> None:
+        """Record what was lost since the hub's previous run."""
+        store, saved = self._store, self._store.records(LOG_RECORDS).get("incarnations")
+        self._incarnations = Incarnations.begin(saved, self._rng.getrandbits(63), store.head, self.version, store.rules)
+        if store.last_loss != self._last_loss:
+            self.on_loss()
+        for name, row in stored.topics.items():
+            if name in self.dropped_at_start:
+                self._bury(name, row.next, row.last_offset + 1)
+        if store.persistent:
+            store.put(LOG_RECORDS, "incarnations", self._incarnations.record())
+            self._save_log()
+            newest = max((one.watermark for one in stored.sequences.values()), default=0)
+            self._restore_watermarks(saved_state, newest, alone=alone)
+        elif saved_state.port is not None:  # a run that crashed has left no watermark, and may have had events
+            self.incarnation, self.saved_watermark = saved_state.mark or (self.incarnation, 2)
+            self._forgotten_through = self.saved_watermark - 1 if self.saved_watermark > 1 else -1
+
+    def _restore_watermarks(self, saved_state: HubState, newest: int, *, alone: bool) -> None:
+        """Continue the incarnation of a store whose events go up to the watermark ``newest``, or fork from it."""
+        kind, key = INCARNATION_RECORD
+        records, rules = self._store.records(kind), self._store.rules
+        record = records.get(key)
+        former = record or records.get(FORMER_INCARNATION_RECORD[1])
+        self._evicted = _TopicTable(sorted(self._store.records(EVICTED_RECORDS).items(), key=lambda one: one[1]))
+        number = self.saved_watermark = max(newest, former["number"] if former else 0) + RESTART_INCREMENT
+        self._rule_sets = [(rules, -1)]
+        if record and (saved_state.port is None or saved_state.life == record["life"]):
+            self.incarnation, forgot = record["life"], (saved_state.mark[1] if saved_state.mark else number) - 1
+            self._lost_through, self._forks = record.get("lost", -1), record.get("forks", {})
+            self._forgotten_through = record["forgot"] if alone else max(forgot, record["forgot"])
+            rule_sets = [*record["eras"][:-1], (record["eras"][-1][0], forgot)]
+            self._rule_sets = [*((of, watermark) for of, watermark in rule_sets if of != rules), (rules, forgot)]
+            if len(self._rule_sets) > MAX_RULE_SETS:
+                self._forgotten_through = max(self._forgotten_through, self._rule_sets.pop(0)[1])
+        else:
+            if newest or saved_state.port is not None:
+                self._forgotten_through = number - 1
+            if newest and former:
+                self._forks = dict([*former.get("forks", {}).items(), (former["life"], newest + 1)][-MAX_FORKS:])
+            self._store.put(*FORMER_INCARNATION_RECORD, None)
+            has_groups = bool(self._store.records(GROUP_RECORDS))
+            if not record and (newest or has_groups):
+                self._report_loss("was restored from a backup")
+            elif not record and saved_state.life:
+                self._report_loss("is empty, although the hub has had one before")
+            elif saved_state.life or has_groups:  # otherwise this is the hub's first store, which is no loss
+                self._report_loss("is not the one that the hub last ran with")
+        self._save_watermarks()
+
+    def _report_loss(self, cause: str) -> None:
+        """Log and record that the store has lost events. One commit has this and the new incarnation, so no restart
+        can forget the loss."""
+        log.error("the store %s: acknowledged events may be missing, and earlier history is `unknown`", cause)
+        self._lost_through = self._forgotten_through
+        self._record_loss()
+
+    def _record_loss(self) -> None:
+        self._store.record_loss(max(self._store.now(), self._store.last_loss + 0.001))
+
+    @property
+    def life(self) -> str:
+        """The id by which the hub recognises at its next start that it has the same store."""
+        return self.incarnation
+
+    def _save_watermarks(self, evicted: Iterable[str] = ()) -> None:
+        if self._store.persistent:
+            forgot = max(self._forgotten_through, 0) if self.inherited else self._forgotten_through
+            record = {"life": self.life, "number": self.saved_watermark, "forgot": forgot, "eras": self._rule_sets}
+            self._store.put(*INCARNATION_RECORD, record | {"lost": self._lost_through, "forks": self._forks})
+            for topic in evicted:
+                self._store.put(EVICTED_RECORDS, topic, self._evicted.get(topic))
+
+    def _save_log(self) -> None:
+        state = {"revision": self._revision, "floor": self.floor, "trusted_from": self._trusted_from}
+        state["complete_from"] = self._complete_from
+        self._store.put(LOG_RECORDS, "state", {**state, "numbering": self.numbering, "loss": self._last_loss})
+
+    # Losses while the hub runs.
+
+    def on_loss(self) -> None:
+        self._last_loss = self._store.last_loss
+        self._trusted_from = self._next_version()
+        self._save_log()
+        self.on_unknown(None)
+
+    def accept(self) -> bool:
+        """Record that an operator accepts the store's losses so far. Return False if they were already accepted."""
+        if is_new := self.accepted < self._store.last_loss:
+            self.accepted = self._store.last_loss
+            self._store.put(*ACCEPTED_LOSS, self.accepted)
+        return is_new
+
+    def record_gap(self, topic: str) -> None:
+        """Record that an unknown number of a topic's events will never be in the log, so that all earlier tokens for it
+        say `unknown`. The topic ">" stands for all topics."""
+        if topic == ">":
+            self.distrust_tokens()
+            self.on_unknown(None)
+            return
+        self._put_tombstone(topic, self._tombstones.get(topic, Tombstone())._replace(gap=self._next_version()))
+        self._save_log()
+        self.on_unknown(topic)
+
+    def distrust_tokens(self) -> None:
+        """Record that events of any topic may have missed the log so far, so that all earlier tokens say `unknown`."""
+        self._trusted_from, self._complete_from = self._next_version(), self._store.head + 1
+        self._save_log()
+
+    def _next_version(self) -> int:
+        """Raise the version without waiting for the commit. If a crash undoes that, later tokens say `unknown`."""
+        self._committed_revision = self._revision = self._revision + 1
+        return self.version
+
+    def record_evicted(self, topic: str, watermark: int) -> None:
+        """Record that the holders of a watermark, or of an earlier one, may have missed events of a topic."""
+        self._evicted.put(topic, max(self._evicted.get(topic, -1), watermark))
+        self.saved_watermark, changed = max(self.saved_watermark, watermark + 1), [topic]
+        if len(self._evicted) > MAX_EVICTED_TOPICS:
+            changed.append(next(iter(self._evicted)))
+            self._forgotten_through = max(self._forgotten_through, self._evicted.remove(changed[-1]))
+        self._save_watermarks(changed)
+
+    def on_topic_deleted(self, topic: str) -> None:
+        one = self._store.topics[topic]
+        self._bury(topic, one.next, (one.last_offset if one.next == one.stored else self._store.head) + 1)
+        if one.next > one.stored:
+            self._deleting += 1
+            self._store.when_stored(self._on_deletion_committed)
+
+    def _on_deletion_committed(self) -> None:
+        self._deleting -= 1
+
+    def _bury(self, topic: str, events: int, end: int) -> None:
+        if events:
+            old = self._tombstones.get(topic, Tombstone())
+            self._put_tombstone(topic, Tombstone(old.events + events, max(old.end, end), old.gap))
+
+    def _put_tombstone(self, topic: str, tombstone: Tombstone) -> None:
+        self._tombstones.put(topic, tombstone)
+        self._store.put(TOMBSTONE_RECORDS, topic, list(tombstone[:3]))
+        if len(self._tombstones) > log_history.MAX_TOMBSTONES:
+            for name in list(self._tombstones)[: log_history.MAX_TOMBSTONES // 4 + 1]:
+                dropped = self._tombstones.remove(name)
+                self.floor, self._trusted_from = max(self.floor, dropped.end), max(self._trusted_from, dropped.gap)
+                self._complete_from = max(self._complete_from, dropped.gap)
+                self._store.put(TOMBSTONE_RECORDS, name, None)
+            self.numbering = self._rng.getrandbits(63)
+            self._save_log()
+            self.on_renumbered()
+
+    # Other hubs.
+
+    def report(self, incomplete: Iterable[str]) -> UnknownHistory:
+        """Return the topics of which this hub itself may lack events. ``incomplete`` names further ones."""
+        return UnknownHistory(
+            all=self._forgotten_through >= 0,
+            rules=[rules for rules, forgot in self._rule_sets if forgot >= 0 and not all(rules.values())],
+            topics=[topic for topic in (*self._evicted, *incomplete) if not topic.startswith(HUB_TOPIC_PREFIXES)],
+        )
+
+    def inherit(self, unknown: UnknownHistory) -> bool:
+        """Adopt another hub's `report`, whose topic names must be valid. Return whether any of it is new."""
+        before, self.inherited = self.inherited, self.inherited | unknown
+        for topic in set(self.inherited.topics).difference(before.topics):
+            self._inherited_topics.add(topic)
+        if is_new := self.inherited != before:
+            self._save_watermarks()
+        return is_new
+
+    def at_other_hubs(self, patterns: Sequence[str]) -> str:
+        """Return why matching events may be missing from before this hub met the others, or an empty string.
+
+        The reason is "inherited" or "joining". It concerns only readers that have no position from this hub.
+        """
+        unknown, store = self.inherited, self._store
+        if not (unknown or self.joining):
+            return ""
+        patterns = [one for one in patterns if not one.startswith(HUB_TOPIC_PREFIXES)]
+        is_copied = store.is_shared and not store.has_outsiders
+        by_gossip = any(not (is_copied and all_durable(store.rules, one)) for one in patterns)
+        if (
+            (unknown.all and by_gossip)
+            or any(not all_durable(rules, one) for rules in unknown.rules for one in patterns)
+            or any(map(self._inherited_topics.topics_matching, patterns))
+        ):
+            return "inherited"
+        return "joining" if self.joining and by_gossip else ""
+
+    unknown_history_reason = at_other_hubs
+
+    # Subscriptions.
+
+    def find_watermark(self, marks: Marks, hub: str, newest: int, *, is_stored: bool) -> int | None:
+        """Return a subscriber's watermark in this history, or None if it has none that is valid here.
+
+        A watermark from before a restore counts at most up to the backup, and `since_watermark` reports the rest.
+
+        Args:
+            hub: This hub's NodeId.
+            newest: The newest watermark that it has issued.
+            is_stored: Whether the watermark is for topics that are stored, which matters in a shared log.
+        """
+        incarnation, number = marks.get(hub, ("", 0))
+        if incarnation in self._forks:
+            return min(number, self._forks[incarnation]) or None
+        return number if incarnation == self.incarnation and number <= newest else None
+
+    def since_watermark(self, watermark: int, patterns: Sequence[str], *, fresh: bool = True) -> str:
+        """Return "forgot" if the hub no longer knows of matching events after a watermark, or else an empty string.
+
+        A loss that an operator has accepted does not count for a ``fresh`` reader, which has no saved positions.
+        """
+        is_accepted = fresh and self._forgotten_through <= self._lost_through and self.accepted >= self._store.last_loss
+        rule_sets = [rules for rules, forgot in self._rule_sets if forgot >= watermark]
+        has_forgotten = (
+            (self._forgotten_through >= watermark and not is_accepted)
+            or not all(all_durable(rules, one) for rules in rule_sets for one in patterns)
+            or any(at >= watermark for at in self._evicted.matching(patterns).values())
+        )
+        return "forgot" if has_forgotten else ""
+
+    # Log readers.
+
+    @property
+    def version(self) -> int:
+        """A number that rises with every committed change on which a token can depend."""
+        return int(self._store.head + self._committed_revision)
+
+    def find_offset(self, token: Token, patterns: Sequence[str]) -> tuple[int | None, str]:
+        """Return where the holder of a token resumes, and why its history is unknown, as `Incarnations.check` does."""
+        return self._incarnations.check(token, patterns, self._store.head, self.version)
+
+    def at_head(self, patterns: Sequence[str]) -> LogStart:
+        """Return the start of a reader that wants only the events that are committed from now on."""
+        indexes = {topic: topic.stored for topic in self._matching(patterns)}
+        return self.at_offset(self._store.head, patterns, indexes, self._store.now())
+
+    def at_offset(
+        self, offset: int, patterns: Sequence[str], found: Mapping[StoredTopic, int], origin: float
+    ) -> LogStart:
+        """Return the start of a reader at an offset, without judging what it has missed.
+
+        ``found`` has the topics' indexes at the offset, except for topics that have no event before it.
+        """
+        indexes = {topic: max(topic.first, found.get(topic, 0)) for topic in self._matching(patterns)}
+        count = sum(indexes.values()) + sum(one.events for one in self._tombstones.matching(patterns).values())
+        ids = self._incarnations.store, self._incarnations.current, self.numbering, hash_patterns(patterns)
+        token = Token(*ids, self.version, offset, count, max(0, int(min(origin, self._store.now()))))
+        return LogStart(token, 0, "", indexes, self._deleting > 0 or self.removed_end(indexes, patterns) > offset)
+
+    def issue(self, token: Token) -> Token:
+        """Return a reader's token with the store's present incarnation and version."""
+        return token._replace(incarnation=self._incarnations.current, issued=self.version)
+
+    def confirm(self, then: Callable[[], object]) -> None:
+        """Call ``then`` once all removals so far are committed, and the version has risen past them.
+
+        A token that counted a removed event would miscount if a crash or an older backup brought that event back.
+        """
+        revision = self._revision = self._revision + 1
+
+        def committed() -> None:
+            self._committed_revision = max(self._committed_revision, revision)
+            then()
+
+        self._save_log()
+        self._store.when_stored(committed)
+
+    def removed_end(self, topics: Iterable[StoredTopic], patterns: Sequence[str]) -> int:
+        """Return the offset after the last event that was removed from these topics or from a deleted one, or 0."""
+        ends = [one.end for one in self._tombstones.matching(patterns).values()]
+        # Events that went before they had an offset may have been anywhere before the topic's last.
+        ends += (
+            1 + (one.last_offset if one.first and one.removed_offset < 0 else one.removed_offset) for one in topics
+        )
+        return max(ends, default=0)
+
+    def since_token(self, token: Token, patterns: Sequence[str], start: LogStart) -> Loss:
+        """Return what the holder of a token from this log's history has lost, if it resumes at ``start``."""
+        if token.patterns != start.token.patterns:
+            return Loss(0, "patterns")
+        if token.numbering == self.numbering:
+            lost = start.token.count - token.count
+        elif token.offset < max(self.floor, self.removed_end(start.indexes, patterns)):
+            return Loss(0, "forgot")
+        else:
+            lost = 0
+        if lost < 0 or token.issued < self._trusted_from:
+            return Loss(max(lost, 0), "restored")
+        return Loss(lost, "missed" if self._has_gap(token.issued, patterns) else "")
+
+    def since_offset(self, offset: int, patterns: Sequence[str], time: float = 0) -> str:
+        """Return why the log may lack uncounted events from an offset and its system time on, or an empty string."""
+        if offset < self.floor:
+            return "forgot"
+        if offset < self._complete_from or max(time, self.accepted) < self._last_loss:
+            return "restored"
+        if self._has_gap(offset, patterns):
+            return "missed"
+        return "rules" if self._incarnations.ever_hid_events(patterns) else ""
+
+    def _has_gap(self, version: int, patterns: Sequence[str]) -> bool:
+        return any(version < one.gap for one in self._tombstones.matching(patterns).values())
+
+    def has_deleted_since(self, watermark: int, patterns: Sequence[str]) -> bool:
+        """Return whether a matching topic was deleted from the log that may have had events after a watermark."""
+        return any(self._evicted.get(topic, watermark) >= watermark for topic in self.deleted(patterns).events)
+
+    # Consumer groups.
+
+    def deleted(self, patterns: Sequence[str] | None = None) -> Deleted:
+        """Return the deleted topics that match some patterns, or all of them."""
+        tombstones = self._tombstones if patterns is None else self._tombstones.matching(patterns)
+        return Deleted(self.numbering, {name: one.events for name, one in tombstones.items() if one.events})
+
+    def rules_hid_events(self, group: ConsumerGroup) -> bool:
+        """Return whether the retention rules have kept events from a consumer group since it last ran."""
+        rules = self._store.rules
+        old = rules if group.durability_rules is None else group.durability_rules
+        is_hidden = any(hides_events(old, rules, pattern) for pattern in group.patterns)
+        return is_hidden or any(map(group.consumes, self.dropped_at_start))
+
+    def is_unknown(self, group: ConsumerGroup) -> bool:
+        """Return whether a consumer group may have missed events that nobody could count or has accepted as lost."""
+        return group.bypassed or max(group.accepted_loss, self.accepted) < self._store.last_loss
+
+
+class Burial(NamedTuple):
+    """A change of a topic's tombstone. ``events`` is how many the topic had when it was deleted, or 0 if it was not."""
+
+    topic: str
+    events: int
+    tombstone: Tombstone
+    has_new_watermark: bool
+
+
+class SharedLosses(Losses):
+    """The `Losses` of a shared log. The log itself records its eras, tombstones and losses, so this mostly follows it.
+
+    Both kinds of incarnation are the log's eras. Every commit advances the log's end, which is the version in tokens.
+    """
+
+    _store: SharedStore
+
+    def _open(self, stored: StoreState, saved_state: HubState, *, alone: bool) -> None:
+        store, version = self._store, self._store.log_head.version
+        self.saved_watermark, self._has_restarted = version, saved_state.port is not None
+        self._started = version + 1
+        """The first watermark of this process. Its start is a commit."""
+        is_known = saved_state.life in {self.life, *orjson.loads(store.record(MIGRATED_RECORD) or b"[]")}
+        last = saved_state.mark[1] if saved_state.mark and alone and is_known else self._started
+        self._unstored_through = last - 1 if self._has_restarted or (alone and version > 1) else -1
+        """The watermark up to which this hub has forgotten the events of topics that are not stored."""
+        self._evicted = _TopicTable(
+            sorted(((name, one.watermark) for name, one in self._tombstones.items()), key=lambda one: one[1])
+        )
+        self._eras: Sequence[Era] = ()
+        is_other_store = self._has_restarted and not is_known
+        if store.was_behind:
+            self._report_loss("has lost confirmed writes")
+        elif is_other_store and (saved_state.life or store.records(GROUP_RECORDS)):
+            self._report_loss("is not the one that the hub last ran with")
+        elif is_other_store:  # the hub has run with a store in memory
+            self._forgotten_through = version
+        self._follow_head()
+
+    @property
+    def life(self) -> str:
+        return f"{self._store.log_head.id:016x}"
+
+    @property
+    def version(self) -> int:
+        return self._store.head
+
+    def _follow_head(self) -> None:
+        store, head = self._store, self._store.log_head
+        self.floor, self.numbering = head.floor, head.numbering
+        self._trusted_from, self._last_loss, self._lost_through = head.lost_offset, store.last_loss, head.lost - 1
+        self._forgotten_through = max(self._forgotten_through, head.forgot, self._lost_through)
+        if self._eras is store.eras:
+            return
+        self._eras, self.incarnation = store.eras, store.eras[-1].id
+        self._era_indexes = {era.id: at for at, era in enumerate(store.eras)}
+        ended = [Ended(_number(era.id), after.offset, after.offset, era.rules) for era, after in pairwise(store.eras)]
+        self._incarnations = Incarnations(head.id, _number(self.incarnation), store.rules, ended)
+        rule_sets = orjson.loads(store.record(INCARNATION_RECORD) or b'{"eras": []}')["eras"][:-1]
+        rule_sets += [(era.rules, after.version) for era, after in pairwise(store.eras)]
+        changed = [(dict(rules), end) for rules, end in rule_sets if rules not in (None, store.rules)]
+        self._rule_sets = [*changed, (store.rules, self._unstored_through)]
+
+    def burials(self, previous: Mapping[tuple[str, str], bytes | None], head: LogHead) -> list[Burial]:
+        """Return the changes of tombstones in an update with this head, given what `adopt_records` returned."""
+        found = []
+        for key, value in previous.items():
+            if key[0] == TOMBSTONE_RECORDS and (text := self._store.record(key)) is not None:
+                old, new = Tombstone(*orjson.loads(value or b"[]")), Tombstone(*orjson.loads(text))
+                if head.numbering != self.numbering and old.end <= head.floor and old.end < new.end:
+                    old = Tombstone()  # it may have been dropped meanwhile; in doubt more events count as lost
+                found.append(Burial(key[1], max(0, new.events - old.events), new, new.watermark > old.watermark))
+        return found
+
+    def on_updated(self, created: Sequence[str], records: Collection[tuple[str, str]]) -> None:
+        numbering, trusted_from = self.numbering, self._trusted_from
+        self._follow_head()
+        if ACCEPTED_LOSS in records:
+            self.accepted = float(self._store.record(ACCEPTED_LOSS) or 0)
+        for key in [key for key in records if key[0] == TOMBSTONE_RECORDS]:
+            old = self._tombstones.remove(topic) if (topic := key[1]) in self._tombstones else Tombstone()
+            if (text := self._store.record(key)) is not None:
+                self._tombstones.put(topic, new := Tombstone(*orjson.loads(text)))
+                if new.gap > old.gap:
+                    self.on_unknown(topic)
+        if trusted_from != self._trusted_from:
+            self.on_unknown(None)
+        if numbering != self.numbering:
+            self.on_renumbered()
+
+    def on_reset(self) -> None:
+        """Start again from the version of a log that has gone back."""
+        self._started = self._forgotten_through = self._unstored_through = self._store.log_head.version
+        self._eras = ()
+        self._follow_head()
+        self._record_loss()
+
+    def on_outsider(self) -> None:
+        """Take note of a hub that has another store. It may have accepted events while this one was down."""
+        if self._has_restarted:
+            self._forgotten_through = max(self._forgotten_through, self._started - 1)
+
+    def on_loss(self) -> None:
+        """Do nothing: the readers are told once the log has the loss."""
+
+    def on_topic_deleted(self, topic: str) -> None:
+        """Do nothing: the log has made the tombstone."""
+
+    def _save_watermarks(self, evicted: Iterable[str] = ()) -> None:
+        """Do nothing: what the log's hubs have in common is in the log."""
+
+    def record_gap(self, topic: str) -> None:
+        self._store.record_gap(topic)
+
+    def confirm(self, then: Callable[[], object]) -> None:
+        self._store.raise_version()
+        self._store.when_stored(then)
+
+    def report(self, incomplete: Iterable[str]) -> UnknownHistory:
+        store, own = self._store, super().report(incomplete)
+        if store.has_outsiders:
+            return own
+        rules = [store.rules] if self._unstored_through >= 0 and not all(store.rules.values()) else []
+        return UnknownHistory(rules=rules, topics=[name for name in own.topics if store.policy_for(name) is None])
+
+    def find_watermark(self, marks: Marks, hub: str, newest: int, *, is_stored: bool) -> int | None:
+        if not is_stored or self._store.has_outsiders:
+            own = marks.get(hub)
+            marks = {"": own} if own and (self._has_restarted or own[1] >= self._started) else {}
+        known = [(at, number) for era, number in marks.values() if (at := self._era_indexes.get(era)) is not None]
+        if not known:
+            return None
+        at, number = max(known)
+        if at + 1 < len(self._eras) and number > self._eras[at + 1].version:
+            return None  # the log has lost the commits that it stands for
+        return min(number, self._store.log_head.version)
+
+
+def _number(era: str) -> int:
+    """Return the 63-bit number by which a token names an era."""
+    return int(era, 16) >> 1
