@@ -20,7 +20,7 @@ __all__ = [
     "ADDRESS_WORDING",
     "DialFinding",
     "Fact",
-    "HubRefusal",
+    "RefusalReason",
     "as_message",
     "describe",
     "facts_of",
@@ -120,7 +120,7 @@ def findings_of(message: str) -> Sequence[DialFinding]:
 # Reasons from the wire.
 
 
-class HubRefusal(NamedTuple):
+class RefusalReason(NamedTuple):
     """What a hub's reason for refusing a spoke is about."""
 
     is_about_origin: bool
@@ -131,9 +131,9 @@ class HubRefusal(NamedTuple):
     """Whether the hub has unspent invites, and so would look at one."""
 
 
-def read_hub_refusal(reason: str) -> HubRefusal:
+def read_hub_refusal(reason: str) -> RefusalReason:
     """Interpret the reason with which a hub of any release has closed a connection."""
-    return HubRefusal(
+    return RefusalReason(
         is_about_origin="web.origins" in reason,
         is_about_invite="invite" in reason,
         is_unlisted="allow list" in reason,

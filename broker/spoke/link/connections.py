@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
-from broker.spoke.link.incoming import PendingConnections
+from broker.spoke.link.incoming import AdmissionCheck, read_registration
 from broker.transport import CALLS, Transport
 
 __all__ = ["ConnectionHandler", "HubSender", "PeerConnections"]
@@ -24,6 +24,8 @@ log = logging.getLogger("broker.spoke")
 FIRST_MESSAGE_TIMEOUT: Final = 10.0
 """Seconds that an unknown peer has, after connecting to a spoke, to send its first message, which decides whether it is
 admitted."""
+MAX_PENDING: Final = 8
+"""Maximum number of incoming connections that wait to be admitted; each normally waits for one round trip."""
 HANDSHAKE_LINGER: Final = 4.0
 """Seconds for which QUIC keeps the state of an unanswered handshake."""
 MAX_BACKLOG_BYTES: Final = 8 * 1024 * 1024
@@ -63,12 +65,14 @@ class ConnectionHandler(OpenConnectionHandler, Protocol):
 
 class PeerConnections:
     """The dispatcher of events from a spoke's non-hub connections to their handlers. ``transport`` returns the current
-    transport."""
+    transport, and ``admit`` decides on incoming connections."""
 
     def __init__(
-        self, transport: Callable[[], Transport | None], incoming: PendingConnections, clock: Clock, rng: Random
+        self, transport: Callable[[], Transport | None], admit: AdmissionCheck, clock: Clock, rng: Random
     ) -> None:
-        self._transport, self.incoming, self._clock, self._rng = transport, incoming, clock, rng
+        self._transport, self._admit, self._clock, self._rng = transport, admit, clock, rng
+        self._pending: dict[int, str] = {}
+        """The NodeId of each incoming connection whose first message will decide whether it is admitted."""
         self._handlers: dict[int, OpenConnectionHandler] = {}
         self._dials: dict[int, ConnectionHandler] = {}
         self._failed_at = -math.inf
@@ -143,9 +147,10 @@ class PeerConnections:
     def on_incoming(self, conn: int, node_id: str) -> None:
         """Accept an incoming connection if its NodeId alone admits it, or else hold it until its first
         message arrives."""
-        if (accept := self.incoming.admit(node_id, None)) is not None:
+        if (accept := self._admit(node_id, None)) is not None:
             accept(conn, node_id)
-        elif self.incoming.add(conn, node_id):
+        elif len(self._pending) < MAX_PENDING:
+            self._pending[conn] = node_id
             self._clock.call_later(FIRST_MESSAGE_TIMEOUT, self._close_if_pending, conn)
         else:
             self.close(conn, CloseCode.LIMIT, "too many connections are waiting for admission; try again")
@@ -162,9 +167,9 @@ class PeerConnections:
     def on_frames(self, conn: int, frames: list[bytes]) -> None:
         """Pass received frames to their connection's handler. If the connection is not admitted yet, its first frame
         decides whether it is accepted, as a peer or as the hub, or closed."""
-        if conn in self.incoming:
-            node_id, accept = self.incoming.on_first_frame(conn, frames[0])
-            if accept is None:
+        if conn in self._pending:
+            node_id, registration = self._pending.pop(conn), read_registration(frames[0])
+            if registration is None or (accept := self._admit(node_id, registration)) is None:
                 self.close(conn, CloseCode.NOT_ADMITTED, f"not admitted: {NOT_ADMITTED_REASON}")
             else:
                 accept(conn, node_id)
@@ -176,7 +181,7 @@ class PeerConnections:
             handler.on_drained(conn)
 
     def on_closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
-        self.incoming.remove(conn)
+        self._pending.pop(conn, None)
         if (handler := self._handlers.pop(conn, None)) is not None:
             handler.on_closed(conn, code, reason, remote)
 
@@ -191,10 +196,10 @@ class PeerConnections:
             self.on_dial_failed(token, "closed", None, reason)
         for conn in list(self._handlers):
             self.on_closed(conn, None, reason, False)
-        self.incoming = PendingConnections(self.incoming.admit)
+        self._pending.clear()
 
     def _close_if_pending(self, conn: int) -> None:
-        if self.incoming.remove(conn) is not None:
+        if self._pending.pop(conn, None) is not None:
             self.close(conn, CloseCode.NOT_ADMITTED, f"not admitted: {NOT_ADMITTED_REASON}")
 
 

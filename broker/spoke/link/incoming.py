@@ -18,11 +18,8 @@ from broker.protocol.codec import decode
 from broker.protocol.registration import RegistrationCredentials
 from broker.spoke.component import Acceptor
 
-__all__ = ["MAX_PENDING", "AdmissionCheck", "HubAdmission", "PendingConnections"]
+__all__ = ["AdmissionCheck", "HubAdmission", "read_registration"]
 
-MAX_PENDING = 8
-"""Maximum number of incoming connections at a spoke that wait to be admitted; each normally waits for one
-round trip."""
 SECRET_BYTES = 20
 
 _NODE_ID = re.compile(r"[0-9a-f]{64}")
@@ -33,37 +30,13 @@ connection, or None if it has no reason to admit the peer. It receives the NodeI
 is None before the first message."""
 
 
-class PendingConnections:
-    """A spoke's incoming connections that wait for their first message, which decides whether they are admitted.
-    ``admit`` is the check that decides on them."""
-
-    def __init__(self, admit: AdmissionCheck) -> None:
-        self.admit = admit
-        self._pending: dict[int, str] = {}
-
-    def add(self, conn: int, node_id: str) -> bool:
-        """Hold an incoming connection until its first message decides whether it is admitted. Return False if too many
-        are pending."""
-        if len(self._pending) < MAX_PENDING:
-            self._pending[conn] = node_id
-        return conn in self._pending
-
-    def __contains__(self, conn: int) -> bool:
-        return conn in self._pending
-
-    def remove(self, conn: int) -> str | None:
-        """Stop holding a connection that waited for admission, and return its NodeId, or None if it was not waiting."""
-        return self._pending.pop(conn, None)
-
-    def on_first_frame(self, conn: int, frame: bytes) -> tuple[str, Acceptor | None]:
-        """Decide from its first frame whether a waiting connection is admitted, and stop holding it. Return its NodeId
-        and the callback that takes it over, or None for the callback if it is refused."""
-        node_id = self._pending.pop(conn)
-        try:
-            type, detail, _ = decode(frame)
-        except FrameError:
-            return node_id, None
-        return node_id, self.admit(node_id, detail) if type == "hub.register" and isinstance(detail, dict) else None
+def read_registration(frame: bytes) -> Mapping[str, Any] | None:
+    """Return the detail of a peer's first frame, or None if that is not a ``hub.register``."""
+    try:
+        type, detail, _ = decode(frame)
+    except FrameError:
+        return None
+    return detail if type == "hub.register" and isinstance(detail, dict) else None
 
 
 class HubAdmission:

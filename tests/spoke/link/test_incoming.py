@@ -14,7 +14,7 @@ from broker.protocol.wire import CloseCode
 from broker.runtime.clock import SystemClock
 from broker.spoke.link import connections as connections_module
 from broker.spoke.link.connections import PeerConnections
-from broker.spoke.link.incoming import AdmissionCheck, HubAdmission, PendingConnections
+from broker.spoke.link.incoming import AdmissionCheck, HubAdmission
 from tests.rig import until
 
 HUB, MEMBER = "a" * 64, "b" * 64
@@ -62,7 +62,7 @@ def hello(**detail: Any) -> bytes:
 
 def with_admission(reason: AdmissionCheck = lambda _node_id, _said: None) -> tuple[Endpoint, PeerConnections]:
     endpoint = Endpoint()
-    return endpoint, PeerConnections(lambda: endpoint, PendingConnections(reason), SystemClock(), Random(1))
+    return endpoint, PeerConnections(lambda: endpoint, reason, SystemClock(), Random(1))
 
 
 async def test_the_first_check_that_admits_decides_and_its_handler_gets_all_events() -> None:
