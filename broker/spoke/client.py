@@ -24,7 +24,7 @@ from broker.protocol.connect_timeout import StepTimeout
 from broker.protocol.progress_timeout import time_left
 from broker.protocol.ticket import Ticket
 from broker.runtime.owner_loop import OwnerLoop
-from broker.spoke.blocking.methods import Blocking, SyncAccess
+from broker.spoke.blocking.methods import AsyncSpoke, Blocking
 from broker.spoke.blocking.thread import LoopThread
 from broker.spoke.groups.presence import is_crash
 from broker.spoke.options import SpokeOptions
@@ -186,7 +186,7 @@ class Client(Blocking):
         thread.wait_running()
         return thread.owner
 
-    async def _connect(self, spoke: SyncAccess, timeout: float) -> None:
+    async def _connect(self, spoke: AsyncSpoke, timeout: float) -> None:
         if not spoke._owner.claimed:  # it is new, or broker.testing has closed it with its hub
             ticket, begun = default_ticket(self._ticket), monotonic()
             if file := TicketFile.from_argument(ticket):

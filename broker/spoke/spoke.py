@@ -1,108 +1,24 @@
-"""`Spoke` and `connect`: the client API for calls, publishing and subscribing, over one connection that reconnects.
-
-The methods are in api/, and the components that do the work are built in runtime.py.
-"""
+"""`connect`: a spoke that is connected for the duration of a block."""
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable, Generator, Iterable
-from contextlib import AbstractAsyncContextManager, AsyncContextDecorator
+from contextlib import AsyncContextDecorator
 from dataclasses import replace
 from functools import partial
-from random import Random, SystemRandom
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from broker import _gossip_ext as ext
 from broker.discovery.ticket_file import TicketFile, default_ticket
 from broker.protocol.connect_timeout import CONNECT_TIMEOUT, StepTimeout
-from broker.protocol.groups.messages import Presence
 from broker.protocol.progress_timeout import ProgressTimeout
 from broker.protocol.ticket import Ticket
-from broker.runtime.clock import Clock, SystemClock
-from broker.spoke.api.calling import Calling
-from broker.spoke.api.declaring import Declaring
-from broker.spoke.api.files import Files
-from broker.spoke.api.lifecycle import DEFAULT_LEAVE_TIMEOUT
-from broker.spoke.api.serving import Serving
-from broker.spoke.api.subscribing import Subscribing
-from broker.spoke.blocking.methods import SyncAccess
-from broker.spoke.calls.server import CallEndedListener
+from broker.spoke.api.spoke import DEFAULT_LEAVE_TIMEOUT, Spoke
 from broker.spoke.groups.presence import Will, is_crash
 from broker.spoke.link.network import Network, bind_for_ticket
-from broker.spoke.misuse import WrongTypeError
 from broker.spoke.options import SpokeOptions
 
-if TYPE_CHECKING:
-    from broker.spoke.metrics import MetricsExporter
-
 __all__ = ["Spoke", "connect"]
-
-
-class Spoke(Declaring, SyncAccess, Calling, Files, Subscribing, Serving):
-    """A client of a hub. It offers and calls operations (RPC), and publishes and subscribes to topics.
-
-    For a service, create a spoke, declare handlers with :meth:`operation` and :meth:`on`, and await :meth:`run`. For a
-    short session, use :func:`connect`. A spoke reconnects by itself.
-
-    A spoke belongs to the event loop that started it. Its async methods can be awaited on any other loop, in any
-    thread: they are handed to the spoke's loop, which must be running. A subscription is read on the loop that created
-    it, and a consumer group on the spoke's loop.
-
-    Args:
-        name: A label for listings, logs and :meth:`direct`.
-        secret: The 32-byte secret key from which the spoke's NodeId is derived. None generates a new identity, and
-            another one in each forked process.
-        options: Connection and buffer settings.
-        lifespan: A function that takes the spoke and returns an async context manager, for resources such as a database
-            pool. :meth:`run` and :meth:`running` enter it before connecting, and leave it after the spoke has closed.
-        middleware: Async functions ``(message, call_next)`` that surround every handler; the first is the outermost.
-        hide_errors: Do not send callers the type and text of an operation's exception, which may hold secrets. A
-            `CallError` that the operation raises itself is still sent whole.
-        presence: Have the hub publish on ``hub.presence.NODEID`` whether this spoke is online.
-        will: An event for the hub to publish if this spoke disappears without being closed. Implies ``presence``.
-        network: Opens the transport; for tests.
-        clock: The source of time and timers; for tests.
-        chance: The random number generator; for tests.
-    """
-
-    def __init__(
-        self,
-        name: str | None = None,
-        *,
-        secret: bytes | None = None,
-        options: SpokeOptions | None = None,
-        lifespan: Callable[[Spoke], AbstractAsyncContextManager[object]] | None = None,
-        middleware: Iterable[Any] = (),
-        hide_errors: bool = False,
-        presence: bool = False,
-        will: Will | None = None,
-        network: Network = bind_for_ticket,
-        clock: Clock | None = None,
-        chance: Random | None = None,
-    ) -> None:
-        super().__init__()
-        if will and not hasattr(will, "presence"):
-            raise WrongTypeError(f"will must be a Will, such as Will(topic, detail); got {will!r:.80}")
-        self.network, self._clock, self._rng = network, clock or SystemClock(), chance or SystemRandom()
-        self.name = name
-        self.options = options or SpokeOptions()
-        if lifespan is not None and not callable(lifespan):
-            raise WrongTypeError(f"lifespan must be a function that takes the spoke; got {lifespan!r:.80}")
-        self._lifespan, self._blocks = lifespan, []
-        self._process, self._has_generated_key = os.getpid(), not secret
-        if not isinstance(middleware, Iterable):
-            raise WrongTypeError(f"middleware must be a list, such as [OpenTelemetry()]; got {middleware!r:.80}")
-        self._middleware = tuple(middleware)
-        self._secret = secret or ext.generate_secret()
-        self._presence = will.presence() if will else Presence() if presence else None
-        self._build_handlers()
-        self._pipeline.hides_errors = hide_errors
-        self._call_observers: list[CallEndedListener] = []
-        self._call_listener: CallEndedListener | None = None
-        self._exporter: MetricsExporter | None = None
-        self._build_runtime()
 
 
 class _Connection(AsyncContextDecorator):

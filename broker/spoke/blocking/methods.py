@@ -7,29 +7,27 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Mapping
 from functools import partial
 from time import monotonic
-from typing import Any, Final, TypeVar, cast, overload
+from typing import Any, Final, Protocol, TypeVar, cast, overload
 
 from broker.errors import CallTimeout, ConnectionLost, Unreachable
 from broker.events import Event
-from broker.protocol.calls.caller import StrictTimeout, check_target
+from broker.protocol.calls.caller import DEFAULT_TIMEOUT, StrictTimeout, check_target
 from broker.protocol.connect_timeout import CONNECT_TIMEOUT, StepTimeout
 from broker.protocol.groups.policy import Backoff
 from broker.protocol.progress_timeout import ProgressTimeout, time_left
 from broker.runtime.files import StrPath
-from broker.runtime.overridable import overridable
 from broker.runtime.owner_loop import OwnerLoop
-from broker.spoke.api.calling import DEFAULT_TIMEOUT, Calling
-from broker.spoke.api.files import Files
-from broker.spoke.api.lifecycle import Lifecycle
-from broker.spoke.api.subscribing import Subscribing
 from broker.spoke.blocking.subscription import BlockingSubscription
 from broker.spoke.calls.client import RollCall
+from broker.spoke.direct.manager import Neighbour
 from broker.spoke.files.results import Progress, ReceivedFile, SentFile
+from broker.spoke.groups.subscription import GroupSubscription
+from broker.spoke.link.link import Link
 from broker.spoke.reports.receipts import Receipts
 from broker.spoke.topics.publisher import Published
 from broker.spoke.topics.subscription import Policy, Since, Subscription
 
-__all__ = ["Blocking", "SyncAccess"]
+__all__ = ["AsyncSpoke", "Blocking", "SpokeMethods"]
 
 T = TypeVar("T")
 
@@ -40,18 +38,25 @@ REGISTER_TIMEOUT: Final = 10.0
 """Seconds that ``subscribe`` waits for the hub to register a subscription."""
 
 
-class SyncAccess(Calling, Files, Subscribing, Lifecycle):
-    """The part of `Spoke` that the blocking methods use, and the attribute that offers them."""
+class AsyncSpoke(Protocol):
+    """The members of `Spoke` that the blocking methods use. That class imports this module."""
 
-    @overridable
-    def sync(self) -> Blocking:
-        """This spoke's blocking methods, for ``def`` handlers, ``def`` routes and other threads.
+    _link: Link
+    _owner: OwnerLoop
 
-        They are those of `Client`: ``publish``, ``receipts``, ``call``, ``stream``, ``roll_call``, ``subscribe``,
-        ``send_file``, ``receive_file``, ``ack`` and ``wait_connected``. On the spoke's own event loop they raise
-        RuntimeError, and while it is not running they raise Closed.
-        """
-        return _SpokeMethods(self)
+    @property
+    def connected(self) -> bool: ...
+    def neighbours(self) -> list[Neighbour]: ...
+    def start(self, *args: Any, **options: Any) -> None: ...
+    def subscribe(self, *args: Any, **options: Any) -> Subscription | GroupSubscription: ...
+    def stream(self, *args: Any, **options: Any) -> AsyncIterator[Any]: ...
+    async def wait_connected(self, timeout: float) -> None: ...
+    async def publish(self, *args: Any, **options: Any) -> Published: ...
+    async def receipts(self, *args: Any, **options: Any) -> Receipts: ...
+    async def call(self, *args: Any, **options: Any) -> Any: ...
+    async def roll_call(self, *args: Any, **options: Any) -> RollCall: ...
+    async def send_file(self, *args: Any, **options: Any) -> SentFile: ...
+    async def receive_file(self, *args: Any, **options: Any) -> ReceivedFile: ...
 
 
 class Blocking(ABC):
@@ -62,21 +67,21 @@ class Blocking(ABC):
     """
 
     @abstractmethod
-    def _spoke(self) -> SyncAccess:
+    def _spoke(self) -> AsyncSpoke:
         """Return the spoke to use."""
 
     @abstractmethod
     def _loop(self) -> OwnerLoop:
         """Return the event loop on which the spoke runs."""
 
-    async def _connect(self, spoke: SyncAccess, timeout: float) -> None:
+    async def _connect(self, spoke: AsyncSpoke, timeout: float) -> None:
         spoke._link.hurry(min(timeout, CONNECT_TIMEOUT))
         try:
             await spoke.wait_connected(timeout)
         except ConnectionLost as error:  # the latest failure, until the first dial after it has ended
             raise Unreachable(f"no connection to the hub within {timeout:g} s: {error}") from error
 
-    async def _reach_hub(self, spoke: SyncAccess, timeout: Any, operation: str | None = None) -> Any:
+    async def _reach_hub(self, spoke: AsyncSpoke, timeout: Any, operation: str | None = None) -> Any:
         """Wait until the spoke is connected or can call ``operation`` directly, and return the rest of ``timeout``."""
         if spoke.connected or any(operation in neighbour.operations for neighbour in spoke.neighbours()):
             return timeout
@@ -88,7 +93,7 @@ class Blocking(ABC):
         return time_left(timeout, monotonic() - begun)
 
     def _run(
-        self, work: Callable[[SyncAccess, Any], Awaitable[T]], timeout: float | None, operation: str | None = None
+        self, work: Callable[[AsyncSpoke, Any], Awaitable[T]], timeout: float | None, operation: str | None = None
     ) -> T:
         if isinstance(timeout, str):  # as from an environment variable
             raise TypeError(f"timeout must be a number of seconds, not {timeout!r:.60}")
@@ -293,7 +298,7 @@ class Blocking(ABC):
         """
         options = {"window": window, "result": result, "headers": headers, **_target(operation, to)}
 
-        async def prepare(spoke: SyncAccess, left: float | None) -> AsyncIterator[Any]:
+        async def prepare(spoke: AsyncSpoke, left: float | None) -> AsyncIterator[Any]:
             return spoke.stream(operation, input, timeout=_strict(left), **options)
 
         outputs = cast(AsyncGenerator[Any, None], self._run(prepare, timeout, None if to else operation))
@@ -376,8 +381,8 @@ class Blocking(ABC):
         # Not the task's result, since a task can outlive its use, and a subscription must end when it is discarded.
         started: list[BlockingSubscription] = []
 
-        async def start(spoke: SyncAccess, _: None) -> None:
-            events = spoke.subscribe(*patterns, group=group, in_order=in_order, **options)  # type: ignore[arg-type]
+        async def start(spoke: AsyncSpoke, _: None) -> None:
+            events = spoke.subscribe(*patterns, group=group, in_order=in_order, **options)
             await events.__aenter__()
             if isinstance(events, Subscription):  # entering a consumer group has already waited for the hub
                 await _wait_registered(events)
@@ -440,13 +445,13 @@ class Blocking(ABC):
         self._loop().block(partial(event.ack, timeout))
 
 
-class _SpokeMethods(Blocking):
+class SpokeMethods(Blocking):
     """The blocking methods of a spoke that the program runs itself."""
 
-    def __init__(self, spoke: SyncAccess) -> None:
+    def __init__(self, spoke: AsyncSpoke) -> None:
         self._app = spoke
 
-    def _spoke(self) -> SyncAccess:
+    def _spoke(self) -> AsyncSpoke:
         return self._app
 
     def _loop(self) -> OwnerLoop:
