@@ -160,7 +160,7 @@ broker.run(main())
 
 async def test_a_programs_own_signal_handler_stays_installed() -> None:
     text = """
-signal.signal(signal.SIGTERM, lambda *_: print("mine", flush=True))
+signal.signal(signal.SIGTERM, lambda *_: os.write(1, b"mine\\n"))  # print could interrupt the flush in ready
 async def main():
     ready()
     await asyncio.to_thread(sys.stdin.readline)
