@@ -70,7 +70,7 @@ class PeerConnections:
     def __init__(
         self, transport: Callable[[], Transport | None], admit: AdmissionCheck, clock: Clock, rng: Random
     ) -> None:
-        self._transport, self._admit, self._clock, self._rng = transport, admit, clock, rng
+        self._transport, self.admit, self._clock, self._rng = transport, admit, clock, rng
         self._pending: dict[int, str] = {}
         """The NodeId of each incoming connection whose first message will decide whether it is admitted."""
         self._handlers: dict[int, OpenConnectionHandler] = {}
@@ -147,7 +147,7 @@ class PeerConnections:
     def on_incoming(self, conn: int, node_id: str) -> None:
         """Accept an incoming connection if its NodeId alone admits it, or else hold it until its first
         message arrives."""
-        if (accept := self._admit(node_id, None)) is not None:
+        if (accept := self.admit(node_id, None)) is not None:
             accept(conn, node_id)
         elif len(self._pending) < MAX_PENDING:
             self._pending[conn] = node_id
@@ -169,7 +169,7 @@ class PeerConnections:
         decides whether it is accepted, as a peer or as the hub, or closed."""
         if conn in self._pending:
             node_id, registration = self._pending.pop(conn), read_registration(frames[0])
-            if registration is None or (accept := self._admit(node_id, registration)) is None:
+            if registration is None or (accept := self.admit(node_id, registration)) is None:
                 self.close(conn, CloseCode.NOT_ADMITTED, f"not admitted: {NOT_ADMITTED_REASON}")
             else:
                 accept(conn, node_id)

@@ -77,7 +77,7 @@ def introduced_peers(spoke: Spoke) -> dict[str, Any]:
 
 def pending_connections(spoke: Spoke) -> dict[int, Any]:
     """Return a spoke's incoming direct connections that have not presented a grant yet."""
-    return spoke._directs.connections.incoming._pending
+    return spoke._directs.connections._pending
 
 
 def advance_hub_time(spoke: Spoke, milliseconds: int) -> None:

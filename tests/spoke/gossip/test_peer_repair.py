@@ -128,7 +128,7 @@ async def test_events_that_no_member_has_stay_pending_and_are_not_reported_lost(
 
 async def test_only_proven_members_are_accepted_and_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     async with swarm_of(2) as (_, (a, b)), reading(a), reading(b):
-        door, (id,) = link_of(a).peer_connections.incoming, swarms_of(a).ids(TOPIC)
+        door, (id,) = link_of(a).peer_connections, swarms_of(a).ids(TOPIC)
 
         def member(proof: Any, topic: Any = TOPIC) -> Any:
             return door.admit(b.node_id, {"member": {"topic": topic, "proof": proof}})
