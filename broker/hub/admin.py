@@ -28,6 +28,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.spokes.dialling import Dialler
 from broker.hub.store.purge import PURGE_INPUT, Progress, Purge, PurgeRequest
 from broker.hub.store.stored_topic import StoredTopic
+from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.topics import Topics
 from broker.protocol.access.admissions import check_name
 from broker.protocol.access.invites import ID_LENGTH, invite_id, is_invite_id
@@ -92,6 +93,7 @@ def add_admin_operations(
     cluster: Cluster,
     queries: ClusterQueries,
     topics: Topics,
+    store: TopicStore,
     read_progress: Callable[[Callable[[Progress], object]], None],
     *,
     disconnect: Callable[[str, str], int],
@@ -239,7 +241,7 @@ def add_admin_operations(
         def stored() -> list[StoredTopic]:
             return [state.stored for state in topics.matching([request.topic]) if state.stored]
 
-        return Purge(topics.store, request, stored, read_progress).result
+        return Purge(store, request, stored, read_progress).result
 
     def add(
         id: str,

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
+from enum import Enum, auto
 from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -23,10 +24,20 @@ from broker import _gossip_ext as ext
 from broker.errors import ConfigError, TicketError
 from broker.protocol.access.bans import MAX_VERSION
 from broker.protocol.ticket import Ticket
+from broker.protocol.wire import HUB_TOPIC_PREFIXES
 from broker.runtime.files import write_atomically
 from broker.runtime.identity import check_node_ids, load_or_create, save
 
-__all__ = ["CLUSTER_IS_FULL", "MAX_ADMINS", "MAX_HUBS", "MAX_OVERRIDES", "Cluster", "can_be_dialled", "parse_address"]
+__all__ = [
+    "CLUSTER_IS_FULL",
+    "MAX_ADMINS",
+    "MAX_HUBS",
+    "MAX_OVERRIDES",
+    "Cluster",
+    "Route",
+    "can_be_dialled",
+    "parse_address",
+]
 
 log = logging.getLogger("broker.hub")
 
@@ -44,6 +55,17 @@ MAX_OVERRIDES: Final = 100_000
 hub."""
 
 
+class Route(Enum):
+    """How a topic's events reach the other hubs."""
+
+    NONE = auto()
+    """They do not: the hub is alone, or each hub writes the topic for itself."""
+    LINK = auto()
+    """Over the links between hubs, or by gossip, and each hub orders them (gossip/linked.py)."""
+    LOG = auto()
+    """Through the shared log, which orders them. The links only make that quick (cluster/forwarding.py)."""
+
+
 class HubAdmin(NamedTuple):
     """The NodeId of one hub's ``admin.key``, and the Unix time of its announcement. The greater tuple wins."""
 
@@ -54,7 +76,8 @@ class HubAdmin(NamedTuple):
 class Cluster:
     """The state that the hubs of a cluster share. A single hub is a cluster of one.
 
-    ``hub`` is this hub's NodeId, and ``others`` holds the addresses of the other hubs.
+    ``hub`` is this hub's NodeId, and ``others`` holds the addresses of the other hubs. Only this class knows which kind
+    of cluster it is: one hub, hubs with stores of their own, hubs on one log, or a mixture.
     """
 
     def __init__(
@@ -82,6 +105,8 @@ class Cluster:
         """The administrator of each hub that has a data directory, including this one and departed ones."""
         self.shares_store = False
         """Whether the hubs store their events in one Redis (hub/store/shared_log.py)."""
+        self.has_outsiders = False
+        """Whether this hub is on a shared log, and has met a hub of its cluster that is not."""
         self.adopting = False
         """Whether this hub is currently merging the cluster state that another hub sent.
 
@@ -149,6 +174,22 @@ class Cluster:
     def has_other_hubs(self) -> bool:
         """Whether events may have been published at other hubs, which may be connected, unreachable or departed."""
         return bool(self.others) or self.had_other_hubs
+
+    @property
+    def has_independent_hubs(self) -> bool:
+        """Whether there are other hubs, each with a store of its own."""
+        return self.has_other_hubs and not self.shares_store
+
+    @property
+    def has_one_log(self) -> bool:
+        """Whether all hubs of the cluster, however many, write to one shared log."""
+        return self.shares_store and not self.has_outsiders
+
+    def route(self, topic: str, *, is_stored: bool) -> Route:
+        """Return how a topic's events reach the other hubs."""
+        if is_stored and self.has_one_log:
+            return Route.LOG
+        return Route.LINK if self.has_other_hubs and not topic.startswith(HUB_TOPIC_PREFIXES) else Route.NONE
 
     def has_room_for(self, node_id: str) -> bool:
         """Return whether a hub is in the cluster already, or can be added."""

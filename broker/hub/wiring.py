@@ -64,7 +64,6 @@ from broker.hub.spokes.shortcuts import ShortcutGrants
 from broker.hub.spokes.silence import SilenceWatch
 from broker.hub.store.metrics import StoreMetrics
 from broker.hub.store.opening import open_memory_store
-from broker.hub.store.shared_log import SharedLog
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.hub.topics.datagrams import DatagramForwarder
@@ -202,8 +201,8 @@ class HubRouter(Router):
 
         # Topics, by stream and by gossip.
         opened = store or open_memory_store(clock)
-        is_shared = isinstance(opened.engine, SharedLog)
-        make_store = partial(SharedStore, has_other_hubs=lambda: cluster.has_other_hubs) if is_shared else TopicStore
+        is_shared = cluster.shares_store
+        make_store = partial(SharedStore, cluster=cluster) if is_shared else TopicStore
         topic_store = make_store(
             opened, config, clock,
             after_callbacks=lambda: scheduler.flush_now(topics),
@@ -220,9 +219,10 @@ class HubRouter(Router):
             make_writer=SharedWriter if is_shared else StoreWriter,
             make_watermarks=SharedWatermarks if is_shared else factories.watermarks,
         )  # fmt: skip
+        lagging, missing = topics.lagging, topics.missing
         swarms: SwarmManager = SwarmManager(
-            config, transport, endpoint, sessions, topics, cluster, admission, limits, metrics, scheduler, clock, rng,
-            addrs=addrs, make_sequences=factories.sequences,
+            config, transport, endpoint, sessions, topics, subscriptions, lagging, missing, topic_store, cluster,
+            admission, limits, metrics, scheduler, clock, rng, addrs=addrs, make_sequences=factories.sequences,
         )  # fmt: skip
         self.topics, self.swarms = topics, swarms
         topics.add_listener(swarms)
@@ -234,22 +234,42 @@ class HubRouter(Router):
         topics.restore(opened)
         metrics.registry.register(StoreMetrics(topic_store, clock))
         self.datagrams = DatagramForwarder(transport, subscriptions, limits, metrics, sessions)
-        self.throttle = IngressThrottle(transport, sessions, swarms, metrics, scheduler, clock)
+        self.throttle = IngressThrottle(transport, sessions, swarms, topics, lagging, metrics, scheduler, clock)
         topics.add_listener(self.throttle)
-        swarm_messages = SwarmMessages(sessions, swarms, self.throttle, metrics, clock, factories.open_batch)
+        swarm_messages = SwarmMessages(
+            sessions,
+            swarms,
+            self.throttle,
+            topics,
+            subscriptions,
+            lagging,
+            missing,
+            metrics,
+            clock,
+            factories.open_batch,
+        )
         holding = Holding(
-            topics, sessions, scheduler, clock, waiting_bytes=config.store.waiting_bytes, throttle=self.throttle
+            topics,
+            topic_store,
+            sessions,
+            scheduler,
+            clock,
+            waiting_bytes=config.store.waiting_bytes,
+            throttle=self.throttle,
         )
         metrics.registry.register(holding)
         forwarding = None
-        if isinstance(topics, SharedTopics):
+        if isinstance(topics, SharedTopics) and isinstance(topic_store, SharedStore):
             counts = swarms.linked.counts
             forwarding = EventForwarding(
-                transport, sessions, topics, scheduler, clock, counts, swarm_messages, self.throttle
-            )
+                transport, sessions, topics, lagging, topic_store, cluster, scheduler, clock, counts, swarm_messages,
+                self.throttle,
+            )  # fmt: skip
+            topics.fan_out.add_listener(forwarding.forward)
         metrics.registry.register(swarms.linked.counts)
         topic_messages = TopicMessages(
-            sessions, topics, limits, swarm_messages, self.throttle, holding, rng,
+            sessions, topics, subscriptions, topics.ring_ingress, lagging, topics.resends, topics.reservations,
+            topic_store, limits, swarm_messages, self.throttle, holding, rng,
             default_max_block=config.topics.max_block,
             on_hub_event=forwarding.on_event if forwarding else swarm_messages.relayed,
             on_subscribe=lambda session: receipts.on_subscribe(session),
@@ -283,7 +303,7 @@ class HubRouter(Router):
         book = AddressBook(None) if book is None else book
         dialling = self.dialling = Dialler(config, transport, endpoint, sessions, admission, book, clock, rng)
         self.registrations = Registrations(
-            config, transport, endpoint, sessions, calls, admission, limits, dialling, swarms, clock,
+            config, transport, endpoint, sessions, calls, admission, limits, dialling, swarms, topic_store, clock,
             addrs=addrs,
             intercept=lambda *message: self.leaving.turns_away(*message) or self.links.on_register(*message),
             on_registered=partial(self.notify, Component.on_registered),
@@ -313,25 +333,30 @@ class HubRouter(Router):
         # The hub's own operations.
         queries = ClusterQueries(config.name, cluster, sessions, admission, metrics, scheduler, clock)
         listings = self.listings = Listings(
-            transport, sessions, calls, topics, operations, queries, clock, log.count_waiting
-        )
+            transport, sessions, calls, topics, subscriptions, topics.log_subscriptions, operations, queries, clock,
+            lag_of=lambda peer: lagging.lag_of(peer) + log.count_waiting(peer),
+        )  # fmt: skip
         add_admin_operations(
-            operations, listings, sessions, admission, dialling, cluster, queries, topics, groups.log.read_progress,
-            disconnect=self.kick, forget=lambda node_id: receipts.forget(node_id), ticket=ticket,
+            operations, listings, sessions, admission, dialling, cluster, queries, topics, topic_store,
+            groups.log.read_progress, disconnect=self.kick, forget=lambda node_id: receipts.forget(node_id),
+            ticket=ticket,
         )  # fmt: skip
         self.introductions = Introductions(
             transport, sessions, calls, admission, operations, metrics, scheduler, clock, rng, sign
         )
         group_messages = GroupHandler(
             self.coordinator, transport, sessions, admission, operations, listings,
-            has_independent_hubs=lambda: cluster.has_other_hubs and not cluster.shares_store,
+            has_independent_hubs=lambda: cluster.has_independent_hubs,
         )  # fmt: skip
         self.shortcuts: ShortcutGrants = ShortcutGrants(config, sessions, calls, self.introductions, metrics, scheduler)
         receipts: ReceiptService = ReceiptService(
             sessions, subscriptions, admission, queries, operations, listings, metrics, scheduler, clock,
             restarted=saved_state.port is not None, file=roster, shared=shared_roster,
         )  # fmt: skip
-        self.receipts, self.coverage = receipts, Coverage(receipts, topics, sessions, queries, metrics, clock)
+        self.receipts, self.coverage = (
+            receipts,
+            Coverage(receipts, topics, lagging.omissions, sessions, queries, metrics, clock),
+        )
         metrics.registry.register(self.coverage)
         savings = GossipSavings(sessions, topics, swarms, metrics, clock)
         metrics.registry.register(savings)
@@ -361,7 +386,7 @@ class HubRouter(Router):
             group_messages,
             presence,
             self.datagrams,
-            ReportHandler(transport, sessions, topics, receipts, metrics, clock),
+            ReportHandler(transport, sessions, topics, subscriptions, receipts, metrics, clock),
             self.coverage,
             savings,
             swarms,

@@ -121,8 +121,7 @@ class Admission(Component):
         """Set for a hub on Redis, whose invites work at every hub of its cluster."""
         self._open_claims = 0
         self._draining: list[str] | None = None
-        self.on_membership_change: Callable[[], None] = lambda: None
-        """Called after each change that may alter `membership`."""
+        self._listeners: list[Callable[[], None]] = []
         self._expiry_alarm = Alarm(clock, self._on_expiry)
         self.policy = self._build_policy(self.rules)
         self._schedule_expiry()
@@ -434,7 +433,7 @@ class Admission(Component):
             self._apply()
             return
         self._schedule_expiry()  # only invites changed, so no permissions did; but guests may now be let in
-        self.on_membership_change()
+        self._on_membership_changed()
         if self.has_usable_invites != had_invites or self.shared_invites is not None:
             self._on_change(self._update_transport())
 
@@ -473,13 +472,21 @@ class Admission(Component):
             nodes=self._scopes_by_node(rules),
         )
 
+    def add_listener(self, listener: Callable[[], None]) -> None:
+        """Have a function called after each change that may alter `membership`."""
+        self._listeners.append(listener)
+
+    def _on_membership_changed(self) -> None:
+        for listener in self._listeners:
+            listener()
+
     def _apply(self) -> None:
         self.policy = self._build_policy(self.rules)
         self._sorted_lists = None
         self._permissions.clear()
         self._schedule_expiry()
         self._on_change(self._update_transport())
-        self.on_membership_change()
+        self._on_membership_changed()
 
     def _update_transport(self) -> list[int]:
         """Give the transport the current allow and deny lists, and return the connections that it closed as

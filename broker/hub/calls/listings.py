@@ -30,6 +30,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.topics.topics import Topics
 from broker.protocol.calls.table import CallTable
 from broker.protocol.liveness import Liveness
+from broker.protocol.topics.patterns import SubscriptionTable
 from broker.runtime.clock import Clock
 from broker.transport import Transport
 
@@ -86,14 +87,17 @@ class Listings:
         sessions: Sessions,
         calls: CallTable,
         topics: Topics,
+        subscriptions: SubscriptionTable,
+        log_subscriptions: SubscriptionTable,
         operations: HubOperations,
         queries: ClusterQueries,
         clock: Clock,
-        log_lag_of: Callable[[int], int],
+        lag_of: Callable[[int], int],
     ) -> None:
-        self._queries, self._clock, self._log_lag_of = queries, clock, log_lag_of
+        self._queries, self._clock, self._lag_of = queries, clock, lag_of
         self._too_large = LimitedLog("more than %d lists exceeded the frame limit; no more are logged for %d s")
         self._transport, self._sessions, self._calls, self._topics = transport, sessions, calls, topics
+        self._subscriptions, self._log_subscriptions = subscriptions, log_subscriptions
         self._topic_names = SortedNames()
         self._max_bytes = sessions.max_frame_bytes - ENVELOPE_BYTES
         self._max_spokes = min(MAX_SPOKES_PER_ROW, max(1, sessions.max_frame_bytes // MAX_SPOKE_BYTES))
@@ -252,24 +256,24 @@ class Listings:
             "gossip_topics": gossip_topics,
             "dropped": max(session.dropped, session.reported_lost) + session.reported_dropped,
             "slow": session.times_queue_full,
-            "lagging": self._topics.lagging.lag_of(session.peer) + self._log_lag_of(session.peer),
+            "lagging": self._lag_of(session.peer),
             "operations": len(session.registration.operations),
         }
 
     def _topic_rows(self, after: str) -> Iterator[tuple[str, Row]]:
         topics = self._topics
-        patterns = Counter(dict(topics.subscriptions.rows())) + Counter(dict(topics.log_subscriptions.rows()))
+        patterns = Counter(dict(self._subscriptions.rows())) + Counter(dict(self._log_subscriptions.rows()))
         for name in self._topic_names.after(after, topics.by_name, patterns):
             if (state := topics.by_name.get(name)) is None:
                 nothing = {"by_gossip": 0, "carrier": "stream", "authors": 0, "events": 0, "kept": 0, "stored": None}
                 yield name, {"topic": name, "subscribers": patterns[name], **nothing}
             else:
-                subscribers = topics.subscriptions.match(name)
+                subscribers = self._subscriptions.match(name)
                 yield (
                     name,
                     {
                         "topic": name,
-                        "subscribers": len(subscribers) + len(topics.log_subscriptions.match(name)),
+                        "subscribers": len(subscribers) + len(self._log_subscriptions.match(name)),
                         "by_gossip": len(state.gossip_subscribers.intersection(subscribers)),  # not other hubs
                         "carrier": state.ingress.name,
                         "authors": len({author for author, _, _ in state.ring.heads()}),

@@ -37,20 +37,22 @@ class HubStream:
     positive. ``on_change`` is called when the caller adds credit or the stream ends.
     """
 
-    respond: Callable[[Callable[[], Any]], None]
-
     def __init__(self, on_change: Callable[[], None]) -> None:
         self.on_change, self.is_open, self.credit = on_change, True, 0
 
+    def start(self, credit: int, respond: Callable[[Callable[[], Any]], None]) -> None:
+        """Connect the stream to the call whose handler has returned it."""
+        self.credit, self._respond = credit, respond
+
     def send(self, output: Any) -> None:
         self.credit -= 1
-        self.respond(lambda: output)
+        self._respond(lambda: output)
 
     def fail(self, error: CallError) -> None:
         def failing() -> None:
             raise error
 
-        self.respond(failing)
+        self._respond(failing)
 
 
 class HubOperations:
@@ -112,7 +114,7 @@ class HubOperations:
                 output.add_done_callback(lambda done: self._answer(call, done.result))
                 return
             if isinstance(output, HubStream):
-                output.credit, output.respond = call["credit"], partial(self._answer, call)
+                output.start(call["credit"], partial(self._answer, call))
                 self.streams[call["requestId"]] = output
                 return
             report, wire = table.on_responded, {"output": output}

@@ -96,7 +96,8 @@ class StoredAccess:
     def attach(self, links: ClusterLinks, admission: Admission) -> None:
         """Put what `load` has read into effect. Call this before the hub handles any connection."""
         self._links, self._admission = links, admission
-        admission.shared_invites, links.on_state_changed = self, self._changed.set
+        admission.shared_invites = self
+        links.add_listener(self._changed.set)
         self._changed.set()
         links.trust_hubs()  # they are dialling this hub already
         try:

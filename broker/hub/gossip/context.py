@@ -15,8 +15,11 @@ from broker.hub.gossip.invitations import Invitations
 from broker.hub.gossip.metrics import SwarmTotals
 from broker.hub.gossip.uplink import HubUplink
 from broker.hub.sessions import Sessions
+from broker.hub.store.topic_store import TopicStore
+from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.topics import Topics
 from broker.protocol.messages import AckMessage, HeadMessage
+from broker.protocol.topics.patterns import SubscriptionTable
 from broker.protocol.topics.sequence import Sequences
 from broker.runtime.clock import Clock
 
@@ -33,6 +36,9 @@ class SwarmContext:
     """The random id that this hub puts into the ``epoch`` field of the heartbeats that it sends into gossip swarms."""
     sessions: Sessions
     topics: Topics
+    subscriptions: SubscriptionTable
+    lagging: LaggingSubscribers
+    store: TopicStore
     cluster: Cluster
     directory: GossipDirectory
     invitations: Invitations

@@ -113,7 +113,7 @@ class SwarmFeed:
         if self._swarm_first_until is None and swarm_goes_first:
             self._swarm_first_until = now + MAX_SWARM_FIRST
             self._held_back_from = state.ring.next_index
-            self._context.topics.lagging.hold_back(state)
+            self._context.lagging.hold_back(state)
         elif state.swarm_first and state.ring.is_half_full_from(self._held_back_from):
             self._serve_streams()  # before the ring overwrites the events that they wait for
 
@@ -144,7 +144,7 @@ class SwarmFeed:
 
     def _serve_streams(self) -> None:
         if self._state.swarm_first:
-            self._context.topics.lagging.end_hold_back(self._state)
+            self._context.lagging.end_hold_back(self._state)
 
     # -- heads
 

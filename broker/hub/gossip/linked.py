@@ -105,7 +105,7 @@ class LinkedTopics(Component):
         for peer, link in self._links.items():
             self._send_events(peer, link)
             if link.unannounced.pop(state.topic, False) is None and link.is_ready:
-                self._topics.lagging.send_heads(state, peer)
+                self._context.lagging.send_heads(state, peer)
 
     def touch(self, topic: LinkedTopic) -> None:
         """Schedule a flush of a topic that may have acknowledgements to send, or new gaps."""
@@ -178,12 +178,12 @@ class LinkedTopics(Component):
 
     def _send_events(self, peer: int, link: _Link) -> None:
         heads, link.heads = link.heads, {}
-        if not self._topics.lagging.try_send(peer, [HeadMessage(*key, seq).frame() for key, seq in heads.items()]):
+        if not self._context.lagging.try_send(peer, [HeadMessage(*key, seq).frame() for key, seq in heads.items()]):
             link.unannounced |= {topic: None for topic, _, _ in heads}
         if not link.frames:
             return
         frames = [frame for frame in link.frames if len(frame) <= link.max_frame_bytes]
-        sent = len(frames) if self._topics.lagging.try_send(peer, frames) else 0
+        sent = len(frames) if self._context.lagging.try_send(peer, frames) else 0
         self.counts.sent += sent
         self.counts.dropped += len(link.frames) - sent
         if sent < len(link.frames):
@@ -192,7 +192,7 @@ class LinkedTopics(Component):
         link.frames, link.topics = [], {}
 
     def _send_heads(self, peer: int, link: _Link) -> None:
-        lagging = self._topics.lagging
+        lagging = self._context.lagging
         for topic in [] if lagging.is_waiting(peer) else list(link.unannounced):
             del link.unannounced[topic]
             lagging.send_heads(self._topics.by_name[topic], peer)

@@ -46,7 +46,7 @@ class SwarmMembers(Component):
         wake_at: Callable[[float], None],
     ) -> None:
         self._swarms, self._admission = swarms, admission
-        self._sessions, self._topics, self._cluster = context.sessions, context.topics, context.cluster
+        self._sessions, self._subscriptions, self._cluster = context.sessions, context.subscriptions, context.cluster
         self._directory, self._clock = context.directory, context.clock
         self.peers = context.directory.peers
         self._message_bytes, self._idle_timeout = message_bytes, idle_timeout
@@ -71,7 +71,7 @@ class SwarmMembers(Component):
         any more."""
         now = self._clock.monotonic()
         for swarm in list(self._swarms.values()):
-            subscribers = self._topics.subscriptions.match(swarm.topic)
+            subscribers = self._subscriptions.match(swarm.topic)
             if peer in swarm.overlay and peer not in subscribers and peer not in swarm.state.publishers.values():
                 swarm.overlay.remove(peer, now, dismiss=True)
                 swarm.membership.apply(now)
@@ -101,7 +101,7 @@ class SwarmMembers(Component):
         if len(self._sessions_with_same_key(session)) > 1:
             delay = 2 * self._idle_timeout  # a broken connection lingers for one idle timeout after it is replaced
             self._clock.call_later(delay, self._warn_of_shared_key, session)
-        self.on_subscribe(session, self._topics.subscriptions.patterns(session.peer))
+        self.on_subscribe(session, self._subscriptions.patterns(session.peer))
 
     def _sessions_with_same_key(self, session: Session) -> list[Session]:
         """Return all connections that can gossip and have the NodeId of ``session``."""

@@ -213,7 +213,7 @@ class SwarmMembership:
     def invite_all(self, now: float) -> None:
         """Invite a topic's subscribers to its gossip swarm and, if the swarm is carrying events, its connected
         publishers too."""
-        subscribers = self._context.topics.subscriptions.match(self._topic)
+        subscribers = self._context.subscriptions.match(self._topic)
         publishers = set(self._state.publishers.values()).difference(subscribers) if self.active else ()
         for peer in (*subscribers, *publishers):
             self.admit(peer, subscribes=peer in subscribers, now=now)
@@ -278,8 +278,8 @@ class SwarmMembership:
     def on_back(self, peer: int, now: float) -> None:
         """Give a member that was absent a place again, and tell it what it has missed."""
         if peer in self._state.gossip_subscribers:
-            self._context.topics.lagging.send_heads(self._state, peer)
-            ask_to_replay(self._context.topics.lagging, self._state, peer)
+            self._context.lagging.send_heads(self._state, peer)
+            ask_to_replay(self._context.lagging, self._state, peer)
             self._follow(peer, now)
         self.overlay.on_presence(peer, now, present=True)
         self.apply(now)

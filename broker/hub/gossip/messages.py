@@ -26,9 +26,13 @@ from broker.hub.gossip.throttle import IngressThrottle
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
+from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.missing import MissingTopics
+from broker.hub.topics.topics import Topics
 from broker.protocol.codec import Message
 from broker.protocol.gossip.references import Frame
 from broker.protocol.messages import InvitationMessage, LostMessage, PeerList, SignedBatch, SwarmStateMessage
+from broker.protocol.topics.patterns import SubscriptionTable
 from broker.protocol.topics.positions import Origin, parse_origin
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
@@ -54,12 +58,17 @@ class SwarmMessages(Component):
         sessions: Sessions,
         swarms: SwarmManager,
         throttle: IngressThrottle,
+        topics: Topics,
+        subscriptions: SubscriptionTable,
+        lagging: LaggingSubscribers,
+        missing: MissingTopics,
         metrics: HubMetrics,
         clock: Clock,
         open_batch: OpenBatch,
     ) -> None:
         self._sessions, self._swarms, self._metrics, self._clock = sessions, swarms, metrics, clock
         self._throttle, self._open_batch = throttle, open_batch
+        self._topics, self._subscriptions, self._lagging, self._missing = topics, subscriptions, lagging, missing
         self.controls = {
             "topic.swarm": self.on_swarm_state,
             "topic.batch": self.on_batch,
@@ -115,13 +124,13 @@ class SwarmMessages(Component):
         swarm.apply_mode(now)
         if wants_gossip and not was_pinned:
             swarms.invite_hubs(swarm)
-        subscribes = session.peer in swarms.topics.subscriptions.match(topic)
+        subscribes = session.peer in self._subscriptions.match(topic)
         swarm.membership.admit(session.peer, subscribes=subscribes, now=now, requested=True)
         if message.lagged and session.peer in swarm.overlay:
             swarm.pacing.on_overrun(now)
         swarm.membership.on_report(session.peer, message, now)
         if joined and session.is_hub:
-            swarms.topics.lagging.send_heads(swarm.state, session.peer)
+            self._lagging.send_heads(swarm.state, session.peer)
 
     def _open(self, session: Session, topic: str, *, standby: bool) -> TopicSwarm | None:
         """Open a topic's gossip swarm for a spoke that asks for it, or that is still in it after a hub restart. If that
@@ -190,7 +199,7 @@ class SwarmMessages(Component):
         the other hubs must say so too.
         """
         topic, publisher, epoch, first, last = LostMessage.read(detail).range
-        state, key, now = self._swarms.topics.by_name.get(topic), (publisher, epoch), self._clock.monotonic()
+        state, key, now = self._topics.by_name.get(topic), (publisher, epoch), self._clock.monotonic()
         swarm = None if state is None else state.ingress
         if not isinstance(swarm, OrderedIngress) or not swarm.repairs.was_requested(key):
             return
@@ -274,7 +283,7 @@ class SwarmMessages(Component):
         swarm = swarms.by_topic.get(topic)
         is_reply = swarm is not None and swarm.membership.active and session.peer in swarm.overlay
         try:
-            swarm = swarms.open(swarms.topics.get_or_open(topic), shared=True)
+            swarm = swarms.open(self._topics.get_or_open(topic), shared=True)
         except TopicError as error:
             self._sessions.send_error(session.peer, error.code, str(error), topic)
             return
@@ -290,7 +299,7 @@ class SwarmMessages(Component):
             )
             swarms.mark_unshared(session.node_id, topic)
             return
-        swarms.topics.missing.discard(session.node_id, topic)
+        self._missing.discard(session.node_id, topic)
         swarm.hubs.add(session.peer)
         swarm.membership.add_remote_publishers(invitation.authors, self._clock.monotonic())
         swarms.invite_hub(session, swarm, is_needed=not is_reply)

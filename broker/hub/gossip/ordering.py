@@ -46,7 +46,7 @@ class OrderedIngress(IngressHandler):
 
         The publisher has sent all that it has up to that number, so it need not wait for the missing ones.
         """
-        self._early = EarlyEvents(context.topics.store, self.topic)
+        self._early = EarlyEvents(context.store, self.topic)
         self._reack: dict[Key, None] = {}
         """Each (publisher, epoch) that sent a duplicate event, and so is sent its acknowledgement and send window again
         at the next flush."""
@@ -244,7 +244,7 @@ class OrderedIngress(IngressHandler):
         Another hub may still have the missing events, so this hub does not deliver the later ones yet. The
         acknowledgement spares the publisher that wait, unless a shared log is about to supply them.
         """
-        if self.state.stored and self._topics.store.is_shared:
+        if self.state.stored and self._cluster.shares_store:
             return
         _, acked_elsewhere, _ = self.state.announced.get(key, (0, 0, 0))  # by another hub
         seq = max(self.state.ring.newest(*key), acked_elsewhere, self._acked_early.get(key, 0))
@@ -270,7 +270,7 @@ class OrderedIngress(IngressHandler):
             self._acknowledge(key, seq)
         elif waiting or force:
             self._early.put(waiting)
-            self._topics.store.when_stored(lambda: self._acknowledge(key, seq))
+            self._context.store.when_stored(lambda: self._acknowledge(key, seq))
 
     def _acknowledge(self, key: Key, seq: int) -> None:
         if (peer := self.state.publishers.get(key)) is not None:

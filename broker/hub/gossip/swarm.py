@@ -348,7 +348,7 @@ class TopicSwarm(OrderedIngress):
 
     def take_over(self, held: dict[Key, range]) -> None:
         """Send into the swarm the events that are in the ring already, and were held back from the members' streams."""
-        state, ring, lagging = self.state, self.state.ring, self._topics.lagging
+        state, ring, lagging = self.state, self.state.ring, self._context.lagging
         before = {one: seqs[0] - 1 for key, seqs in held.items() if (one := ring.sequences.get(*key))}
         fits = len(before) == len(held) and not ring.evicted_after(before)
         fits = fits and all(HEX_EPOCH.fullmatch(epoch) for _, epoch in held)
@@ -375,7 +375,7 @@ class TopicSwarm(OrderedIngress):
         self._touch()
 
     def _awaits_log(self) -> bool:
-        awaits_log = self._topics.lagging.awaits_log
+        awaits_log = self._context.lagging.awaits_log
         return awaits_log is not None and not self.hubs and awaits_log(self.state)
 
     def on_events_expected(self, key: Key, seq: int) -> None:
@@ -461,7 +461,7 @@ class TopicSwarm(OrderedIngress):
         the slow-consumer policy ``block``.
         """
         topics, now = self._topics, self._clock.monotonic()
-        options = topics.subscriptions.match(self.topic).get(peer)
+        options = self._context.subscriptions.match(self.topic).get(peer)
         if options and options.policy == "block" and self.pacing.on_report(key, peer, seq, options.max_block, now):
             topics.send_window_update(self.state, *key)
 

@@ -23,7 +23,7 @@ from broker.config.values import relay_url
 from broker.errors import TopicError
 from broker.hub.access.admission import Admission
 from broker.hub.access.limits import NodeLimits
-from broker.hub.cluster_state import Cluster
+from broker.hub.cluster_state import Cluster, Route
 from broker.hub.component import Component, Scheduler, earliest
 from broker.hub.gossip.context import SwarmContext
 from broker.hub.gossip.directory import GossipDirectory
@@ -40,6 +40,9 @@ from broker.hub.gossip.uplink import HubUplink
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
+from broker.hub.store.topic_store import TopicStore
+from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.missing import MissingTopics
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import TopicListener, Topics
 from broker.protocol.gossip.mode import (
@@ -52,7 +55,7 @@ from broker.protocol.gossip.mode import (
 )
 from broker.protocol.gossip.references import Frame
 from broker.protocol.registration import GossipAddress
-from broker.protocol.topics.patterns import matches
+from broker.protocol.topics.patterns import SubscriptionTable, matches
 from broker.protocol.topics.sequence import Sequences
 from broker.protocol.wire import HUB_TOPIC_PREFIXES
 from broker.runtime.clock import Clock
@@ -92,6 +95,10 @@ class SwarmManager(Component, TopicListener):
         endpoint: ext.Endpoint,
         sessions: Sessions,
         topics: Topics,
+        subscriptions: SubscriptionTable,
+        lagging: LaggingSubscribers,
+        missing: MissingTopics,
+        store: TopicStore,
         cluster: Cluster,
         admission: Admission,
         limits: NodeLimits,
@@ -105,7 +112,7 @@ class SwarmManager(Component, TopicListener):
     ) -> None:
         self.endpoint, self._sessions, self.topics, self.cluster = endpoint, sessions, topics, cluster
         self._limits, self._metrics, self._scheduler, self._clock = limits, metrics, scheduler, clock
-        self._config = config.topics
+        self._config, self._missing, self._store = config.topics, missing, store
         self._addrs, self._relays = addrs, config.relays
         self.enabled, self.message_bytes = config.gossip.enabled, config.gossip.message_bytes
         self.by_topic: dict[str, TopicSwarm] = {}
@@ -128,6 +135,9 @@ class SwarmManager(Component, TopicListener):
             heartbeat_epoch=rng.randbytes(8).hex(),
             sessions=sessions,
             topics=topics,
+            subscriptions=subscriptions,
+            lagging=lagging,
+            store=store,
             cluster=cluster,
             directory=self.directory,
             invitations=invitations,
@@ -148,7 +158,7 @@ class SwarmManager(Component, TopicListener):
         )
         self.linked = LinkedTopics(self._context, scheduler)
         self.forward_to_hubs = self.linked.forward
-        self.unshared = UnsharedTopics(sessions, topics.missing, self.linked, scheduler, clock, self.on_hub_left)
+        self.unshared = UnsharedTopics(sessions, missing, self.linked, scheduler, clock, self.on_hub_left)
         self._budget = StreamBudget(uplink_bytes=config.topics.uplink_bytes, deliveries=config.topics.cpu_deliveries)
         self._by_id: dict[int, TopicSwarm] = {}
         self._touched: dict[TopicSwarm, None] = {}
@@ -187,7 +197,7 @@ class SwarmManager(Component, TopicListener):
         """Return a topic's configured delivery mode. Of several matching patterns, the longest applies."""
         if topic in self._stream_only or topic.startswith(HUB_TOPIC_PREFIXES):
             return "stream"
-        if self.topics.store.retention.is_protected(topic):  # the hub could not make a swarm's publishers wait
+        if self._store.retention.is_protected(topic):  # the hub could not make a swarm's publishers wait
             return "stream"
         patterns = [pattern for pattern in self._config.carriers if matches(pattern, topic)]
         return self._config.carriers[max(patterns, key=len)] if patterns else self._config.carrier
@@ -223,10 +233,7 @@ class SwarmManager(Component, TopicListener):
         return state.ingress if state is not None and isinstance(state.ingress, OrderedIngress) else None
 
     def _crosses_by_link(self, state: TopicState) -> bool:
-        """Return whether other hubs need a topic's events, and no shared log has them (cluster/forwarding.py)."""
-        store = self.topics.store
-        is_logged = store.is_shared and not store.has_outsiders and state.stored is not None
-        return self.cluster.has_other_hubs and not (is_logged or state.topic.startswith(HUB_TOPIC_PREFIXES))
+        return self.cluster.route(state.topic, is_stored=state.stored is not None) is Route.LINK
 
     def on_topic_closed(self, state: TopicState) -> None:
         if (swarm := self.by_topic.get(state.topic)) is not None:
@@ -236,10 +243,8 @@ class SwarmManager(Component, TopicListener):
     def mark_unshared(self, hub: str, topic: str) -> None:
         """Record that this hub misses another hub's events on a topic, because it is not in that topic's
         gossip swarm."""
-        if not (
-            topic.startswith(HUB_TOPIC_PREFIXES) or (self.cluster.shares_store and self.topics.store.policy_for(topic))
-        ):
-            self.topics.missing.add(hub, [topic], "no_swarm")
+        if not (topic.startswith(HUB_TOPIC_PREFIXES) or (self.cluster.shares_store and self._store.policy_for(topic))):
+            self._missing.add(hub, [topic], "no_swarm")
 
     def open(self, state: TopicState, *, shared: bool = False, standby: bool = False) -> TopicSwarm | None:
         """Return a topic's gossip swarm, creating it if necessary; None if the topic must use streams or a limit is
@@ -406,7 +411,7 @@ class SwarmManager(Component, TopicListener):
         """Yield each topic that uses gossip or could move to it, with the object that chooses its delivery mode and
         with its current traffic."""
         enough = len(self.directory.peers.sessions) >= MIN_SUBSCRIBERS
-        match = self.topics.subscriptions.match
+        match = self._context.subscriptions.match
         if not (self.by_topic or (enough and any(len(match(topic)) >= MIN_SUBSCRIBERS for topic in rates))):
             return  # none can move, and weighing a thousand busy topics would hold up their events
         for topic, events in rates.items():
@@ -469,9 +474,9 @@ class SwarmManager(Component, TopicListener):
         self.topics.on_hub_connected(hub)
         self.linked.on_hub_connected(hub)
         if self.exchanges_events(hub.peer):
-            self.topics.missing.discard_hub(hub.node_id)
+            self._missing.discard_hub(hub.node_id)
         elif not hub.closing:
-            self.topics.missing.add_hub(hub.node_id, "no_gossip")
+            self._missing.add_hub(hub.node_id, "no_gossip")
         for state in filter(self._crosses_by_link, list(self.topics.by_name.values())):
             self.linked.open(state)
             if hub.peer not in self.linked and self.open(state, shared=True) is None:
@@ -511,7 +516,7 @@ class SwarmManager(Component, TopicListener):
             topic_swarm.membership.on_neighbours_changed()
             for session in self._sessions.by_node.get(node_id, {}).values():
                 if up and session.is_hub:  # gossip will not bring that hub the earlier events
-                    self.topics.lagging.send_heads(topic_swarm.state, session.peer)
+                    self._context.lagging.send_heads(topic_swarm.state, session.peer)
 
     def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, frames: list[Frame]) -> None:
         topic_swarm = self._by_id.get(swarm)

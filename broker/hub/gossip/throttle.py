@@ -29,9 +29,10 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.store import StoredRun
+from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.resends import has_left
 from broker.hub.topics.state import IngressHandler, TopicState
-from broker.hub.topics.topics import TopicListener
+from broker.hub.topics.topics import TopicListener, Topics
 from broker.protocol.gossip.mode import MIN_SUBSCRIBERS
 from broker.protocol.gossip.uplink import (
     FAST_STREAM_RATE,
@@ -126,12 +127,14 @@ class IngressThrottle(Component, IngressHandler, TopicListener):
         transport: Transport,
         sessions: Sessions,
         swarms: SwarmManager,
+        topics: Topics,
+        lagging: LaggingSubscribers,
         metrics: HubMetrics,
         scheduler: Scheduler,
         clock: Clock,
     ) -> None:
-        self._transport, self._sessions, self._swarms, self._topics = transport, sessions, swarms, swarms.topics
-        self._metrics, self._scheduler, self._clock = metrics, scheduler, clock
+        self._transport, self._sessions, self._swarms, self._topics = transport, sessions, swarms, topics
+        self._lagging, self._metrics, self._scheduler, self._clock = lagging, metrics, scheduler, clock
         self._backlogs: dict[str, _Backlog] = {}
         self.waiting: dict[str, _Waiting] = {}
         """The publishers that have throttled events on a stored topic."""
@@ -158,7 +161,7 @@ class IngressThrottle(Component, IngressHandler, TopicListener):
         elif backlog is not None and not backlog.awaits_swarm:
             self._capacity(backlog, max(size, backlog.bytes), self._clock.monotonic())
         if backlog is not None and backlog.awaits_swarm:
-            self._topics.lagging.hold_back(state)
+            self._lagging.hold_back(state)
             for run in runs:
                 known = backlog.logged.get(key := (run.publisher, run.epoch))
                 first = known.start if known else max(run.first, state.ring.newest(*key) + 1)
@@ -394,7 +397,7 @@ class IngressThrottle(Component, IngressHandler, TopicListener):
         if isinstance(swarm := state.ingress, TopicSwarm) and swarm.membership.active:
             swarm.take_over(logged)
         else:
-            self._topics.lagging.end_hold_back(state)
+            self._lagging.end_hold_back(state)
         self._topics.schedule_flush()
 
     def _release_matching(self, matches: Callable[[str, str], bool]) -> None:

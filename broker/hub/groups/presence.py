@@ -140,7 +140,7 @@ class PresenceTracker(Component, StoreListener):
         for state in topics.matching([f"{PRESENCE_PREFIX}*"]):
             self._update_expiry(state.topic)
         self.controls = {"hub.presence": self._on_presence, PresenceSync.TYPE: self._on_sync}
-        if self._store.is_shared:
+        if self._cluster.shares_store:
             self._store.add_listener(self)
         if self._table.pending:
             scheduler.schedule_flush(self)
@@ -335,13 +335,13 @@ class PresenceTracker(Component, StoreListener):
 
     def _apply(self, change: Change, *, catching_up: bool) -> None:
         node_id, before, record = change.node_id, change.before, change.after
-        is_logged = change.is_merged and self._store.is_shared and not self._store.has_outsiders  # by the other hub
+        is_logged = change.is_merged and self._cluster.has_one_log  # by the other hub
         has_left = before is not None and (before.hub, before.status) == (self._cluster.hub, Status.DISCONNECTED)
         if node_id in self._unstored or (catching_up and has_left):
             is_logged = False  # this hub's earlier change may reach the log after that one
         if not is_logged:
-            store_change(self._store, self._cluster.hub, change, is_shared=self._table.is_shared)
-            if self._store.is_shared and node_id not in self._unstored:
+            store_change(self._store, self._cluster, change, is_shared=self._table.is_shared)
+            if self._cluster.shares_store and node_id not in self._unstored:
                 self._unstored.add(node_id)
                 self._store.when_stored(partial(self._unstored.discard, node_id))
         if record is None:

@@ -25,7 +25,7 @@ def load_records(store: TopicStore, cluster: Cluster, wall: float) -> list[Prese
     own, hub, records = store.records(OWN), cluster.hub, {}
     for node_id, (version, claimant, status, *rest) in store.records(SHARED).items():
         record = PresenceRecord(node_id, version, claimant, Status(status), *rest)
-        if store.is_shared:
+        if cluster.shares_store:
             if claimant not in cluster.others:
                 records[node_id] = record
         elif _is_own(record, hub) and node_id not in own:  # an earlier release has run since, and declared it offline
@@ -39,10 +39,10 @@ def load_records(store: TopicStore, cluster: Cluster, wall: float) -> list[Prese
     return list(records.values())
 
 
-def store_change(store: TopicStore, hub: str, change: Change, *, is_shared: bool) -> None:
+def store_change(store: TopicStore, cluster: Cluster, change: Change, *, is_shared: bool) -> None:
     """Store the change of a record in the next commit."""
-    before, after = change.before, change.after
-    if store.is_shared:
+    before, after, hub = change.before, change.after, cluster.hub
+    if cluster.shares_store:
         is_shared = True
     elif after is None or not _is_own(after, hub):
         if _is_own(before, hub):

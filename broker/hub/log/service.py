@@ -100,7 +100,7 @@ class LogService(Component, StoreListener):
         self._store.add_listener(self)
         for topic in self._store.records(EVICTED_RECORDS) if history.is_new else ():  # evicted without a tombstone
             history.record_gap(topic)
-        if cluster.has_other_hubs and self._store.head and not self._store.is_shared:
+        if cluster.has_independent_hubs and self._store.head:
             history.distrust_tokens()  # they may have accepted events while this hub was down
 
     # Messages.

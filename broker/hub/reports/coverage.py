@@ -21,6 +21,7 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.reports.handover import Handover
 from broker.hub.reports.receipts import ReceiptService
 from broker.hub.sessions import Sessions
+from broker.hub.topics.omissions import Omissions
 from broker.hub.topics.topics import Topics
 from broker.monitoring.exposition import GaugeTable
 from broker.protocol.reports.coverage import MAX_TOPICS, Broadcast
@@ -51,6 +52,7 @@ class Coverage(Component, Collector):
         self,
         receipts: ReceiptService,
         topics: Topics,
+        omissions: Omissions,
         sessions: Sessions,
         queries: ClusterQueries,
         metrics: HubMetrics,
@@ -62,7 +64,7 @@ class Coverage(Component, Collector):
         self._searched: object = None
         """The inputs of the last search for broadcast topics, besides this hub's subscribers."""
         self._unsaved: set[str] = set()
-        self._omitted_topics = 0
+        self._omissions, self._omitted_topics = omissions, 0
 
     def topics(self) -> dict[str, Broadcast]:
         """Return the broadcast topics that have an event and subscribers at this hub."""
@@ -128,7 +130,7 @@ class Coverage(Component, Collector):
         self._metrics.label_broadcasts({topic: len(one.members) for topic, one in table.topics.items()})
 
     def _is_omitted(self, topic: str, node_id: str, index: int) -> bool:
-        state, omissions = self._topics.by_name.get(topic), self._topics.lagging.omissions
+        state, omissions = self._topics.by_name.get(topic), self._omissions
         peers = self._sessions.by_node.get(node_id, ())
         return any(state and (one := omissions.get(state, peer)) and one.before > index for peer in peers)
 

@@ -17,6 +17,7 @@ from broker.hub.topics.topics import Topics
 from broker.protocol.reports.allowance import Allowances
 from broker.protocol.reports.clocks import ClockOffsets
 from broker.protocol.reports.message import Counts, SequenceReport, SubscriberReport
+from broker.protocol.topics.patterns import SubscriptionTable
 from broker.runtime.clock import Clock
 from broker.transport import Transport
 
@@ -68,12 +69,13 @@ class ReportHandler(Component):
         transport: Transport,
         sessions: Sessions,
         topics: Topics,
+        subscriptions: SubscriptionTable,
         receipts: ReceiptService,
         metrics: HubMetrics,
         clock: Clock,
     ) -> None:
         self._transport, self._sessions, self._topics, self._receipts = transport, sessions, topics, receipts
-        self._metrics, self._clock = metrics, clock
+        self._subscriptions, self._metrics, self._clock = subscriptions, metrics, clock
         self._buckets: dict[int, TokenBucket] = {}
         self._allowances, self._offsets = Allowances(), ClockOffsets()
         self._early: dict[tuple[str, str], _Claim] = {}
@@ -106,7 +108,7 @@ class ReportHandler(Component):
         stats = self._transport.stats(session.peer)
         self._offsets.observe(session.node_id, report.clock / 1000, self._clock.time(), stats.rtt if stats else 0.0)
         for row in report.sequences:
-            if not self._topics.subscriptions.count_matching(session.peer, row.topic):
+            if not self._subscriptions.count_matching(session.peer, row.topic):
                 continue
             self._receipts.record(session, row, now)
             # Only a topic that the hub knows has a label: a report must not use labels up.

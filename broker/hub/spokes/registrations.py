@@ -20,6 +20,7 @@ from broker.hub.log_limit import LimitedLog
 from broker.hub.session import Session
 from broker.hub.sessions import MAX_ERROR_CHARS, Sessions
 from broker.hub.spokes.dialling import Dialler
+from broker.hub.store.topic_store import TopicStore
 from broker.protocol.access.admissions import is_name
 from broker.protocol.calls.caller import CALL_TARGET
 from broker.protocol.calls.remote import CLUSTER_CALLS
@@ -124,6 +125,7 @@ class Registrations(Component):
         limits: NodeLimits,
         dialler: Dialler,
         swarms: SwarmManager,
+        store: TopicStore,
         clock: Clock,
         *,
         addrs: Callable[[], list[str]],
@@ -131,6 +133,7 @@ class Registrations(Component):
         on_registered: Callable[[Session], None],
         on_hub_registered: Callable[[Session, str | None], None],
     ) -> None:
+        self._store = store
         self._endpoint, self._sessions, self._calls, self._admission = endpoint, sessions, calls, admission
         self._limits, self._dialler, self._swarms, self._transport = limits, dialler, swarms, transport
         self._name, self._intercept, self._on_registered = config.name or UNNAMED, intercept, on_registered
@@ -214,7 +217,7 @@ class Registrations(Component):
         # The home relay comes first. The others are where the hub goes if that fails, and a ticket may lack them.
         home = self._endpoint.relay_urls()
         others = [url for url in self._relays if url not in map(relay_url, home)]
-        shared_log = self._swarms.topics.store.capability
+        shared_log = self._store.capability
         for_hubs = *CLUSTER_CAPABILITIES, *((shared_log, STORING) if shared_log else ())
         registration = Registration(
             operations=self._calls.operations_of(HUB),

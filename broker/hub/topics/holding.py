@@ -26,6 +26,7 @@ from broker.hub.component import Component, Scheduler
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.store.redis_memory import RUN_OVERHEAD, TOPIC_OVERHEAD
+from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
 from broker.protocol.messages import RewindMessage
@@ -137,6 +138,7 @@ class Holding(Component, Collector):
     def __init__(
         self,
         topics: Topics,
+        store: TopicStore,
         sessions: Sessions,
         scheduler: Scheduler,
         clock: Clock,
@@ -144,7 +146,7 @@ class Holding(Component, Collector):
         waiting_bytes: int,
         throttle: Throttle,
     ) -> None:
-        self._topics, self._store, self._retention = topics, topics.store, topics.store.retention
+        self._topics, self._store, self._retention = topics, store, store.retention
         self._sessions, self._scheduler, self._clock, self._throttle = sessions, scheduler, clock, throttle
         self._max_waiting_bytes, self._max_bytes = waiting_bytes, int(waiting_bytes * HELD_SHARE)
         self._queues: dict[int, _Queue] = {}

@@ -76,9 +76,9 @@ class SharedTopics(Topics, StoreListener):
         return state.stored is not None
 
     def on_hub_connected(self, hub: Session) -> None:
-        if self.store.capability not in hub.registration.capabilities and not self.store.has_outsiders:
+        if self.store.capability not in hub.registration.capabilities and not self._cluster.has_outsiders:
             log.warning("hub %s has another store, so all events pass to it and are stored twice", hub.label)
-            self.store.has_outsiders = True
+            self._cluster.has_outsiders = True
             self._losses.on_outsider()
 
     # Events of other hubs, and publishers that come from them.

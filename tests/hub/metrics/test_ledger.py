@@ -138,7 +138,7 @@ async def from_trimmed_history(stage):
     # A hub that joined the topic only after the first one had trimmed it would have nothing to remove.
     await shows(stage.hubs, {"events_published_total topic=prices": 5 * len(stage.hubs)})
     await publish(publisher, "prices", range(5, 20))
-    copies = 1 if stage.hubs[0].router.topics.store.is_shared else len(stage.hubs)
+    copies = 1 if stage.hubs[0].router.cluster.shares_store else len(stage.hubs)
     await shows(stage.hubs, {"store_removed_total": 15 * copies})
     events = await stage.stack.enter_async_context(
         (await stage.spoke(-1, STREAM_ONLY)).subscribe("prices", since="start")
