@@ -78,7 +78,7 @@ def test_the_coordinators_history_becomes_the_log_and_gets_what_only_others_had(
 
 def test_a_migration_that_is_killed_at_any_command_leaves_the_old_data_or_goes_on(server, old_keys, monkeypatch):
     before, execute_all, untouched = old_keys(), Server.execute_all, 0
-    monkeypatch.setattr("broker.hub.store.redis_offsets.RUNS_PER_COMMAND", 2)
+    monkeypatch.setattr("broker.hub.store.redis_migration.RUNS_PER_COMMAND", 2)
     for commands in itertools.count():
         left = iter(range(commands if server.client.type("broker:hubs") == b"set" else commands - untouched))
 

@@ -18,8 +18,8 @@ from typing import Final
 from broker.errors import FrameError
 from broker.hub.access.admission import Admission
 from broker.hub.access.limits import NodeLimits
-from broker.hub.access.refusals import RefusalLog
 from broker.hub.component import Component, Scheduler
+from broker.hub.log_limit import LimitedLog
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
@@ -44,6 +44,44 @@ MAX_HELD_BYTES: Final = 16 * 1_048_576
 
 INVITE_UNDECIDED: Final = "busy: the invite cannot be checked now, because the cluster's Redis is needed; try again"
 NOT_ADMITTED: Final = "not admitted: this NodeId is not on the hub's allow list, and brings no unspent invite"
+REASONS: Final[dict[int, str]] = {
+    CloseCode.NOT_ADMITTED: "it is not admitted; to admit it, use `broker invite` or add it to admission.allow",
+    CloseCode.BANNED: "it is banned",
+}
+"""The log text that explains a refused connection, by close code. Other refusals, such as those of a draining hub, say
+nothing about the peer and are not logged."""
+RELAY_REASONS: Final = {
+    2: REASONS[CloseCode.BANNED],
+    3: "another NodeId has redeemed its invite, or the invite was withdrawn",
+    4: "its invite has expired",
+    6: REASONS[CloseCode.NOT_ADMITTED],
+}
+"""The log text for a NodeId that the hub has turned away at a relay, by the code of its answer. An unknown invite is
+not logged, because in a cluster it is usually another hub's."""
+
+
+class RefusalLog:
+    """Logs which NodeIds the hub refused, and why. It is rate-limited, because anybody can cause a refusal."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._log = LimitedLog(
+            "refused more than %d NodeIds; no more are logged for %d s, but broker_refused_total counts them"
+        )
+
+    def add(self, node_id: str, code: int, reason: str | None = None) -> None:
+        """Log that the hub refused a NodeId's connection, unless the rate limit forbids it. ``reason`` replaces the
+        usual text for the close code."""
+        if code not in REASONS:
+            return
+        self._log.warn(
+            self._clock.monotonic(), node_id, "refused a connection from %s: %s", node_id, reason or REASONS[code]
+        )
+
+    def add_at_relay(self, node_id: str, answer: int) -> None:
+        """Log that the hub has declined to vouch for a NodeId at a relay, unless the rate limit forbids it."""
+        if (reason := RELAY_REASONS.get(answer)) is not None:
+            self._log.warn(self._clock.monotonic(), node_id, "did not vouch for %s at a relay: %s", node_id, reason)
 
 
 class Gate(Component):

@@ -1,20 +1,23 @@
 """Serves the static files of the web console and ``broker.js`` on the hub's HTTP port.
 
 The files need no authentication because they contain no data about the hub. All data requires a login at ``/ws``.
+
+``broker.js`` and its type declarations are also served as an npm package, for projects that use a bundler or Node.
 """
 
 from __future__ import annotations
 
 import gzip
 import hashlib
+import io
+import json
+import tarfile
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 from typing import Final
 
 from aiohttp import web
-
-from broker.hub.console.package import serve_package
 
 __all__ = ["routes"]
 
@@ -37,6 +40,7 @@ HEADERS: Final = {
 }
 ICON_CACHING: Final = "max-age=86400"
 """The icon's Cache-Control. Chromium reloads the icon at each page change, which would fail while the hub is down."""
+MANIFEST: Final = STATIC / "package.json"
 
 
 def routes(status: Callable[[], str]) -> list[web.RouteDef]:
@@ -72,3 +76,20 @@ def _read(path: Path) -> tuple[bytes, bytes, str]:
     """Return a static file's content, its gzipped content and its ETag."""
     body = path.read_bytes()
     return body, gzip.compress(body, mtime=0), f'W/"{hashlib.sha256(body).hexdigest()[:16]}"'
+
+
+async def serve_package(_: web.Request) -> web.Response:
+    return web.Response(body=_tarball(), content_type="application/gzip", headers={"Cache-Control": "no-cache"})
+
+
+@cache
+def _tarball() -> bytes:
+    """Return the package as ``npm pack`` lays it out. It has no timestamps, since lock files record its hash."""
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w") as archive:
+        for name in [MANIFEST.name, *json.loads(MANIFEST.read_bytes())["files"]]:
+            content = MANIFEST.with_name(name).read_bytes()
+            entry = tarfile.TarInfo(f"package/{name}")
+            entry.size = len(content)
+            archive.addfile(entry, io.BytesIO(content))
+    return gzip.compress(packed.getvalue(), mtime=0)

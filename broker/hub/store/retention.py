@@ -20,10 +20,9 @@ from itertools import islice
 from typing import Final, Protocol, TypeVar
 
 from broker.hub.store import StoredRun, StoreReader, TopicRow
-from broker.hub.store.consumers import Consumption, FirstUnfinished
+from broker.hub.store.consumers import Consumption, FirstUnfinished, SizeIndex
 from broker.hub.store.policies import Policies
 from broker.hub.store.redis_memory import TOPIC_OVERHEAD, RedisMemory
-from broker.hub.store.sizes import SizeIndex
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.timeline import Timeline
 from broker.protocol.topics.retention import RetentionPolicy
