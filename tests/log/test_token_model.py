@@ -120,7 +120,7 @@ class World(StoreListener):
 
     def on_stored(self, written):
         for topic, runs in written.items():
-            del self.uncommitted[topic][: sum(run.events for run in runs)]
+            del self.uncommitted[topic.name][: sum(run.events for run in runs)]
 
     def on_topic_deleted(self, topic):
         self.sequences.pop(topic, None)

@@ -32,7 +32,7 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.store import StoredRun
-from broker.hub.store.topic_store import StoreListener, TopicStore
+from broker.hub.store.topic_store import StoredTopic, StoreListener, TopicStore
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import decode, encode
 from broker.protocol.groups.messages import MAX_WILL_BYTES, Presence
@@ -464,10 +464,10 @@ class PresenceTracker(Component, StoreListener):
             self._publish(PRESENCE_PREFIX + node_id, {"id": node_id, "name": name, "online": online})
             self._update_expiry(PRESENCE_PREFIX + node_id)
 
-    def on_stored(self, written: Mapping[str, list[StoredRun]]) -> None:
+    def on_stored(self, written: Mapping[StoredTopic, list[StoredRun]]) -> None:
         for topic in written:
-            if topic.startswith(PRESENCE_PREFIX):  # another hub may have published the event
-                self._update_expiry(topic)
+            if topic.name.startswith(PRESENCE_PREFIX):  # another hub may have published the event
+                self._update_expiry(topic.name)
 
     def _update_expiry(self, topic: str) -> None:
         """Let a presence topic's last event age out only while its spoke is offline, unless a rule says otherwise."""

@@ -11,7 +11,7 @@ redis_commits           confirms writes to Redis
 redis_replicas          decides how many replicas to wait for, and which commits to keep for a failover
 redis_memory            works out how many events fit into its maxmemory
 redis_recovery          decides how the hubs go on after a failover
-redis_migration         merges the hubs' histories of format 1 into the log, with redis_offsets
+redis_migration         merges the hubs' histories of format 1 into the log
 blocks                  gives events their offsets, and restores their order after a read
 by_time                 finds the offset at which a time was reached
 sqlite_format           the tables of topics.db, and its upgrade from format 1

@@ -65,12 +65,12 @@ class SharedTopic(StoredTopic):
             change.trims[self.name] = Trim(self.created_offset, self.first, self.removal_reason, self.removed_offset)
         if self.expires != self._logged_expires:
             change.expiries[self.name] = self.stored, self.expires
-        for key, sequence in self._sequences.items():
+        for key, sequence in self.sequences.items():
             if isinstance(sequence, int):
                 change.forgotten[key] = sequence
             else:
                 change.removed[key] = sequence.removed
-        self._writing, self._sequences = (self._sequences, 0), {}
+        self._writing, self.sequences = (self.sequences, 0), {}
 
     def on_row(self, row: TopicRow, runs: list[StoredRun], *, has_grown: bool) -> bool:
         """Adopt the log's row, after the ring has followed it. Return whether another hub has removed events."""

@@ -41,7 +41,6 @@ class StoredTopic:
 
     __slots__ = (
         "_cut",
-        "_sequences",
         "_writing",
         "aged",
         "aged_at",
@@ -57,6 +56,7 @@ class StoredTopic:
         "removed",
         "removed_offset",
         "runs",
+        "sequences",
         "size",
         "tail",
         "waiting_bytes",
@@ -78,7 +78,8 @@ class StoredTopic:
         """The rows of the trim in progress, each with the index before which its events are deleted."""
         self.expiring = math.inf
         """The earliest ttl expiry time among the topic's stored events that may still be in its ring buffer."""
-        self._sequences: SequenceChanges = {}
+        self.sequences: SequenceChanges = {}
+        """The changed sequences that the next commit stores."""
         self._cut = 0
         self._writing: tuple[SequenceChanges, int] = {}, 0
         """The sequences in the running commit, and the index before which it deletes events."""
@@ -98,11 +99,6 @@ class StoredTopic:
         """The position in the topic's log just after the last event whose position is final."""
         return self.tail.next_index
 
-    def update_sequences(self, sequences: SequenceChanges, forgot: int) -> None:
-        """Have the next commit store changed sequences, and the newest index of any that is forgotten."""
-        self._sequences |= sequences
-        self.forgot = forgot
-
     def write(self, batch: WriteBatch) -> None:
         """Add the topic's new rows, deletions and metadata to a commit. Then call `on_committed` or
         `on_commit_failed`."""
@@ -117,13 +113,13 @@ class StoredTopic:
         batch.runs += self.runs
         if self._cut:
             batch.cuts[self.name] = self._cut
-        for key, row in self._sequences.items():
+        for key, row in self.sequences.items():
             batch.sequences[key] = None if isinstance(row, int) else row
-        self._writing, self._sequences, self._cut = (self._sequences, self._cut), {}, 0
+        self._writing, self.sequences, self._cut = (self.sequences, self._cut), {}, 0
 
     def on_commit_failed(self) -> None:
         sequences, cut = self._writing
-        self._sequences, self._cut = sequences | self._sequences, max(self._cut, cut)
+        self.sequences, self._cut = sequences | self.sequences, max(self._cut, cut)
 
     def on_committed(self) -> list[StoredRun]:
         """Record that the running commit has succeeded, and return the topic's rows that it stored."""

@@ -12,7 +12,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.store import BLOCK_OFFSETS, SequenceRow, StoredRun, StoreState
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.shared_topic import SharedTopic
-from broker.hub.store.stored_topic import MAX_RUN_BYTES, SequenceChanges, StoredTopic, by_ttl
+from broker.hub.store.stored_topic import MAX_RUN_BYTES, StoredTopic, by_ttl
 from broker.hub.store.topic_store import StoreListener, TopicStore
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.ingress import RingIngress
@@ -54,19 +54,20 @@ class StoreWriter(StoreListener):
             if state.stored and self._by_name.get(state.topic) is state:
                 store.on_appended(state.stored)
         now, watermark = store.now(), self._watermarks.number  # a jump of the clock is recorded in this commit
+        runs: list[StoredRun] = []
         for topic in store.due_topics():
-            state = self._by_name[topic.name]
-            store.append(self._cut_runs(state, topic, now, watermark))
-            table, sequences = state.ring.sequences, SequenceChanges()
+            state = self._by_name[name := topic.name]
+            runs += self._cut_runs(state, topic, now, watermark)
+            table = state.ring.sequences
             for changed in state.changed_sequences:
-                one, key = table.get(changed.publisher, changed.epoch), (topic.name, changed.publisher, changed.epoch)
+                one, key = table.get(changed.publisher, changed.epoch), (name, changed.publisher, changed.epoch)
                 if one is not None and (index := one.newest_index) >= 0:
                     row = one.first, one.newest, one.removed, index, one.watermark
-                    sequences[key] = tuple.__new__(SequenceRow, row)
+                    topic.sequences[key] = tuple.__new__(SequenceRow, row)
                 else:
-                    sequences[key] = changed.last_evicted_index
-            state.changed_sequences = {}
-            topic.update_sequences(sequences, table.newest_evicted_index)
+                    topic.sequences[key] = changed.last_evicted_index
+            state.changed_sequences, topic.forgot = {}, table.newest_evicted_index
+        store.append(runs)
 
     def _cut_runs(self, state: TopicState, topic: StoredTopic, now: float, watermark: int) -> list[StoredRun]:
         """Return the events that the store does not have yet, as runs whose ``offsets`` hold arrival numbers."""
@@ -89,13 +90,12 @@ class StoreWriter(StoreListener):
 
     # From the store's results to the rings and the publishers.
 
-    def on_stored(self, written: Mapping[str, list[StoredRun]]) -> None:
-        states: list[TopicState] = []
+    def on_stored(self, written: Mapping[StoredTopic, list[StoredRun]]) -> None:
+        by_name = self._by_name
         for topic, runs in written.items():
-            states.append(state := self._by_name[topic])
-            state.ring.on_stored(runs[-1].end)
-        for state in states:
-            if self._by_name.get(state.topic) is state:  # closing a slow subscriber can publish, and so evict a topic
+            by_name[topic.name].ring.on_stored(runs[-1].end)
+        for topic in written:  # closing a slow subscriber can publish, and so evict one of them
+            if (state := by_name.get(topic.name)) and state.stored is topic:
                 self._acknowledge(state)
 
     def _acknowledge(self, state: TopicState) -> None:
@@ -169,9 +169,9 @@ class SharedWriter(StoreWriter):
                     key = name, one.publisher, one.epoch
                     snapshot.sequences[key] = SequenceRow(one.first, one.stored, one.removed, *newest)
 
-    def on_stored(self, written: Mapping[str, list[StoredRun]]) -> None:
+    def on_stored(self, written: Mapping[StoredTopic, list[StoredRun]]) -> None:
         for topic in written:
-            if (state := self._by_name[topic]).publishers or state.ring.sequences.evicted:
+            if (state := self._by_name[topic.name]).publishers or state.ring.sequences.evicted:
                 self._acknowledge(state)
             else:
                 state.unacked = 0

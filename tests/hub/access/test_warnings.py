@@ -7,7 +7,7 @@ import pytest
 from broker import _gossip_ext as ext
 from broker import connect, keys
 from broker.errors import Refused
-from broker.hub.access.refusals import RefusalLog
+from broker.hub.access.gate import RefusalLog
 from broker.hub.log_limit import MAX_LINES, WINDOW_SECONDS
 from broker.protocol.wire import CloseCode
 from tests.cli.processes import broker
