@@ -1,7 +1,7 @@
 """The hub component that serves subscriptions to the log.
 
-A reader that has caught up and has credit is sent each commit's rows as they are. Any other reads the store, and the
-readers of one connection take turns at that. So the hub holds at most one page of events for each connection, and no
+A reader that has caught up and has credit is sent each commit's rows as they are. Any other reads the store, in its
+connection's queue (history/reads.py). So the hub holds at most one page of events for each connection, and no
 reader ever delays a publisher.
 """
 
@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
 from broker.errors import TopicError
 from broker.hub.access.limits import NodeLimits
 from broker.hub.cluster_state import Cluster
-from broker.hub.component import Component, Scheduler
+from broker.hub.component import Component
+from broker.hub.history.reads import ReadQueues, Reads
 from broker.hub.log.reader import Batch, LogReader
 from broker.hub.log.starts import Search, Starts
 from broker.hub.metrics.metrics import HubMetrics
@@ -57,14 +59,15 @@ CLUSTER_CHECK_INTERVAL: Final = 1.0
 """Seconds between checks whether events at other hubs fail to reach the readers' topics."""
 
 
+@dataclass(slots=True)
 class _Connection:
-    """The readers of one connection, those among them that wait for a turn, and the frames that it has not accepted."""
+    """The readers of one connection, and the frames that it has not accepted."""
 
-    def __init__(self) -> None:
-        self.readers: dict[str, int] = {}
-        self.queue: dict[LogReader, None] = {}
-        self.turn: LogReader | None = None
-        self.unsent: deque[bytes] = deque()
+    reads: Reads[LogReader]
+    readers: dict[str, int] = field(default_factory=dict)
+    turn: LogReader | None = None
+    """The reader whose step is in progress. While that waits for a commit, the connection's other reads go on."""
+    unsent: deque[bytes] = field(default_factory=deque)
 
 
 class LogService(Component, StoreListener):
@@ -79,18 +82,16 @@ class LogService(Component, StoreListener):
         cluster: Cluster,
         limits: NodeLimits,
         metrics: HubMetrics,
-        scheduler: Scheduler,
+        queues: ReadQueues,
     ) -> None:
         self._transport, self._sessions, self._topics, self._history = transport, sessions, topics, history
-        self._cluster, self._limits, self._metrics, self._scheduler = cluster, limits, metrics, scheduler
+        self._cluster, self._limits, self._metrics, self._queues = cluster, limits, metrics, queues
         self._store, self._starts = topics.store, Starts(topics, history)
         self._serials = itertools.count(1)
         self._readers: dict[int, LogReader] = {}
         self._index = topics.log_subscriptions
         """The patterns of the readers, under their keys in ``_readers``."""
         self._connections: dict[int, _Connection] = {}
-        self._ready: dict[int, _Connection] = {}
-        """The connections on which a reader may be able to take a turn."""
         self._searches: dict[LogReader, Search] = {}
         self._idle_patterns: dict[str, None] = {}
         self._cut_off: set[LogReader] = set()
@@ -107,7 +108,9 @@ class LogService(Component, StoreListener):
 
     def _on_open(self, session: Session, detail: Any) -> None:
         request = LogOpen.read(detail)
-        connection = self._connections.setdefault(session.peer, _Connection())
+        if (connection := self._connections.get(session.peer)) is None:
+            reads = self._queues.open(session.peer, partial(self._is_blocked, session.peer), self._take_turn)
+            connection = self._connections[session.peer] = _Connection(reads)
         self._remove(session, request.id)
         patterns = list(dict.fromkeys(request.topics))
         try:
@@ -197,7 +200,7 @@ class LogService(Component, StoreListener):
         if connection is None or (serial := connection.readers.pop(id, None)) is None:
             return
         reader = self._readers.pop(serial)
-        connection.queue.pop(reader, None)
+        connection.reads.waiting.pop(reader, None)
         self._searches.pop(reader, None)
         self._cut_off.discard(reader)
         session.log_patterns -= len(reader.patterns)
@@ -279,6 +282,9 @@ class LogService(Component, StoreListener):
             reader.fields.setdefault("gap", "")
             self._wake(reader)
 
+    def flush(self, now: float) -> float | None:
+        return now + CLUSTER_CHECK_INTERVAL if self._readers and self._cluster.has_other_hubs else None
+
     def tick(self, now: float) -> None:
         for reader in self._readers.values():
             self._check_cluster(reader)
@@ -293,28 +299,20 @@ class LogService(Component, StoreListener):
 
     def _wake(self, reader: LogReader) -> None:
         if self._is_open(reader):
-            connection = self._ready[reader.peer] = self._connections[reader.peer]
-            connection.queue[reader] = None
-            self._scheduler.schedule_flush(self)
+            self._connections[reader.peer].reads.add(reader)
 
     def on_drained(self, conn: int) -> None:
         if (connection := self._connections.get(conn)) is not None:
             self._write(conn, connection)
-            self._ready[conn] = connection
 
-    def flush(self, now: float) -> float | None:
-        while self._ready:
-            _, connection = self._ready.popitem()
-            while connection.queue and connection.turn is None and not connection.unsent:
-                reader = connection.turn = next(iter(connection.queue))
-                del connection.queue[reader]
-                if not self._take_turn(reader, partial(self._end_turn, connection, reader)):
-                    connection.turn = None
-        return now + CLUSTER_CHECK_INTERVAL if self._readers and self._cluster.has_other_hubs else None
+    def _is_blocked(self, peer: int) -> bool:
+        connection = self._connections[peer]
+        return bool(connection.turn or connection.unsent)
 
-    def _take_turn(self, reader: LogReader, done: Callable[..., None]) -> bool:
-        """Begin a reader's next step, which ends by passing any batches to ``done``. Return False if it has none."""
-        store = self._store
+    def _take_turn(self, reader: LogReader) -> bool:
+        """Begin a reader's next step, and return whether it has the connection's turn at the store until it ends."""
+        store, connection = self._store, self._connections[reader.peer]
+        connection.turn, done = reader, partial(self._end_turn, connection, reader)
         if reader.is_caught_up and reader.token.numbering != self._history.numbering:
             start = self._history.at_head(reader.patterns)
             reader.token = start.token._replace(origin=reader.token.origin)
@@ -322,7 +320,8 @@ class LogService(Component, StoreListener):
             reader.fields.setdefault("gap", "")
         if search := self._searches.pop(reader, None):
             search(done)
-        elif reader.values is None:
+            return False  # it may wait for a commit
+        if reader.values is None:
             self._starts.find_values(reader, done)
         elif reader.fields or reader.has_removals or reader.sync_due is not None:
             if reader.sync_due is not None:
@@ -331,6 +330,7 @@ class LogService(Component, StoreListener):
                 reader.sync_due = None
             done([reader.take_notice(store.head)])
         elif reader.credit <= 0 or reader.is_caught_up:
+            connection.turn = None
             return False
         elif reader.token.values:
             wanted = {topic.name: index for _, topic, index in itertools.islice(reader.values, MAX_VALUES_PER_READ)}
@@ -348,19 +348,19 @@ class LogService(Component, StoreListener):
         return True
 
     def _end_turn(self, connection: _Connection, reader: LogReader, batches: Sequence[Batch] = ()) -> None:
+        def send() -> None:
+            connection.turn = None
+            connection.reads.wake()
+            if self._is_open(reader):
+                self._send(reader, batches)
+                connection.reads.add(reader)
+
+        connection.reads.finish()
         if batches and reader.has_removals:
             reader.has_removals = False
-            self._history.confirm(partial(self._finish_turn, connection, reader, batches))
+            self._history.confirm(send)
         else:
-            self._finish_turn(connection, reader, batches)
-
-    def _finish_turn(self, connection: _Connection, reader: LogReader, batches: Sequence[Batch]) -> None:
-        connection.turn = None
-        if self._is_open(reader):
-            self._send(reader, batches)
-            connection.queue[reader] = None
-        self._ready[reader.peer] = connection
-        self._scheduler.schedule_flush(self)
+            send()
 
     def _send(self, reader: LogReader, batches: Sequence[Batch]) -> None:
         connection = self._connections[reader.peer]

@@ -2,17 +2,19 @@
 requests for missing events (repairs).
 
 A `Replay` keeps the order of events across its topics. The rest is read topic by topic, so that
-a busy topic never delays a quiet one. Each connection has at most one store read in flight. Its reads take turns, and
-only while its send queue has capacity. lagging.py has the part that is common to stored and unstored topics.
+a busy topic never delays a quiet one. All reads wait in the connection's queue (history/reads.py) until its send queue
+has capacity. lagging.py has the part that is common to stored and unstored topics.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
+from broker.hub.history.reads import ReadQueues, Reads
 from broker.hub.store import LogPage, StoredRun
 from broker.hub.store.stored_topic import MAX_RUN_BYTES, StoredTopic
 from broker.hub.store.topic_store import TopicStore
@@ -45,17 +47,19 @@ class _Gap(NamedTuple):
     last: int
 
 
+_Read = Replay | TopicState | _Gap
+
+
 @dataclass(slots=True)
 class _Connection:
     """The replays of one connection, and its queued and running store reads."""
 
-    queue: dict[Replay | TopicState | _Gap, int] = field(default_factory=dict)
-    """The pending store reads, in the order in which they are served. A gap has its first sequence number."""
-    running: Replay | TopicState | _Gap | None = None
+    reads: Reads[_Read]
+    gaps: dict[_Gap, int] = field(default_factory=dict)
+    """The requests for missing events that are waiting or being read, each with its first sequence number."""
     last_read: TopicState | None = None
     """The topic that was last read by itself."""
-    queue_full: bool = False
-    readers: dict[Replay, set[str]] = field(default_factory=dict)
+    replays: dict[Replay, set[str]] = field(default_factory=dict)
     """The replays, each with its patterns. A new topic that matches one joins that replay."""
     by_topic: dict[TopicState, Replay] = field(default_factory=dict)
     by_name: dict[str, Replay] = field(default_factory=dict)
@@ -69,15 +73,18 @@ class Backlog(LaggingSubscribers):
     ``schedule_flush`` must arrange for a call of `run_replays`.
     """
 
-    def __init__(self, store: TopicStore, schedule_flush: Callable[[], None], *args: Any) -> None:
+    def __init__(self, store: TopicStore, queues: ReadQueues, schedule_flush: Callable[[], None], *args: Any) -> None:
         super().__init__(*args)
-        self._store, self._schedule_flush = store, schedule_flush
+        self._store, self._queues, self._schedule_flush = store, queues, schedule_flush
         self._connections: dict[int, _Connection] = {}
         self.ready: dict[Replay, None] = {}
         """The replays that may be able to continue."""
 
     def _connection(self, peer: int) -> _Connection:
-        return self._connections.get(peer) or self._connections.setdefault(peer, _Connection())
+        if peer not in self._connections:
+            reads = self._queues.open(peer, partial(self._is_blocked, peer), partial(self._start_read, peer))
+            self._connections[peer] = _Connection(reads)
+        return self._connections[peer]
 
     # Replays.
 
@@ -89,26 +96,26 @@ class Backlog(LaggingSubscribers):
         """
         connection = self._connection(peer)
         found = [connection.by_name.get(name), *map(connection.by_topic.get, states)]
-        reader, *others = dict.fromkeys(filter(None, found)) or [self._new_reader(connection, peer, name)]
+        replay, *others = dict.fromkeys(filter(None, found)) or [self._new_replay(connection, peer, name)]
         for other in others:
-            patterns = [*patterns, *connection.readers[other]]
-            self._move(connection, list(other.topics), other, reader)
+            patterns = [*patterns, *connection.replays[other]]
+            self._move(connection, list(other.topics), other, replay)
         self._forget_patterns(connection, patterns)
         for pattern in dict.fromkeys(patterns):
-            connection.by_pattern[pattern] = reader
+            connection.by_pattern[pattern] = replay
             connection.patterns.add(pattern)
-        connection.readers[reader].update(patterns)
+        connection.replays[replay].update(patterns)
         for state in states:
-            connection.by_topic[state] = reader
-            reader.add(state)
-        self._wake(reader)
+            connection.by_topic[state] = replay
+            replay.add(state)
+        self._wake(replay)
 
-    def _new_reader(self, connection: _Connection, peer: int, name: str = "") -> Replay:
-        reader = Replay(self._store, self, peer, name)
-        connection.readers[reader] = set()
+    def _new_replay(self, connection: _Connection, peer: int, name: str = "") -> Replay:
+        replay = Replay(self._store, self, peer, name)
+        connection.replays[replay] = set()
         if name:
-            connection.by_name[name] = reader
-        return reader
+            connection.by_name[name] = replay
+        return replay
 
     def _move(self, connection: _Connection, states: list[TopicState], source: Replay, to: Replay) -> None:
         for state in states:
@@ -119,23 +126,23 @@ class Backlog(LaggingSubscribers):
 
     def _release(self, connection: _Connection, state: TopicState) -> None:
         """Take a topic out of its replay, if it is in one."""
-        if reader := connection.by_topic.pop(state, None):
-            reader.remove(state)
-            self._wake(reader)
-            self._drop_if_empty(connection, reader)
+        if replay := connection.by_topic.pop(state, None):
+            replay.remove(state)
+            self._wake(replay)
+            self._drop_if_empty(connection, replay)
 
-    def _drop_if_empty(self, connection: _Connection, reader: Replay) -> None:
-        if not reader.topics:
-            self._forget_patterns(connection, list(connection.readers[reader]))
-            del connection.readers[reader]
-            connection.by_name.pop(reader.name, None)
-            connection.queue.pop(reader, None)
-            self.ready.pop(reader, None)
+    def _drop_if_empty(self, connection: _Connection, replay: Replay) -> None:
+        if not replay.topics:
+            self._forget_patterns(connection, list(connection.replays[replay]))
+            del connection.replays[replay]
+            connection.by_name.pop(replay.name, None)
+            connection.reads.waiting.pop(replay, None)
+            self.ready.pop(replay, None)
 
     def _forget_patterns(self, connection: _Connection, patterns: Iterable[str]) -> None:
         for pattern in patterns:
-            if reader := connection.by_pattern.pop(pattern, None):
-                connection.readers[reader].remove(pattern)
+            if replay := connection.by_pattern.pop(pattern, None):
+                connection.replays[replay].remove(pattern)
                 connection.patterns.remove(pattern)
 
     def on_unsubscribed(self, peer: int, patterns: Iterable[str]) -> None:
@@ -149,8 +156,8 @@ class Backlog(LaggingSubscribers):
         connection = self._connections.get(peer)
         if not (connection and connection.by_pattern and (found := connection.patterns.patterns_matching(state.topic))):
             return False
-        reader = connection.by_topic[state] = connection.by_pattern[found[0]]
-        reader.add_new(state)
+        replay = connection.by_topic[state] = connection.by_pattern[found[0]]
+        replay.add_new(state)
         return True
 
     def rewind_into_store(
@@ -163,79 +170,89 @@ class Backlog(LaggingSubscribers):
         resumes from a ``watermark``, ``after`` is only a lower bound. Unless the start is ``after`` itself, the topic
         must be in a replay.
         """
-        ring, reader = state.ring, self._connection(peer).by_topic.get(state)
-        if reader:
-            reader.add(state)
+        ring, replay = state.ring, self._connection(peer).by_topic.get(state)
+        if replay:
+            replay.add(state)
         if not ring.durable:
             return
         if since == "start" or (since is None and watermark is None):
             ring.move_cursor(peer, after or 0, back=True)
             return
-        assert reader, "only a replay looks up its start"
+        assert replay, "only a replay looks up its start"
         for sequence, received in ring.received_up_to(since).items() if since is not None else ():
             if (first := max(received + 1, sequence.first)) <= sequence.removed:
                 ring.move_cursor(peer, 0, back=True)
             elif first < ring.oldest_seq(sequence):
-                first_seqs, key = reader.target(state).first_seqs, (sequence.publisher, sequence.epoch)
+                first_seqs, key = replay.target(state).first_seqs, (sequence.publisher, sequence.epoch)
                 first_seqs[key] = min(first, first_seqs.get(key, first))
         # Positions say nothing of the sequences that the ring has forgotten, but the store still has their events.
         if since is None or ring.sequences.newest_evicted_index >= (after or 0):
             if not watermark:
                 ring.move_cursor(peer, 0, back=True)
             elif after is not None and after < ring.first_index:
-                target = reader.target(state)
+                target = replay.target(state)
                 target.watermark = min((watermark, after), target.watermark or (watermark, after))
 
-    def _wake(self, reader: Replay) -> None:
+    def _wake(self, replay: Replay) -> None:
         if not self.ready:
             self._schedule_flush()
-        self.ready[reader] = None
+        self.ready[replay] = None
 
     def run_replays(self) -> None:
         """Continue the replays that are `ready`. Call it after each batch of input, so that a replay begins with all
         its topics."""
         while self.ready:
-            del self.ready[reader := next(iter(self.ready))]
-            connection = self._connections[reader.peer]
-            if reader is not connection.running and reader not in connection.queue:
-                self._run(connection, reader)
+            del self.ready[replay := next(iter(self.ready))]
+            connection = self._connections[replay.peer]
+            if replay is not connection.reads.running and replay not in connection.reads.waiting:
+                self._run(connection, replay)
 
-    def _run(self, connection: _Connection, reader: Replay) -> None:
-        peer = reader.peer
-        if reader.waiting and (overdue := self._take_overdue(connection, reader)):
-            self._move(connection, overdue, reader, self._new_reader(connection, peer))
-        if self.is_waiting(peer) or not (states := reader.active()):
-            return
+    def _run(self, connection: _Connection, replay: Replay) -> bool:
+        """Continue a replay from the rings, or else from the store in its turn. Return whether a read has started."""
+        peer = replay.peer
+        if replay.waiting and (overdue := self._take_overdue(connection, replay)):
+            self._move(connection, overdue, replay, self._new_replay(connection, peer))
+        if self.is_waiting(peer) or not (states := replay.active()):
+            return False
         if not all(self.send_batch(state, peer) for state in states if state.lagging[peer]):
-            return
-        if reader.needs_store(states):
-            if unstored := [state for state in reader.topics if not state.stored]:
-                # These have no place in the log, and would be overwritten while they waited.
-                self._move(connection, unstored, reader, self._new_reader(connection, peer))
-            connection.queue[reader] = 0
-            self._start_next_read(peer)
-        elif reader.read_rings(states, self._clock.monotonic()):
-            for state in states:
-                self._release(connection, state)
-                self.feed(state, peer)
+            return False
+        if not replay.needs_store(states):
+            if replay.read_rings(states, self._clock.monotonic()):
+                for state in states:
+                    self._release(connection, state)
+                    self.feed(state, peer)
+            return False
+        if unstored := [state for state in replay.topics if not state.stored]:
+            # These have no place in the log, and would be overwritten while they waited.
+            self._move(connection, unstored, replay, self._new_replay(connection, peer))
 
-    def _take_overdue(self, connection: _Connection, reader: Replay) -> list[TopicState]:
+        def queue() -> None:
+            if replay.topics:
+                connection.reads.add(replay)
+
+        if replay is not connection.reads.running:
+            queue()
+            return False
+        replay.read_store(states, self._end_read(connection, peer, queue))
+        return True
+
+    def _take_overdue(self, connection: _Connection, replay: Replay) -> list[TopicState]:
         """Return the topics of a replay whose new events have waited for `MAX_LIVE_DELAY`, and that match a pattern of
         the connection which no replay has."""
-        waiting, before = reader.waiting, self._clock.monotonic() - MAX_LIVE_DELAY
+        waiting, before = replay.waiting, self._clock.monotonic() - MAX_LIVE_DELAY
         overdue = list(takewhile(lambda state: waiting[state] <= before, waiting))
         for state in overdue:
             del waiting[state]
         subscribed, replayed = self._subscriptions.count_matching, connection.patterns.patterns_matching
-        return [state for state in overdue if subscribed(reader.peer, state.topic) > len(replayed(state.topic))]
+        return [state for state in overdue if subscribed(replay.peer, state.topic) > len(replayed(state.topic))]
 
     # Overrides of LaggingSubscribers.
 
     def feed_all(self, state: TopicState) -> None:
         for peer in state.lagging:
             connection = self._connections.get(peer)
-            if connection and (reader := connection.by_topic.get(state)) and connection.readers[reader]:
-                reader.waiting.setdefault(state, self._clock.monotonic())
+            if connection and (replay := connection.by_topic.get(state)) and connection.replays[replay]:
+                replay.waiting.setdefault(state, self._clock.monotonic())
         super().feed_all(state)
 
     def announce_forgotten_sequences(self, state: TopicState) -> None:
@@ -245,8 +262,8 @@ class Backlog(LaggingSubscribers):
         super().announce_forgotten_sequences(state)
 
     def feed(self, state: TopicState, peer: int) -> bool:
-        if (connection := self._connections.get(peer)) and (reader := connection.by_topic.get(state)):
-            self._wake(reader)
+        if (connection := self._connections.get(peer)) and (replay := connection.by_topic.get(state)):
+            self._wake(replay)
             if state.lagging[peer] and peer not in state.paused and not state.swarm_first:
                 self.send_batch(state, peer)
             return True
@@ -255,9 +272,9 @@ class Backlog(LaggingSubscribers):
         state.expire(self._store.now())
         still_lagging = super().feed(state, peer)
         if state.ring.store_cursor(peer):
-            self._connection(peer).queue.setdefault(state, 0)
-        if peer in self._connections:
-            self._start_next_read(peer)
+            self._connection(peer).reads.add(state)
+        elif connection and connection.reads.waiting:
+            connection.reads.wake()
         return still_lagging
 
     def _repair(self, peer: int, topic: str, publisher: str, epoch: str, first: int, last: int) -> None:
@@ -267,26 +284,23 @@ class Backlog(LaggingSubscribers):
                 return  # the log may fill the gap, and the subscriber asks again
             state.expire(self._store.now())
             if max(first, sequence.first) <= min(last, state.ring.oldest_seq(sequence) - 1):
-                queue = self._connection(peer).queue
-                if len(queue) >= MAX_QUEUED_GAPS:
+                connection, gap = self._connection(peer), _Gap(state, sequence, last)
+                if len(connection.gaps) >= MAX_QUEUED_GAPS:
                     self._metrics.record_limit("repairs")
-                    return
-                queue.setdefault(_Gap(state, sequence, last), first)  # a repeated request is answered once
-                self._start_next_read(peer)
+                elif gap not in connection.gaps:  # a repeated request is answered once
+                    connection.gaps[gap] = first
+                    connection.reads.add(gap)
                 return
         super()._repair(peer, topic, publisher, epoch, first, last)
 
     def _has_pending_repairs(self, peer: int) -> bool:
-        queue = self._connections[peer].queue if peer in self._connections else ()
-        return super()._has_pending_repairs(peer) or any(isinstance(entry, _Gap) for entry in queue)
+        connection = self._connections.get(peer)
+        return super()._has_pending_repairs(peer) or bool(connection and connection.gaps)
 
     def on_drained(self, peer: int) -> None:
         super().on_drained(peer)
-        if (connection := self._connections.get(peer)) is not None:
-            connection.queue_full = False
-            for reader in connection.readers:
-                self._wake(reader)
-            self._start_next_read(peer)
+        for replay in self._connections[peer].replays if peer in self._connections else ():
+            self._wake(replay)
 
     def remove(self, state: TopicState, peer: int) -> None:
         super().remove(state, peer)
@@ -304,21 +318,32 @@ class Backlog(LaggingSubscribers):
 
     # Store reads.
 
-    def _start_next_read(self, peer: int) -> None:
-        """Start a connection's next queued store read, unless one is running or its send queue is full."""
+    def _is_blocked(self, peer: int) -> bool:
+        """Return whether something that was read for a connection earlier still waits to be sent."""
+        last = self._connections[peer].last_read
+        return self.is_waiting(peer) or bool(last and last.lagging.get(peer) and self._readable_topic(last, peer))
+
+    def _start_read(self, peer: int, read: _Read) -> bool:
+        """Start a store read whose turn has come. Return False if it is no longer needed."""
         connection = self._connections[peer]
-        queue = connection.queue
-        while queue and not (connection.running or connection.queue_full or self._has_unsent_batch(connection, peer)):
-            entry = next(iter(queue))
-            if isinstance(entry, _Gap) and (topic := self._readable_topic(entry.state, peer)):
-                self._read_gap(connection, peer, topic, entry)
-                return
-            del queue[entry]
-            if isinstance(entry, Replay):
-                self._read_log(connection, entry)
-            elif isinstance(entry, TopicState) and (found := self._unread_in_store(connection, entry, peer)):
-                self._read(connection, peer, entry, *found)
-        self._answer_sync(peer)
+        if isinstance(read, Replay):
+            has_started = self._run(connection, read)
+            if self.progressed or not has_started:  # publishers may have waited for it, or it has caught up
+                self._schedule_flush()
+            return has_started
+        if isinstance(read, _Gap):
+            return self._read_gap(connection, peer, read)
+        return self._read_topic(connection, peer, read)
+
+    def _end_read(self, connection: _Connection, peer: int, then: Callable[..., None]) -> Callable[..., None]:
+        """Return the callback for the result of a read. If the connection is still open, it calls ``then``."""
+
+        def done(*answer: Any) -> None:
+            if self._connections.get(peer) is connection:
+                then(*answer)
+                connection.reads.finish()
+
+        return done
 
     def _readable_topic(self, state: TopicState, peer: int) -> StoredTopic | None:
         """Return the stored topic from which to read for a subscriber, or None if the topic was evicted or the
@@ -335,40 +360,12 @@ class Backlog(LaggingSubscribers):
             (topic, cursor) if topic and cursor and not (state.lagging[peer] or state in connection.by_topic) else None
         )
 
-    def _has_unsent_batch(self, connection: _Connection, peer: int) -> bool:
-        last_read = connection.last_read
-        return bool(last_read and last_read.lagging.get(peer) and self._readable_topic(last_read, peer))
-
-    def _track_read(
-        self, connection: _Connection, peer: int, entry: Replay | TopicState | _Gap, then: Callable[..., None]
-    ) -> Callable[..., None]:
-        """Mark a connection as having a store read in progress, and return the callback for the result. If the
-        connection is still open, that calls ``then`` and starts its next read."""
-
-        def done(*answer: Any) -> None:
-            if self._connections.get(peer) is connection:
-                then(*answer)
-                connection.running = None
-                self._start_next_read(peer)
-
-        connection.running = entry
-        return done
-
-    def _read_log(self, connection: _Connection, reader: Replay) -> None:
-        """Give a replay its turn at the store, unless something that was read earlier still waits to be sent."""
-        peer = reader.peer
-
-        def done() -> None:
-            if reader.topics:
-                self._wake(reader)
-
-        states = reader.active()
-        if not (self.is_waiting(peer) or any(state.lagging[peer] for state in states)):
-            reader.read_store(states, self._track_read(connection, peer, reader, done))
-
-    def _read(self, connection: _Connection, peer: int, state: TopicState, topic: StoredTopic, cursor: Cursor) -> None:
+    def _read_topic(self, connection: _Connection, peer: int, state: TopicState) -> bool:
         """Read and send the stored events at a subscriber's cursor in one topic. If only the last is unread, do so for
         the other waiting topics in that state too."""
+        if not (unread := self._unread_in_store(connection, state, peer)):
+            return False
+        topic, cursor = unread
         wanted = {state: (cursor, cursor.index, state.ring.first_index)}
 
         def found(runs: dict[str, list[StoredRun]]) -> None:
@@ -381,17 +378,18 @@ class Backlog(LaggingSubscribers):
                 if self._readable_topic(state, peer):
                     self.feed(state, peer)
 
-        done = self._track_read(connection, peer, state, found)
+        done = self._end_read(connection, peer, found)
         if not topic.first <= cursor.index == topic.stored - 1:
             self._store.read(topic.name, cursor.index, lambda runs: done({topic.name: runs}))
-            return
-        for other in list(islice(connection.queue, MAX_LAST_VALUES - 1)):
+            return True
+        for other in list(islice(connection.reads.waiting, MAX_LAST_VALUES - 1)):
             if isinstance(other, TopicState) and (unread := self._unread_in_store(connection, other, peer)):
                 stored, at = unread
                 if stored.first <= at.index == stored.stored - 1:
-                    del connection.queue[other]
+                    del connection.reads.waiting[other]
                     wanted[other] = at, at.index, other.ring.first_index
         self._read_last({state.topic: index for state, (_, index, _) in wanted.items()}, done)
+        return True
 
     def _read_last(self, indexes: dict[str, int], then: Callable[[dict[str, list[StoredRun]]], None]) -> None:
         """Read one event of each topic, as far as they fit in one batch, in the form that `TopicStore.read` gives."""
@@ -422,28 +420,26 @@ class Backlog(LaggingSubscribers):
         state.ring.move_cursor(peer, builder.cursor.unread[topic])
         return ReadBatch(frames, events.get(state, 0))
 
-    def _read_gap(self, connection: _Connection, peer: int, topic: StoredTopic, gap: _Gap) -> None:
-        """Send a subscriber one batch of the missing events that it requested, read from the store, and queue the rest
-        of the request."""
+    def _read_gap(self, connection: _Connection, peer: int, gap: _Gap) -> bool:
+        """Read and send one batch of the missing events that a subscriber requested, and queue the rest."""
         state, sequence, _ = gap
-        where, first = (topic.name, sequence.publisher, sequence.epoch), connection.queue[gap]
+        if not (topic := self._readable_topic(state, peer)):
+            del connection.gaps[gap]
+            self._answer_sync(peer)
+            return False
+        key, first = (topic.name, sequence.publisher, sequence.epoch), connection.gaps[gap]
         begin, last = max(first, sequence.removed + 1), min(gap.last, state.ring.oldest_seq(sequence) - 1)
 
         def found(runs: list[StoredRun]) -> None:
             until = min(last, runs[-1].last) if runs else last
-            frames, events, lost = frames_for_range(
-                self._store, topic, sequence, first, until, self._store.report_damaged(runs)
-            )
-            if not self.try_send(
-                peer, [*self._begin_frames(state, sequence.publisher, sequence.epoch, first), *frames]
-            ):
-                connection.queue_full = True
-                return
-            del connection.queue[gap]
-            self.count_read(state, peer, events)
+            self._store.report_damaged(runs)
+            frames, events, lost = frames_for_range(self._store, topic, sequence, first, until, runs)
+            self.send_in_order(peer, [*self._begin_frames(state, *key[1:], first), *frames], {state: events})
             self.count_lost(state, peer, lost)
+            del connection.gaps[gap]
             if until < gap.last:
-                self._repair(peer, *where, until + 1, gap.last)
+                self._repair(peer, *key, until + 1, gap.last)
+            self._answer_sync(peer)
 
-        done = self._track_read(connection, peer, gap, found)
-        self._store.query(lambda store: store.find(*where, begin, MAX_RUN_BYTES), done)
+        self._store.query(lambda store: store.find(*key, begin, MAX_RUN_BYTES), self._end_read(connection, peer, found))
+        return True
