@@ -6,6 +6,7 @@ It only reads. Without it, a receiver would have to download all that the topic 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -17,8 +18,8 @@ from broker.hub.access.admission import Admission
 from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster_queries import Row
 from broker.hub.store import StoreReader
+from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.state import TopicState
-from broker.hub.topics.topics import Topics
 from broker.protocol.codec import decode
 from broker.protocol.files import FileList, Found, Transfer, find_transfers
 from broker.protocol.messages import Name, Schema, Seq
@@ -54,9 +55,15 @@ class FileSearch:
     """Serves ``hub.files`` to callers that may publish or subscribe to the topic."""
 
     def __init__(
-        self, config: TopicsConfig, topics: Topics, admission: Admission, operations: HubOperations, clock: Clock
+        self,
+        config: TopicsConfig,
+        topics: Mapping[str, TopicState],
+        store: TopicStore,
+        admission: Admission,
+        operations: HubOperations,
+        clock: Clock,
     ) -> None:
-        self._config, self._topics, self._store, self._admission = config, topics, topics.store, admission
+        self._config, self._topics, self._store, self._admission = config, topics, store, admission
         self._clock, self._started_at, self._pending = clock, clock.monotonic(), 0
         operations.add(FileList.TYPE, "Find the newest file that was sent to a topic", self._answer)
 
@@ -73,7 +80,7 @@ class FileSearch:
         self._pending += 1
         answer = Future[Row]()
         answer.add_done_callback(self._on_answered)
-        state = self._topics.by_name.get(query.topic)
+        state = self._topics.get(query.topic)
         # Subscribers receive an event before it is stored. While the store fails, only what it has can be found.
         if state and state.stored and state.stored.stored < state.stored.next and not self._store.failure:
             self._store.when_stored(partial(self._search, query, answer))
@@ -85,7 +92,7 @@ class FileSearch:
         self._pending -= 1
 
     def _search(self, query: _FilesQuery, answer: Future[Row]) -> None:
-        state = self._topics.by_name.get(query.topic)
+        state = self._topics.get(query.topic)
         spans = {} if state is None else _spans(state)
         if (after := query.after) and spans.get(after[:2], _Span(0, 0, 0)).newest < after[2]:
             answer.set_exception(ExecutionFailed(f"the hub does not have that event of {query.topic}", retryable=True))

@@ -6,7 +6,7 @@ stay in place while further events arrive.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
@@ -19,7 +19,8 @@ from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster_queries import Row
 from broker.hub.store import StoredRun, StoreReader
 from broker.hub.store.stored_topic import StoredTopic
-from broker.hub.topics.topics import Topics
+from broker.hub.store.topic_store import TopicStore
+from broker.hub.topics.state import TopicState
 from broker.protocol.codec import decode
 from broker.protocol.topics.patterns import check_pattern
 from broker.protocol.topics.ring import Ring
@@ -55,8 +56,10 @@ class _Event(NamedTuple):
 class TopicHistory:
     """Serves the operation ``hub.events`` to callers that may subscribe to the topic."""
 
-    def __init__(self, topics: Topics, admission: Admission, operations: HubOperations) -> None:
-        self._topics, self._store, self._admission = topics, topics.store, admission
+    def __init__(
+        self, topics: Mapping[str, TopicState], store: TopicStore, admission: Admission, operations: HubOperations
+    ) -> None:
+        self._topics, self._store, self._admission = topics, store, admission
         self._pending_reads = 0
         operations.add("hub.events", "List a topic's recent events, newest first", self._answer, input_schema=INPUT)
 
@@ -64,7 +67,7 @@ class TopicHistory:
         topic, before = _parse(input)
         if denial := self._admission.permissions_of(caller).check("subscribe", topic):
             raise AccessDenied(denial)
-        if (state := self._topics.by_name.get(topic)) is None:
+        if (state := self._topics.get(topic)) is None:
             return self._page([], 0, 0, stored=False)
         end = state.ring.next_index if before is None else min(before, state.ring.next_index)
         if state.stored is not None:

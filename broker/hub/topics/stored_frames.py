@@ -46,19 +46,19 @@ class StoredFrames:
 
         Reports of events without a row come first. The others take the place of their events.
         """
-        members, runs, reports = self._members, self.cursor.runs, list[bytes]()
-        lost_runs, events = list[StoredRun](), dict[TopicState, int]()
+        peer, members, runs, unread = self._peer, self._members, self.cursor.runs, self.cursor.unread
+        reports, lost_runs, events = list[bytes](), list[StoredRun](), dict[TopicState, int]()
         for loss in self.cursor.losses:
             self.cursor.events.setdefault(loss.topic, 0)
             if (run := loss.run) is None:
                 reports += self._report(loss)
             elif loss.reason != UNWANTED:
                 span = run.publisher, run.epoch, run.first, run.last
-                self._lagging.count_lost(members[loss.topic][0], self._peer, [span])
+                self._lagging.count_lost(members[loss.topic][0], peer, [span])
                 lost_runs.append(run._replace(frames=[lost_frame(run.topic, *span, loss.reason)]))
         for topic, count in self.cursor.events.items():
-            state, cursor = members[topic]
-            events[state], cursor.index = count, self.cursor.unread[topic]
+            events[state := members[topic][0]] = count
+            state.ring.advance_store_cursor(peer, unread[topic])
         if lost_runs or (len(members) > 1 and list in map(type, map(attrgetter("offsets"), runs))):
             return reports + frames_in_order(runs + lost_runs), events
         return [*reports, *chain.from_iterable(map(attrgetter("frames"), runs))], events
