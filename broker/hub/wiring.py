@@ -45,6 +45,7 @@ from broker.hub.groups.manager import GroupManager
 from broker.hub.groups.presence import PresenceTracker
 from broker.hub.groups.publisher import HubPublisher
 from broker.hub.history.losses import Losses, SharedLosses
+from broker.hub.history.reads import ReadQueues
 from broker.hub.log.service import LogService
 from broker.hub.metrics.groups import GroupMetrics, GroupWorkMetrics
 from broker.hub.metrics.metrics import HubMetrics
@@ -213,9 +214,10 @@ class HubRouter(Router):
             lambda patterns: [state.stored for state in topics.matching(patterns) if state.stored], rng,
             alone=not cluster.has_other_hubs,
         )  # fmt: skip
+        read_queues = ReadQueues(scheduler)
         topics: Topics = (SharedTopics if is_shared else Topics)(
             config, transport, sessions, subscriptions, cluster, metrics, scheduler, clock,
-            store=topic_store, losses=losses, send=limits.send, make_ring=factories.ring,
+            store=topic_store, losses=losses, read_queues=read_queues, send=limits.send, make_ring=factories.ring,
             make_writer=SharedWriter if is_shared else StoreWriter,
             make_watermarks=SharedWatermarks if is_shared else factories.watermarks,
         )  # fmt: skip
@@ -226,7 +228,7 @@ class HubRouter(Router):
         )  # fmt: skip
         self.topics, self.swarms = topics, swarms
         topics.add_listener(swarms)
-        log = LogService(transport, sessions, topics, losses, cluster, limits, metrics, scheduler)
+        log = LogService(transport, sessions, topics, losses, cluster, limits, metrics, read_queues)
         shared_roster = None
         if isinstance(topic_store, SharedStore):  # before the first commit, so that no spoke finds an unrecorded hub
             has_secret = config.cluster.secret is not None
@@ -360,8 +362,8 @@ class HubRouter(Router):
         metrics.registry.register(self.coverage)
         savings = GossipSavings(sessions, topics, swarms, metrics, clock)
         metrics.registry.register(savings)
-        TopicHistory(topics, admission, operations)
-        FileSearch(config.topics, topics, admission, operations, clock)
+        TopicHistory(topics.by_name, topic_store, admission, operations)
+        FileSearch(config.topics, topics.by_name, topic_store, admission, operations, clock)
         health = Health(metrics.registry.collect, not_ready)
         broadcasts = Broadcasts(sessions, self.coverage, swarms, admission, clock, rng)
         self.watch = ConsoleWatch(
@@ -380,6 +382,7 @@ class HubRouter(Router):
             topics.reservations,
             topic_messages,
             log,
+            read_queues,
             holding,
             groups,
             self.coordinator,

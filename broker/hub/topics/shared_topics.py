@@ -60,7 +60,6 @@ class SharedTopics(Topics, StoreListener):
         self._waiting_bytes: dict[int, int] = {}
         self._looks, self._is_looking = 0, False
         self._impatience = Alarm(self._clock, partial(self._release, None))
-        self.lagging.awaits_log, self.lagging.ordered.on_pattern_changed = self._awaits_log, self._on_ordered_pattern
         self._unordered: dict[TopicState, None] = {}
         """The topics in which subscribers may be waiting for the log to order tentative events."""
         self._order_alarm = Alarm(self._clock, self._check_unordered)

@@ -387,6 +387,10 @@ class Ring:
         cursor.overtaken_at, cursor.caught_up, cursor.blocking_since = None, False, None
         self._put_cursor(peer, cursor)
 
+    def advance_store_cursor(self, peer: Peer, index: int) -> None:
+        """Move the read position of a subscriber that the store serves forward to ``index``."""
+        self._cursors[peer].index = index
+
     # Watermarks.
 
     def add_watermark(self, number: int) -> None:
