@@ -9,10 +9,10 @@ from typing import Final
 
 from broker.hub.groups.index import GroupIndex
 from broker.hub.groups.loading import locate, unfold_all
+from broker.hub.history.losses import Losses
 from broker.hub.history.seek import seek_indexes
 from broker.hub.store import LogPage, StoredRun, StoreReader, TopicRow
 from broker.hub.store.blocks import in_log_order
-from broker.hub.store.log_history import LogHistory
 from broker.hub.store.purge import Progress
 from broker.hub.store.topic_store import StoredTopic, StoreListener
 from broker.hub.topics.topics import Topics
@@ -52,11 +52,11 @@ class _Reader:
 class GroupLog(StoreListener):
     """The consumer groups' view of the store. ``on_changed`` is called with a group whose progress has changed."""
 
-    def __init__(self, topics: Topics, history: LogHistory, on_changed: Callable[[ConsumerGroup], None]) -> None:
+    def __init__(self, topics: Topics, losses: Losses, on_changed: Callable[[ConsumerGroup], None]) -> None:
         self._store, self._matching_topics, self._on_changed = topics.store, topics.matching, on_changed
         self._readers: dict[str, _Reader] = {}
         self._index = GroupIndex()
-        self._history, self._numbering = history, history.numbering
+        self._losses, self._numbering = losses, losses.numbering
         self._store.add_listener(self)
 
     # Groups.
@@ -133,7 +133,7 @@ class GroupLog(StoreListener):
         """Return a function that reads the stored groups' unfolded records, for `TopicStore.query`."""
         groups = by_group(self._store.records(KIND))
         rows = {name: _row_of(topic) for name, topic in self._store.topics.items()} if groups else {}
-        return partial(unfold_all, groups, rows, self._history.deleted())
+        return partial(unfold_all, groups, rows, self._losses.deleted())
 
     def read_progress(self, then: Callable[[Progress], object]) -> None:
         """Pass the groups' progress to ``then``: the present one if this hub runs them, and otherwise the stored."""
@@ -161,7 +161,7 @@ class GroupLog(StoreListener):
     # Deleted topics. Their events are counted in each group's records, as its hub may not be the one to see them go.
 
     def _deleted(self, name: str, patterns: Sequence[str]) -> Deleted:
-        numbering, events = self._history.deleted(patterns)
+        numbering, events = self._losses.deleted(patterns)
         return Deleted(numbering, {topic: one for topic, one in events.items() if topic != DEAD_LETTER_PREFIX + name})
 
     def _count_deleted(self, group: ConsumerGroup) -> None:
@@ -170,8 +170,8 @@ class GroupLog(StoreListener):
 
     def check_numbering(self) -> None:
         """Have all groups count their deleted events again if the store has forgotten some deleted topics."""
-        if self._numbering != self._history.numbering:
-            self._numbering = self._history.numbering
+        if self._numbering != self._losses.numbering:
+            self._numbering = self._losses.numbering
             for reader in self._readers.values():
                 self._count_deleted(reader.group)
                 self._on_changed(reader.group)

@@ -18,6 +18,7 @@ from broker.errors import TopicError
 from broker.hub.access.limits import NodeLimits
 from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component
+from broker.hub.history.losses import EVICTED_RECORDS, Losses
 from broker.hub.history.reads import ReadQueues, Reads
 from broker.hub.log.reader import Batch, LogReader
 from broker.hub.log.starts import Search, Starts
@@ -25,10 +26,9 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import MAX_ERROR_CHARS, Sessions
 from broker.hub.store import BLOCK_BYTES, LogPage, StoredRun
-from broker.hub.store.log_history import LogHistory
-from broker.hub.store.topic_store import StoreListener
+from broker.hub.store.topic_store import StoreListener, TopicStore
+from broker.hub.topics.missing import MissingTopics
 from broker.hub.topics.topics import NO_OPTIONS, Topics
-from broker.hub.topics.watermarks import EVICTED_RECORDS
 from broker.protocol.log.messages import (
     BATCH_OVERHEAD,
     LogBatch,
@@ -78,15 +78,17 @@ class LogService(Component, StoreListener):
         transport: Transport,
         sessions: Sessions,
         topics: Topics,
-        history: LogHistory,
+        store: TopicStore,
+        losses: Losses,
+        missing: MissingTopics,
         cluster: Cluster,
         limits: NodeLimits,
         metrics: HubMetrics,
         queues: ReadQueues,
     ) -> None:
-        self._transport, self._sessions, self._topics, self._history = transport, sessions, topics, history
+        self._transport, self._sessions, self._topics, self._losses = transport, sessions, topics, losses
         self._cluster, self._limits, self._metrics, self._queues = cluster, limits, metrics, queues
-        self._store, self._starts = topics.store, Starts(topics, history)
+        self._store, self._missing, self._starts = store, missing, Starts(topics, losses)
         self._serials = itertools.count(1)
         self._readers: dict[int, LogReader] = {}
         self._index = topics.log_subscriptions
@@ -97,12 +99,12 @@ class LogService(Component, StoreListener):
         self._cut_off: set[LogReader] = set()
         """The readers that have been told that events of another hub do not reach them."""
         self.controls = {LogOpen.TYPE: self._on_open, LogCredit.TYPE: self._on_credit, LogClose.TYPE: self._on_close}
-        history.on_unknown, history.on_renumbered = self._on_unknown, self._renew_tokens
+        losses.on_unknown, losses.on_renumbered = self._on_unknown, self._renew_tokens
         self._store.add_listener(self)
-        for topic in self._store.records(EVICTED_RECORDS) if history.is_new else ():  # evicted without a tombstone
-            history.record_gap(topic)
+        for topic in self._store.records(EVICTED_RECORDS) if losses.is_new else ():  # evicted without a tombstone
+            losses.record_gap(topic)
         if cluster.has_independent_hubs and self._store.head:
-            history.distrust_tokens()  # they may have accepted events while this hub was down
+            losses.distrust_tokens()  # they may have accepted events while this hub was down
 
     # Messages.
 
@@ -214,7 +216,7 @@ class LogService(Component, StoreListener):
             for pattern in list(self._idle_patterns)[: -MAX_IDLE_PATTERNS // 2]:
                 del self._idle_patterns[pattern]
                 self._store.release(pattern)
-            self._history.distrust_tokens()
+            self._losses.distrust_tokens()
             self._renew_tokens()
 
     def _is_open(self, reader: LogReader) -> bool:
@@ -290,7 +292,7 @@ class LogService(Component, StoreListener):
             self._check_cluster(reader)
 
     def _check_cluster(self, reader: LogReader) -> None:
-        if reader not in self._cut_off and (reason := self._topics.missing.reason(reader.patterns)):
+        if reader not in self._cut_off and (reason := self._missing.reason(reader.patterns)):
             self._cut_off.add(reader)
             reader.fields["gap"] = reason
             self._wake(reader)
@@ -313,8 +315,8 @@ class LogService(Component, StoreListener):
         """Begin a reader's next step, and return whether it has the connection's turn at the store until it ends."""
         store, connection = self._store, self._connections[reader.peer]
         connection.turn, done = reader, partial(self._end_turn, connection, reader)
-        if reader.is_caught_up and reader.token.numbering != self._history.numbering:
-            start = self._history.at_head(reader.patterns)
+        if reader.is_caught_up and reader.token.numbering != self._losses.numbering:
+            start = self._losses.at_head(reader.patterns)
             reader.token = start.token._replace(origin=reader.token.origin)
             reader.has_removals |= start.provisional
             reader.fields.setdefault("gap", "")
@@ -358,14 +360,14 @@ class LogService(Component, StoreListener):
         connection.reads.finish()
         if batches and reader.has_removals:
             reader.has_removals = False
-            self._history.confirm(send)
+            self._losses.confirm(send)
         else:
             send()
 
     def _send(self, reader: LogReader, batches: Sequence[Batch]) -> None:
         connection = self._connections[reader.peer]
         for batch in (part for whole in batches for part in whole.split(MAX_BATCH_BYTES)):
-            detail = {"id": reader.id, "token": self._history.issue(batch.token).encode(), **batch.fields}
+            detail = {"id": reader.id, "token": self._losses.issue(batch.token).encode(), **batch.fields}
             if gap := reader.fields.get("gap"):  # found after the batch was made; the token's version covers it
                 detail["gap"] = gap
             text = batch_text(batch.offsets, batch.frames) if batch.frames else b""
