@@ -228,7 +228,9 @@ class HubRouter(Router):
         )  # fmt: skip
         self.topics, self.swarms = topics, swarms
         topics.add_listener(swarms)
-        log = LogService(transport, sessions, topics, losses, cluster, limits, metrics, read_queues)
+        log = LogService(
+            transport, sessions, topics, topic_store, losses, topics.missing, cluster, limits, metrics, read_queues
+        )
         shared_roster = None
         if isinstance(topic_store, SharedStore):  # before the first commit, so that no spoke finds an unrecorded hub
             has_secret = config.cluster.secret is not None
