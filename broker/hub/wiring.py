@@ -211,8 +211,7 @@ class HubRouter(Router):
         )  # fmt: skip
         losses = self.losses = (SharedLosses if is_shared else Losses)(
             topic_store, opened.state, saved_state,
-            lambda patterns: [state.stored for state in topics.matching(patterns) if state.stored], rng,
-            alone=not cluster.has_other_hubs,
+            lambda patterns: [state.stored for state in topics.matching(patterns) if state.stored], rng, cluster,
         )  # fmt: skip
         read_queues = ReadQueues(scheduler)
         topics: Topics = (SharedTopics if is_shared else Topics)(

@@ -28,6 +28,7 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 
 import orjson
 
+from broker.hub.cluster_state import Cluster
 from broker.hub.data_dir import HubState
 from broker.hub.store import FORMER_INCARNATION_RECORD, INCARNATION_RECORD, StoreState, log_history
 from broker.hub.store.log_history import ACCEPTED_LOSS, TOMBSTONE_RECORDS, LogStart, Tombstone
@@ -133,7 +134,6 @@ class Losses(StoreListener):
         stored: What the store held at startup.
         saved_state: What the hub's previous run left in its data directory.
         matching: Returns the stored topics that match any of some patterns.
-        alone: Whether the cluster has no other hubs, which may have accepted events while this one was down.
     """
 
     def __init__(
@@ -143,10 +143,9 @@ class Losses(StoreListener):
         saved_state: HubState,
         matching: Callable[[Sequence[str]], Iterable[StoredTopic]],
         rng: Random,
-        *,
-        alone: bool,
+        cluster: Cluster,
     ) -> None:
-        self._store, self._matching, self._rng = store, matching, rng
+        self._store, self._matching, self._rng, self._cluster = store, matching, rng, cluster
         self.accepted: float = store.records(ACCEPTED_LOSS[0]).get(ACCEPTED_LOSS[1], 0.0)
         """The time up to which an operator has accepted the store's losses, for all readers that begin afresh."""
         self.dropped_at_start = {name for name in stored.topics if store.policy_for(name) is None}
@@ -171,7 +170,7 @@ class Losses(StoreListener):
 
         # By offset and version.
         state = store.records(LOG_RECORDS).get("state", {})
-        self.is_new = not state and not store.is_shared
+        self.is_new = not state and not cluster.shares_store
         """Whether the store had no history until this start, as after an upgrade."""
         self._revision: int = state.get("revision", 0)
         """Counts the changes that a token can depend on although they add no event. See `version`."""
@@ -199,6 +198,7 @@ class Losses(StoreListener):
         self._inherited_topics = TopicTrie()
 
         store.add_listener(self)
+        alone = not cluster.has_other_hubs  # others may have accepted events while this hub was down
         self._open(stored, saved_state, alone=alone)
         self.joining = not alone and not self.report(()).all
         """Whether this hub has no history of its own, and has not learned yet which events the other hubs have."""
@@ -384,7 +384,7 @@ class Losses(StoreListener):
         if not (unknown or self.joining):
             return ""
         patterns = [one for one in patterns if not one.startswith(HUB_TOPIC_PREFIXES)]
-        is_copied = store.is_shared and not store.has_outsiders
+        is_copied = self._cluster.has_one_log
         by_gossip = any(not (is_copied and all_durable(store.rules, one)) for one in patterns)
         if (
             (unknown.all and by_gossip)
@@ -653,13 +653,13 @@ class SharedLosses(Losses):
 
     def report(self, incomplete: Iterable[str]) -> UnknownHistory:
         store, own = self._store, super().report(incomplete)
-        if store.has_outsiders:
+        if self._cluster.has_outsiders:
             return own
         rules = [store.rules] if self._unstored_through >= 0 and not all(store.rules.values()) else []
         return UnknownHistory(rules=rules, topics=[name for name in own.topics if store.policy_for(name) is None])
 
     def find_watermark(self, marks: Marks, hub: str, newest: int, *, is_stored: bool) -> int | None:
-        if not is_stored or self._store.has_outsiders:
+        if not is_stored or self._cluster.has_outsiders:
             own = marks.get(hub)
             marks = {"": own} if own and (self._has_restarted or own[1] >= self._started) else {}
         known = [(at, number) for era, number in marks.values() if (at := self._era_indexes.get(era)) is not None]

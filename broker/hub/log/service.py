@@ -88,7 +88,7 @@ class LogService(Component, StoreListener):
     ) -> None:
         self._transport, self._sessions, self._topics, self._losses = transport, sessions, topics, losses
         self._cluster, self._limits, self._metrics, self._queues = cluster, limits, metrics, queues
-        self._store, self._missing, self._starts = store, missing, Starts(topics, losses)
+        self._store, self._missing, self._starts = store, missing, Starts(topics, losses, cluster)
         self._serials = itertools.count(1)
         self._readers: dict[int, LogReader] = {}
         self._index = topics.log_subscriptions

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 from broker.errors import FrameError
+from broker.hub.cluster_state import Cluster
 from broker.hub.history.losses import Losses
 from broker.hub.log.reader import LogReader
 from broker.hub.store import StoredRun
@@ -33,9 +34,9 @@ Search = Callable[[Callable[[], None]], None]
 class Starts:
     """Places new readers in the log."""
 
-    def __init__(self, topics: Topics, losses: Losses) -> None:
+    def __init__(self, topics: Topics, losses: Losses, cluster: Cluster) -> None:
         self._store, self._watermarks, self._matching = topics.store, topics.watermarks, topics.matching
-        self._losses = losses
+        self._losses, self._cluster = losses, cluster
 
     def place(self, reader: LogReader, since: Any) -> Search | None:
         """Start a reader immediately if no read is needed, and otherwise return the search that will.
@@ -60,7 +61,9 @@ class Starts:
             except ValueError as error:
                 raise FrameError(f"since: {error}", close_code=CloseCode.BAD_MESSAGE) from None
             # In a shared log, the token may be from a hub that had seen more of it than this one.
-            return (lambda done: self._store.when_stored(partial(search, done))) if self._store.is_shared else search
+            if self._cluster.shares_store:
+                return lambda done: self._store.when_stored(partial(search, done))
+            return search
         elif isinstance(positions := parse_since(since), Mapping):
             return partial(self._place_at_watermark, reader, positions)
         else:

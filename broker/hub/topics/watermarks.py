@@ -217,7 +217,7 @@ class Watermarks:
             continuations: Where sequences continue after the subscriber's watermark, if that was looked up.
             listed: For the topics of which the reply omits sequences, the other ones.
         """
-        is_stored = not self._store.is_shared or all(all_durable(self._store.rules, one) for one in patterns)
+        is_stored = not self._cluster.shares_store or all(all_durable(self._store.rules, one) for one in patterns)
         number, known = self.advance(), self.watermark_of(since, is_stored=is_stored)
         last_sent = self._lagging.last_watermarks.setdefault(peer, number)
         checked = () if since == "last" else states  # forgotten publishers do not matter for a last value
