@@ -15,8 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final
 
 from broker.errors import BrokerError, UsageError
 from broker.lab.internet import NATS, Internet, Nat, sweep
@@ -130,24 +129,16 @@ def _median(values: Iterable[float | None]) -> float | None:
 
 
 class NatLab:
-    """A context manager that sets up emulated NAT routers and a relay to measure NAT traversal, and removes everything
-    except the logs in ``directory`` at the end.
+    """Emulated NAT routers and a relay, to measure NAT traversal. :meth:`open` sets them up, and :meth:`close` removes
+    everything except the logs in ``directory``.
 
     In each run, the caller waits up to ``watch`` seconds for a direct path. It then makes calls for ``seconds``, with
     ``inflight`` of them at a time.
     """
 
-    def __init__(
-        self,
-        directory: Path,
-        *,
-        watch: float = 3.0,
-        seconds: float = 2.0,
-        inflight: int = 16,
-        stop: threading.Event | None = None,
-    ) -> None:
+    def __init__(self, directory: Path, *, watch: float, seconds: float, inflight: int, stop: threading.Event) -> None:
         self._watch, self._seconds, self._inflight = watch, seconds, inflight
-        self._stop = stop or threading.Event()
+        self._stop = stop
         self._internet = Internet()
         self._lab = ProcessLab(directory, network=self._internet)
         self._opened = False
@@ -167,19 +158,6 @@ class NatLab:
         if self._opened:
             self._kill(*HOSTS_BEHIND_NAT)  # they have nothing to drain
             self._lab.down()
-
-    def __enter__(self) -> Self:
-        try:
-            self.open()
-        except BaseException:
-            self.close()
-            raise
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
     def _build(self) -> None:
         lab, net = self._lab, self._internet

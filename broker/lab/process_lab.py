@@ -210,21 +210,20 @@ class ProcessLab:
 
     def shrink_disk(self, hub: str) -> None:
         """Move a hub's data directory to a new tmpfs with little free space. Requires root."""
-        data = self.data(hub)
-        backup = self.directory / "data" / f".{hub}"
-        shutil.copytree(data, backup)
-        size = SMALL_DISK_FREE_BYTES + sum(path.stat().st_size for path in data.iterdir())
-        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(data)], check=True)
-        shutil.copytree(backup, data, dirs_exist_ok=True)
-        shutil.rmtree(backup)
+        size = SMALL_DISK_FREE_BYTES + sum(path.stat().st_size for path in self.data(hub).iterdir())
+        self._remount(hub, "mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs")
 
     def restore_disk(self, hub: str) -> None:
         """Move a hub's data directory back from the small tmpfs of :meth:`shrink_disk`, preserving what the hub has
         written since. The hub must be stopped."""
+        self._remount(hub, "umount")
+
+    def _remount(self, hub: str, *command: str) -> None:
+        """Run ``mount`` or ``umount`` on a hub's data directory, and carry its files over."""
         data = self.data(hub)
         backup = self.directory / "data" / f".{hub}"
         shutil.copytree(data, backup)
-        subprocess.run(["umount", str(data)], check=True)
+        subprocess.run([*command, str(data)], check=True)
         shutil.copytree(backup, data, dirs_exist_ok=True)
         shutil.rmtree(backup)
 

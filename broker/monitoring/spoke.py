@@ -146,21 +146,12 @@ def direct_families(counts: Mapping[str, int]) -> Iterator[Metric]:
     text = "Other spokes that this spoke can currently call over a direct connection."
     yield GaugeMetricFamily("broker_spoke_direct_connections", text, value=counts["connections"])
     text = "Calls that this spoke has made, by path: direct (to the other spoke) or hub (through the hub)."
-    asked = CounterMetricFamily("broker_spoke_calls_asked", text, labels=("path",))
-    for path, key in (("direct", "asked"), ("hub", "by_hub")):
-        asked.add_metric((path,), counts[key])
-    yield asked
+    yield labelled_counter("spoke_calls_asked", text, "path", {"direct": counts["asked"], "hub": counts["by_hub"]})
     for key, text in DIRECT_HELP.items():
         yield CounterMetricFamily(f"broker_spoke_direct_{key}", text, value=counts.get(key, 0))
-    refused = CounterMetricFamily(
-        "broker_spoke_grants_refused",
-        "Grants for direct connections that this spoke rejected, by reason.",
-        labels=("reason",),
-    )
-    for key, count in counts.items():
-        if key.startswith("refused_"):
-            refused.add_metric((key.removeprefix("refused_"),), count)
-    yield refused
+    text = "Grants for direct connections that this spoke rejected, by reason."
+    refused = {key.removeprefix("refused_"): count for key, count in counts.items() if key.startswith("refused_")}
+    yield labelled_counter("spoke_grants_refused", text, "reason", refused)
 
 
 class SpokeCounts(Protocol):

@@ -30,6 +30,7 @@ from broker.config.quantities import Duration, bounded
 from broker.config.values import HttpAddress, LogFormat, LogLevel, NodeId, UdpAddress, join_address
 from broker.errors import ConfigError
 from broker.monitoring.certificates import CertificateExpiry, check_certificate
+from broker.monitoring.extension import DIRECTIONS, labelled_counter
 from broker.monitoring.http import serve_http
 from broker.monitoring.process import process_families
 from broker.monitoring.reloads import Reloader
@@ -394,11 +395,6 @@ class RelayCollector(Collector):
         for name, text in COUNTERS.items():
             yield CounterMetricFamily(f"broker_relay_server_{name}", text, value=counters[name])
         for name in ("bytes", "packets"):
-            family = CounterMetricFamily(
-                f"broker_relay_server_{name}",
-                f"{name.title()} that the relay received (in) and sent (out).",
-                labels=("direction",),
-            )
-            for direction in ("in", "out"):
-                family.add_metric((direction,), counters[f"{name}_{direction}"])
-            yield family
+            text = f"{name.title()} that the relay received (in) and sent (out)."
+            values = {direction: counters[f"{name}_{direction}"] for direction in DIRECTIONS}
+            yield labelled_counter(f"relay_server_{name}", text, "direction", values)

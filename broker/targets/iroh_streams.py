@@ -101,7 +101,7 @@ class StreamTransport:
         self._connection, self._accepted = connection, accepted
         self._send, self._recv = stream
         self._frame_timeout, self._write_timeout, self._queue_bytes = frame_timeout, write_timeout, queue_bytes
-        self._node_id = _node_id(connection)
+        self.node_id = _node_id(connection)
         self._out = bytearray()
         self._unread = 0
         """The bytes of the current frame that remain to be read, if the iroh library has only ``read_exact``."""
@@ -114,14 +114,10 @@ class StreamTransport:
 
     def attach(self, receiver: Receiver) -> None:
         self._receiver = receiver
-        self._runner = asyncio.create_task(self._run(), name=f"iroh-event-target-{self._node_id[:8]}")
+        self._runner = asyncio.create_task(self._run(), name=f"iroh-event-target-{self.node_id[:8]}")
 
     def listen(self) -> None:
         self._listening.set()
-
-    @property
-    def node_id(self) -> str:
-        return self._node_id
 
     def send(self, payload: bytes) -> bool:
         if self._ended or self._ending is not None:

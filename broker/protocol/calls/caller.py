@@ -185,12 +185,10 @@ class _OutgoingCall:
 class OutgoingCalls:
     """The calls that one spoke has in flight, with their deadlines and stream credit."""
 
-    def __init__(self, *, max_calls: int = MAX_CALLS, grace: float = DEADLINE_GRACE):
+    def __init__(self) -> None:
         self.stray = 0
         self.last_deadline = math.inf
         """The local deadline of the most recently started call that has a timeout."""
-        self._max_calls = max_calls
-        self._grace = grace
         self._calls: dict[str, _OutgoingCall] = {}
         self._deadlines: Deadlines[_OutgoingCall] = Deadlines()
 
@@ -203,7 +201,7 @@ class OutgoingCalls:
     @property
     def full(self) -> bool:
         """Whether the limit of calls in flight is reached, so that :meth:`start` would raise."""
-        return len(self._calls) >= self._max_calls
+        return len(self._calls) >= MAX_CALLS
 
     def start(
         self,
@@ -238,8 +236,8 @@ class OutgoingCalls:
             raise ValueError(f"request id {request_id!r} must be unused and have 1 to {MAX_REQUEST_ID} characters")
         if window < 1 or (all and stream):
             raise ValueError("window must be at least 1, and a roll-call cannot be a stream")
-        if len(self._calls) >= self._max_calls:
-            raise ExecutionFailed(f"{self._max_calls} calls are in flight, which is the limit", retryable=True)
+        if len(self._calls) >= MAX_CALLS:
+            raise ExecutionFailed(f"{MAX_CALLS} calls are in flight, which is the limit", retryable=True)
         if timeout is None and not stream:
             timeout = DEFAULT_TIMEOUT
         detail: dict[str, Any] = {"requestId": request_id, "operationId": operation, "input": input}
@@ -254,7 +252,7 @@ class OutgoingCalls:
         call = _OutgoingCall(request_id, operation, window, stream or all, all, exact_deadline, timeout)
         if timeout is not None:
             milliseconds = detail["timeoutMs"] = _milliseconds(timeout)
-            grace = 0.0 if exact_deadline else STRICT_GRACE if type(timeout) is StrictTimeout else self._grace
+            grace = 0.0 if exact_deadline else STRICT_GRACE if type(timeout) is StrictTimeout else DEADLINE_GRACE
             self.last_deadline = now + milliseconds / 1000 + grace
             self._deadlines.add(self.last_deadline, call, len(self._calls))
         self._calls[request_id] = call

@@ -295,12 +295,6 @@ class ResultCache:
             self.forget(results)
         return old
 
-    def next_due(self) -> float | None:
-        expiries = [
-            one.closed_at + RETENTION_SECONDS for one in self._connections.values() if one.closed_at is not None
-        ]
-        return min(expiries, default=None)
-
     def _store(self, call: CallResults, number: float, frame: bytes) -> None:
         size = len(frame) + FRAME_OVERHEAD_BYTES
         call.frames.append((number, frame))

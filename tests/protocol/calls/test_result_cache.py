@@ -250,7 +250,6 @@ def test_cached_connections_are_limited_in_time_and_number() -> None:
     streamed(outcomes, lives[0], "3", "ab")
     assert outcomes.resume("ann", "0", "2", 1, "watch") is taken
     outcomes.on_closed(lives[0], 10.0)
-    assert outcomes.next_due() == 10.0 + RETENTION_SECONDS
     assert outcomes.tick(10.0 + RETENTION_SECONDS - 0.1) == []
     assert outcomes.tick(10.0 + RETENTION_SECONDS) == [lives[0]]
     assert rest(outcomes, "1", 0, connection="0") is ResumeStatus.UNKNOWN
