@@ -15,8 +15,7 @@ from prometheus_client.core import Metric as Family
 
 from broker.monitoring.alerts.expression import Expression, Labels, Metric, Reading, Vector
 from broker.monitoring.alerts.rule import Console, Rule, Severity
-from broker.monitoring.alerts.table import RULES
-from broker.monitoring.alerts.traffic import FAILED_CALLS
+from broker.monitoring.alerts.table import FAILED_CALLS, RULES
 from broker.monitoring.exposition import read_series
 
 __all__ = ["READING_INTERVAL", "Health"]
