@@ -10,7 +10,7 @@ from broker import _gossip_ext as ext
 from broker import keys
 from broker.config import load_config
 from broker.discovery.ticket_file import read_ticket
-from broker.relay_server import RelayConfig, _AllowList
+from broker.relay.server import RelayConfig, _AllowList
 
 SECRET = b"k" * 32
 

@@ -23,7 +23,7 @@ from playwright.async_api import Error
 from broker import _gossip_ext as ext
 from broker.protocol.access.login import secret_of
 from broker.protocol.ticket import Ticket
-from broker.relay_server import RelayConfig, RelayServer
+from broker.relay import RelayConfig, RelayServer
 from scripts.chromium import chromium
 from tests.browser.pages import run, wait_for_value
 from tests.docs.blocks import parse

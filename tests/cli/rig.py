@@ -6,7 +6,7 @@ from broker import Hub, Spoke
 from broker.cli import hub as hub_command
 from broker.cli import relay as relay_command
 from broker.cli.output import LineWriter
-from broker.relay_server import RelayServer
+from broker.relay import RelayServer
 
 
 def offered_descriptions(spoke: Spoke) -> list[str]:

@@ -22,7 +22,7 @@ from broker.cli.logs import LogFormat, start_logging
 from broker.cli.ndjson import ProgressBar, json_lines
 from broker.cli.output import LineWriter, dumps, error_lines, note, print_stderr, read_chunks, table
 from broker.errors import UsageError
-from broker.relay_server import RelayConfig, RelayServer
+from broker.relay import RelayConfig, RelayServer
 from tests.cli.rig import announce_hub, announce_relay
 
 QUIET = ProgressBar(None)

@@ -25,7 +25,7 @@ from broker.cli.spoke_http import spoke_http
 from broker.config import ENVIRONMENT_PREFIX, HubConfig, describe_keys, load
 from broker.errors import ConfigError
 from broker.lab.observer import Progress, VerdictCollector
-from broker.relay_server import RELAY_PREFIX, RelayConfig, RelayServer
+from broker.relay import RELAY_PREFIX, RelayConfig, RelayServer
 from tests.rig import TIMEOUT, a_hub, serving, take
 
 HERE = Path(__file__).parent

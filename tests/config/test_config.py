@@ -24,7 +24,7 @@ from broker.config import (
 )
 from broker.errors import ConfigError
 from broker.protocol.access.policy import MAX_ENTRIES
-from broker.relay_server import RelayConfig
+from broker.relay import RelayConfig
 
 NODE_ID = ext.node_id(b"k" * 32)
 

@@ -9,7 +9,7 @@ import pytest
 from broker.cli.app import main
 from broker.config import HubConfig, RetentionConfig, StoreConfig, describe_keys, load, load_config
 from broker.errors import ConfigError
-from broker.relay_server import RelayConfig
+from broker.relay import RelayConfig
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from broker.config.values import split_address
 from broker.lab.authority import Authority
 from broker.monitoring.certificates import CertificateExpiry, earliest_expiry
-from broker.relay_server import RelayConfig, RelayServer
+from broker.relay import RelayConfig, RelayServer
 from tests.rig import a_hub, until
 
 DAY = 86_400
@@ -44,7 +44,7 @@ async def days_left(url):
 @pytest.mark.parametrize("server", [hub, relay])
 async def test_the_metric_and_the_log_follow_the_certificate_in_use(server, tmp_path, caplog, monkeypatch):
     monkeypatch.setattr("broker.monitoring.certificates.CERTIFICATE_POLL_INTERVAL", 0.01)
-    monkeypatch.setattr("broker.relay_server.FILE_POLL_INTERVAL", 0.01)
+    monkeypatch.setattr("broker.relay.server.FILE_POLL_INTERVAL", 0.01)
     authority = Authority(tmp_path)
 
     def issue(name, days):

@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from urllib.request import urlopen
 
 import pytest
-from broker.relay_server import RelayConfig, RelayServer
 from prometheus_client import CollectorRegistry, Gauge, generate_latest, start_http_server
 from prometheus_client.core import CounterMetricFamily
 from prometheus_client.openmetrics import exposition, parser
@@ -18,6 +17,7 @@ from prometheus_client.openmetrics import exposition, parser
 from broker import Spoke, connect
 from broker.monitoring.process import LAG_INTERVAL
 from broker.monitoring.spoke import Totals
+from broker.relay import RelayConfig, RelayServer
 from tests.cli.processes import environment
 from tests.rig import FAST, TIMEOUT, a_hub, serving, spokes, take, until
 from tests.spoke.gossip.rig import publish, reading, swarm_of

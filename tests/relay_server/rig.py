@@ -14,7 +14,7 @@ from broker.config import split_address
 from broker.hub.relay_watch import RelayWatch
 from broker.lab.authority import Authority, Issued
 from broker.protocol.ticket import Ticket
-from broker.relay_server import RelayConfig, RelayServer
+from broker.relay import RelayConfig, RelayServer
 from broker.spoke.options import SpokeOptions
 from tests.rig import FAST, a_hub
 

@@ -21,7 +21,7 @@ from broker.errors import ConnectError
 from broker.keys import admin_key_path, load, load_or_create
 from broker.protocol.access.invites import invite_hash, relay_grounds
 from broker.protocol.ticket import Ticket
-from broker.relay_server import RelayConfig, RelayServer
+from broker.relay import RelayConfig, RelayServer
 from tests.cli.processes import Running
 from tests.hub.access.rig import admin_of, closed_hub, identity
 from tests.relay_server.rig import RelayRig, pausable_proxy, relay_only_ticket

@@ -22,7 +22,7 @@ from broker.config import relay_url, split_address
 from broker.errors import ConfigError, ConnectError, KeyFileError
 from broker.protocol.relay_ticket import without_pin
 from broker.protocol.ticket import Ticket
-from broker.relay_server import RelayConfig, RelayServer
+from broker.relay import RelayConfig, RelayServer
 from broker.runtime.x509 import Party, certificate_pem, private_key_pem
 from tests.cli.processes import Running
 from tests.relay_server.rig import RelayRig, relay_only_ticket

@@ -14,7 +14,7 @@ import pytest
 
 from broker import _gossip_ext as ext
 from broker.errors import Closed
-from broker.relay_server import RelayServer
+from broker.relay import RelayServer
 from tests.ext.pair import Node, connect, hub, node, wait_until
 from tests.ext.swarms import ID, TOPIC
 from tests.relay_server.rig import RelayRig

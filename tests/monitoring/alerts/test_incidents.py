@@ -20,7 +20,7 @@ from broker.lab.deployment import Deployment
 from broker.lab.wan import PUBLISHER, Firewall, spoke_hosts
 from broker.monitoring.alerts.table import RULES
 from broker.monitoring.exposition import encode
-from broker.relay_server import RelayConfig, RelayServer
+from broker.relay import RelayConfig, RelayServer
 from tests.cli.processes import Running, broker
 from tests.hub.cluster.test_cluster import cluster_invite
 from tests.monitoring.alerts import replay
