@@ -4,9 +4,8 @@ handler             checks access to consumer groups, and offers the hub's opera
 coordinator_proxy   forwards members' messages to the hub that coordinates the groups
 manager             connects all groups to their members and to the store
 index               finds the consumer groups of a topic
-administration      an operator's changes to consumer groups
+administration      an operator's changes to consumer groups and their dead letters
 presence            tracks which spokes are online, and publishes wills
-presence_store      stores the presence records
 restarts            tells a restarted program from another device
 publisher           publishes the hub's own events
 """

@@ -17,7 +17,6 @@ from typing import Any, Final, Protocol
 from broker.config import HubConfig
 from broker.errors import TopicError
 from broker.hub.component import Component, Scheduler, earliest
-from broker.hub.groups.listing import describe_group
 from broker.hub.groups.log import GroupLog, Starts, bounds_of
 from broker.hub.groups.publisher import HubPublisher
 from broker.hub.history.losses import Losses
@@ -68,6 +67,7 @@ NOT_DURABLE: Final = (
 )
 MAX_MEMBERS: Final = 1_000
 """The most members of one consumer group, including those expected back, and the most members on one connection."""
+MAX_LISTED_MEMBERS: Final = 20
 SEND_RETRY_DELAY: Final = 0.02
 """Seconds after which the hub tries again to send to a consumer group member whose connection was congested."""
 
@@ -676,13 +676,47 @@ class GroupManager(Component, StoreListener):
     # Listings.
 
     def rows(self) -> dict[str, dict[str, Any]]:
-        """Return each consumer group's row of the ``hub.names`` listing, by group name."""
+        """Return each consumer group's row of the ``hub.names`` listing, from which its metrics are also taken."""
         return {name: self._row(active) for name, active in self._groups.items()}
 
     def _row(self, active: _ActiveGroup) -> dict[str, Any]:
         members = [member.connection.label for member in active.members.values() if _is_active(member)]
-        unknown, now = self._losses.is_unknown(active.group), self._clock.monotonic()
-        return describe_group(active.group, members, self.store, self.log, unknown=unknown, monotonic=now)
+        group, progress, topics, now = active.group, active.group.progress, self.store.topics, self.store.now()
+        ages = {
+            topic: max(now - at, 0.0) for topic, at in group.dispatcher.oldest_unsettled().items() if topic in topics
+        }
+        shares = [age / max_age for topic, age in ages.items() if (max_age := topics[topic].policy.age)]
+        out = sum(len(state.in_flight) for state in group.dispatcher.members.values())
+        return {
+            "name": group.name,
+            "patterns": group.patterns,
+            "inOrder": group.dispatcher.in_order,
+            "policy": group.dispatcher.policy.to_json(),
+            "members": members[:MAX_LISTED_MEMBERS],
+            "connected": len(members),
+            "waiting": max(progress.waiting - out, 0),
+            "out": out,
+            "failed": progress.failed,
+            "dead": group.dead_count,
+            "unhandled": self._count_unhandled_dead_letters(group),
+            "lost": progress.lost,
+            "losses": [loss._asdict() for loss in progress.losses],
+            "unknown": self._losses.is_unknown(group),
+            "oldest": round(max(ages.values(), default=0.0), 3),
+            "due": round(group.dispatcher.longest_due(self._clock.monotonic(), now), 3),
+            "aged": round(max(shares, default=0.0), 3),
+        }
+
+    def _count_unhandled_dead_letters(self, group: ConsumerGroup) -> int:
+        """Count a group's stored dead letters that neither it, after a redelivery, nor another group has settled."""
+        if (letters := self.store.topics.get(group.dead_letter_topic)) is None:
+            return 0
+        unsettled = (
+            track.settled.count_missing(letters.first, letters.stored)
+            + sum(end - begin for begin, end in track.parked.spans())
+            for _, track in self.log.tracks_of(letters.name)
+        )
+        return min(unsettled, default=max(letters.stored - letters.first, 0))
 
 
 def _commit_at(loss: float) -> int:

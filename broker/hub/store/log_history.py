@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from broker.hub.store.stored_topic import StoredTopic
 from broker.protocol.log.token import Token
 
-__all__ = ["ACCEPTED_LOSS", "TOMBSTONE_RECORDS", "LogHistory", "LogStart", "Tombstone"]
-
-LogHistory: TypeAlias = Any
-"""A `broker.hub.history.losses.Losses`, which this package must not import."""
+__all__ = ["ACCEPTED_LOSS", "TOMBSTONE_RECORDS", "LogStart", "Tombstone"]
 
 ACCEPTED_LOSS: Final = "loss", "accepted"
 """The (kind, key) of the stored record with the time up to which an operator has accepted the store's losses."""

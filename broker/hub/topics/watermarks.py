@@ -17,7 +17,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from broker.hub.cluster_state import Cluster
-from broker.hub.history.losses import EVICTED_RECORDS, Losses
+from broker.hub.history.losses import Losses
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.compact_positions import Continuations
@@ -32,7 +32,7 @@ from broker.protocol.topics.positions import COMPACT_KEY, WATERMARKS_KEY, RingSi
 from broker.protocol.topics.retention import all_durable
 from broker.runtime.clock import Clock
 
-__all__ = ["EVICTED_RECORDS", "SharedWatermarks", "Watermarks"]
+__all__ = ["SharedWatermarks", "Watermarks"]
 
 WATERMARK_INTERVAL: Final = 1.0
 """Seconds between the resume positions (watermarks) that the hub sends to subscribers. Up to this much of a stream is
