@@ -22,7 +22,7 @@ class Reads(Generic[T]):
     """One component's part of a connection's queue of reads. `ReadQueues.open` describes the arguments."""
 
     def __init__(self, is_blocked: Callable[[], bool], start: Callable[[T], bool], wake: Callable[[], None]) -> None:
-        self._is_blocked, self._start = is_blocked, start
+        self.is_blocked, self.start = is_blocked, start
         self.wake = wake
         """Has the queue looked at again. Call it when the reads may no longer be blocked, except after a drain."""
         self.waiting: dict[T, None] = {}
@@ -32,18 +32,13 @@ class Reads(Generic[T]):
     def add(self, read: T) -> None:
         """Queue a read, unless it is waiting already."""
         self.waiting[read] = None
-        self.wake()
+        if self.running is None:
+            self.wake()
 
     def finish(self) -> None:
         """End the turn of the running read."""
         self.running = None
         self.wake()
-
-    def _start_next(self) -> None:
-        del self.waiting[read := next(iter(self.waiting))]
-        self.running = read
-        if not self._start(read):
-            self.running = None
 
 
 class ReadQueues(Component):
@@ -78,19 +73,20 @@ class ReadQueues(Component):
     def flush(self, now: float) -> None:
         while self._ready:
             del self._ready[peer := next(iter(self._ready))]
-            queue = self._queues.get(peer, [])
-            while reads := _next_turn(queue):
-                queue.remove(reads)
-                queue.append(reads)
-                reads._start_next()
+            _start_next(self._queues.get(peer, []))
 
 
-def _next_turn(queue: list[Reads[Any]]) -> Reads[Any] | None:
-    """Return the part of a connection's queue that may start a read now, if any."""
-    found = None
+def _start_next(queue: list[Reads[Any]]) -> None:
+    """Start a connection's next read, unless one is running. Its component then goes to the end of the queue."""
     for reads in queue:
         if reads.running is not None:
-            return None
-        if found is None and reads.waiting and not reads._is_blocked():
-            found = reads
-    return found
+            return
+    for reads in queue:
+        while reads.waiting and not reads.is_blocked():
+            reads.running = read = next(iter(reads.waiting))
+            del reads.waiting[read]
+            if reads.start(read):
+                queue.remove(reads)
+                queue.append(reads)
+                return
+            reads.finish()

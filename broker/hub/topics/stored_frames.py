@@ -31,8 +31,11 @@ class StoredFrames:
 
     def __init__(self, store: TopicStore, lagging: LaggingSubscribers, peer: int, members: Members) -> None:
         self._lagging, self._peer, self._members = lagging, peer, members
-        unread = {topic: cursor.index for topic, (_, cursor) in members.items()}
-        skips = {topic for topic, (_, cursor) in members.items() if cursor.skip}
+        unread, skips = dict[StoredTopic, int](), set[StoredTopic]()
+        for topic, (_, cursor) in members.items():
+            unread[topic] = cursor.index
+            if cursor.skip:
+                skips.add(topic)
         self.cursor = LogCursor(unread, store.now(), store.max_frame_bytes, skips, self._first_wanted)
 
     def _first_wanted(self, topic: StoredTopic, run: StoredRun) -> int:
