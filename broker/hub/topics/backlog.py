@@ -15,7 +15,7 @@ from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
 from broker.hub.history.reads import ReadQueues, Reads
-from broker.hub.store import LogPage, StoredRun
+from broker.hub.store import LogPage, StoredRun, StoreReader
 from broker.hub.store.stored_topic import MAX_RUN_BYTES, StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.lagging import LaggingSubscribers
@@ -45,6 +45,16 @@ class _Gap(NamedTuple):
     state: TopicState
     sequence: RingSequence
     last: int
+
+
+class _Unread(NamedTuple):
+    """The topic indexes from a subscriber's cursor to the ring, and whether only the last stored event is unread."""
+
+    topic: StoredTopic
+    cursor: Cursor
+    start: int
+    end: int
+    is_last: bool
 
 
 _Read = Replay | TopicState | _Gap
@@ -351,73 +361,58 @@ class Backlog(LaggingSubscribers):
         exists = self._registry.by_name.get(state.topic) is state
         return state.stored if exists and peer not in state.paused else None
 
-    def _unread_in_store(
-        self, connection: _Connection, state: TopicState, peer: int
-    ) -> tuple[StoredTopic, Cursor] | None:
-        """Return a stored topic with the subscriber's cursor, if its next events must be read by themselves now."""
+    def _unread_in_store(self, connection: _Connection, state: TopicState, peer: int) -> _Unread | None:
+        """Return a subscriber's unread events in a stored topic, if they must be read by themselves now."""
         topic, cursor = self._readable_topic(state, peer), state.ring.store_cursor(peer)
-        return (
-            (topic, cursor) if topic and cursor and not (state.lagging[peer] or state in connection.by_topic) else None
-        )
+        if not (topic and cursor) or state.lagging[peer] or state in connection.by_topic:
+            return None
+        is_last = topic.first <= cursor.index == topic.stored - 1
+        return _Unread(topic, cursor, cursor.index, state.ring.first_index, is_last)
 
     def _read_topic(self, connection: _Connection, peer: int, state: TopicState) -> bool:
         """Read and send the stored events at a subscriber's cursor in one topic. If only the last is unread, do so for
         the other waiting topics in that state too."""
         if not (unread := self._unread_in_store(connection, state, peer)):
             return False
-        topic, cursor = unread
-        wanted = {state: (cursor, cursor.index, state.ring.first_index)}
+        wanted = {state: unread}
+        for other in list(islice(connection.reads.waiting, MAX_LAST_VALUES - 1)) if unread.is_last else ():
+            if (
+                isinstance(other, TopicState)
+                and (one := self._unread_in_store(connection, other, peer))
+                and one.is_last
+            ):
+                del connection.reads.waiting[other]
+                wanted[other] = one
+        indexes = {one.topic.name: max(one.start, one.topic.first) for one in wanted.values()}
 
-        def found(runs: dict[str, list[StoredRun]]) -> None:
-            for state, (cursor, index, end) in wanted.items():
-                unread = self._unread_in_store(connection, state, peer)
-                if unread and unread[1] is cursor and cursor.index == index and state.topic in runs:
-                    batch = self._batch(state, peer, unread[0], runs[state.topic], end)
+        def read(store: StoreReader) -> dict[str, list[StoredRun]]:
+            if unread.is_last:  # as many as fit in one batch
+                return {name: [row] if row else [] for name, row in store.rows_at(indexes, MAX_RUN_BYTES).items()}
+            return {name: store.read(name, index, MAX_RUN_BYTES) for name, index in indexes.items()}
+
+        def found(rows: dict[str, list[StoredRun]]) -> None:
+            for state, asked in wanted.items():
+                now = self._unread_in_store(connection, state, peer)
+                if now and now.cursor is asked.cursor and now.start == asked.start and state.topic in rows:
+                    batch = self._batch(state, peer, asked, rows[state.topic])
                     if batch.frames:
                         state.lagging[peer], connection.last_read = batch, state
                 if self._readable_topic(state, peer):
                     self.feed(state, peer)
 
-        done = self._end_read(connection, peer, found)
-        if not topic.first <= cursor.index == topic.stored - 1:
-            self._store.read(topic.name, cursor.index, lambda runs: done({topic.name: runs}))
-            return True
-        for other in list(islice(connection.reads.waiting, MAX_LAST_VALUES - 1)):
-            if isinstance(other, TopicState) and (unread := self._unread_in_store(connection, other, peer)):
-                stored, at = unread
-                if stored.first <= at.index == stored.stored - 1:
-                    del connection.reads.waiting[other]
-                    wanted[other] = at, at.index, other.ring.first_index
-        self._read_last({state.topic: index for state, (_, index, _) in wanted.items()}, done)
+        self._store.query(read, self._end_read(connection, peer, found))
         return True
 
-    def _read_last(self, indexes: dict[str, int], then: Callable[[dict[str, list[StoredRun]]], None]) -> None:
-        """Read one event of each topic, as far as they fit in one batch, in the form that `TopicStore.read` gives."""
-
-        def found(rows: dict[str, StoredRun | None]) -> None:
-            runs: dict[str, list[StoredRun]] = {}
-            for name, run in rows.items():
-                index, runs[name] = indexes[name], []
-                if (topic := self._store.topics.get(name)) is None or index < topic.first:
-                    continue
-                if run and run.start <= index:
-                    runs[name] = self._store.report_damaged([run.from_index(index)])
-                else:
-                    self._store.report_missing(name, 1)
-            then(runs)
-
-        self._store.query(lambda store: store.rows_at(indexes, MAX_RUN_BYTES), found)
-
-    def _batch(self, state: TopicState, peer: int, topic: StoredTopic, runs: list[StoredRun], end: int) -> ReadBatch:
-        """Build a subscriber's next batch from the rows that were read at its cursor, and move the cursor past them.
-        Without rows, everything before the topic index ``end`` is gone."""
-        builder = StoredFrames(self._store, self, peer, {topic: (state, state.ring.cursor(peer))})
-        if runs:
-            builder.cursor.take(LogPage(runs, -1), {topic.name: topic})
+    def _batch(self, state: TopicState, peer: int, unread: _Unread, rows: list[StoredRun]) -> ReadBatch:
+        """Build a subscriber's next batch from the rows that were read at its cursor, and move the cursor past them."""
+        topic, builder = unread.topic, StoredFrames(self._store, self, peer, {unread.topic: (state, unread.cursor)})
+        if committed := [row for row in rows if row.end <= topic.stored]:
+            runs = [row.from_index(topic.first) for row in committed if row.end > topic.first]
+            builder.cursor.take(LogPage(self._store.report_damaged(runs), -1), {topic.name: topic})
         else:
-            builder.cursor.pass_to(topic, max(end, topic.first), -1)
+            builder.cursor.pass_to(topic, max(unread.end, topic.first), -1)
         frames, events = builder.finish()
-        state.ring.move_cursor(peer, builder.cursor.unread[topic])
+        state.ring.move_cursor(peer, unread.cursor.index)
         return ReadBatch(frames, events.get(state, 0))
 
     def _read_gap(self, connection: _Connection, peer: int, gap: _Gap) -> bool:

@@ -17,7 +17,6 @@ from itertools import chain
 from operator import itemgetter
 from typing import Final
 
-from broker.hub.history.cursor import MISSING
 from broker.hub.history.seek import SeekTarget, seek
 from broker.hub.store import BLOCK_BYTES, BLOCK_OFFSETS, LogPage, PlainPage
 from broker.hub.store.topic_store import TopicStore
@@ -197,9 +196,6 @@ class Replay:
         for state, _ in self._reading.values():
             if offsets[state] < end:
                 offsets[state] = end
-        for loss in builder.cursor.losses:
-            if loss.reason == MISSING:
-                self._store.report_missing(loss.topic.name, loss.end - loss.start)
         frames, events = builder.finish()
         self._lagging.send_replies()
         self._lagging.send_in_order(self.peer, frames + plain, events)

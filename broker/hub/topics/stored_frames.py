@@ -30,7 +30,7 @@ class StoredFrames:
     """Builds one subscriber's frames from one store read. Pass the result to ``cursor``, and then call `finish`."""
 
     def __init__(self, store: TopicStore, lagging: LaggingSubscribers, peer: int, members: Members) -> None:
-        self._lagging, self._peer, self._members = lagging, peer, members
+        self._store, self._lagging, self._peer, self._members = store, lagging, peer, members
         unread, skips = dict[StoredTopic, int](), set[StoredTopic]()
         for topic, (_, cursor) in members.items():
             unread[topic] = cursor.index
@@ -74,6 +74,7 @@ class StoredFrames:
         if sequences.newest_evicted_index >= loss.start and peer in lagging.last_watermarks:
             frames.append(encode("topic.begin", {"gap": "forgot", "topics": [topic.name]}))
         if loss.reason == MISSING:
+            self._store.report_missing(topic.name, loss.end - loss.start)
             return frames + lagging.heads_for(state, peer)  # the subscriber will request the gaps
         removed: list[Span] = []
         for one in sequences.all():
