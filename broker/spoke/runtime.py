@@ -54,7 +54,7 @@ from broker.spoke.link.network import Network
 from broker.spoke.link.resumption import ResumptionWatch
 from broker.spoke.link.silence import SilenceWatch
 from broker.spoke.link.stall import StallWatch
-from broker.spoke.log.manager import LogSubscriptions
+from broker.spoke.log.subscription import LogSubscriptions
 from broker.spoke.moving import HubMover
 from broker.spoke.options import SpokeOptions
 from broker.spoke.reports.reporter import Reporter
@@ -375,14 +375,10 @@ class SpokeRuntime:
         return fit_registration(detail, link.max_frame_bytes - INVITE_BYTES)
 
     def admit(self, node_id: str, registration: Mapping[str, Any] | None) -> Acceptor | None:
-        return next(
-            (
-                acceptor
-                for component in self.components
-                if (acceptor := component.admit(node_id, registration)) is not None
-            ),
-            None,
-        )
+        for component in self.components:
+            if (acceptor := component.admit(node_id, registration)) is not None:
+                return acceptor
+        return None
 
     def on_batch(self, size: int) -> None:
         self.batches.add(size)

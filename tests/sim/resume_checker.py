@@ -55,7 +55,7 @@ class ResumeChecker:
                 _claims_all_losses(record, key)
                 and not record.settled(key, seq)
                 and self._verdicts.is_due(record, history, at)
-                and not any(one.sub.why for one in earlier)
+                and not any(one.sub.handshake.unknown_reason for one in earlier)
             ):
                 raise Failure(f"{what} was removed, and is missing from {record.sub.verdict}")
 
@@ -65,11 +65,11 @@ class ResumeChecker:
 
 def _claims_all_losses(record: SubscriptionRecord, key: Key) -> bool:
     """Return whether a subscription's verdicts claim to list every lost event of a sequence."""
-    if record.sub.why == UNKNOWN_HISTORY_REASONS["trimmed"]:
+    if record.sub.handshake.unknown_reason == UNKNOWN_HISTORY_REASONS["trimmed"]:
         verdict = record.sequences.verdict(*key)
         is_admitted = record.sub.verdict.endswith(("unknown", "perhaps more)"))
         return verdict is not None and not (verdict.unsure and is_admitted)
-    return not record.sub.why
+    return not record.sub.handshake.unknown_reason
 
 
 def _has_watermark(record: SubscriptionRecord) -> bool:

@@ -98,7 +98,7 @@ class VerdictChecker:
         if not record.covers(key[0]) or record.reply is None or at in history.unstored:
             return False
         if record.before is not None:
-            clean = bool(record.before.sub.why) and at < self._resumed_from(record, history)
+            clean = bool(record.before.sub.handshake.unknown_reason) and at < self._resumed_from(record, history)
             return not clean and not record.before.settled(key, seq) and self.is_due(record.before, history, at)
         if record.since == "start":
             return True
@@ -126,7 +126,7 @@ class VerdictChecker:
     def is_history(self, record: SubscriptionRecord, key: Key, seq: int) -> bool:
         """Return whether the hub fanned out an event before it confirmed a subscription that asked only for
         new events."""
-        if record.since is not None or record.first_reply is None or record.sub.why:
+        if record.since is not None or record.first_reply is None or record.sub.handshake.unknown_reason:
             return False
         history = self.histories[record.first_reply.incarnation]
         index = -1 if (key, seq) in history.accepted_twice else history.index.get((key, seq), -1)

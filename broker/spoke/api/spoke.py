@@ -525,17 +525,6 @@ class Spoke:
         input: Any = None,
         *,
         timeout: float = DEFAULT_TIMEOUT,
-        headers: Mapping[str, str] | None = None,
-        to: str | None = None,
-    ) -> Any: ...
-
-    @overload
-    async def call(
-        self,
-        operation: str,
-        input: Any = None,
-        *,
-        timeout: float = DEFAULT_TIMEOUT,
         result: type[T],
         headers: Mapping[str, str] | None = None,
         to: str | None = None,
@@ -548,7 +537,7 @@ class Spoke:
         input: Any = None,
         *,
         timeout: float = DEFAULT_TIMEOUT,
-        result: object,
+        result: object = None,
         headers: Mapping[str, str] | None = None,
         to: str | None = None,
     ) -> Any: ...
@@ -995,7 +984,8 @@ class Spoke:
                     f"max_block; got policy={policy!r}, max_block={max_block!r}"
                 )
             read = partial(ForeignLogSubscription, self._owner) if self._owner.is_foreign() else LogSubscription
-            return read(patterns, since=since, owner=self._runtime.log, max_bytes=self.options.subscription_bytes)
+            events = read(patterns, since=since, owner=self._runtime.log, max_bytes=self.options.subscription_bytes)
+            return cast(Subscription, events)
         if carrier == "gossip" and (wild := [one for one in patterns if "*" in one or ">" in one]):
             raise ValueError(f"carrier 'gossip' takes the names of topics, not the pattern {wild[0]!r}")
         for pattern in patterns if carrier == "stream" else ():
@@ -1321,7 +1311,7 @@ class Spoke:
         start = partial(self._start_when_written, self._ticket_to_dial(ticket))
         await self._service(drain_timeout, http).run(start, insist)
 
-    def _service(self, drain_timeout: float, http: str | None) -> Service:
+    def _service(self, drain_timeout: Any, http: str | None) -> Service:
         if not (isinstance(drain_timeout, int | float) and drain_timeout >= 0):
             raise ValueError(f"drain_timeout must be a number of seconds, at least 0; got {drain_timeout!r:.80}")
         server = None

@@ -1,4 +1,4 @@
-"""What `Spoke.send_file` and `Spoke.receive_file` return."""
+"""`SentFile` and `ReceivedFile`: the results of `Spoke.send_file` and `Spoke.receive_file`."""
 
 from __future__ import annotations
 

@@ -31,6 +31,7 @@ from broker.spoke.handlers.executor_work import ExecutorWork
 from broker.spoke.handlers.pipeline import Next, Pipeline
 from broker.spoke.handlers.stopping import TeardownWatch, has_timed_out, stop, time_out, was_stopped
 from broker.spoke.handlers.threads import is_handler_thread
+from broker.spoke.listed import Listed
 
 __all__ = ["GroupSubscription", "NamedSubscription"]
 
@@ -175,10 +176,18 @@ class _LoopIterator:
         return self._subscription._advance(self, self._source)
 
 
-class GroupSubscription:
+class GroupSubscription(metaclass=Listed):
     """One member of a consumer group, as returned by ``spoke.subscribe(..., group=...)``.
 
-    Enter it with ``async with``, and then read it with ``async for`` or :meth:`handle`.
+    Enter it with ``async with``, and then iterate over it::
+
+        async with spoke.subscribe("jobs.*", group="workers") as events:
+            async for event in events:
+                print(event.topic, event.detail)
+
+    * To process several events at a time: :meth:`handle`.
+    * To learn whether the group has missed events: :meth:`settle`, :attr:`verdict` and :attr:`why`.
+    * To stop gracefully: :meth:`drain`.
 
     The next turn of a loop acknowledges the previous event, and so does the next call of ``anext(events)``. An event at
     which a loop ends is acknowledged only by :meth:`Event.ack`. Without that it is delivered again, and counts a failed
@@ -189,6 +198,8 @@ class GroupSubscription:
         patterns: The group's topic patterns.
         id: This member's random id.
     """
+
+    _for_programs = ("handle", "settle", "verdict", "why", "drain", "group")
 
     def __init__(self, join: GroupJoin, owner: GroupOwner, clock: Clock) -> None:
         self.id, self.name, self.patterns = join.member, join.name, tuple(join.topics)
@@ -322,6 +333,22 @@ class GroupSubscription:
             raise
         await self._dispatch(handler.run)
 
+    async def drain(self, timeout: float) -> int:
+        """Stop accepting the consumer group's events, and wait for those that are being processed.
+
+        Args:
+            timeout: Seconds to wait.
+        Returns:
+            The number of events that are still unfinished.
+        """
+        self.member.drain()
+        self.moved()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                while self._count_unfinished() and not self._last_verdict:
+                    await self._change.wait()
+        return self._count_unfinished()
+
     # For the spoke.
 
     async def serve(self, function: Callable[..., object]) -> None:
@@ -356,22 +383,6 @@ class GroupSubscription:
                 f"consumer group {self.name}: no confirmation for {timeout} s: the hub is disconnected, its store "
                 "fails, or it cannot reach the hub that coordinates consumer groups (see its log)"
             ) from None
-
-    async def drain(self, timeout: float) -> int:
-        """Stop accepting the consumer group's events, and wait for those that are being processed.
-
-        Args:
-            timeout: Seconds to wait.
-        Returns:
-            The number of events that are still unfinished.
-        """
-        self.member.drain()
-        self.moved()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
-                while self._count_unfinished() and not self._last_verdict:
-                    await self._change.wait()
-        return self._count_unfinished()
 
     def spare(self, task: asyncio.Task[object] | None) -> None:
         """Exempt a handler's task from being cancelled when this member leaves its consumer group, so that a handler

@@ -10,15 +10,15 @@ from typing import Any, Self, TypeVar
 from broker.events import Event
 from broker.protocol.topics.sequence import Summary, Verdict
 from broker.runtime.owner_loop import OwnerLoop
-from broker.spoke.topics.readable import ONE_READER
+from broker.spoke.topics.readable import ONE_READER, Readable
 from broker.spoke.topics.subscription import Subscription
 
-__all__ = ["ForeignSubscription"]
+__all__ = ["Foreign", "ForeignSubscription"]
 
 T = TypeVar("T")
 
 
-class ForeignSubscription(Subscription):
+class Foreign(Readable):
     """A subscription for a reader on another event loop, which runs every access on the spoke's loop.
 
     This is a subclass so that readers on the spoke's own loop pay nothing for it. A read has two steps: a wait that can
@@ -32,15 +32,19 @@ class ForeignSubscription(Subscription):
 
     @property
     def verdicts(self) -> list[Verdict]:
-        return self._owner_loop.call(lambda: super(ForeignSubscription, self).verdicts)
+        return self._owner_loop.call(lambda: super(Foreign, self).verdicts)
 
     @property
     def summary(self) -> Summary:
-        return self._owner_loop.call(lambda: super(ForeignSubscription, self).summary)
+        return self._owner_loop.call(lambda: super(Foreign, self).summary)
 
     @property
     def verdict(self) -> str:
-        return self._owner_loop.call(lambda: super(ForeignSubscription, self).verdict)
+        return self._owner_loop.call(lambda: super(Foreign, self).verdict)
+
+    @property
+    def why(self) -> str:
+        return self._owner_loop.call(lambda: super(Foreign, self).why)
 
     def positions(self) -> dict[str, dict[str, tuple[str, int]]]:
         return self._owner_loop.call(super().positions)
@@ -93,3 +97,7 @@ class ForeignSubscription(Subscription):
 
         result: T = self._owner_loop.call(step)
         return result
+
+
+class ForeignSubscription(Foreign, Subscription):
+    """A subscription to topics for a reader on another event loop."""

@@ -1,18 +1,113 @@
-"""`Listener`: runs one ``@spoke.on`` handler that has no consumer group, on the events of its own subscription."""
+"""`Listener`: runs one ``@spoke.on`` handler that has no consumer group, on the events of its own subscription.
+
+A listener that stops first receives its *backlog*: the events that were published before, and have not reached its
+queue yet. Only the hub knows them, so it is asked as in `Subscription.settle`. Its answer fixes the end of the backlog,
+so that a busy publisher cannot prolong the wait.
+"""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from typing import Final
 
 from broker.errors import BrokerError, Closed
+from broker.events import Event
+from broker.protocol.log.progress import LogProgress
+from broker.protocol.reports.positions import SequenceKey
 from broker.protocol.topics.handshake import Phase
 from broker.spoke.handlers.context import SerialRunner
 from broker.spoke.handlers.declared import Declared
 from broker.spoke.handlers.pipeline import Pipeline
-from broker.spoke.topics.log_backlog import request_backlog
 from broker.spoke.topics.subscription import Subscription
 
 __all__ = ["Listener"]
+
+
+POLL_INTERVAL: Final = 0.005
+"""Seconds between checks whether the hub has answered, and whether the backlog has arrived."""
+
+
+class _Backlog:
+    """The backlog of one subscription. Creating it asks the hub which events exist."""
+
+    def __init__(self, events: Subscription) -> None:
+        self._events, handshake = events, events.handshake
+        self._requests: set[str] = set()
+        self._was_asked = events._owner.connected and not events._ended
+        if self._was_asked and handshake.phase is not Phase.ASSUMED:
+            earlier = set(handshake.open_requests)  # the reply to a resume comes only when the hub has sent everything
+            events._owner.resubscribe(events)
+            self._requests = handshake.open_requests - earlier
+        self._ends: dict[SequenceKey, int] | None = None
+        """The last sequence number of each publisher of which events were missing when the hub answered."""
+
+    @property
+    def is_known(self) -> bool:
+        """Whether `count` covers all events, because the hub has answered or never had the subscription."""
+        phase = self._events.handshake.phase
+        if phase is Phase.ASSUMED:  # this hub gives no answer, but has been sending unless it was asked to pause
+            return self._was_asked and not self._events.paused
+        return phase is Phase.UNCONFIRMED or self._ends is not None
+
+    def count(self) -> int:
+        """Count the events of the backlog that are missing, or wait behind a missing one."""
+        ends = self._find_ends() if self._ends is None else self._ends
+        verdicts = ((self._events.verdict_of(key), end) for key, end in ends.items())
+        return sum(max(end - one.missing[0][0] + 1, 0) for one, end in verdicts if one is not None and one.missing)
+
+    async def wait(self, deadline: float, *, is_read: bool) -> None:
+        """Wait for the hub's answer and, if the subscription ``is_read`` meanwhile, until the backlog is in its queue.
+        ``deadline`` is a time of the event loop."""
+        events = self._events
+
+        def is_answered() -> bool:
+            return self._was_asked and self._requests.isdisjoint(events.handshake.open_requests)
+
+        async def wait_until(condition: Callable[[], bool]) -> None:
+            while not (events._ended or condition()) and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_INTERVAL)
+
+        await wait_until(lambda: is_answered() or not (self._was_asked and events._owner.connected))
+        if is_answered():
+            self._ends = self._find_ends()
+        if is_read:
+            await wait_until(lambda: not self.count())
+
+    def _find_ends(self) -> dict[SequenceKey, int]:
+        return {(one.topic, one.author, one.epoch): one.known for one in self._events.verdicts if one.missing}
+
+
+class _LogBacklog:
+    """The events that wait in the log for a listener that stops. Creating it asks the hub where the log ends."""
+
+    def __init__(self, events: Subscription, progress: LogProgress[Event]) -> None:
+        self._events, self._progress = events, progress
+        events._owner.resubscribe(events)
+
+    @property
+    def is_known(self) -> bool:
+        """Whether `count` covers all events, because the hub has answered."""
+        return self._events._owner.connected and self._progress.answered >= self._progress.asked
+
+    def count(self) -> int:
+        """Count the events of the backlog that have not arrived."""
+        return self._progress.waiting
+
+    async def wait(self, deadline: float, *, is_read: bool) -> None:
+        """Wait for the hub's answer and, if the subscription ``is_read`` meanwhile, until the backlog is in its queue.
+        ``deadline`` is a time of the event loop."""
+        events = self._events
+        while events._owner.connected and not events._ended and asyncio.get_running_loop().time() < deadline:
+            if self.is_known and (self._progress.has_reached_head or not is_read):
+                return
+            await asyncio.sleep(POLL_INTERVAL)
+
+
+def _request_backlog(events: Subscription) -> _Backlog | _LogBacklog:
+    """Ask the hub which events wait for a subscription, and return the object that tracks their arrival."""
+    progress = getattr(events, "progress", None)  # only a subscription to the log has it
+    return _Backlog(events) if progress is None else _LogBacklog(events, progress)
 
 
 class Listener:
@@ -34,9 +129,7 @@ class Listener:
         """Whether the listener was stopped without learning from the hub which events were waiting for it."""
 
     def is_subscribed(self, _declared: Declared | None = None) -> bool:
-        if (events := self._events) is None or events.handshake.is_refused:
-            return False
-        return events.begun or events.handshake.phase is Phase.ASSUMED
+        return (events := self._events) is not None and events._is_subscribed()
 
     def busy(self) -> list[Declared]:
         """Return the handler if it is running or an event is queued for it."""
@@ -51,7 +144,7 @@ class Listener:
         """Start counting lost events, and learn the size of the backlog in case `stop` gets no time to ask."""
         if (events := self._events) is not None and self._draining is None:
             self._draining = events, events.losses()[0]
-            request_backlog(events)
+            _request_backlog(events)
 
     async def stop(self, deadline: float, *, is_caller: bool) -> None:
         """Receive the events that wait at the hub, and unsubscribe. `serve` returns when it has processed the queue.
@@ -63,7 +156,7 @@ class Listener:
         if (events := self._events) is not None and not self._is_stopped:
             drained, lost_before = self._draining or (None, 0)
             lost_before = lost_before if drained is events else events.losses()[0]
-            backlog = request_backlog(events)
+            backlog = _request_backlog(events)
             await backlog.wait(deadline, is_read=not is_caller)
             if not self._is_stopped:  # by a concurrent drain
                 self._discarded = backlog.count() + events.losses()[0] - lost_before

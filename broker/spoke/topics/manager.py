@@ -40,8 +40,7 @@ from broker.protocol.topics.trie import TopicTrie
 from broker.protocol.wire import BEGIN, GROUPS_CAPABILITY, PENDING, SINCE_TIME, STARTS, SYNC, CloseCode
 from broker.runtime.clock import Alarm, Clock, SystemClock
 from broker.spoke.component import Component, ConnectedHub, HubRefusal
-from broker.spoke.topics.observer import Observer
-from broker.spoke.topics.subscription import Policy, Subscription
+from broker.spoke.topics.subscription import Observer, Policy, Subscription
 from broker.spoke.topics.unread import copy_events, copy_value
 
 __all__ = ["SubscriptionManager"]
@@ -243,12 +242,12 @@ class SubscriptionManager(Component):
     def _replay_for_order(self, subscription: Subscription) -> None:
         """Before the hub streams gossiped topics for one subscription, let those that need its order catch up."""
         for topic in self._gossiped(subscription):
-            if any(one._order and one.handshake.has_start for one in self._route(topic)):
+            if any(one._order and one.handshake.has_start for one in self.matching(topic)):
                 self._replay(topic)
 
     def _replay(self, topic: str) -> None:
         """Have the hub replay a topic, unless the subscriptions that need its order have just asked for that."""
-        orders = [one._order for one in self._route(topic) if one._order]
+        orders = [one._order for one in self.matching(topic) if one._order]
         if not (orders and all(order.awaited.get(topic) for order in orders)):
             self.switch_to_stream(topic)
 
@@ -357,7 +356,7 @@ class SubscriptionManager(Component):
         shared fields. If they hold events of other sequences, those are delivered as one batch.
         """
         topic, detail, meta = event
-        route, now = self._routes.get(topic) or self._route(topic), self.clock.monotonic()
+        route, now = self._routes.get(topic) or self.matching(topic), self.clock.monotonic()
         size, limit = len(frames[at]), self._max_event_bytes
         if meta is not None and "author" in meta:
             publisher, epoch, seq = meta["author"], meta.get("epoch"), meta.get("seq")
@@ -412,7 +411,7 @@ class SubscriptionManager(Component):
         keys.insert(0, key)
         sizes, end = list(map(len, frames[at : at + len(events)])), 0
         self.observer.on_interleaved(keys, events, sizes, now)
-        for route, same in groupby(map(self._route, map(itemgetter(0), keys))):
+        for route, same in groupby(map(self.matching, map(itemgetter(0), keys))):
             span = slice(end, end := end + len(list(same)))
             for subscription in route:
                 own = events[span] if subscription is route[0] else copy_events(events[span])
@@ -429,11 +428,7 @@ class SubscriptionManager(Component):
 
     def wants(self, topic: str) -> bool:
         """Return whether any subscription receives a topic's events, not counting those that take only datagrams."""
-        return bool(self._route(topic))
-
-    def matching(self, topic: str) -> Sequence[Subscription]:
-        """Return the subscriptions whose patterns match a topic, except those that take only datagrams."""
-        return self._route(topic)
+        return bool(self.matching(topic))
 
     def on_gossip(
         self,
@@ -456,7 +451,7 @@ class SubscriptionManager(Component):
         now = self.clock.monotonic() if now is None else now
         self.received += len(events)
         self.observer.on_events((topic, publisher, epoch), events, size, now, gossip=True)
-        for subscription in (route := self._route(topic)):
+        for subscription in (route := self.matching(topic)):
             if subscription.handshake.phase is CONFIRMED or subscription.handshake.accepts(topic):
                 own = events if subscription is route[0] else copy_events(events)
                 if subscription._order is None:
@@ -474,7 +469,7 @@ class SubscriptionManager(Component):
         This is also how they learn of events that are too large for gossip.
         """
         now = self.clock.monotonic()
-        for subscription in self._route(topic):
+        for subscription in self.matching(topic):
             subscription.announced(topic, publisher, epoch, seq, now=now)
             self._to_wake[subscription] = None
 
@@ -484,7 +479,7 @@ class SubscriptionManager(Component):
         if not self._connected:
             return
         now = self.clock.monotonic()
-        for subscription in self._route(topic):
+        for subscription in self.matching(topic):
             patterns = [pattern for pattern in subscription.patterns if matches(pattern, topic)]
             if subscription.handshake.has_start:
                 subscription.resumed(now, anew=False)
@@ -516,16 +511,13 @@ class SubscriptionManager(Component):
         if message.unlisted and requester is not None:
             requester.handshake.unlisted.add(tag)
         if gap:
-            affected = (
-                self._all
-                if message.topics is None
-                else [one for name in message.topics for one in self._matching(name)]
-            )
+            named = [one for name in message.topics or () for one in self._all_matching(name)]
+            affected = self._all if message.topics is None else named
             for subscription in affected if requester is None else [requester]:
                 subscription.handshake.on_unknown_history(gap)
         for row in rows:
             topic, start = row[0], SequenceStart(*row[1:])
-            for subscription in self._route(topic):
+            for subscription in self.matching(topic):
                 if requester is None or requester is subscription:
                     subscription.listed(topic, start, now, answer=requester is not None, asked=message.asked)
                     self._with_gaps[subscription] = self._to_wake[subscription] = None
@@ -573,7 +565,7 @@ class SubscriptionManager(Component):
         if self._hub_reports_starts:
             return
         message, now = HeadMessage.read(detail), self.clock.monotonic()
-        for subscription in self._route(message.topic):
+        for subscription in self.matching(message.topic):
             if message.tag in (None, subscription.tag):  # another subscription may start elsewhere
                 subscription.head(
                     message.topic, message.author, message.epoch, message.seq, baseline=message.baseline, now=now
@@ -585,13 +577,13 @@ class SubscriptionManager(Component):
         """Handle a ``topic.lost`` message, which names a range of events that will never arrive, by marking them as
         lost in that topic's subscriptions."""
         message, now = LostMessage.read(detail), self.clock.monotonic()
-        for subscription in self._route(message.topic):
+        for subscription in self.matching(message.topic):
             subscription.lost(*message.range, now, (message.why or "")[:MAX_REASON_CHARS])
             self._to_wake[subscription] = None
 
     def _on_pending(self, detail: Any) -> None:
         gap = PendingMessage.read(detail).range
-        for subscription in self._route(gap.topic):
+        for subscription in self.matching(gap.topic):
             subscription.on_pending(gap)
 
     def on_batch(self) -> None:
@@ -686,12 +678,13 @@ class SubscriptionManager(Component):
             key=lambda options: (STRICTNESS.index(options[0]), default if options[1] is None else options[1]),
         )
 
-    def _route(self, topic: str) -> list[Subscription]:
+    def matching(self, topic: str) -> list[Subscription]:
+        """Return the subscriptions whose patterns match a topic, except those that take only datagrams."""
         if (route := self._routes.get(topic)) is not None:
             return route
         if len(self._routes) >= MAX_CACHED_ROUTES:
             self._routes.clear()
-        route = self._routes[topic] = [one for one in self._matching(topic) if not one.only_datagrams]
+        route = self._routes[topic] = [one for one in self._all_matching(topic) if not one.only_datagrams]
         return route
 
     def _datagram_route(self, topic: str) -> list[Subscription]:
@@ -699,10 +692,10 @@ class SubscriptionManager(Component):
             return route
         if len(self._datagram_routes) >= MAX_CACHED_ROUTES:
             self._datagram_routes.clear()
-        route = self._datagram_routes[topic] = list(self._matching(topic))
+        route = self._datagram_routes[topic] = list(self._all_matching(topic))
         return route
 
-    def _matching(self, topic: str) -> dict[Subscription, None]:
+    def _all_matching(self, topic: str) -> dict[Subscription, None]:
         return {one: None for pattern in self._patterns.patterns_matching(topic) for one in self._by_pattern[pattern]}
 
     def _clear_routes(self) -> None:
@@ -747,7 +740,7 @@ class SubscriptionManager(Component):
 
     def _is_repair_due(self, now: float) -> bool:
         for topic, publisher, epoch, seq in self._arriving():
-            for subscription in self._route(topic):
+            for subscription in self.matching(topic):
                 subscription.postpone(topic, publisher, epoch, seq, now + CHUNK_WAIT)
         return any((due := one.next_due()) is not None and due <= now for one in self._with_gaps)
 
@@ -763,7 +756,7 @@ class SubscriptionManager(Component):
                 self.repairs += self.ask_members(repair)
             else:
                 self.repairs += 1
-                ordered = any(one._order and one._order.wants_replay(repair) for one in self._route(repair.topic))
+                ordered = any(one._order and one._order.wants_replay(repair) for one in self.matching(repair.topic))
                 self._send("topic.repair", repair.to_json() | ({"ordered": True} if ordered else {}))
 
 

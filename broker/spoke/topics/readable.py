@@ -1,6 +1,7 @@
-"""The reading side of a subscription: its queues, and the ways in which a program takes events from them.
+"""`Readable`: a program's handle on a subscription, with its queues and the ways to read them.
 
-subscription.py decides which events are queued, and what happens when there are too many.
+A subclass is the source of the events, and keeps the spoke's records: subscription.py for topics, and
+log/subscription.py for the hub's log.
 
 Datagrams have no sequence numbers. They wait in a second queue, which is read when the first is empty, so they never
 delay other events. When that queue is full, its oldest datagram is discarded and counted.
@@ -11,29 +12,51 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
-from typing import Any, Self
+from contextlib import suppress
+from types import TracebackType
+from typing import Any, Literal, Self
 
 from broker.errors import BrokerError
 from broker.events import Event
 from broker.protocol.codec import Run
+from broker.protocol.topics.verdict import Summary, Verdict
+from broker.spoke.listed import Listed
+from broker.spoke.topics.loss_log import LossLog
 from broker.spoke.topics.unread import UnreadQueue
 
-__all__ = ["MAX_UNREAD_DATAGRAMS", "ONE_READER", "Readable"]
+__all__ = ["MAX_UNREAD_DATAGRAMS", "ONE_READER", "Policy", "Readable"]
+
+Policy = Literal["block", "drop_oldest", "disconnect"]
 
 MAX_UNREAD_DATAGRAMS = 1_024
 """The most unread datagrams that a subscription holds: about one second's worth on a busy topic."""
 
 ONE_READER = "a subscription can have only one reader at a time; subscribe a second time for a second reader"
+NOT_STARTED = "this subscription has not been started: write `async with spoke.subscribe(...) as events:`, and then "
 
 
-class Readable:
-    """Holds the unread events and datagrams of a `Subscription`, and hands them to one reader at a time."""
+class Readable(metaclass=Listed):
+    """Holds a subscription's unread events and datagrams, and hands them to one reader at a time.
 
-    def __init__(self) -> None:
-        self.datagrams = 0
-        """The number of datagrams received."""
-        self.datagrams_dropped = 0
-        """The number of datagrams discarded because the program did not read them in time."""
+    Args:
+        owner: The component that connects the subscription with the hub. This class calls its ``begin``, ``end`` and
+            ``resubscribe``.
+    """
+
+    _for_programs = (
+        "batches", "details", "runs", "settle", "verdict", "why", "verdicts", "summary", "positions", "queued",
+        "paused", "max_block",
+    )  # fmt: skip
+
+    def __init__(self, patterns: tuple[str, ...], owner: Any, policy: Policy = "block") -> None:
+        self.patterns = tuple(dict.fromkeys(patterns))
+        self._owner, self.policy = owner, policy
+        self.patience: float | None = None
+        self.only_datagrams = False
+        self.dropped = self.datagrams = self.datagrams_dropped = 0
+        self.tag = ""
+        """The id of this subscription in messages to the hub; empty until it has started."""
+        self._loss_log = LossLog(self.patterns, lambda: self.summary, drops_by_choice=policy == "drop_oldest")
         self._unread = UnreadQueue()
         self._datagrams: deque[Event] = deque()
         self._paused = False
@@ -42,11 +65,37 @@ class Readable:
         self._error: BrokerError | None = None
         """The error that the reader gets after the last event of a subscription that has ended."""
         self._waiter: asyncio.Future[None] | None = None
+        self._settling: list[asyncio.Future[None]] = []
+        """The futures of the :meth:`settle` calls that are waiting until no event is outstanding."""
+        self._registering: asyncio.Future[None] | None = None
+        self._last_verdict = "complete"
+
+    async def __aenter__(self) -> Self:
+        self._owner.begin(self)
+        self._entered = True
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._owner.end(self)
+        self.finish(None)
 
     @property
     def queued(self) -> int:
         """The number of events and datagrams that can be read without waiting."""
         return len(self._unread) + len(self._datagrams)
+
+    @property
+    def paused(self) -> bool:
+        """Whether the subscription's queue has filled up under the policy ``block``, and has not yet been read down to
+        half."""
+        return self._paused
+
+    @property
+    def max_block(self) -> float | None:
+        """The seconds for which this subscriber may delay publishers, or None if it uses the hub's default."""
+        return self.patience
 
     def __aiter__(self) -> Self:
         return self
@@ -104,6 +153,112 @@ class Readable:
                 self._resume_if_drained()
             yield run
 
+    async def settle(self, timeout: float = 5.0) -> str:
+        """Ask the hub which events exist, and wait until each has arrived or is known to be lost.
+
+        This does not read events. If more are due than the queue holds, another task must read them meanwhile.
+
+        Args:
+            timeout: The longest time to wait, in seconds.
+        Returns:
+            The :attr:`verdict`. A timeout raises nothing; the verdict is then usually ``pending``.
+        Raises:
+            RuntimeError: The subscription has not been entered with ``async with``.
+        """
+        if self._ended or self.only_datagrams:
+            return self.verdict
+        if not self.tag:
+            raise RuntimeError(f"{NOT_STARTED}`await events.settle()`")
+        self._owner.resubscribe(self)
+        settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._settling.append(settled)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await settled
+        return self.verdict
+
+    @property
+    def verdict(self) -> str:
+        """The delivery status of the whole subscription. The first of these that applies is returned:
+
+        * ``lost([a, b], ...)``: These sequence numbers will never be delivered.
+        * ``pending``: Events are missing but may still arrive, or the hub is disconnected, has not yet reported which
+          events exist, or is paused because the queue is full.
+        * ``unknown``: Nobody can tell whether events were missed. :attr:`why` has the reason.
+        * ``repaired(n)``: Everything arrived, n events of it after they had been noticed as missing.
+        * ``complete``: Everything arrived.
+
+        The value no longer changes once the subscription has ended, and is never ``complete`` if the hub refused it.
+        Datagrams are not covered, so a subscription to datagrams only is always ``unknown``.
+        """
+        return self._last_verdict if self._ended else self._status()
+
+    @property
+    def why(self) -> str:
+        """The reason why nobody can tell whether events were missed (the verdict ``unknown``); empty if there is none.
+
+        It is also given while ``lost`` or ``pending`` hides that verdict.
+        """
+        raise NotImplementedError
+
+    @property
+    def verdicts(self) -> list[Verdict]:
+        """One delivery report for each topic, publisher and epoch seen so far.
+
+        Events from a hub that does not number them are reported as ``unknown``, because gaps cannot be detected.
+        """
+        return []
+
+    @property
+    def summary(self) -> Summary:
+        """The subscription's totals of received, duplicate, repaired and lost events. They cover all publishers,
+        including those that :attr:`verdicts` no longer has room to list."""
+        raise NotImplementedError
+
+    def positions(self) -> dict[str, dict[str, tuple[str, int]]]:
+        """Return the offsets up to which the program has read. Events that are still queued are not included.
+
+        Save them once the events read so far are processed.
+
+        Returns:
+            A value that can be stored as JSON and passed as ``since=`` to resume, also in another process.
+        """
+        raise NotImplementedError
+
+    # Everything below is for the spoke, not for programs.
+
+    async def wait_registered(self) -> None:
+        """Wait until the hub has answered the first subscribe request. Raise its error if it refuses a pattern."""
+        self._registering = asyncio.get_running_loop().create_future()
+        self.wake()
+        await self._registering
+        if self._error is not None and not self.queued:
+            raise self._error
+
+    def wake(self) -> None:
+        """Wake the reading task if there is something to read, and the callers of `wait_registered` and :meth:`settle`
+        whose wait is over."""
+        waiter = self._waiter
+        if waiter is not None and (len(self._unread) or self._datagrams or self._ended) and not waiter.done():
+            waiter.set_result(None)
+        if (registering := self._registering) is not None and (self._ended or self._is_registered()):
+            self._registering = None
+            if not registering.done():
+                registering.set_result(None)
+        if self._settling and (self._ended or self._is_settled()):
+            settling, self._settling = self._settling, []
+            for settled in settling:
+                if not settled.done():
+                    settled.set_result(None)
+
+    def finish(self, error: BrokerError | None) -> None:
+        """End the subscription. The queued events can still be read; after them, ``error`` is raised if given."""
+        if not self._ended:
+            self._error = None if error is None else self._on_failed(error)
+            self._last_verdict, self._ended = self._status(), True
+            self.wake()
+            self._loss_log.flush()
+
     async def _wait_readable(self) -> bool:
         """Wait until an event is queued. Return False if the subscription has ended and the queue is empty."""
         while not len(self._unread) and not self._datagrams:
@@ -121,10 +276,7 @@ class Readable:
                 raise self._error
             raise StopAsyncIteration
         if not self._entered:
-            raise RuntimeError(
-                "this subscription has not been started: write `async with spoke.subscribe(...) as events:`, and then "
-                "`async for event in events:`"
-            )
+            raise RuntimeError(f"{NOT_STARTED}`async for event in events:`")
         if self._waiter is not None:
             raise RuntimeError(ONE_READER)
         self._waiter = asyncio.get_running_loop().create_future()
@@ -133,11 +285,21 @@ class Readable:
         finally:
             self._waiter = None
 
-    def _wake_reader(self) -> None:
-        """Wake the reading task if there is something to read, or the subscription has ended."""
-        waiter = self._waiter
-        if waiter is not None and (len(self._unread) or self._datagrams or self._ended) and not waiter.done():
-            waiter.set_result(None)
+    def _status(self) -> str:
+        """Return the verdict of a subscription that has not ended."""
+        raise NotImplementedError
+
+    def _is_registered(self) -> bool:
+        """Return whether the hub has answered the first request."""
+        raise NotImplementedError
+
+    def _is_settled(self) -> bool:
+        """Return whether every event that the hub has announced has arrived or is lost."""
+        raise NotImplementedError
+
+    def _on_failed(self, error: BrokerError) -> BrokerError:
+        """Record that the subscription ends with an error, and return the error to raise to its reader."""
+        raise NotImplementedError
 
     def _resume_if_drained(self) -> None:
         """Ask the hub for more events, if enough have been read."""

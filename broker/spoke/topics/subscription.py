@@ -1,8 +1,8 @@
-"""`Subscription`: the handle from which a program reads events, and the rules by which they enter its queue.
+"""`Subscription`: the rules by which a topic's events enter the queue of a program's handle (readable.py).
 
 Arriving events pass the sequence trackers (protocol/topics/sequence.py), which order them, drop duplicates and detect
-gaps. They then wait in the queue until the program reads them (readable.py). The handshake with the hub, which decides
-where the subscription starts and what its verdict is, is a separate state machine (protocol/topics/handshake.py).
+gaps. They then wait in the queue until the program reads them. The handshake with the hub, which decides where the
+subscription starts and what its verdict is, is a separate state machine (protocol/topics/handshake.py).
 
 The queue is bounded in events and in bytes. When it reaches either bound, the subscription's policy applies:
 
@@ -14,22 +14,19 @@ The queue is bounded in events and in bytes. When it reaches either bound, the s
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import groupby
 from numbers import Real
-from types import TracebackType
 from typing import Any, Literal, Protocol, Self, get_args
 
 from broker.errors import BrokerError, SlowConsumer, TopicError
 from broker.events import Event
 from broker.protocol.reports.positions import SequenceKey
 from broker.protocol.topics.checkpoints import Checkpoints
-from broker.protocol.topics.handshake import CONFIRMED, Handshake, HubWatermark
+from broker.protocol.topics.handshake import CONFIRMED, Handshake, HubWatermark, Phase
 from broker.protocol.topics.order import GossipOrder, GossipRun
 from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS
 from broker.protocol.topics.positions import Positions, SequenceStart
@@ -37,16 +34,13 @@ from broker.protocol.topics.retention import all_durable
 from broker.protocol.topics.sequence import Repair, Sequences, Summary, Verdict
 from broker.protocol.topics.times import StartTime, unix_time_warning
 from broker.runtime.clock import Clock
-from broker.spoke.topics.loss_log import LossLog
-from broker.spoke.topics.observer import Observer
-from broker.spoke.topics.readable import Readable
+from broker.spoke.topics.readable import Policy, Readable
 from broker.spoke.topics.unread import Interleaved, estimate_size
 
-__all__ = ["Policy", "Since", "Subscription"]
+__all__ = ["Observer", "Policy", "Since", "Subscription"]
 
 log = logging.getLogger("broker.spoke")
 
-Policy = Literal["block", "drop_oldest", "disconnect"]
 Since = Literal["start", "last"] | int | Positions | datetime | timedelta | None
 
 MAX_IN_TRANSIT_EVENTS = 65_536
@@ -105,6 +99,33 @@ class SubscriptionOwner(Protocol):
         discarded during the pause, so the hub must resend from the last ones that were kept."""
 
 
+class Observer:
+    """Receives notifications about the events that a spoke's subscriptions receive, drop and lose. This base class
+    ignores them all."""
+
+    def on_events(
+        self, key: SequenceKey, events: Sequence[Event], size: int, now: float, *, gossip: bool = False
+    ) -> None:
+        """Handle the arrival of consecutive events of one publisher on one topic, of ``size`` bytes in all. Called once
+        for each such group, before subscriptions get them."""
+
+    def on_interleaved(
+        self, keys: Sequence[SequenceKey], events: Sequence[Event], sizes: Sequence[int], now: float
+    ) -> None:
+        """Handle the arrival by stream of events of any sequences, as `on_events` does for each by itself."""
+
+    def on_change(self, key: SequenceKey) -> None:
+        """Handle a possible change in what a subscription knows of a publisher's events on a topic: its starting or
+        newest sequence number, or which events are lost."""
+
+    def on_drop(self, key: SequenceKey, tag: str) -> None:
+        """Handle the discarding of one unread event from the full queue of the subscription whose id is ``tag``."""
+
+    def on_end(self, keys: Iterable[SequenceKey]) -> None:
+        """Handle the imminent end of a subscription that was receiving these event sequences (topic,
+        publisher, epoch)."""
+
+
 def _max_block_problem(max_block: Any) -> str | None:
     """Return why a hub refuses this value of ``max_block``, or None if it is valid."""
     is_number = isinstance(max_block, Real) and not isinstance(max_block, bool)
@@ -120,20 +141,27 @@ class Subscription(Readable):
 
         async with spoke.subscribe("orders.*") as events:
             async for event in events:
-                ...
+                print(event.topic, event.detail)
 
-    The events of one publisher on one topic arrive in order and without duplicates. :attr:`verdict` reports whether
-    any were missed. Iteration raises SlowConsumer under the policy ``disconnect``, and AccessDenied or TopicError if
-    the hub refuses a pattern.
+    * To read in bulk: :meth:`batches`, :meth:`details` and :meth:`runs`.
+    * To learn whether events were missed: :meth:`settle`, :attr:`verdict`, :attr:`why`, :attr:`verdicts` and
+      :attr:`summary`.
+    * To resume later: :meth:`positions`.
+    * To watch the queue: :attr:`queued` and :attr:`paused`.
 
-    These members are for programs. All others are called by the spoke, and are internal to it.
+    The events of one publisher on one topic arrive in order and without duplicates. Iteration raises SlowConsumer
+    under the policy ``disconnect``, and AccessDenied or TopicError if the hub refuses a pattern.
 
-    * Reading in bulk: :meth:`batches`, :meth:`details` and :meth:`runs`.
-    * Delivery status: :meth:`settle`, :attr:`verdict`, :attr:`verdicts`, :attr:`why` and :attr:`summary`.
-    * Resuming later: :meth:`positions`.
-    * The queue: :attr:`queued`, :attr:`paused`, ``dropped``, ``datagrams`` and ``datagrams_dropped``.
-    * The options: ``patterns``, ``since``, ``policy`` and :attr:`max_block`.
+    Attributes:
+        patterns: The topic patterns.
+        since: Where the subscription was asked to start.
+        policy: What happens when the queue is full. See also :attr:`max_block`.
+        dropped: The number of events discarded because the queue was full. Under ``block`` they are requested again.
+        datagrams: The number of datagrams received.
+        datagrams_dropped: The number of datagrams discarded because the program did not read them in time.
     """
+
+    _owner: SubscriptionOwner
 
     def __init__(
         self,
@@ -178,23 +206,15 @@ class Subscription(Readable):
             raise ValueError(f"since must be {forms}, not {since!r}" + (f" ({hint})" if hint else ""))
         if hint:
             log.warning("%s", hint)
-        super().__init__()
-        self.patterns = tuple(dict.fromkeys(patterns))
-        self.policy, self.patience = policy, patience
+        super().__init__(patterns, owner, policy)
+        self.patience, self.only_datagrams, self.gossip = patience, only_datagrams, gossip
         if problem := _max_block_problem(patience):
             # Not an error yet: it is not sent while another subscription to the pattern is stricter, and hubs of other
             # implementations ignore it.
             log.warning("the subscription to %s fails if the hub checks its options: %s", patterns[0], problem)
-        self.only_datagrams = only_datagrams
-        self.dropped = 0
-        """The number of events discarded because the subscription's queue was full. Under ``block`` they are requested
-        again."""
-        self.tag = ""
-        """The id of this subscription in messages to the hub."""
         self.observer = Observer()
         """The object that is notified when this subscription drops or loses events, or learns of new ones, so that it
         can report that to the hub."""
-        self._owner, self.gossip = owner, gossip
 
         self._bound, self._hard_bound = bound, bound + (under_way or MAX_IN_TRANSIT_EVENTS)
         self._max_bytes = max(DEFAULT_QUEUE_BYTES, bound * DEFAULT_BYTES_PER_EVENT) if max_bytes is None else max_bytes
@@ -216,7 +236,6 @@ class Subscription(Readable):
         self._order = GossipOrder(self._sequences, spare_bytes) if self.since == "last" else None
         """The buffer that puts gossiped events into the hub's order; None unless ``since`` is "last"."""
         self._awaited = {} if self._order is None else self._order.awaited
-        self._loss_log = LossLog(self.patterns, self._sequences.summary, drops_by_choice=policy == "drop_oldest")
         self._unsequenced: dict[str, int] = {}
         """The last sequence number assigned locally in each topic whose events the hub does not number."""
         self._unsequenced_epoch = 0
@@ -225,99 +244,41 @@ class Subscription(Readable):
         """The number of events that were ever put into the subscription's queue of unread events."""
         self._checkpoints = Checkpoints(self._sequences, self.handshake.watermarks)
 
-        self._settling: list[asyncio.Future[None]] = []
-        """The futures of the :meth:`settle` calls that are waiting until no event is outstanding."""
-        self._registering: asyncio.Future[None] | None = None
-        self._last_verdict = "complete"
         self._confirmed: Mapping[SequenceKey, tuple[int, int]] | None = None
         """If set, the only events that are reported as received. A file's pieces count once it is installed."""
 
-    # The interface for programs.
-
-    @property
-    def max_block(self) -> float | None:
-        """The seconds for which this subscriber may delay publishers, or None if it uses the hub's default."""
-        return self.patience
+    # The program's view; `Readable` documents it.
 
     @property
     def verdicts(self) -> list[Verdict]:
-        """One delivery report for each topic, publisher and epoch seen so far.
-
-        Events from a hub that does not number them are reported as ``unknown``, because gaps cannot be detected.
-        """
         return self.handshake.verdicts()
 
     @property
     def summary(self) -> Summary:
-        """The subscription's totals of received, duplicate, repaired and lost events. They cover all publishers,
-        including those that :attr:`verdicts` no longer has room to list."""
         return self._sequences.summary()
 
     @property
-    def verdict(self) -> str:
-        """The delivery status of the whole subscription. The first of these that applies is returned:
+    def why(self) -> str:
+        if reason := self.handshake.unknown_reason:
+            return reason
+        if self.only_datagrams:
+            return "datagrams have no sequence numbers, so a missing one is not noticed"
+        if self._sequences.parked_summary.forgotten:
+            return "the subscription has met more publishers than it can remember"
+        if any(one.unsure for one in self.verdicts):
+            return "the subscription could not learn where a publisher's sequence starts"
+        return ""
 
-        * ``lost([a, b], ...)``: These sequence numbers will never be delivered.
-        * ``pending``: Events are missing but may still arrive, or the hub is disconnected, has not yet reported which
-          events exist, or is paused because the queue is full.
-        * ``unknown``: Nobody can tell whether events were missed. :attr:`why` has the hub's reason.
-        * ``repaired(n)``: Everything arrived, n events of it after they had been noticed as missing.
-        * ``complete``: Everything arrived.
-
-        The value no longer changes once the subscription has ended, and is never ``complete`` if the hub refused it.
-        Datagrams are not covered, so a subscription to datagrams only is always ``unknown``.
-        """
+    def _status(self) -> str:
         if self.only_datagrams:
             return "unknown"
-        if self._ended:
-            return self._last_verdict
         return self.handshake.status(connected=self._owner.connected, paused=self._paused)
 
-    @property
-    def why(self) -> str:
-        """The reason why the subscription's delivery status (:attr:`verdict`) can never be ``complete`` again, as a
-        sentence; empty if there is none."""
-        return self.handshake.unknown_reason
-
-    @property
-    def paused(self) -> bool:
-        """Whether the subscription's queue has filled up under the policy ``block``, and has not yet been read down to
-        half."""
-        return self._paused
-
-    async def settle(self, timeout: float = 5.0) -> str:
-        """Ask the hub which events exist, and wait until each has arrived or is known to be lost.
-
-        This does not read events. If more are due than the queue holds, another task must read them meanwhile.
-
-        Args:
-            timeout: The longest time to wait, in seconds.
-        Returns:
-            The :attr:`verdict`. A timeout raises nothing; the verdict is then usually ``pending``.
-        """
-        if self._ended or self.only_datagrams:
-            return self.verdict
-        self._owner.resubscribe(self)
-        settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._settling.append(settled)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
-                await settled
-        return self.verdict
-
     def positions(self) -> dict[str, dict[str, tuple[str, int]]]:
-        """Return the offsets up to which the program has read. Events that are still queued are not included.
-
-        Save them once the events read so far are processed.
-
-        Returns:
-            A value that can be stored as JSON and passed as ``since=`` to resume, also in another process.
-        """
         return self._checkpoints.positions(self._read_total, self._first_unread())
 
     async def __aenter__(self) -> Self:
-        self._owner.begin(self)
-        self._entered = True
+        await super().__aenter__()
         if self.gossip:
             try:
                 for topic in self.patterns:
@@ -327,12 +288,6 @@ class Subscription(Readable):
                 raise
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._owner.end(self)
-        self.finish(None)
-
     # Everything below is for the spoke, not for programs. First, the lifecycle.
 
     def attach(self, tag: str, observer: Observer) -> None:
@@ -340,50 +295,30 @@ class Subscription(Readable):
         and lost events."""
         self.tag, self.observer = tag, observer
 
-    async def wait_registered(self) -> None:
-        """Wait until the hub has answered the first subscribe request. Raise its error if it refuses a pattern."""
-        self._registering = asyncio.get_running_loop().create_future()
-        self.wake()
-        await self._registering
-        if self._error is not None and not self.queued:
-            raise self._error
-
     def wake(self) -> None:
-        """Wake the task that reads this subscription if there is something to read, and the callers of :meth:`settle`
-        if no event is outstanding."""
+        """Queue the gossiped events that are now next in the hub's order, and wake the tasks that can continue."""
         while self._order is not None and (run := self._order.take_next()):
             self._receive_runs([run], self._owner.clock.monotonic())
-        self._wake_reader()
-        if (registering := self._registering) is not None and (self._ended or self._is_registered()):
-            self._registering = None
-            if not registering.done():
-                registering.set_result(None)
-        if self._settling and (self._ended or self._is_settled()):
-            settling, self._settling = self._settling, []
-            for settled in settling:
-                if not settled.done():
-                    settled.set_result(None)
+        Readable.wake(self)  # for each batch, so without the cost of super()
 
     def _is_registered(self) -> bool:
         handshake = self.handshake
         return not handshake.is_refused and (self._paused or (handshake.has_start and not handshake.open_requests))
 
+    def _is_subscribed(self) -> bool:
+        return not self.handshake.is_refused and self.handshake.phase in (CONFIRMED, Phase.ASSUMED)
+
     def _is_settled(self) -> bool:
         pending = self.handshake.is_pending(connected=self._owner.connected, paused=self._paused)
         return not pending and self._sequences.is_gapless
 
-    def finish(self, error: BrokerError | None) -> None:
-        """End the subscription. The queued events can still be read; after them, ``error`` is raised if given."""
-        if error is not None and error.code == "BAD_PATTERN" and (problem := _max_block_problem(self.patience)):
+    def _on_failed(self, error: BrokerError) -> BrokerError:
+        if error.code == "BAD_PATTERN" and (problem := _max_block_problem(self.patience)):
             error = TopicError(problem, code=error.code)  # the hub's message does not say which option is wrong
-        if not self._ended:
-            if error is not None and not isinstance(error, SlowConsumer):  # the program has not chosen this end
-                self.handshake.unknown_reason = self.why or str(error)
-                self._sequences.doubt_all(())
-            self._last_verdict = self.verdict
-            self._ended, self._error = True, error
-            self.wake()
-            self._loss_log.flush()
+        if not isinstance(error, SlowConsumer):  # the program has not chosen this end
+            self.handshake.unknown_reason = self.handshake.unknown_reason or str(error)
+            self._sequences.doubt_all(())
+        return error
 
     # Arriving events and the queue.
 

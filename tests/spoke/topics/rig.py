@@ -9,6 +9,7 @@ from broker import Spoke
 from broker.events import Event
 from broker.protocol.codec import encode
 from broker.protocol.registration import Registration
+from broker.protocol.topics.sequence import SequenceLimits
 from broker.protocol.wire import BEGIN
 from broker.runtime.clock import Clock, SystemClock
 from broker.spoke.component import ConnectedHub
@@ -89,3 +90,8 @@ def retained_bytes(spoke: Spoke, epochs: Mapping[str, str]) -> int:
     """Return the bytes of acknowledged events that a spoke can send again, given the epoch of each topic."""
     publications = (spoke._publisher.publication_of(topic, epoch) for topic, epoch in epochs.items())
     return sum(publication.retained_bytes for publication in publications)
+
+
+def limit_sequences(subscription: Subscription, count: int) -> None:
+    """Make a subscription track ``count`` sequences, and remember as many more."""
+    subscription._sequences._limits = SequenceLimits(trackers=count, parked=count)
