@@ -7,16 +7,18 @@ threads were doing at the fork.
 
 from __future__ import annotations
 
+import asyncio
 import atexit
 import os
 import sys
 import threading
 import weakref
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from broker.discovery.ticket_file import TicketFile, default_ticket
 from broker.errors import Closed
@@ -25,7 +27,6 @@ from broker.protocol.progress_timeout import time_left
 from broker.protocol.ticket import Ticket
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.blocking.methods import AsyncSpoke, Blocking
-from broker.spoke.blocking.thread import LoopThread
 from broker.spoke.groups.presence import is_crash
 from broker.spoke.options import SpokeOptions
 from broker.spoke.spoke import Spoke
@@ -34,6 +35,58 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
 __all__ = ["Client"]
+
+
+JOIN_SLICE: Final = 0.25
+"""Seconds after which a wait for the thread returns to Python, in case a signal was delivered to another thread."""
+
+
+class _LoopThread:
+    """A daemon thread that runs an event loop until `stop` is called, and then awaits ``clean_up``.
+
+    The loop is a plain one, whatever the event loop policy. It leaves the network to the extension's own thread, so
+    that it does not compete with a loop of `broker.run` in the same process.
+    """
+
+    def __init__(self, clean_up: Callable[[], Awaitable[object]]) -> None:
+        self.owner = OwnerLoop("this client")
+        self._clean_up = clean_up
+        self._loop = asyncio.SelectorEventLoop()
+        self._stopping = asyncio.Event()
+        self._running = threading.Event()
+        self._thread = threading.Thread(target=Context().run, args=(self._run,), name="broker-client", daemon=True)
+        try:
+            self._thread.start()
+        except RuntimeError:
+            self._loop.close()
+            raise
+
+    def wait_running(self) -> None:
+        """Wait until the loop takes calls through ``owner``."""
+        self._running.wait()
+
+    def stop(self) -> None:
+        """Make the thread clean up and end. This never blocks, so a finalizer may call it."""
+        with suppress(RuntimeError):  # the loop has ended
+            self._loop.call_soon_threadsafe(self._stopping.set)
+
+    def join(self) -> None:
+        """Wait until the thread has ended, unless it is the calling one."""
+        while self._thread.is_alive() and threading.current_thread() is not self._thread:
+            self._thread.join(JOIN_SLICE)
+
+    def _run(self) -> None:
+        try:
+            with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+                runner.run(self._main())
+        finally:
+            self._running.set()
+
+    async def _main(self) -> None:
+        self.owner.claim()
+        self._running.set()
+        await self._stopping.wait()
+        await self._clean_up()
 
 
 class _Process:
@@ -49,7 +102,7 @@ class _Process:
         self.lock = threading.RLock()
         """Held while a spoke or thread is created. Reentrant, because a signal handler may use a client."""
         self.spokes: dict[object, Spoke] = {}
-        self.threads: dict[object, LoopThread] = {}
+        self.threads: dict[object, _LoopThread] = {}
 
     def stop(self, key: object) -> None:
         """Make a client's thread close its spoke and end. This takes no lock, so a finalizer may call it."""
@@ -182,7 +235,7 @@ class Client(Blocking):
         with _process.lock:
             self._spoke()  # the thread closes it when it ends
             if (thread := _process.threads.get(self._key)) is None:
-                thread = _process.threads[self._key] = LoopThread(partial(_process.close_spoke, self._key))
+                thread = _process.threads[self._key] = _LoopThread(partial(_process.close_spoke, self._key))
         thread.wait_running()
         return thread.owner
 

@@ -2,23 +2,26 @@
 
 The two connections overlap. The spoke registers at the new hub while it still works at the old one, and switches in one
 step when the new hub has answered. So no call finds it without a hub, and its operations always have a provider. The
-old connection then only finishes its calls (former_hub.py).
+old connection then only finishes its calls.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from broker.errors import Closed, FrameError
-from broker.protocol.codec import decode, encode
+from broker.protocol.codec import decode, encode, request_id_of
 from broker.protocol.messages import LeavingMessage
 from broker.protocol.ticket import ANYBODY, Ticket
 from broker.protocol.wire import LEAVING, CloseCode
-from broker.spoke.component import Component
-from broker.spoke.former_hub import FormerHub, MovingSpoke
+from broker.spoke.calls.client import CallClient
+from broker.spoke.calls.server import CallServer
+from broker.spoke.component import Component, Control
+from broker.spoke.link.link import Link
 from broker.spoke.options import transport_frame_limit
 
 __all__ = ["HubMover"]
@@ -33,6 +36,24 @@ URL_ATTEMPTS: Final = 5
 """How often a URL is dialled in the hope that a load balancer picks another hub."""
 CONFIRM_TIMEOUT: Final = 1.0
 """Seconds that a closing spoke waits for its last results to reach a former hub."""
+HANDOVER_DELAY: Final = 0.5
+"""Seconds for which a spoke offers its operations at both hubs, so that every hub learns of the new offer before the
+old one ends."""
+PING_TIMEOUT: Final = 10.0
+"""Seconds that the former hub has to confirm what the spoke has sent."""
+POLL_INTERVAL: Final = 0.05
+"""Seconds between checks whether the calls on the connection have ended."""
+
+
+class MovingSpoke(Protocol):
+    """The part of `SpokeRuntime` that a move to another hub uses."""
+
+    link: Link
+    calls: CallClient
+    answers: CallServer
+    controls: dict[str, Control]
+
+    def registration(self, *, offering: bool = True) -> dict[str, Any]: ...
 
 
 class HubMover(Component):
@@ -42,7 +63,7 @@ class HubMover(Component):
         self._spoke, self._link = spoke, spoke.link
         self.controls = {LEAVING: self._on_leaving}
         self._task: asyncio.Task[None] | None = None
-        self._former: set[FormerHub] = set()
+        self._former: set[_FormerHub] = set()
         self._retry_timeout = ATTEMPT_TIMEOUT
 
     def on_hub_disconnected(self) -> None:
@@ -100,7 +121,7 @@ class _Attempt:
     """One dial of another hub, which ``notice`` must name. If that hub answers the spoke's registration, it becomes
     the spoke's hub, and the present one is added to ``former``."""
 
-    def __init__(self, spoke: MovingSpoke, notice: LeavingMessage, former: set[FormerHub]) -> None:
+    def __init__(self, spoke: MovingSpoke, notice: LeavingMessage, former: set[_FormerHub]) -> None:
         self._spoke, self._link, self._notice, self._former = spoke, spoke.link, notice, former
         self._conn: int | None = None
         self._node_id = ""
@@ -145,7 +166,7 @@ class _Attempt:
             self._failed.set()
             return
         self._conn = None
-        self._former.add(FormerHub(self._spoke, self._former.discard))
+        self._former.add(_FormerHub(self._spoke, self._former.discard))
         link.switch_to(conn, self._node_id)
         if (registration := self._spoke.registration()) != self._registration:
             link.control("hub.register", registration)
@@ -159,3 +180,100 @@ class _Attempt:
 
     def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         self._failed.set()
+
+
+class _FormerHub:
+    """Takes over the spoke's present hub connection with its open calls. Create it just before `Link.switch_to`.
+
+    It withdraws the spoke's operations there, and closes the connection when no call is left. Only ``call.*`` messages
+    are read: events and consumer groups continue at the new hub, as after any failover.
+    """
+
+    def __init__(self, spoke: MovingSpoke, on_ended: Callable[[_FormerHub], None]) -> None:
+        link = spoke.link
+        assert link.sender is not None
+        self._spoke, self._link, self._sender, self._on_ended = spoke, link, link.sender, on_ended
+        self._withdrawal = encode("hub.register", spoke.registration(offering=False))
+        self._is_withdrawn = False
+        self._pongs: list[asyncio.Event] = []
+        self._requests = {*spoke.calls.open_requests(), *spoke.answers.open_requests()} - link.moved_calls.keys()
+        """The request ids of the calls on this connection, in both directions."""
+        link.moved_calls.update(dict.fromkeys(self._requests, self._sender))
+        link.peer_connections.attach(self._sender.conn, self)
+        self._task = asyncio.create_task(self._finish(), name="broker-former-hub")
+
+    async def confirm(self) -> None:
+        """Withdraw the spoke's operations, and wait until the hub has handled all that was sent to it.
+
+        The spoke says no goodbye here, which would take it offline and cancel its will in the whole cluster.
+        """
+        if not self._is_withdrawn:
+            self._is_withdrawn = True
+            self._sender.send_or_queue(self._withdrawal)
+        self._pongs.append(pong := asyncio.Event())
+        self._sender.send_or_queue(encode("hub.ping", {"n": -len(self._pongs)}))  # other pings have no negative number
+        await pong.wait()
+
+    def close(self, code: int = CloseCode.NORMAL, reason: str = "the spoke has moved to another hub") -> None:
+        self._link.peer_connections.close(self._sender.conn, code, reason)
+        self._link.peer_connections.detach(self._sender.conn)
+        self.on_closed(self._sender.conn, code, reason, False)
+
+    async def _finish(self) -> None:
+        await asyncio.sleep(HANDOVER_DELAY)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PING_TIMEOUT):
+                await self.confirm()  # afterwards no further call arrives
+        while self._forget_ended_calls():  # noqa: ASYNC110 - an event would cost every call something
+            await asyncio.sleep(POLL_INTERVAL)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PING_TIMEOUT):
+                await self.confirm()  # the last results have arrived
+        self.close()
+
+    def _forget_ended_calls(self) -> int:
+        """Stop routing the calls that have ended, and return the number that are left."""
+        calls, answers = self._spoke.calls, self._spoke.answers
+        for request_id in self._requests.difference(calls.open_requests(), answers.open_requests()):
+            self._requests.remove(request_id)
+            del self._link.moved_calls[request_id]
+        return len(self._requests)
+
+    # Events of the connection.
+
+    def on_frames(self, conn: int, frames: list[bytes]) -> None:
+        try:
+            for frame in frames:
+                type, detail, _ = decode(frame)
+                if type == "hub.pong":
+                    self._on_pong(detail)
+                elif type.startswith("call.") and (control := self._spoke.controls.get(type)) is not None:
+                    request_id = request_id_of(detail, type)
+                    if type == "call.requested" and request_id not in self._link.moved_calls:
+                        self._requests.add(request_id)
+                        self._link.moved_calls[request_id] = self._sender
+                    control(detail)
+        except FrameError as error:
+            log.warning("the hub broke the protocol: %s", error)
+            self.close(error.close_code, str(error))
+
+    def _on_pong(self, detail: Any) -> None:
+        for number, pong in enumerate(self._pongs, 1):
+            if detail == {"n": -number}:
+                pong.set()
+
+    def on_drained(self, conn: int) -> None:
+        self._sender.send_backlog()
+        self._spoke.answers.on_drained()
+
+    def on_closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
+        """End the calls that are still open, as at the end of any connection to a hub."""
+        self._task.cancel()
+        for pong in self._pongs:
+            pong.set()
+        requests, self._requests = self._requests, set()
+        for request_id in requests:
+            del self._link.moved_calls[request_id]
+        self._spoke.calls.fail_moved(requests, f"the connection to the hub ended: {reason}")
+        self._spoke.answers.cancel(requests)
+        self._on_ended(self)

@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
-from typing import Final, Protocol
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, Protocol
 
 from broker.errors import BrokerError, Closed
 from broker.protocol.gossip.batching import BatchDelay
@@ -16,7 +17,6 @@ from broker.protocol.text import format_count
 from broker.protocol.topics.publication import Publication
 from broker.protocol.topics.retained import MAX_RETAINED_BYTES, MAX_RETAINED_DURABLE_BYTES, RetentionBudget
 from broker.runtime.clock import Timer
-from broker.spoke.topics.flushes import Flushes
 from broker.spoke.topics.refusals import Origins, Refusal
 
 __all__ = ["MAX_TOPICS", "Outbox", "Outboxes", "SwarmSender"]
@@ -52,87 +52,62 @@ class SwarmSender(Protocol):
         to the hub by stream."""
 
 
+@dataclass(eq=False, repr=False, slots=True)
 class Outbox:
     """The send state of one topic at its publisher: unsent events, the current route, and waiting callers.
 
     `Publisher` changes its attributes directly.
     """
 
-    __slots__ = (
-        "acked_at",
-        "acked_bytes",
-        "by_swarm",
-        "confirming",
-        "counted_bytes",
-        "gossiped",
-        "held_from",
-        "holding",
-        "keyed",
-        "live",
-        "next_for_swarm",
-        "origins",
-        "publication",
-        "rechecking",
-        "refusal",
-        "refused",
-        "stream_only",
-        "streamed",
-        "swarm_barred_until",
-        "timer",
-        "unsent",
-        "waiters",
-        "window",
-    )  # fmt: skip
-
-    def __init__(self, publication: Publication) -> None:
-        self.publication = publication
-        # Bounded by the publication: only unacknowledged or retained events are ever in here.
-        self.unsent: deque[tuple[int, bytes]] = deque()
-        """The events still to be sent by stream, each with its position among all events of the publisher."""
-        self.live = False
-        """Whether this topic's events may be sent on the current connection to the hub. After a connect, they wait
-        until the hub has said from which sequence number to continue."""
-        self.by_swarm = False
-        """Whether this topic's events are currently sent to its gossip swarm, rather than straight to the hub."""
-        self.next_for_swarm = 1
-        self.gossiped = 0
-        """The highest sequence number of this topic's events that was sent by gossip."""
-        self.streamed = 0
-        """The highest sequence number of this topic's events that was sent straight to the hub in addition to being
-        sent by gossip."""
-        self.window: int | None = None
-        """The flow-control window for gossip: how many unacknowledged events of this topic the hub allows, or None for
-        no limit."""
-        self.holding = BatchDelay()
-        """The state that decides how long events to be sent by gossip wait to be batched with later ones."""
-        self.timer: Timer | None = None
-        """The timer that sends the events that are waiting to be batched into one gossip message."""
-        self.stream_only = False
-        """Whether the program's latest publish on this topic asked to send only to the hub, never by gossip
-        (``carrier="stream"``)."""
-        self.keyed = False
-        """Whether the topic has had an event with a key since the program last asked for gossip. Its events then go by
-        stream while the hub is connected, since gossip keeps no order across topics."""
-        self.acked_bytes = 0
-        """The total bytes of this topic's events that no longer wait for an acknowledgement."""
-        self.acked_at = self.swarm_barred_until = 0.0
-        self.held_from: int | None = None
-        """The sequence number from which events are held back while the topic switches to gossip; None at other times.
-        They wait until the hub has acknowledged all earlier events."""
-        self.waiters: list[asyncio.Future[None]] = []
-        self.refused: str | None = None
-        """The hub's reason for refusing events published on this topic, or None if it accepts them."""
-        self.refusal: Refusal | None = None
-        """The record of this topic's unacknowledged events that the hub refused, kept until the program has been told
-        of them."""
-        self.rechecking = False
-        """Whether the publisher is waiting for the hub to say if it still refuses events on this topic."""
-        self.origins = Origins()
-        self.confirming: OrderedDict[int, asyncio.Future[None]] = OrderedDict()
-        """The futures of the ``publish(confirm=True)`` calls that wait for the hub, by rising sequence number."""
-        self.counted_bytes = 0
-        """This topic's current share of `Outboxes.unacked_bytes`, the total size of the published events that the hub
-        has not acknowledged."""
+    publication: Publication
+    # Bounded by the publication: only unacknowledged or retained events are ever in here.
+    unsent: deque[tuple[int, bytes]] = field(default_factory=deque)
+    """The events still to be sent by stream, each with its position among all events of the publisher."""
+    live: bool = False
+    """Whether this topic's events may be sent on the current connection to the hub. After a connect, they wait
+    until the hub has said from which sequence number to continue."""
+    by_swarm: bool = False
+    """Whether this topic's events are currently sent to its gossip swarm, rather than straight to the hub."""
+    next_for_swarm: int = 1
+    gossiped: int = 0
+    """The highest sequence number of this topic's events that was sent by gossip."""
+    streamed: int = 0
+    """The highest sequence number of this topic's events that was sent straight to the hub in addition to being
+    sent by gossip."""
+    window: int | None = None
+    """The flow-control window for gossip: how many unacknowledged events of this topic the hub allows, or None for
+    no limit."""
+    holding: BatchDelay = field(default_factory=BatchDelay)
+    """The state that decides how long events to be sent by gossip wait to be batched with later ones."""
+    timer: Timer | None = None
+    """The timer that sends the events that are waiting to be batched into one gossip message."""
+    stream_only: bool = False
+    """Whether the program's latest publish on this topic asked to send only to the hub, never by gossip
+    (``carrier="stream"``)."""
+    keyed: bool = False
+    """Whether the topic has had an event with a key since the program last asked for gossip. Its events then go by
+    stream while the hub is connected, since gossip keeps no order across topics."""
+    acked_bytes: int = 0
+    """The total bytes of this topic's events that no longer wait for an acknowledgement."""
+    acked_at: float = 0.0
+    swarm_barred_until: float = 0.0
+    held_from: int | None = None
+    """The sequence number from which events are held back while the topic switches to gossip; None at other times.
+    They wait until the hub has acknowledged all earlier events."""
+    waiters: list[asyncio.Future[None]] = field(default_factory=list)
+    refused: str | None = None
+    """The hub's reason for refusing events published on this topic, or None if it accepts them."""
+    refusal: Refusal | None = None
+    """The record of this topic's unacknowledged events that the hub refused, kept until the program has been told
+    of them."""
+    rechecking: bool = False
+    """Whether the publisher is waiting for the hub to say if it still refuses events on this topic."""
+    origins: Origins = field(default_factory=Origins)
+    confirming: OrderedDict[int, asyncio.Future[None]] = field(default_factory=OrderedDict)
+    """The futures of the ``publish(confirm=True)`` calls that wait for the hub, by rising sequence number."""
+    counted_bytes: int = 0
+    """This topic's current share of `Outboxes.unacked_bytes`, the total size of the published events that the hub
+    has not acknowledged."""
 
     @property
     def sendable(self) -> int:
@@ -185,6 +160,63 @@ class Outbox:
         if (newest + 1 - self.next_for_swarm) * publication.unacked_bytes >= message_bytes * publication.unacked:
             return 0.0
         return self.holding.delay(now)
+
+
+class _Flush(NamedTuple):
+    done: asyncio.Future[bool]
+    wanted: dict[Outbox, int]
+
+
+class Flushes:
+    """The waiting ``flush`` calls of one publisher, oldest first.
+
+    Their cost grows neither with their number nor with the number of topics. Each flush records only the topics
+    published on since the flush before it. It is complete when those are acknowledged and that flush is complete, so an
+    acknowledgement has to be compared with the oldest flush only.
+    """
+
+    def __init__(self) -> None:
+        self.unclaimed: dict[Outbox, int] = {}
+        """By send buffer, the newest sequence number for which no flush waits yet. The publisher adds to it."""
+        self.waiting: deque[_Flush] = deque()
+
+    def begin(self) -> asyncio.Future[bool]:
+        """Return a future that is set to True when all events published so far are settled. Pass it to `abandon` if
+        the wait ends in another way."""
+        done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self.waiting.append(_Flush(done, self.unclaimed))
+        self.unclaimed = {}
+        self.advance()
+        return done
+
+    def advance(self) -> None:
+        """Complete the flushes whose events are all settled."""
+        while self.waiting:
+            done, wanted = self.waiting[0]
+            while wanted:
+                box, seq = wanted.popitem()
+                if not box.is_settled(seq):
+                    wanted[box] = seq
+                    return
+            self.waiting.popleft()
+            if not done.done():
+                done.set_result(True)
+
+    def abandon(self, done: asyncio.Future[bool]) -> None:
+        """Remove a flush that no longer waits, and leave its unsettled events to the next one."""
+        for at, flush in enumerate(self.waiting):
+            if flush.done is done:
+                del self.waiting[at]
+                heir = self.waiting[at].wanted if at < len(self.waiting) else self.unclaimed
+                # Settled send buffers may have been evicted, and would pile up behind a topic that stays stuck.
+                heir.update({box: seq for box, seq in flush.wanted.items() if not box.is_settled(seq)} | heir)
+                return
+
+    def fail(self) -> None:
+        """Set the future of every waiting flush to False, because nothing more will be acknowledged."""
+        for done, _ in self.waiting:
+            if not done.done():
+                done.set_result(False)
 
 
 class Outboxes(dict[str, Outbox]):
