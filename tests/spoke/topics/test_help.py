@@ -37,8 +37,10 @@ def test_help_on_a_subscription_to_the_log_lists_the_same() -> None:
 @pytest.mark.parametrize("cls", FOR_PROGRAMS)
 def test_the_api_reference_lists_what_programs_use(cls: type) -> None:
     page = (Path(__file__).parents[3] / "docs/api.rst").read_text()
-    (members,) = re.findall(rf"autoclass:: broker\.spoke\.{cls.__name__}\n +:members: (.+)", page)
-    assert members.split(", ") == FOR_PROGRAMS[cls]
+    first_section = page.split("\n---")[1]
+    (entry,) = (one for one in first_section.split("autoclass:: broker.spoke.") if one.startswith(cls.__name__))
+    assert ":no-members:" in entry
+    assert re.findall(r"auto(?:method|property):: (\w+)", entry) == FOR_PROGRAMS[cls]
 
 
 @pytest.mark.parametrize("carrier", ["auto", "log"])
