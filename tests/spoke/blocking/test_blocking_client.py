@@ -14,7 +14,6 @@ from prometheus_client import CollectorRegistry
 
 from broker import Client, Spoke, SpokeOptions, connect
 from broker.errors import AccessDenied, CallTimeout, Closed, HubAway, OperationNotFound, TicketError, Unreachable
-from broker.protocol.calls.caller import OutgoingCalls
 from broker.spoke import Call
 from broker.testing import in_memory
 from tests.groups.test_consumer_groups import publish, row, stage
@@ -362,7 +361,7 @@ async def test_a_confirmed_publish_ends_the_backoff_and_a_dial_of_a_closed_port(
 
 
 async def test_a_call_keeps_its_timeout_although_the_hub_is_silent(monkeypatch):
-    monkeypatch.setitem(OutgoingCalls.__init__.__kwdefaults__, "grace", 1e6)
+    monkeypatch.setattr("broker.protocol.calls.caller.DEADLINE_GRACE", 1e6)
     async with a_hub() as hub, spokes(hub.ticket, "app") as (app,):
         with not_reading(app):
             for call in (app.sync.call, lambda *arguments, **named: next(app.sync.stream(*arguments, **named))):
