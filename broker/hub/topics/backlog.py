@@ -224,8 +224,9 @@ class Backlog(LaggingSubscribers):
             self._move(connection, overdue, replay, self._new_replay(connection, peer))
         if self.is_waiting(peer) or not (states := replay.active()):
             return False
-        if not all(self.send_batch(state, peer) for state in states if state.lagging[peer]):
-            return False
+        for state in states:
+            if state.lagging[peer] and not self.send_batch(state, peer):
+                return False
         if not replay.needs_store(states):
             if replay.read_rings(states, self._clock.monotonic()):
                 for state in states:
