@@ -11,7 +11,6 @@ socket interrupts other connections (`ext.Endpoint.rebuild`), so what a search h
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import itertools
 import logging
 from collections.abc import Callable, Collection
@@ -21,6 +20,7 @@ from typing import Final, NamedTuple, Protocol
 from broker import _gossip_ext as ext
 from broker.discovery.resolver import RESOLVE_TIMEOUT, ResolveError, last_answer, resolve
 from broker.errors import Closed
+from broker.protocol.address import is_private
 from broker.protocol.dial_findings import DialFinding, Fact, as_message, facts_of, findings_of
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
@@ -43,23 +43,6 @@ MIN_TIMEOUT: Final = 1.0
 """Seconds that an address has to answer if it is added near the end of a dial."""
 RELAYS: Final = ""
 """The last candidate of a ticket with relays. It stands for a dial without any address."""
-PRIVATE_NETWORKS: Final = tuple(
-    map(
-        ipaddress.ip_network,
-        (
-            "10.0.0.0/8",
-            "172.16.0.0/12",
-            "192.168.0.0/16",
-            "100.64.0.0/10",
-            "169.254.0.0/16",
-            "127.0.0.0/8",
-            "::1/128",
-            "fc00::/7",
-            "fe80::/10",
-        ),
-    )
-)
-"""The networks whose addresses mean another machine at each site."""
 
 _spare_tokens = itertools.count(-2, -1)
 """The tokens of a dial's further attempts. They are unique in the process, because an endpoint may change owners."""
@@ -126,7 +109,7 @@ class _Dial:
         name, or a public address beside private ones, which every site has."""
         if self.ticket.relays or self.problems or any(one not in wrong for one in self.named):
             return True
-        return bool(wrong) and all(map(_is_private, wrong)) and not all(map(_is_private, self.ticket.addrs))
+        return bool(wrong) and all(map(is_private, wrong)) and not all(map(is_private, self.ticket.addrs))
 
 
 class Connector:
@@ -375,11 +358,3 @@ class Connector:
     def _fail(self, dial: _Dial, failure: _Failure) -> None:
         self.cancel(dial.token)
         self._on_failed(dial.token, *failure)
-
-
-def _is_private(address: str) -> bool:
-    try:
-        ip = ipaddress.ip_address(address.rpartition(":")[0].strip("[]"))
-    except ValueError:
-        return False
-    return any(ip in network for network in PRIVATE_NETWORKS)

@@ -6,7 +6,11 @@ import ipaddress
 import re
 from collections.abc import Sequence
 
-__all__ = ["bind_addresses", "dial_address", "ip_family", "join_address", "split_address", "udp_address"]
+__all__ = ["bind_addresses", "dial_address", "ip_family", "is_private", "join_address", "split_address", "udp_address"]
+
+_PRIVATE_NETWORKS = tuple(
+    map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"))
+)
 
 
 def split_address(text: str) -> tuple[str, int]:
@@ -39,6 +43,15 @@ def join_address(host: str, port: int) -> str:
 def ip_family(address: str) -> str:
     """Return "IPv4" or "IPv6" for a normalised ``ip:port``."""
     return "IPv6" if address.startswith("[") else "IPv4"
+
+
+def is_private(address: str) -> bool | None:
+    """Return whether an ``ip:port`` means another machine at each site, or None if it has no IP address."""
+    try:
+        ip = ipaddress.ip_address(address.rpartition(":")[0].strip("[]").partition("%")[0])
+    except ValueError:
+        return None
+    return ip.is_loopback or ip.is_link_local or any(ip in network for network in _PRIVATE_NETWORKS)
 
 
 def udp_address(text: str) -> str:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import date
 from typing import Final, Literal, NamedTuple
 from urllib.parse import urlsplit
 
+from broker.protocol.address import is_private
 from broker.protocol.dial_findings import (
     ADDRESS_WORDING,
     DialFinding,
@@ -40,9 +40,6 @@ SLOW_LATENCY: Final = 0.5
 """The round trip to a relay, in seconds, from which iroh's address discovery and a dial may run out of time."""
 EXPIRY_WARNING: Final = 14 * 86_400
 """Seconds before a relay's certificate expires from which that is a warning."""
-PRIVATE_NETWORKS: Final = tuple(
-    map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"))
-)
 RELAY_ADVICE: Final = {
     "unresolved": "check the name, and this machine's DNS servers",
     "no_route": "connect this machine to a network with the relay's IP version; if it needs a proxy, set https_proxy",
@@ -195,11 +192,7 @@ def _member_list(url: str, result: int | str) -> Finding:
 
 
 def _is_public(address: str) -> bool:
-    try:
-        ip = ipaddress.ip_address(address.rpartition(":")[0].strip("[]").partition("%")[0])
-    except ValueError:
-        return False
-    return not (ip.is_loopback or ip.is_link_local or any(ip in network for network in PRIVATE_NETWORKS))
+    return is_private(address) is False  # a host name is neither
 
 
 def _udp_state(seen: Observations, network: NetworkTest) -> Literal["works", "local", "blocked", "unknown"]:

@@ -20,7 +20,7 @@ Rules:
    After a long one they would time out first, so once a direct path works again, the check resumes early. It
    then sends a probe in any case, and counts only acknowledged bytes as progress, since one direction may be stuck.
 
-Times are seconds on a monotonic clock; spoke/link/stall.py carries out the effects.
+Times are seconds on a monotonic clock; link_health.py polls it as a part of `LinkHealth`.
 """
 
 from __future__ import annotations

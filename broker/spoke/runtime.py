@@ -49,11 +49,9 @@ from broker.spoke.gossip.repairs import RepairResponder
 from broker.spoke.gossip.swarms import SpokeSwarms
 from broker.spoke.groups.memberships import Memberships
 from broker.spoke.groups.presence import PresenceAnnouncer
+from broker.spoke.link.health import HealthWatch
 from broker.spoke.link.link import Link
 from broker.spoke.link.network import Network
-from broker.spoke.link.resumption import ResumptionWatch
-from broker.spoke.link.silence import SilenceWatch
-from broker.spoke.link.stall import StallWatch
 from broker.spoke.log.subscription import LogSubscriptions
 from broker.spoke.moving import HubMover
 from broker.spoke.options import SpokeOptions
@@ -170,16 +168,14 @@ class SpokeRuntime:
         self.subscriptions.observer = self.reporter
         self.presence = PresenceAnnouncer(link, self.calls, presence)
         self.ticket_wait = TicketWait()
-        stall = StallWatch(link, self.calls)
-        self._resumption = ResumptionWatch(link, self.calls)
-        self._silence = SilenceWatch(link, stall, on_silent=self._on_hub_silent, has_swarm=self.swarms.needs_no_hub)
+        self._health = HealthWatch(
+            link, self.calls.probe, on_silent=self.groups.on_hub_silent, has_swarm=self.swarms.needs_no_hub
+        )
         mover = HubMover(self)
         self._call_drain = CallDrain(link, self.calls, self.answers, self.directs, mover)
         self.components: tuple[Component, ...] = (
             self.ticket_wait,
-            stall,
-            self._silence,
-            self._resumption,
+            self._health,
             self.groups,
             listeners,
             self.presence,
@@ -236,7 +232,7 @@ class SpokeRuntime:
             return self.link.failure_summary()
         if self._draining:
             return "draining"
-        if self._silence.is_silent:
+        if self._health.is_silent:
             return f"the hub has been silent for {self.link.options.idle_timeout:g} s or more"
         operations = [f"the hub does not allow the operation {id}" for id in sorted(self.answers.denied.copy())]
         if (excess := len(self._offers) - MAX_OPERATIONS) > 0:
@@ -394,10 +390,6 @@ class SpokeRuntime:
     def on_hub_disconnected(self) -> None:
         for component in reversed(self.components):  # the publisher asks the swarms what works without a hub
             component.on_hub_disconnected()
-
-    def _on_hub_silent(self) -> None:
-        self.groups.on_hub_silent()
-        self._resumption.on_hub_silent()
 
     def on_endpoint_closing(self) -> None:
         self.swarms.leave_all()

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Self
 from broker import _gossip_ext as ext
 from broker.discovery.connector import Connector
 from broker.errors import Closed, ConnectError, ConnectionLost, FrameError, Refused, Unreachable
-from broker.protocol.dial_failure import with_advice
+from broker.protocol.dial_findings import findings_of, with_advice
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import SystemClock
@@ -419,9 +419,8 @@ class Connections:
 def _dial_error(kind: str, code: int | None, message: str) -> ConnectError:
     if kind == "refused":
         return Refused(f"the peer refused the connection: {message}", close_code=code or 0, reason=message)
-    return Unreachable(
-        with_advice(f"the peer did not answer: {message}", "is it running, and is this its current address?")
-    )
+    question = "is it running, and is this its current address?"
+    return Unreachable(with_advice(f"the peer did not answer: {message}", findings_of(message), question))
 
 
 def _make_close(code: int | None, reason: str, *, remote: bool) -> Close:

@@ -10,8 +10,8 @@ from dataclasses import replace
 import pytest
 
 from broker.lab.network import GATEWAY, TABLE, run_command
+from broker.protocol.link_health import MAX_AWAITED_OUTAGE
 from broker.protocol.ticket import Ticket
-from broker.spoke.link.resumption import MAX_AWAITED_OUTAGE
 from tests.faults.gossip_rig import START_TIMEOUT, until
 from tests.nat.rig import nat_network
 

@@ -20,7 +20,7 @@ from broker.hub.cluster_state import CLUSTER_IS_FULL
 from broker.hub.groups.handler import NEEDS_SHARED_STORE
 from broker.protocol.chunks import ChunkAssembler
 from broker.protocol.codec import decode, encode
-from broker.protocol.dial_failure import with_advice
+from broker.protocol.dial_findings import findings_of, with_advice
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CLUSTER_CAPABILITY, PROTOCOL_VERSION, CloseCode
 from broker.runtime.clock import SystemClock
@@ -142,7 +142,7 @@ class _JoinHandler:
             self._fail(Refused(f"the cluster's hub refused this one: {message}", close_code=code or 0, reason=message))
         else:
             text = f"the cluster's hub did not answer: {message}"
-            self._fail(Unreachable(with_advice(text, "is its ticket the current one?")))
+            self._fail(Unreachable(with_advice(text, findings_of(message), "is its ticket the current one?")))
 
     def datagram(self, conn: int, payload: bytes) -> None: ...
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any
 
 from broker import Spoke
+from broker.spoke.link.health import HealthWatch
 from broker.spoke.link.link import Link
-from broker.spoke.link.stall import StallWatch
 
 
 def hub_link(spoke: Spoke) -> Link:
@@ -24,7 +24,7 @@ def hub_message_handlers(spoke: Spoke) -> dict[str, Callable[[Any], None]]:
     return spoke._runtime.controls
 
 
-def poll_for_stall(watch: StallWatch, now: float) -> None:
+def poll_for_stall(watch: HealthWatch, now: float) -> None:
     """Run one check for a stall at the virtual time ``now``, in place of the timer."""
     watch._poll(now)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import orjson
 
 from broker.protocol.stall import POLL_INTERVAL, PROBE_PADDING, Progress
+from broker.spoke.link.health import HealthWatch
 from broker.spoke.link.link import Link
-from broker.spoke.link.stall import StallWatch
 from tests.spoke.link.rig import listener_of, poll_for_stall
 from tests.spoke.link.test_link import TICKET, FakeEndpoint, link_to_a_hub
 
@@ -29,7 +29,7 @@ class Stuck:
         self.endpoint = Unacknowledged()
         self.link: Link = link_to_a_hub(self.endpoint, idle_timeout=STALL_TIMEOUT)
         self.link.frames(1, [HELLO])
-        (self.watch,) = (one for one in listener_of(self.link).components if isinstance(one, StallWatch))
+        (self.watch,) = (one for one in listener_of(self.link).components if isinstance(one, HealthWatch))
         self.now = 0.0
         self.endpoint.sent.clear()
         poll_for_stall(self.watch, self.now)

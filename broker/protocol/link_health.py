@@ -1,0 +1,198 @@
+"""A sans-I/O state machine that decides when a spoke gives up its connection to the hub.
+
+The connection to an only hub survives a long silence, so that calls outlast an outage. It is given up in three cases:
+
+1. It has *stalled*: packets flow, but the stream does not advance (stall.py has the rules).
+2. The spoke has somewhere else to go, and one of these states has lasted for its ``idle_timeout``:
+
+   - The hub is *silent*: it sends nothing, or nothing but packets that acknowledge none of the spoke's. The spoke
+     disconnects if a gossip swarm would go on without the hub, if it knows other hubs, or if the hub has moved.
+   - The hub is *not acknowledging*, but its data arrives. That is also what a backlog on a slow link looks like, so the
+     spoke disconnects only if the hub has moved.
+3. A *way* to a silent hub has appeared, and the connection does not resume. TCP, QUIC and iroh's relay client each back
+   off during an outage, and none can be told to try now. A connection may therefore stand still for 20 s after the
+   network is back, where a new one takes a second. And a hub that has moved may be reachable only by a relay or address
+   that it announced after the endpoint was bound. Reconnecting fails the calls in flight, so a short outage that ends
+   on the same network is left to run its course.
+
+Times are seconds on a monotonic clock; spoke/link/health.py takes the readings and carries out the effects.
+"""
+
+from __future__ import annotations
+
+import math
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from broker.protocol import stall
+from broker.protocol.stall import Progress, StallDetector
+
+__all__ = ["POLL_INTERVAL", "STALLED", "Action", "Disconnect", "LinkHealth", "Reading"]
+
+POLL_INTERVAL: Final = 0.5
+"""Seconds between two readings of the connection."""
+MEASURING_DELAY: Final = 1.0
+"""Seconds by which the silence that the extension reports is shorter than the real one, at most."""
+LOOKUP_INTERVAL: Final = 2.0
+"""Seconds between two searches for an alternative to a silent hub."""
+MAX_AWAITED_OUTAGE: Final = 10.0
+"""Seconds of silence up to which the backoffs are short enough to wait for."""
+RESUME_TIME: Final = 3.0
+"""Seconds that a connection has to advance once there is a way to the hub, besides `RESUME_ROUND_TRIPS`."""
+RESUME_ROUND_TRIPS: Final = 8
+"""The round trips that it takes to connect to a relay again and to hear from the hub through it."""
+MIN_BACKLOG_BYTES: Final = 16_384
+"""Bytes that the stream must carry in that time if the probe is not answered. Fewer prove nothing, because the rest may
+have been sent on a path that has died."""
+
+
+class Reading(NamedTuple):
+    """The state of the connection to the hub, and the spoke's alternatives to it.
+
+    Attributes:
+        progress: The connection's counters, or None while it is not being read.
+        is_direct: Whether the path in use bypasses relays.
+        silence: The seconds for which the hub has sent nothing, or 0 if no keep-alive is overdue.
+        direct_bytes: The bytes received from all peers on direct paths. Only needed during a silence.
+        has_swarm: Whether a gossip swarm would go on without the hub. Only needed during a silence.
+        has_other_hubs: Whether the spoke knows another hub.
+        has_moved: The result of `Action.LOOK_UP_HUB` if that has just ended, and otherwise None.
+        network_is_back: Whether the machine has gained a route since the previous reading.
+        network_is_new: Whether it has slept, or the connection was made without that route.
+        answers_elsewhere: Whether the hub has answered an endpoint with more sockets or relays.
+        is_probe_answered: Whether the hub has answered the probe of `Action.PROBE_WAY`.
+    """
+
+    progress: Progress | None = None
+    is_direct: bool = False
+    silence: float = 0.0
+    direct_bytes: int = 0
+    has_swarm: bool = False
+    has_other_hubs: bool = False
+    has_moved: bool | None = None
+    network_is_back: bool = False
+    network_is_new: bool = False
+    answers_elsewhere: bool = False
+    is_probe_answered: bool = False
+
+
+class Action(Enum):
+    """An effect after which the connection goes on."""
+
+    REPORT_SILENCE = auto()
+    """Tell the spoke's components that a silence has begun."""
+    LOOK_UP_HUB = auto()
+    """Find out whether the hub has moved, and poll with the result."""
+    SEEK_WAY = auto()
+    """Start watching the network, and trying to reach the hub from another endpoint."""
+    STOP_SEEKING = auto()
+    PROBE_WAY = auto()
+    """Send the hub a request, to see whether the connection takes the way that has appeared."""
+    PROBE_STALL = auto()
+    """Send the hub a request, to see whether QUIC delivers it."""
+
+
+class Disconnect(NamedTuple):
+    """Give up the connection. With ``afresh``, dial without backoff over new relay connections."""
+
+    reason: str
+    afresh: bool = False
+
+
+Effect = Action | Disconnect
+STALLED: Final = Disconnect("the connection stalled, although one of its paths was alive")
+
+
+class LinkHealth:
+    """Decides when to give up one connection to a hub.
+
+    ``timeout`` is the spoke's ``idle_timeout``. A spoke that its hub dials (``can_dial`` is False) has nowhere to go,
+    and gives up only a stalled connection.
+    """
+
+    def __init__(self, timeout: float, *, can_dial: bool = True) -> None:
+        self._timeout, self._can_dial, self._stall = timeout, can_dial, StallDetector(timeout)
+        self._next_stall_check = self._next_search = -math.inf
+        self._bytes_at_silence: int | None = None
+        self._outage: float | None = None
+        """The longest silence since the spoke began to seek a way to the hub, or None if it seeks none."""
+        self._way, self._bytes_at_way, self._resume_by = "", 0, math.inf
+        """The way that is being probed, the bytes that the stream had carried by then, and the probe's deadline."""
+        self.is_silent = False
+        """Whether the hub had been silent for the timeout at the last poll."""
+
+    def next_poll(self, now: float) -> float:
+        """Return when `poll` is due next."""
+        return min(now + POLL_INTERVAL, self._resume_by)
+
+    def poll(self, now: float, reading: Reading) -> list[Effect]:
+        """Return what to do about ``reading``, in order. Nothing after a `Disconnect` counts."""
+        effects = self._check_stall(now, reading)
+        if self._can_dial:
+            effects += self._check_way(now, reading) + self._check_silence(now, reading)
+        return effects
+
+    def _check_stall(self, now: float, reading: Reading) -> list[Effect]:
+        if now < self._next_stall_check or reading.progress is None:
+            return []
+        self._next_stall_check = now + stall.POLL_INTERVAL - POLL_INTERVAL / 2  # a timer may fire a little early
+        verdict = self._stall.poll(now, reading.progress, is_direct=reading.is_direct)
+        return [] if verdict is None else [Action.PROBE_STALL if verdict == "ask" else STALLED]
+
+    def _check_way(self, now: float, reading: Reading) -> list[Effect]:
+        progress = reading.progress
+        carried = math.inf if progress is None else progress.read + progress.acknowledged
+        if now >= self._resume_by:
+            self._resume_by = math.inf
+            if not reading.is_probe_answered and carried - self._bytes_at_way < MIN_BACKLOG_BYTES:
+                return [Disconnect(f"idle timeout: {self._way}, and the connection does not resume", afresh=True)]
+        if self._outage is None:
+            return []
+        if reading.network_is_new or (reading.network_is_back and self._outage > MAX_AWAITED_OUTAGE):
+            way = "the network is back"
+        elif reading.answers_elsewhere and reading.silence:
+            way = "the hub answers elsewhere"
+        elif reading.silence or self._bytes_at_silence is not None:
+            # One more poll follows the silence, since packets may arrive before the change is noticed.
+            self._outage = max(self._outage, reading.silence)
+            return []
+        else:
+            way = ""
+        self._outage = None
+        if not way or progress is None:
+            return [Action.STOP_SEEKING]
+        self._way, self._bytes_at_way = way, int(carried)
+        self._resume_by = now + RESUME_TIME + RESUME_ROUND_TRIPS * progress.rtt
+        return [Action.STOP_SEEKING, Action.PROBE_WAY]
+
+    def _check_silence(self, now: float, reading: Reading) -> list[Effect]:
+        effects: list[Effect] = []
+        if not reading.silence:
+            self._bytes_at_silence = None
+        elif self._bytes_at_silence is None:
+            self._bytes_at_silence = reading.direct_bytes
+            effects.append(Action.REPORT_SILENCE)
+            if self._outage is None and self._resume_by == math.inf:
+                self._outage = reading.silence
+                effects.append(Action.SEEK_WAY)
+        limit = max(self._timeout - MEASURING_DELAY, MEASURING_DELAY)
+        self.is_silent = max(reading.silence, self._stall.unheard) >= limit
+        if reading.has_moved is not None:
+            self._next_search = now + LOOKUP_INTERVAL
+        if (self.is_silent or self._stall.unacknowledged >= limit) and (reading.has_moved or now >= self._next_search):
+            effects.append(self._search(reading))
+        return effects
+
+    def _search(self, reading: Reading) -> Effect:
+        """Choose the alternative to a hub that is silent or not acknowledging, or else start looking for one."""
+        if reading.has_moved:
+            state = "is silent" if self.is_silent else "receives nothing"
+            return Disconnect(f"idle timeout: the hub {state}, and has another address now")
+        # Later, a packet from another peer would more likely mean that this spoke's own outage is ending.
+        is_early = 0 < reading.silence <= self._timeout + MEASURING_DELAY
+        if self.is_silent and reading.has_swarm and is_early and reading.direct_bytes != self._bytes_at_silence:
+            return Disconnect("idle timeout: the hub is silent, and a swarm can go on without it")
+        if self.is_silent and reading.has_other_hubs:
+            return Disconnect("idle timeout: the hub is silent, and there are others")
+        self._next_search = math.inf
+        return Action.LOOK_UP_HUB
