@@ -22,8 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from broker.discovery.ticket_file import TicketFile, default_ticket
 from broker.errors import Closed
-from broker.protocol.connect_timeout import StepTimeout
-from broker.protocol.progress_timeout import time_left
+from broker.protocol.progress_timeout import StepTimeout, time_left
 from broker.protocol.ticket import Ticket
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.blocking.methods import AsyncSpoke, Blocking

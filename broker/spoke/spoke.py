@@ -10,8 +10,7 @@ from functools import partial
 from typing import Any
 
 from broker.discovery.ticket_file import TicketFile, default_ticket
-from broker.protocol.connect_timeout import CONNECT_TIMEOUT, StepTimeout
-from broker.protocol.progress_timeout import ProgressTimeout
+from broker.protocol.progress_timeout import CONNECT_TIMEOUT, ProgressTimeout, StepTimeout
 from broker.protocol.ticket import Ticket
 from broker.spoke.api.spoke import DEFAULT_LEAVE_TIMEOUT, Spoke
 from broker.spoke.groups.presence import Will, is_crash

@@ -11,7 +11,7 @@ import pytest
 from broker import Event, SpokeOptions
 from broker.errors import CallTimeout, ExecutionFailed
 from broker.protocol.topics.publication import MAX_UNACKED_EVENTS
-from broker.spoke.gossip import swarm
+from broker.spoke.gossip import swarms
 from broker.spoke.topics import outbox, subscription
 from broker.spoke.topics.subscription import Subscription
 from tests.faults.rig import inject_head, open_outboxes, swarm_sequences
@@ -109,7 +109,7 @@ async def test_topics_of_one_publisher(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_sequences_of_one_swarm(monkeypatch: pytest.MonkeyPatch) -> None:
     """The most recently active sequences are remembered, and a forgotten one resumes without skipping events."""
-    monkeypatch.setattr(swarm, "MAX_SEQUENCES", 4)
+    monkeypatch.setattr(swarms, "MAX_SEQUENCES", 4)
     async with swarm_of(2) as (_, (a, b)), reading(b) as rb:
         await publish(a, range(5))
         await rb.expect(range(5))

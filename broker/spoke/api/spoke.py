@@ -40,11 +40,10 @@ from broker.discovery.ticket_file import TicketFile, TicketNotWritten, default_t
 from broker.errors import Closed, TopicError, Unreachable
 from broker.protocol.calls.caller import DEFAULT_TIMEOUT, check_target
 from broker.protocol.codec import encode
-from broker.protocol.connect_timeout import CONNECT_TIMEOUT
 from broker.protocol.groups.messages import Presence
 from broker.protocol.groups.policy import Backoff, GroupPolicy
 from broker.protocol.log.progress import is_log_position, parse_log_since
-from broker.protocol.progress_timeout import ProgressTimeout, time_left
+from broker.protocol.progress_timeout import CONNECT_TIMEOUT, ProgressTimeout, time_left
 from broker.protocol.registration import MAX_OPERATIONS, Operation, check_size, operation_detail
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.patterns import check_pattern, check_topic
@@ -62,7 +61,7 @@ from broker.spoke.files.results import Progress, ReceivedFile, SentFile
 from broker.spoke.gossip.swarms import JOIN_TIMEOUT
 from broker.spoke.groups.presence import Will
 from broker.spoke.groups.subscription import GroupSubscription
-from broker.spoke.handlers.declared import GroupOptions, GroupSince
+from broker.spoke.handlers.events import GroupOptions, GroupSince
 from broker.spoke.handlers.pipeline import Pipeline
 from broker.spoke.http import spoke_http
 from broker.spoke.link.network import Network, bind_for_ticket

@@ -12,9 +12,8 @@ from typing import Any, Final, Protocol, TypeVar, cast, overload
 from broker.errors import CallTimeout, ConnectionLost, Unreachable
 from broker.events import Event
 from broker.protocol.calls.caller import DEFAULT_TIMEOUT, StrictTimeout, check_target
-from broker.protocol.connect_timeout import CONNECT_TIMEOUT, StepTimeout
 from broker.protocol.groups.policy import Backoff
-from broker.protocol.progress_timeout import ProgressTimeout, time_left
+from broker.protocol.progress_timeout import CONNECT_TIMEOUT, ProgressTimeout, StepTimeout, time_left
 from broker.runtime.files import StrPath
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.blocking.subscription import BlockingSubscription

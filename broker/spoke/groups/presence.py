@@ -16,9 +16,9 @@ from broker.protocol.groups.messages import MAX_DELAY, MAX_WILL_BYTES, Presence
 from broker.protocol.reports.message import COVERAGE, CRASHED
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.wire import GROUPS_CAPABILITY
+from broker.runtime.cpython import error_in_progress
 from broker.spoke.calls.client import CallClient
 from broker.spoke.component import Component, ConnectedHub
-from broker.spoke.groups.exits import error_in_progress
 from broker.spoke.link.link import Link
 
 __all__ = ["PresenceAnnouncer", "Will", "is_crash"]

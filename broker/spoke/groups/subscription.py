@@ -23,9 +23,9 @@ from broker.protocol.groups.member import GroupMember, Job, Postponement, Reject
 from broker.protocol.groups.messages import UNSUPPORTED, Failure, GroupJoin, GroupStatus, MemberReport, describe_skipped
 from broker.protocol.text import format_count
 from broker.runtime.clock import Alarm, Clock, Timer
+from broker.runtime.cpython import exit_in_progress
 from broker.runtime.owner_loop import OwnerLoop
 from broker.runtime.signals import Stopped
-from broker.spoke.groups.exits import exit_in_progress
 from broker.spoke.handlers.events import EventHandler
 from broker.spoke.handlers.executor_work import ExecutorWork
 from broker.spoke.handlers.pipeline import Next, Pipeline

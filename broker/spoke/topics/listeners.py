@@ -1,5 +1,10 @@
 """Runs the event handlers that a program declares with ``@spoke.on``, and subscribes again for those that the hub
-refuses. listener.py runs one handler outside a consumer group, and groups/worker.py those of one group."""
+refuses. A `Listener` runs one handler outside a consumer group, and groups/worker.py those of one group.
+
+A listener that stops first receives its *backlog*: the events that were published before, and have not reached its
+queue yet. Only the hub knows them, so it is asked as in `Subscription.settle`. Its answer fixes the end of the backlog,
+so that a busy publisher cannot prolong the wait.
+"""
 
 from __future__ import annotations
 
@@ -10,16 +15,20 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, Final
 
+from broker.errors import BrokerError, Closed
+from broker.events import Event
 from broker.protocol.backoff import backoff_delay
+from broker.protocol.log.progress import LogProgress
+from broker.protocol.reports.positions import SequenceKey
+from broker.protocol.topics.handshake import Phase
 from broker.runtime.clock import Clock
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.groups.memberships import Memberships
 from broker.spoke.groups.worker import GroupWorker, check_same_policy
-from broker.spoke.handlers.declared import Declared, GroupOptions
-from broker.spoke.handlers.events import EventHandler
+from broker.spoke.handlers.context import SerialRunner
+from broker.spoke.handlers.events import Declared, EventHandler, GroupOptions
 from broker.spoke.handlers.pipeline import Pipeline
 from broker.spoke.handlers.stopping import stop
-from broker.spoke.topics.listener import Listener
 from broker.spoke.topics.subscription import Subscription
 
 __all__ = ["TopicListeners"]
@@ -29,8 +38,8 @@ log = logging.getLogger("broker.spoke")
 FIRST_RETRY_DELAY: Final = 1.0
 MAX_RETRY_DELAY: Final = 30.0
 """The bounds, in seconds, of the backoff between a refused handler's attempts to subscribe."""
-
-Runner = Listener | GroupWorker
+POLL_INTERVAL: Final = 0.005
+"""Seconds between checks whether the hub has answered, and whether the backlog has arrived."""
 
 
 class TopicListeners(Component):
@@ -200,3 +209,177 @@ class TopicListeners(Component):
 
 def _describe(declared: Declared) -> str:
     return f"{declared} is refused: {declared.refusal}" if declared.refusal else f"{declared} is not subscribed yet"
+
+
+class _Backlog:
+    """The backlog of one subscription. Creating it asks the hub which events exist."""
+
+    def __init__(self, events: Subscription) -> None:
+        self._events, handshake = events, events.handshake
+        self._requests: set[str] = set()
+        self._was_asked = events._owner.connected and not events._ended
+        if self._was_asked and handshake.phase is not Phase.ASSUMED:
+            earlier = set(handshake.open_requests)  # the reply to a resume comes only when the hub has sent everything
+            events._owner.resubscribe(events)
+            self._requests = handshake.open_requests - earlier
+        self._ends: dict[SequenceKey, int] | None = None
+        """The last sequence number of each publisher of which events were missing when the hub answered."""
+
+    @property
+    def is_known(self) -> bool:
+        """Whether `count` covers all events, because the hub has answered or never had the subscription."""
+        phase = self._events.handshake.phase
+        if phase is Phase.ASSUMED:  # this hub gives no answer, but has been sending unless it was asked to pause
+            return self._was_asked and not self._events.paused
+        return phase is Phase.UNCONFIRMED or self._ends is not None
+
+    def count(self) -> int:
+        """Count the events of the backlog that are missing, or wait behind a missing one."""
+        ends = self._find_ends() if self._ends is None else self._ends
+        verdicts = ((self._events.verdict_of(key), end) for key, end in ends.items())
+        return sum(max(end - one.missing[0][0] + 1, 0) for one, end in verdicts if one is not None and one.missing)
+
+    async def wait(self, deadline: float, *, is_read: bool) -> None:
+        """Wait for the hub's answer and, if the subscription ``is_read`` meanwhile, until the backlog is in its queue.
+        ``deadline`` is a time of the event loop."""
+        events = self._events
+
+        def is_answered() -> bool:
+            return self._was_asked and self._requests.isdisjoint(events.handshake.open_requests)
+
+        async def wait_until(condition: Callable[[], bool]) -> None:
+            while not (events._ended or condition()) and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_INTERVAL)
+
+        await wait_until(lambda: is_answered() or not (self._was_asked and events._owner.connected))
+        if is_answered():
+            self._ends = self._find_ends()
+        if is_read:
+            await wait_until(lambda: not self.count())
+
+    def _find_ends(self) -> dict[SequenceKey, int]:
+        return {(one.topic, one.author, one.epoch): one.known for one in self._events.verdicts if one.missing}
+
+
+class _LogBacklog:
+    """The events that wait in the log for a listener that stops. Creating it asks the hub where the log ends."""
+
+    def __init__(self, events: Subscription, progress: LogProgress[Event]) -> None:
+        self._events, self._progress = events, progress
+        events._owner.resubscribe(events)
+
+    @property
+    def is_known(self) -> bool:
+        """Whether `count` covers all events, because the hub has answered."""
+        return self._events._owner.connected and self._progress.answered >= self._progress.asked
+
+    def count(self) -> int:
+        """Count the events of the backlog that have not arrived."""
+        return self._progress.waiting
+
+    async def wait(self, deadline: float, *, is_read: bool) -> None:
+        """Wait for the hub's answer and, if the subscription ``is_read`` meanwhile, until the backlog is in its queue.
+        ``deadline`` is a time of the event loop."""
+        events = self._events
+        while events._owner.connected and not events._ended and asyncio.get_running_loop().time() < deadline:
+            if self.is_known and (self._progress.has_reached_head or not is_read):
+                return
+            await asyncio.sleep(POLL_INTERVAL)
+
+
+def _request_backlog(events: Subscription) -> _Backlog | _LogBacklog:
+    """Ask the hub which events wait for a subscription, and return the object that tracks their arrival."""
+    progress = getattr(events, "progress", None)  # only a subscription to the log has it
+    return _Backlog(events) if progress is None else _LogBacklog(events, progress)
+
+
+class Listener:
+    """One event handler outside a consumer group, during one run of its spoke. It processes one event at a time, each
+    in a context of its own."""
+
+    def __init__(self, declared: Declared, subscribe: Callable[..., Subscription], pipeline: Pipeline) -> None:
+        self.declared = [declared]
+        self._subscribe, self._pipeline = subscribe, pipeline
+        self._events: Subscription | None = None
+        self._runner = SerialRunner(declared.handler.run, self._on_error)
+        self._since = declared.since
+        self._is_stopped = False
+        self._discarded = 0
+        """The number of events that were lost during the drain, or had not arrived when the subscription ended."""
+        self._draining: tuple[Subscription, int] | None = None
+        """The subscription at the start of the drain, and the number of events that it had lost by then."""
+        self.has_unknown_backlog = False
+        """Whether the listener was stopped without learning from the hub which events were waiting for it."""
+
+    def is_subscribed(self, _declared: Declared | None = None) -> bool:
+        return (events := self._events) is not None and events._is_subscribed()
+
+    def busy(self) -> list[Declared]:
+        """Return the handler if it is running or an event is queued for it."""
+        return self.declared if self._runner.is_waiting or (self._events is not None and self._events.queued) else []
+
+    def count_unfinished(self, *, including_current: bool) -> int:
+        """Count the events from before the stop that the handler has not finished."""
+        queued = 0 if self._events is None else self._events.queued
+        return self._discarded + queued + (self._runner.is_waiting and including_current)
+
+    def on_drain_started(self) -> None:
+        """Start counting lost events, and learn the size of the backlog in case `stop` gets no time to ask."""
+        if (events := self._events) is not None and self._draining is None:
+            self._draining = events, events.losses()[0]
+            _request_backlog(events)
+
+    async def stop(self, deadline: float, *, is_caller: bool) -> None:
+        """Receive the events that wait at the hub, and unsubscribe. `serve` returns when it has processed the queue.
+
+        Args:
+            deadline: The time of the event loop at which to give up on the hub's events.
+            is_caller: The handler itself waits for this call, and so reads nothing meanwhile.
+        """
+        if (events := self._events) is not None and not self._is_stopped:
+            drained, lost_before = self._draining or (None, 0)
+            lost_before = lost_before if drained is events else events.losses()[0]
+            backlog = _request_backlog(events)
+            await backlog.wait(deadline, is_read=not is_caller)
+            if not self._is_stopped:  # by a concurrent drain
+                self._discarded = backlog.count() + events.losses()[0] - lost_before
+                self.has_unknown_backlog = not backlog.is_known
+                await events.__aexit__(None, None, None)
+        self._is_stopped = True
+
+    def abandon(self) -> None:
+        """Start no further event, even one that is queued."""
+        self._runner.is_cancelled = True
+
+    async def serve(self) -> bool:
+        """Subscribe and process events. Return True if the spoke stops, and False if the hub has refused the
+        subscription."""
+        (declared,) = self.declared
+        if self._is_stopped:
+            return True
+        try:
+            async with self._subscribe(*declared.patterns, carrier=declared.carrier, since=self._since) as self._events:
+                try:
+                    with self._runner.teardown:
+                        await self._runner.process(self._events)
+                finally:
+                    if declared.carrier == "log":  # after a refusal, it continues where it was
+                        self._since = self._events.positions()
+                    if self.is_subscribed():
+                        declared.refusal = ""
+        except Closed:
+            pass
+        except BrokerError as error:
+            declared.on_refused(error)
+            return self._is_stopped
+        finally:
+            self._events = None
+        return True
+
+    def _on_error(self, error: BaseException) -> None:
+        self._pipeline.errors["listener"] += 1
+        message = "the listener of %s failed on an event; it continues with the next one"
+        self._pipeline.report(error, message, ", ".join(self.declared[0].patterns))
+
+
+Runner = Listener | GroupWorker
