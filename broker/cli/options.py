@@ -22,9 +22,9 @@ from broker.cli.logs import LogFormat, LogLevel, start_logging
 from broker.cli.output import LineWriter, note
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import TicketError, UsageError
-from broker.protocol.connect_timeout import CONNECT_TIMEOUT
 from broker.protocol.headers import check_headers
 from broker.protocol.ticket import Ticket
+from broker.protocol.timeouts import CONNECT_TIMEOUT
 from broker.protocol.units import parse_duration
 from broker.protocol.values import loads
 from broker.runtime.files import read_whole

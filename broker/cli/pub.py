@@ -27,7 +27,7 @@ from broker.cli.options import (
 from broker.cli.pub_receipts import MaxOffline, ReceiptWait
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.errors import CallTimeout, ConnectionLost, EventTooLarge, UsageError
-from broker.protocol.progress_timeout import ProgressTimeout
+from broker.protocol.timeouts import ProgressTimeout
 from broker.protocol.topics.retention import event_options
 
 __all__ = ["pub"]

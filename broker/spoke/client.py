@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from broker.discovery.ticket_file import TicketFile, default_ticket
 from broker.errors import Closed
-from broker.protocol.progress_timeout import StepTimeout, time_left
 from broker.protocol.ticket import Ticket
+from broker.protocol.timeouts import StepTimeout, time_left
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.blocking.methods import AsyncSpoke, Blocking
 from broker.spoke.groups.presence import is_crash

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Final, cast
 
 from broker.protocol.codec import MAX_FRAME_BYTES
-from broker.protocol.progress_timeout import MAX_OUTAGE_TIMEOUT
 from broker.protocol.ticket import MESSAGE_BYTES, REALM_BYTES, Ticket
+from broker.protocol.timeouts import MAX_OUTAGE_TIMEOUT
 from broker.protocol.wire import MAX_HUB_FRAME_BYTES
 
 __all__ = ["SpokeOptions", "outage_timeout", "own_frame_limit", "transport_frame_limit"]

@@ -10,8 +10,8 @@ from functools import partial
 from typing import Any
 
 from broker.discovery.ticket_file import TicketFile, default_ticket
-from broker.protocol.progress_timeout import CONNECT_TIMEOUT, ProgressTimeout, StepTimeout
 from broker.protocol.ticket import Ticket
+from broker.protocol.timeouts import CONNECT_TIMEOUT, ProgressTimeout, StepTimeout
 from broker.spoke.api.spoke import DEFAULT_LEAVE_TIMEOUT, Spoke
 from broker.spoke.groups.presence import Will, is_crash
 from broker.spoke.link.network import Network, bind_for_ticket

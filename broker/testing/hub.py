@@ -20,6 +20,7 @@ from broker.hub.wiring import HubRouter
 from broker.protocol.access.policy import ADMIN
 from broker.protocol.ticket import Ticket
 from broker.runtime.clock import SystemClock, Timer
+from broker.runtime.cpython import running_loop
 from broker.runtime.ffi import Handler, SwarmHandler
 from broker.spoke.link.network import IN_MEMORY_HUBS, IN_MEMORY_PREFIX, BoundTransport
 from broker.spoke.options import SpokeOptions, transport_frame_limit
@@ -60,7 +61,7 @@ class CountingClock(SystemClock):
     def call_soon(self, action: Callable[..., object], /, *args: Any) -> Timer:
         """Schedule ``action`` on the clock's loop, from any thread. It is dropped if that loop is closed."""
         callback = _Callback(self._pending)
-        is_local = asyncio._get_running_loop() is self.loop
+        is_local = running_loop() is self.loop
         with suppress(RuntimeError):
             schedule = self.loop.call_soon if is_local else self.loop.call_soon_threadsafe
             schedule(self._run, callback, action, args, context=self._context)

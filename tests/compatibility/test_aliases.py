@@ -7,6 +7,7 @@ import pytest
 
 import broker.spoke
 from broker import Event, Spoke
+from broker.border import explain
 from tests.rig import FAST, TIMEOUT, a_hub, a_peer, spokes, take, until
 
 pytestmark = pytest.mark.filterwarnings("error::DeprecationWarning")
@@ -128,3 +129,8 @@ async def test_metadata_of_a_foreign_publisher_may_have_any_type(value):
 def test_missing_or_mistyped_metadata_is_none(meta):
     event = Event("t", None, meta)
     assert (event.key, event.id, event.timestamp) == (None, None, None)
+
+
+def test_border_explains_a_copy_of_a_dials_message():
+    assert explain("10.0.0.1:4433: invalid peer certificate").startswith("10.0.0.1:4433 is another NodeId")
+    assert explain("nobody answered") == "nobody answered"

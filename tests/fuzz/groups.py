@@ -14,8 +14,8 @@ import orjson
 from broker.config import GroupsConfig, HubConfig, LimitsConfig, RetentionConfig
 from broker.protocol.codec import Message, decode, encode
 from broker.protocol.groups.messages import GroupJoin, MemberReport
-from broker.protocol.reconnect import RECONNECT_TIME
 from broker.protocol.shortcuts import SHORTCUT
+from broker.protocol.timeouts import RECONNECT_TIME
 from broker.protocol.wire import BEGIN, DIRECT, HUB_TOPIC_PREFIXES
 from tests.fuzz.hub import LOW_LIMITS, OPEN, SCOPED, SMALL_TOPICS, HubDriver, OutputChecker
 from tests.fuzz.peers import ANY, EPOCHS, NODES, NUMBERS, Peers

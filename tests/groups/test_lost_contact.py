@@ -7,7 +7,7 @@ import time
 import pytest
 
 from broker.protocol import pauses
-from broker.protocol.reconnect import RECONNECT_TIME
+from broker.protocol.timeouts import RECONNECT_TIME
 from broker.runtime.clock import SystemClock
 from tests.groups.test_consumer_groups import idle, publish, row, stage, working
 from tests.groups.test_restarts import device, is_connected, stored

@@ -10,7 +10,7 @@ import pytest
 
 from broker import SpokeOptions, Will, connect
 from broker import _gossip_ext as ext
-from broker.protocol.reconnect import RECONNECT_TIME
+from broker.protocol.timeouts import RECONNECT_TIME
 from tests.rig import FAST, TIMEOUT, a_hub, a_peer, details, take, until
 
 SENSOR = """

@@ -38,9 +38,6 @@ TRICKS = re.compile(
 )
 ALLOWED = {
     "cli/serve.py": ("walk_tb", "f_code", "f_globals"),  # only to print the file and line of an error
-    "spoke/api/spoke.py": ("asyncio._g",),
-    "spoke/api/subscribing.py": ("asyncio._g",),
-    "testing/hub.py": ("asyncio._g",),
 }
 
 mark = ContextVar("mark", default="unset")

@@ -37,7 +37,7 @@ from broker.protocol.groups.messages import (
 )
 from broker.protocol.groups.records import GroupRecords, by_group
 from broker.protocol.pauses import PauseDetector
-from broker.protocol.reconnect import RECONNECT_TIME
+from broker.protocol.timeouts import RECONNECT_TIME
 from broker.protocol.topics.retention import any_durable
 from broker.protocol.topics.times import StartTime
 from broker.protocol.wire import DEAD_LETTER_PREFIX

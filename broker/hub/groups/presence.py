@@ -40,7 +40,7 @@ from broker.protocol.messages import LENIENT, Schema
 from broker.protocol.pauses import PauseDetector
 from broker.protocol.presence.records import PresenceRecord, PresenceSync, Status
 from broker.protocol.presence.table import Change, Now, PresenceLimits, PresenceTable, Surroundings
-from broker.protocol.reconnect import RECONNECT_TIME
+from broker.protocol.timeouts import RECONNECT_TIME
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.topics.retention import RetentionPolicy
 from broker.protocol.wire import PRESENCE_PREFIX, SHARED_PRESENCE, CloseCode

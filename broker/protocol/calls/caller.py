@@ -23,8 +23,8 @@ from typing import Any, NamedTuple, TypeAlias
 
 from broker.errors import ExecutionFailed
 from broker.protocol.codec import MAX_REQUEST_ID, new_tuple, request_id_of
-from broker.protocol.deadlines import Deadlines
 from broker.protocol.registration import MAX_NAME
+from broker.protocol.timeouts import Deadlines
 
 __all__ = [
     "CALL_TARGET",

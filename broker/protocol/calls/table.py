@@ -65,9 +65,9 @@ from broker.protocol.calls.records import (
 from broker.protocol.calls.remote import OffersMessage, RemoteProviders
 from broker.protocol.calls.targets import Targets
 from broker.protocol.codec import request_id_of
-from broker.protocol.deadlines import Deadlines
 from broker.protocol.liveness import Liveness
 from broker.protocol.registration import MAX_OPERATION_ID, Operation, Registration
+from broker.protocol.timeouts import Deadlines
 from broker.protocol.wire import CloseCode
 
 __all__ = [

@@ -43,12 +43,13 @@ from broker.protocol.codec import encode
 from broker.protocol.groups.messages import Presence
 from broker.protocol.groups.policy import Backoff, GroupPolicy
 from broker.protocol.log.progress import is_log_position, parse_log_since
-from broker.protocol.progress_timeout import CONNECT_TIMEOUT, ProgressTimeout, time_left
 from broker.protocol.registration import MAX_OPERATIONS, Operation, check_size, operation_detail
 from broker.protocol.ticket import Ticket
+from broker.protocol.timeouts import CONNECT_TIMEOUT, ProgressTimeout, time_left
 from broker.protocol.topics.patterns import check_pattern, check_topic
 from broker.protocol.topics.retention import event_options
 from broker.runtime.clock import Clock, SystemClock
+from broker.runtime.cpython import running_loop
 from broker.runtime.files import StrPath
 from broker.runtime.overridable import overridable
 from broker.spoke.blocking.methods import Blocking, SpokeMethods
@@ -963,7 +964,7 @@ class Spoke:
                     f"a consumer group reads the hub's store, so it takes no policy and no carrier; "
                     f"got policy={policy!r}, carrier={carrier!r}"
                 )
-            if self._owner.is_foreign() and asyncio._get_running_loop() is not None:
+            if self._owner.is_foreign() and running_loop() is not None:
                 log.warning(
                     "consumer group %s is joined outside the spoke's event loop, which is not safe; "
                     "read it on that loop, or declare a handler with on()",

@@ -13,7 +13,7 @@ from broker.errors import CallTimeout, ConnectionLost, Unreachable
 from broker.events import Event
 from broker.protocol.calls.caller import DEFAULT_TIMEOUT, StrictTimeout, check_target
 from broker.protocol.groups.policy import Backoff
-from broker.protocol.progress_timeout import CONNECT_TIMEOUT, ProgressTimeout, StepTimeout, time_left
+from broker.protocol.timeouts import CONNECT_TIMEOUT, ProgressTimeout, StepTimeout, time_left
 from broker.runtime.files import StrPath
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.blocking.subscription import BlockingSubscription

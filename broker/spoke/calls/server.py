@@ -31,8 +31,8 @@ from weakref import WeakSet
 from broker.errors import CallError, EventTooLarge, ExecutionFailed
 from broker.protocol.calls import answering
 from broker.protocol.codec import encode
-from broker.protocol.progress_timeout import Deadlines
 from broker.protocol.registration import Operation
+from broker.protocol.timeouts import Deadlines
 from broker.runtime.clock import Alarm, Clock
 from broker.runtime.cpython import modules_in_traceback, run_as_task
 from broker.spoke.calls.operations import Call, InlineHandler, Offer, raw_offer

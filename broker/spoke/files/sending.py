@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 
 from broker.errors import FileError, UsageError
 from broker.protocol.files import FileList, Piece
-from broker.protocol.progress_timeout import ProgressTimeout
+from broker.protocol.timeouts import ProgressTimeout
 from broker.runtime.files import describe_error
 from broker.spoke.files.results import Progress, SentFile
 from broker.spoke.files.search import list_files

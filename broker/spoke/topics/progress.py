@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from operator import attrgetter
 from typing import Final, TypeVar
 
-from broker.protocol.progress_timeout import ProgressDeadline, ProgressTimeout
 from broker.protocol.stall import Progress
+from broker.protocol.timeouts import ProgressDeadline, ProgressTimeout
 from broker.spoke.link.link import Link
 from broker.spoke.topics.outbox import Outboxes
 

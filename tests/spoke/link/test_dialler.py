@@ -12,9 +12,9 @@ from broker import _gossip_ext as ext
 from broker.discovery.routes import NetworkState
 from broker.discovery.ticket_file import TicketFile
 from broker.errors import Unreachable
-from broker.protocol.connect_timeout import StepTimeout
 from broker.protocol.dial_findings import ADDRESS_WORDING, Fact
 from broker.protocol.ticket import Ticket
+from broker.protocol.timeouts import StepTimeout
 from broker.spoke.link.network import BoundTransport
 from tests.rig import TIMEOUT, until
 from tests.spoke.link.rig import hub_link

@@ -15,7 +15,7 @@ from broker import Spoke, connect
 from broker.cli.pub import pub
 from broker.errors import CallTimeout
 from broker.hub import Hub
-from broker.protocol.progress_timeout import ProgressTimeout
+from broker.protocol.timeouts import ProgressTimeout
 from tests.faults.storm.proxy import Address, UdpProxy
 from tests.rig import FAST, TIMEOUT, a_hub, take, until
 

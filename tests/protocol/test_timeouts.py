@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker.protocol.progress_timeout import MIN_RATE, ProgressDeadline
+from broker.protocol.timeouts import MIN_RATE, ProgressDeadline
 
 
 def expiry(bytes_per_second: int, seconds: int, grace: float = 0.0) -> float:
