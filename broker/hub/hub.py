@@ -474,10 +474,10 @@ class Hub:
     async def _wait_for_cluster_history(self) -> None:
         """Wait until this hub, having just joined a cluster, has learned which past events the other hubs have, or that
         their events cannot reach it."""
-        inherited, missing = self.router.topics.watermarks.inherited, self.router.topics.missing
+        losses, missing = self.router.losses, self.router.topics.missing
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HISTORY_TIMEOUT):
-                while inherited.unknown_history_reason([">"]) == "joining" and not missing.has_hub("no_gossip"):  # noqa: ASYNC110
+                while losses.at_other_hubs([">"]) == "joining" and not missing.has_hub("no_gossip"):  # noqa: ASYNC110
                     await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
     async def _wait_for_other_hubs(self, endpoint: ext.Endpoint) -> None:
@@ -617,7 +617,7 @@ class Hub:
             port = port_to_remember(endpoint, config.bind)
             topics = self.router.topics
             self._saved_state = HubState(
-                port=port, node_id=self.node_id, life=topics.watermarks.life if topics.store.persistent else None
+                port=port, node_id=self.node_id, life=self.router.losses.life if topics.store.persistent else None
             )
             write_state(config.data, self._saved_state)
 

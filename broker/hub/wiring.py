@@ -47,6 +47,7 @@ from broker.hub.groups.publisher import HubPublisher
 from broker.hub.history.losses import Losses, SharedLosses
 from broker.hub.history.reads import ReadQueues
 from broker.hub.log.service import LogService
+from broker.hub.log.starts import Starts
 from broker.hub.metrics.groups import GroupMetrics, GroupWorkMetrics
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.reports.coverage import Coverage
@@ -210,9 +211,8 @@ class HubRouter(Router):
             on_required=lambda pattern: topics.on_pattern_required(pattern),
         )  # fmt: skip
         losses = self.losses = (SharedLosses if is_shared else Losses)(
-            topic_store, opened.state, saved_state,
-            lambda patterns: [state.stored for state in topics.matching(patterns) if state.stored], rng, cluster,
-        )  # fmt: skip
+            topic_store, opened.state, saved_state, rng, cluster
+        )
         read_queues = ReadQueues(scheduler)
         topics: Topics = (SharedTopics if is_shared else Topics)(
             config, transport, sessions, subscriptions, cluster, metrics, scheduler, clock,
@@ -227,9 +227,11 @@ class HubRouter(Router):
         )  # fmt: skip
         self.topics, self.swarms = topics, swarms
         topics.add_listener(swarms)
+        starts = Starts(topics, topic_store, losses, topics.watermarks, cluster)
         log = LogService(
-            transport, sessions, topics, topic_store, losses, topics.missing, cluster, limits, metrics, read_queues
-        )
+            transport, sessions, topics, topic_store, losses, topics.missing, starts, cluster, limits, metrics,
+            read_queues,
+        )  # fmt: skip
         shared_roster = None
         if isinstance(topic_store, SharedStore):  # before the first commit, so that no spoke finds an unrecorded hub
             has_secret = config.cluster.secret is not None

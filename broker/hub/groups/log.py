@@ -14,7 +14,7 @@ from broker.hub.history.seek import seek_indexes
 from broker.hub.store import LogPage, StoredRun, StoreReader, TopicRow
 from broker.hub.store.blocks import in_log_order
 from broker.hub.store.purge import Progress
-from broker.hub.store.topic_store import StoredTopic, StoreListener
+from broker.hub.store.topic_store import StoredTopic, StoreListener, TopicStore
 from broker.hub.topics.topics import Topics
 from broker.protocol.codec import decode, new_tuple
 from broker.protocol.groups.dispatcher import Reread
@@ -52,8 +52,10 @@ class _Reader:
 class GroupLog(StoreListener):
     """The consumer groups' view of the store. ``on_changed`` is called with a group whose progress has changed."""
 
-    def __init__(self, topics: Topics, losses: Losses, on_changed: Callable[[ConsumerGroup], None]) -> None:
-        self._store, self._matching_topics, self._on_changed = topics.store, topics.matching, on_changed
+    def __init__(
+        self, topics: Topics, store: TopicStore, losses: Losses, on_changed: Callable[[ConsumerGroup], None]
+    ) -> None:
+        self._store, self._matching_topics, self._on_changed = store, topics.matching, on_changed
         self._readers: dict[str, _Reader] = {}
         self._index = GroupIndex()
         self._losses, self._numbering = losses, losses.numbering

@@ -163,7 +163,7 @@ class GroupManager(Component, StoreListener):
         self.counts: dict[str, WorkCounts] = {}
         """The work that this hub has dispatched, by group. The counts outlast `stop`, so that the sum over a cluster's
         hubs does not fall when another hub takes over."""
-        self.log = GroupLog(topics, losses, self.schedule)
+        self.log = GroupLog(topics, store, losses, self.schedule)
         self._starting: dict[str, set[tuple[MemberConnection, str]]] = {}
         """The groups whose start time is being looked up in the log, each with the members that wait to join it."""
         self._pauses = PauseDetector()

@@ -24,14 +24,14 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from random import Random
-from typing import Annotated, Final, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple, Protocol, TypeVar
 
 import orjson
 
 from broker.hub.cluster_state import Cluster
 from broker.hub.data_dir import HubState
 from broker.hub.store import FORMER_INCARNATION_RECORD, INCARNATION_RECORD, StoreState, log_history
-from broker.hub.store.log_history import ACCEPTED_LOSS, TOMBSTONE_RECORDS, LogStart, Tombstone
+from broker.hub.store.log_history import ACCEPTED_LOSS, TOMBSTONE_RECORDS, Tombstone
 from broker.hub.store.shared_log import GROUP_RECORDS, MIGRATED_RECORD, Era, LogHead
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.stored_topic import StoredTopic
@@ -46,7 +46,7 @@ from broker.protocol.topics.retention import all_durable
 from broker.protocol.topics.trie import TopicTrie
 from broker.protocol.wire import HUB_TOPIC_PREFIXES
 
-__all__ = ["Burial", "Loss", "Losses", "SharedLosses", "UnknownHistory"]
+__all__ = ["Burial", "LogStart", "Loss", "LossListener", "Losses", "SharedLosses", "UnknownHistory"]
 
 log = logging.getLogger("broker.hub")
 
@@ -78,6 +78,35 @@ class Loss(NamedTuple):
 
     events: int = 0
     unknown_reason: str = ""
+
+
+class LogStart(NamedTuple):
+    """Where a reader starts in the log, and what it has missed before.
+
+    Attributes:
+        token: The reader's position once it has been told of ``lost`` and ``unknown``.
+        lost: The number of matching events that were removed before the reader got them.
+        unknown: Empty, or why it may have missed more: a key of `broker.protocol.log.incarnations.REASONS`.
+        indexes: For every matching topic, the index of the first event to read.
+        provisional: Whether the token counts removals that a crash could undo. If so, it must pass through
+            `Losses.confirm` and `Losses.issue` before it leaves the hub.
+    """
+
+    token: Token
+    lost: int
+    unknown: str
+    indexes: dict[StoredTopic, int]
+    provisional: bool
+
+
+class LossListener(Protocol):
+    """Receives news of losses that concern the tokens of running readers."""
+
+    def on_gap(self, topic: str | None) -> None:
+        """Handle events that have failed to reach the log: of one topic or, for None, of any."""
+
+    def on_renumbered(self) -> None:
+        """Handle a change of `Losses.numbering`."""
 
 
 @dataclass(frozen=True)
@@ -133,7 +162,6 @@ class Losses(StoreListener):
     Args:
         stored: What the store held at startup.
         saved_state: What the hub's previous run left in its data directory.
-        matching: Returns the stored topics that match any of some patterns.
     """
 
     def __init__(
@@ -141,11 +169,11 @@ class Losses(StoreListener):
         store: TopicStore,
         stored: StoreState,
         saved_state: HubState,
-        matching: Callable[[Sequence[str]], Iterable[StoredTopic]],
         rng: Random,
         cluster: Cluster,
     ) -> None:
-        self._store, self._matching, self._rng, self._cluster = store, matching, rng, cluster
+        self._store, self._rng, self._cluster = store, rng, cluster
+        self._listeners: list[LossListener] = []
         self.accepted: float = store.records(ACCEPTED_LOSS[0]).get(ACCEPTED_LOSS[1], 0.0)
         """The time up to which an operator has accepted the store's losses, for all readers that begin afresh."""
         self.dropped_at_start = {name for name in stored.topics if store.policy_for(name) is None}
@@ -170,8 +198,6 @@ class Losses(StoreListener):
 
         # By offset and version.
         state = store.records(LOG_RECORDS).get("state", {})
-        self.is_new = not state and not cluster.shares_store
-        """Whether the store had no history until this start, as after an upgrade."""
         self._revision: int = state.get("revision", 0)
         """Counts the changes that a token can depend on although they add no event. See `version`."""
         self._committed_revision: int = self._revision
@@ -186,9 +212,6 @@ class Losses(StoreListener):
         self._last_loss: float = state.get("loss", 0.0)
         self.numbering: int = state.get("numbering") or rng.getrandbits(63)
         """Changes whenever tombstones are dropped, which makes the counts of earlier tokens meaningless."""
-        self.on_unknown: Callable[[str | None], None] = lambda topic: None
-        """Called with a topic whose events have failed to reach the log, or with None if any topic's may have."""
-        self.on_renumbered: Callable[[], None] = lambda: None
         saved = ((name, Tombstone(*one)) for name, one in store.records(TOMBSTONE_RECORDS).items())
         self._tombstones = _TopicTable(sorted(saved, key=lambda item: item[1].end))
 
@@ -214,6 +237,10 @@ class Losses(StoreListener):
         for name, row in stored.topics.items():
             if name in self.dropped_at_start:
                 self._bury(name, row.next, row.last_offset + 1)
+        for name in () if saved else store.records(EVICTED_RECORDS):  # an earlier release has left no tombstones
+            self.record_gap(name)
+        if store.head and not alone:
+            self.distrust_tokens()
         if store.persistent:
             store.put(LOG_RECORDS, "incarnations", self._incarnations.record())
             self._save_log()
@@ -285,11 +312,18 @@ class Losses(StoreListener):
 
     # Losses while the hub runs.
 
+    def add_listener(self, listener: LossListener) -> None:
+        self._listeners.append(listener)
+
+    def _announce_gap(self, topic: str | None) -> None:
+        for listener in self._listeners:
+            listener.on_gap(topic)
+
     def on_loss(self) -> None:
         self._last_loss = self._store.last_loss
         self._trusted_from = self._next_version()
         self._save_log()
-        self.on_unknown(None)
+        self._announce_gap(None)
 
     def accept(self) -> bool:
         """Record that an operator accepts the store's losses so far. Return False if they were already accepted."""
@@ -303,11 +337,11 @@ class Losses(StoreListener):
         say `unknown`. The topic ">" stands for all topics."""
         if topic == ">":
             self.distrust_tokens()
-            self.on_unknown(None)
+            self._announce_gap(None)
             return
         self._put_tombstone(topic, self._tombstones.get(topic, Tombstone())._replace(gap=self._next_version()))
         self._save_log()
-        self.on_unknown(topic)
+        self._announce_gap(topic)
 
     def distrust_tokens(self) -> None:
         """Record that events of any topic may have missed the log so far, so that all earlier tokens say `unknown`."""
@@ -354,7 +388,8 @@ class Losses(StoreListener):
                 self._store.put(TOMBSTONE_RECORDS, name, None)
             self.numbering = self._rng.getrandbits(63)
             self._save_log()
-            self.on_renumbered()
+            for listener in self._listeners:
+                listener.on_renumbered()
 
     # Other hubs.
 
@@ -393,8 +428,6 @@ class Losses(StoreListener):
         ):
             return "inherited"
         return "joining" if self.joining and by_gossip else ""
-
-    unknown_history_reason = at_other_hubs
 
     # Subscriptions.
 
@@ -438,19 +471,10 @@ class Losses(StoreListener):
         """Return where the holder of a token resumes, and why its history is unknown, as `Incarnations.check` does."""
         return self._incarnations.check(token, patterns, self._store.head, self.version)
 
-    def at_head(self, patterns: Sequence[str]) -> LogStart:
-        """Return the start of a reader that wants only the events that are committed from now on."""
-        indexes = {topic: topic.stored for topic in self._matching(patterns)}
-        return self.at_offset(self._store.head, patterns, indexes, self._store.now())
-
-    def at_offset(
-        self, offset: int, patterns: Sequence[str], found: Mapping[StoredTopic, int], origin: float
+    def start_at(
+        self, offset: int, patterns: Sequence[str], indexes: dict[StoredTopic, int], origin: float
     ) -> LogStart:
-        """Return the start of a reader at an offset, without judging what it has missed.
-
-        ``found`` has the topics' indexes at the offset, except for topics that have no event before it.
-        """
-        indexes = {topic: max(topic.first, found.get(topic, 0)) for topic in self._matching(patterns)}
+        """Return the start of a reader at an offset and its ``indexes``, without judging what it has missed."""
         count = sum(indexes.values()) + sum(one.events for one in self._tombstones.matching(patterns).values())
         ids = self._incarnations.store, self._incarnations.current, self.numbering, hash_patterns(patterns)
         token = Token(*ids, self.version, offset, count, max(0, int(min(origin, self._store.now()))))
@@ -617,11 +641,11 @@ class SharedLosses(Losses):
             if (text := self._store.record(key)) is not None:
                 self._tombstones.put(topic, new := Tombstone(*orjson.loads(text)))
                 if new.gap > old.gap:
-                    self.on_unknown(topic)
+                    self._announce_gap(topic)
         if trusted_from != self._trusted_from:
-            self.on_unknown(None)
-        if numbering != self.numbering:
-            self.on_renumbered()
+            self._announce_gap(None)
+        for listener in self._listeners if numbering != self.numbering else ():
+            listener.on_renumbered()
 
     def on_reset(self) -> None:
         """Start again from the version of a log that has gone back."""

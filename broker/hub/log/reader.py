@@ -16,9 +16,9 @@ from operator import attrgetter, itemgetter
 from typing import Any
 
 from broker.hub.history.cursor import MISSING, REMOVED, LogCursor, LostRange, part_of, sift
+from broker.hub.history.losses import LogStart
 from broker.hub.store import LogPage, StoredRun
 from broker.hub.store.blocks import frames_in_order
-from broker.hub.store.log_history import LogStart
 from broker.hub.store.stored_topic import StoredTopic
 from broker.protocol.log.token import Token
 

@@ -18,7 +18,7 @@ from broker.errors import TopicError
 from broker.hub.access.limits import NodeLimits
 from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component
-from broker.hub.history.losses import EVICTED_RECORDS, Losses
+from broker.hub.history.losses import Losses
 from broker.hub.history.reads import ReadQueues, Reads
 from broker.hub.log.reader import Batch, LogReader
 from broker.hub.log.starts import Search, Starts
@@ -81,6 +81,7 @@ class LogService(Component, StoreListener):
         store: TopicStore,
         losses: Losses,
         missing: MissingTopics,
+        starts: Starts,
         cluster: Cluster,
         limits: NodeLimits,
         metrics: HubMetrics,
@@ -88,7 +89,7 @@ class LogService(Component, StoreListener):
     ) -> None:
         self._transport, self._sessions, self._topics, self._losses = transport, sessions, topics, losses
         self._cluster, self._limits, self._metrics, self._queues = cluster, limits, metrics, queues
-        self._store, self._missing, self._starts = store, missing, Starts(topics, losses, cluster)
+        self._store, self._missing, self._starts = store, missing, starts
         self._serials = itertools.count(1)
         self._readers: dict[int, LogReader] = {}
         self._index = topics.log_subscriptions
@@ -99,12 +100,8 @@ class LogService(Component, StoreListener):
         self._cut_off: set[LogReader] = set()
         """The readers that have been told that events of another hub do not reach them."""
         self.controls = {LogOpen.TYPE: self._on_open, LogCredit.TYPE: self._on_credit, LogClose.TYPE: self._on_close}
-        losses.on_unknown, losses.on_renumbered = self._on_unknown, self._renew_tokens
+        losses.add_listener(self)
         self._store.add_listener(self)
-        for topic in self._store.records(EVICTED_RECORDS) if losses.is_new else ():  # evicted without a tombstone
-            losses.record_gap(topic)
-        if cluster.has_independent_hubs and self._store.head:
-            losses.distrust_tokens()  # they may have accepted events while this hub was down
 
     # Messages.
 
@@ -217,7 +214,7 @@ class LogService(Component, StoreListener):
                 del self._idle_patterns[pattern]
                 self._store.release(pattern)
             self._losses.distrust_tokens()
-            self._renew_tokens()
+            self.on_renumbered()
 
     def _is_open(self, reader: LogReader) -> bool:
         connection = self._connections.get(reader.peer)
@@ -273,12 +270,12 @@ class LogService(Component, StoreListener):
     def _matching(self, topic: str | None) -> Iterable[LogReader]:
         return self._readers.values() if topic is None else [self._readers[one] for one in self._index.match(topic)]
 
-    def _on_unknown(self, topic: str | None) -> None:
+    def on_gap(self, topic: str | None) -> None:
         for reader in self._matching(topic):
             reader.fields["gap"] = "restored" if topic is None else "missed"
             self._wake(reader)
 
-    def _renew_tokens(self) -> None:
+    def on_renumbered(self) -> None:
         """Send every reader a new token, because its last one may say `unknown` from now on."""
         for reader in self._readers.values():
             reader.fields.setdefault("gap", "")
@@ -316,7 +313,7 @@ class LogService(Component, StoreListener):
         store, connection = self._store, self._connections[reader.peer]
         connection.turn, done = reader, partial(self._end_turn, connection, reader)
         if reader.is_caught_up and reader.token.numbering != self._losses.numbering:
-            start = self._losses.at_head(reader.patterns)
+            start = self._starts.at_head(reader.patterns)
             reader.token = start.token._replace(origin=reader.token.origin)
             reader.has_removals |= start.provisional
             reader.fields.setdefault("gap", "")

@@ -10,12 +10,13 @@ from typing import Any, Final
 
 from broker.errors import FrameError
 from broker.hub.cluster_state import Cluster
-from broker.hub.history.losses import Losses
+from broker.hub.history.losses import LogStart, Losses
 from broker.hub.log.reader import LogReader
 from broker.hub.store import StoredRun
-from broker.hub.store.log_history import LogStart
 from broker.hub.store.stored_topic import StoredTopic
+from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.topics import Topics
+from broker.hub.topics.watermarks import Watermarks
 from broker.protocol.log.progress import LOG_KEY, is_log_position
 from broker.protocol.log.token import Token
 from broker.protocol.topics.positions import parse_since
@@ -34,9 +35,11 @@ Search = Callable[[Callable[[], None]], None]
 class Starts:
     """Places new readers in the log."""
 
-    def __init__(self, topics: Topics, losses: Losses, cluster: Cluster) -> None:
-        self._store, self._watermarks, self._matching = topics.store, topics.watermarks, topics.matching
-        self._losses, self._cluster = losses, cluster
+    def __init__(
+        self, topics: Topics, store: TopicStore, losses: Losses, watermarks: Watermarks, cluster: Cluster
+    ) -> None:
+        self._matching, self._store, self._losses = topics.matching, store, losses
+        self._watermarks, self._cluster = watermarks, cluster
 
     def place(self, reader: LogReader, since: Any) -> Search | None:
         """Start a reader immediately if no read is needed, and otherwise return the search that will.
@@ -44,13 +47,13 @@ class Starts:
         Raises:
             FrameError: ``since`` is malformed.
         """
-        losses, patterns = self._losses, reader.patterns
+        patterns = reader.patterns
         if since in (None, "last"):
             self._place_at_head(reader, with_values=since == "last")
             if since == "last" and self._store.has_other_hubs():
                 return partial(self._refresh_values, reader, self._count_published(patterns))
         elif since == "start":  # the events that were removed count as lost
-            start = losses.at_offset(0, patterns, {}, 0)
+            start = self._losses.start_at(0, patterns, {topic: topic.first for topic in self._stored(patterns)}, 0)
             reader.start(start._replace(lost=start.token.count, unknown=self._since_start(patterns)), {})
         elif time := StartTime.from_wire(since):
             reader.fields["gap"] = self._before_log(patterns)
@@ -70,9 +73,14 @@ class Starts:
             raise FrameError("since: the log has no sequence numbers", close_code=CloseCode.BAD_MESSAGE)
         return None
 
+    def at_head(self, patterns: Sequence[str]) -> LogStart:
+        """Return the start of a reader that wants only the events that are committed from now on."""
+        indexes = {topic: max(topic.first, topic.stored) for topic in self._stored(patterns)}
+        return self._losses.start_at(self._store.head, patterns, indexes, self._store.now())
+
     def _place_at_head(self, reader: LogReader, *, with_values: bool) -> None:
         """Start a reader after the events that the hub has accepted, some of which may not be committed yet."""
-        start = self._losses.at_head(reader.patterns)
+        start = self.at_head(reader.patterns)
         if with_values:
             unknown = self._since_start(reader.patterns)
             start = start._replace(token=start.token._replace(values=1, origin=0), unknown=unknown)
@@ -170,7 +178,9 @@ class Starts:
         topics = self._stored(patterns)
 
         def found(indexes: dict[str, int]) -> None:
-            then(self._losses.at_offset(offset, patterns, {topic: indexes[topic.name] for topic in topics}, origin))
+            known = {topic: indexes[topic.name] for topic in topics}  # topics may have come and gone during the read
+            firsts = {topic: max(topic.first, known.get(topic, 0)) for topic in self._stored(patterns)}
+            then(self._losses.start_at(offset, patterns, firsts, origin))
 
         self._store.indexes_at(topics, offset, found)
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from operator import itemgetter
 from typing import Final
 
+from broker.hub.history.losses import Losses
 from broker.hub.history.seek import TimeStart, seek_time
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
@@ -37,9 +38,15 @@ class StartTimes:
     """
 
     def __init__(
-        self, registry: TopicRegistry, store: TopicStore, watermarks: Watermarks, arrivals: Iterator[int], clock: Clock
+        self,
+        registry: TopicRegistry,
+        store: TopicStore,
+        losses: Losses,
+        watermarks: Watermarks,
+        arrivals: Iterator[int],
+        clock: Clock,
     ) -> None:
-        self._registry, self._store, self._watermarks = registry, store, watermarks
+        self._registry, self._store, self._losses, self._watermarks = registry, store, losses, watermarks
         self._arrivals, self._clock = arrivals, clock
         self._batches: list[tuple[float, int, int]] = []
         """Monotonic times, each with an arrival number and a watermark that precede all later events."""
@@ -72,9 +79,8 @@ class StartTimes:
                     request.gap = "removed"
                 elif state.ring.sequences.newest_evicted_index >= start.index:
                     request.gap = request.gap or "forgot"
-            if self._watermarks.has_forgotten_since(request.peer, request.patterns, (), watermark):
-                request.gap = request.gap or "forgot"
-            request.gap = request.gap or self._watermarks.inherited.unknown_history_reason(request.patterns) or ""
+            forgot = self._losses.since_watermark(watermark, request.patterns)
+            request.gap = request.gap or forgot or self._losses.at_other_hubs(request.patterns)
             done()
 
         seek_time(self._store, get_topics, time, finish)

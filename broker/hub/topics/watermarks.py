@@ -267,22 +267,6 @@ class Watermarks:
         forgot = self._losses.since_watermark(watermark, patterns, fresh=fresh)
         return forgot or ("" if watermark else self._losses.at_other_hubs(patterns))
 
-    def has_forgotten_since(
-        self, peer: int, patterns: Sequence[str], states: Sequence[TopicState], watermark: int
-    ) -> bool:
-        """Return whether the hub has forgotten events after a watermark, for start_times.py."""
-        return bool(self._losses.since_watermark(watermark, patterns))
-
-    @property
-    def inherited(self) -> Losses:
-        """The hub's losses, for start_times.py and hub.py."""
-        return self._losses
-
-    @property
-    def life(self) -> str:
-        """`Losses.life`, for hub.py."""
-        return self._losses.life
-
     def _unlisted_events(self, states: Sequence[TopicState], watermark: int) -> dict[TopicState, bool]:
         """Return the stored topics that have had events after ``watermark`` in sequences that the hub has forgotten,
         each with whether the store still has all of those."""
