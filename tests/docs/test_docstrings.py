@@ -30,4 +30,4 @@ def _has_docstring(found):
 def test_the_public_api_is_documented():
     seen = set()
     assert sorted(undocumented(load(ROOT), seen)) == []
-    assert "broker.spoke.api.spoke.Spoke.publish" in seen
+    assert "broker.spoke.spoke.Spoke.publish" in seen

@@ -53,7 +53,7 @@ __all__ = [
 
 log = logging.getLogger("broker.spoke")
 
-CALLING_MODULES: Final = ("broker.spoke.api.", "broker.spoke.blocking.", "broker.spoke.calls.client")
+CALLING_MODULES: Final = ("broker.spoke.spoke", "broker.spoke.blocking.", "broker.spoke.calls.client")
 """The starts of the names of the modules in which a program's own calls and publishes raise their errors."""
 
 CANCEL_TIMEOUT = 2.0
