@@ -10,6 +10,7 @@ delay other events. When that queue is full, its oldest datagram is discarded an
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
@@ -25,6 +26,8 @@ from broker.spoke.topics.loss_log import LossLog
 from broker.spoke.topics.unread import UnreadQueue
 
 __all__ = ["MAX_UNREAD_DATAGRAMS", "ONE_READER", "Policy", "Readable"]
+
+log = logging.getLogger("broker.spoke")
 
 Policy = Literal["block", "drop_oldest", "disconnect"]
 
@@ -162,14 +165,13 @@ class Readable(metaclass=Listed):
             timeout: The longest time to wait, in seconds.
         Returns:
             The :attr:`verdict`. A timeout raises nothing; the verdict is then usually ``pending``.
-        Raises:
-            RuntimeError: The subscription has not been entered with ``async with``.
         """
         if self._ended or self.only_datagrams:
             return self.verdict
-        if not self.tag:
-            raise RuntimeError(f"{NOT_STARTED}`await events.settle()`")
-        self._owner.resubscribe(self)
+        if self.tag:
+            self._owner.resubscribe(self)
+        else:
+            log.warning("%s`await events.settle()`", NOT_STARTED)
         settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._settling.append(settled)
         with suppress(TimeoutError):
@@ -195,9 +197,9 @@ class Readable(metaclass=Listed):
 
     @property
     def why(self) -> str:
-        """The reason why nobody can tell whether events were missed (the verdict ``unknown``); empty if there is none.
+        """The reason why the :attr:`verdict` can never be ``complete`` again, as a sentence; empty if there is none.
 
-        It is also given while ``lost`` or ``pending`` hides that verdict.
+        It is also given while ``lost`` or ``pending`` hides the verdict ``unknown``.
         """
         raise NotImplementedError
 

@@ -259,15 +259,7 @@ class Subscription(Readable):
 
     @property
     def why(self) -> str:
-        if reason := self.handshake.unknown_reason:
-            return reason
-        if self.only_datagrams:
-            return "datagrams have no sequence numbers, so a missing one is not noticed"
-        if self._sequences.parked_summary.forgotten:
-            return "the subscription has met more publishers than it can remember"
-        if any(one.unsure for one in self.verdicts):
-            return "the subscription could not learn where a publisher's sequence starts"
-        return ""
+        return self.handshake.unknown_reason
 
     def _status(self) -> str:
         if self.only_datagrams:

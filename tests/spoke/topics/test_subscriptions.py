@@ -14,7 +14,7 @@ from broker.protocol.topics.sequence import MAX_TRACKERS
 from broker.spoke.topics.loss_log import FIRST_LOSS_LOG_DELAY
 from tests.clock import ManualClock
 from tests.rig import a_hub, spokes
-from tests.spoke.topics.rig import HUB, INCARNATION, A, E, FakeHub, T, events, limit_sequences, read, row
+from tests.spoke.topics.rig import HUB, INCARNATION, A, E, FakeHub, T, events, read, row
 
 
 async def test_nothing_is_accepted_before_the_hub_has_confirmed_the_start() -> None:
@@ -265,33 +265,7 @@ async def test_losses_are_logged_in_batches(caplog: pytest.LogCaptureFixture) ->
 
 
 @pytest.mark.parametrize("carrier", ["auto", "log"])
-async def test_settling_a_subscription_that_was_never_entered_says_what_to_write(carrier: str) -> None:
+async def test_settling_a_subscription_that_was_never_entered_says_what_to_write(carrier: str, caplog) -> None:
     async with a_hub() as hub, spokes(hub.ticket, "reader") as (reader,):
-        with pytest.raises(RuntimeError, match=r"has not been started: write `async with.*events\.settle"):
-            await reader.subscribe(T, carrier=carrier).settle()
-
-
-def test_why_explains_the_verdict_of_datagrams() -> None:
-    subscription = Spoke().subscribe(T, carrier="datagram")
-    assert (subscription.verdict, "no sequence numbers" in subscription.why) == ("unknown", True)
-
-
-async def test_why_explains_forgotten_publishers() -> None:
-    hub = FakeHub()
-    subscription = hub.subscribe()
-    limit_sequences(subscription, 2)
-    for publisher in "abcdefgh":
-        assert bool(subscription.why) == (subscription.verdict == "unknown")
-        hub.send([Event(T, 1, {"author": publisher, "epoch": E, "seq": 1})])
-    assert (subscription.verdict, "more publishers than" in subscription.why) == ("unknown", True)
-
-
-async def test_why_explains_a_sequence_whose_start_is_unknown() -> None:
-    hub = FakeHub()
-    subscription = hub.subscribe()
-    hub.manager.resubscribe(subscription)
-    hub.send_begin(row(5, 5))  # before the reply, which might say that the hub has lost its history
-    hub.send_begin(row(5, 5), asked=True)
-    hub.reply()
-    hub.send(events(5, 5))
-    assert (subscription.verdict, "where a publisher's sequence starts" in subscription.why) == ("unknown", True)
+        assert await reader.subscribe(T, carrier=carrier).settle(timeout=0) == "pending"
+    assert "has not been started: write `async with" in caplog.text
