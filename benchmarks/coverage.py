@@ -93,7 +93,7 @@ async def measure(spokes: int, topics: int, data: str) -> None:
         for _ in range(2):
             children.append(child := await asyncio.create_subprocess_exec(*command))
             stack.push_async_callback(_kill, child)
-        subscriptions = hub.router.topics.subscriptions
+        subscriptions = hub.router.subscriptions
         await _until(lambda: len(subscriptions) == 2 * half)
         for fleet, status, count in (("healthy", "received", 2 * half), ("half dead", "offline", half)):
             began, meter.updating = time.thread_time(), 0.0

@@ -60,11 +60,30 @@ def test_components_get_clock_and_rng_injected():
         ("transport", "hub|spoke"),
         ("monitoring", "hub"),
         ("hub/topics", "hub.gossip"),
-        ("hub/store", "hub.topics"),
+        ("hub/store", "hub.topics|hub.history|protocol.topics.(shared_)?ring"),
+        ("hub/history", "hub.topics|hub.log|hub.groups"),
     ],
 )
 def test_a_package_does_not_import(folder, others):
     assert importers(folder, rf"broker\.({others})") == set()
+
+
+def test_no_hook_of_the_hub_is_assigned_from_outside():
+    """A component gets its callbacks as arguments, or listeners through a method."""
+    found = [
+        f"{path.relative_to(PACKAGE)}: {ast.unparse(node)}"
+        for path in (PACKAGE / "hub").rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+        if node.attr.startswith(("on_", "before_", "after_")) and ast.unparse(node.value) != "self"
+    ]
+    records = {"hub/gossip/linked.py: link.on_announced", "hub/spokes/dialling.py: dialled.on_failure"}  # their own
+    assert set(found) == records
+
+
+def test_topics_exposes_none_of_its_parts():
+    topics = router_on(FakeEndpoint(), HubConfig(open=True), ManualClock()).topics
+    assert {name for name in vars(topics) if name[0] != "_"} == {"by_name", "commit_may_wait", "controls"}
 
 
 def test_each_component_is_listed_once_and_each_message_has_one_handler():

@@ -307,7 +307,7 @@ class Hub:
                 log.warning("the drain timed out before all spokes had left for other hubs")
             if any((left := self._outstanding_work()).values()):
                 log.warning("the drain timed out with work outstanding: %s", left)
-        store, outstanding = router.topics.store, self._outstanding_work()
+        store, outstanding = router.store, self._outstanding_work()
         if store.failure and store.waiting_bytes:
             outstanding["unstored_bytes"] = store.waiting_bytes
         return outstanding
@@ -398,15 +398,13 @@ class Hub:
         if config.cluster.secret is not None:
             router.links.status.joined_at = SystemClock().time()
         if self._saved_state.port is not None:
-            router.topics.reservations.expect_reconnects(RECONNECT_WINDOW)
+            router.reservations.expect_reconnects(RECONNECT_WINDOW)
         self._report_unused_store()
         self._stack.callback(router.stop)
         self._stack.callback(self._save_watermark)
-        if shared is not None and redis_url is not None and isinstance(router.topics.store, SharedStore):
+        if shared is not None and redis_url is not None and isinstance(router.store, SharedStore):
             await self._stack.enter_async_context(shared.following(router.links, router.admission))
-            await self._stack.enter_async_context(
-                competing(redis_url, router.topics.store, cluster, router.coordinator)
-            )
+            await self._stack.enter_async_context(competing(redis_url, router.store, cluster, router.coordinator))
             if config.cluster.secret is not None:  # only now is it certain that no other cluster runs on this database
                 await shared.check_secret(claim=True)
         self._stack.callback(attach(endpoint, router, router.swarms if config.gossip.enabled else None))
@@ -459,8 +457,8 @@ class Hub:
 
         This is also recorded as a data loss, so consumer groups report that they may have missed events (`unknown`).
         """
-        topics, data = self.router.topics, self.config.data
-        if topics.store.persistent or data is None:
+        store, data = self.router.store, self.config.data
+        if store.persistent or data is None:
             return
         if found := next((data / name for name in STORE_FILES if (data / name).exists()), None):
             log.error(
@@ -468,13 +466,13 @@ class Hub:
                 "Set store.engine as before to use them, or remove %s to give them up",
                 found,
             )
-            topics.store.record_loss(topics.store.now())
-            self._bypassed = self._saved_state, topics.watermarks.advance()
+            store.record_loss(store.now())
+            self._bypassed = self._saved_state, self.router.watermarks.advance()
 
     async def _wait_for_cluster_history(self) -> None:
         """Wait until this hub, having just joined a cluster, has learned which past events the other hubs have, or that
         their events cannot reach it."""
-        losses, missing = self.router.losses, self.router.topics.missing
+        losses, missing = self.router.losses, self.router.missing
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HISTORY_TIMEOUT):
                 while losses.at_other_hubs([">"]) == "joining" and not missing.has_hub("no_gossip"):  # noqa: ASYNC110
@@ -587,12 +585,12 @@ class Hub:
         self.router.groups.close()
         self.router.coverage.update(is_final=True)
         self.router.receipts.hand_over()
-        self.router.topics.watermarks.advance()  # on a shared log, the final watermark may need a commit
-        await wait_until_stored(self.router.topics.store)
+        self.router.watermarks.advance()  # on a shared log, the final watermark may need a commit
+        await wait_until_stored(self.router.store)
         if self.config.data is None:
             return
         self.router.flush_all()
-        self.router.topics.watermarks.broadcast(swarms=True)
+        self.router.watermarks.broadcast(swarms=True)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(FINAL_SEND_TIMEOUT):
                 while self._outstanding_work()["queued_bytes"]:  # noqa: ASYNC110 - as in drain
@@ -605,7 +603,7 @@ class Hub:
         Call this only after the hub has stopped receiving events.
         """
         if self.config.data is not None:
-            mark = self.router.topics.watermarks.checkpoint()
+            mark = self.router.watermarks.checkpoint()
             state = replace(self._saved_state, mark=mark)
             if self._bypassed is not None and self._bypassed[1] == mark[1]:  # no event came, so the store lacks none
                 state = replace(state, mark=self._bypassed[0].mark, life=self._bypassed[0].life)
@@ -615,9 +613,8 @@ class Hub:
         config = self.config
         if config.data is not None:
             port = port_to_remember(endpoint, config.bind)
-            topics = self.router.topics
             self._saved_state = HubState(
-                port=port, node_id=self.node_id, life=self.router.losses.life if topics.store.persistent else None
+                port=port, node_id=self.node_id, life=self.router.losses.life if self.router.store.persistent else None
             )
             write_state(config.data, self._saved_state)
 
@@ -706,9 +703,9 @@ class Hub:
             calls_in_flight=router.shortcuts.in_flight + len(router.calls),
             queue_depth=overview.queued_frames + sum(one.queued_frames() for one in sockets.values()),
             queue_bytes=overview.queued_bytes + sum(one.queued_bytes() for one in sockets.values()),
-            slow_consumers=topics.lagging.count,
+            slow_consumers=router.lagging.count,
             topics=len(topics.by_name),
-            patterns=len(topics.subscriptions),
+            patterns=len(router.subscriptions),
             ring_events=sum(len(state.ring) for state in topics.by_name.values()),
             ring_bytes=topics.ring_bytes,
             stray_answers=router.calls.stray,

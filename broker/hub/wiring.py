@@ -24,6 +24,7 @@ from broker.hub.calls.messages import CallRouter
 from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster.calls import ClusterCalls
 from broker.hub.cluster.forwarding import EventForwarding
+from broker.hub.cluster.history import HistoryExchange
 from broker.hub.cluster.leaving import LeavingNotice
 from broker.hub.cluster.links import ClusterLinks
 from broker.hub.cluster.storing import StoreWatch
@@ -68,9 +69,17 @@ from broker.hub.store.metrics import StoreMetrics
 from broker.hub.store.opening import open_memory_store
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.topic_store import OpenedStore, TopicStore
+from broker.hub.topics.backlog import Backlog, SharedBacklog
 from broker.hub.topics.datagrams import DatagramForwarder
+from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.holding import Holding
+from broker.hub.topics.ingress import RingIngress
 from broker.hub.topics.messages import TopicMessages
+from broker.hub.topics.metrics import TopicGauges
+from broker.hub.topics.missing import MissingTopics
+from broker.hub.topics.registry import TopicRegistry
+from broker.hub.topics.resends import Resends
+from broker.hub.topics.reservations import Reservations
 from broker.hub.topics.shared_topics import SharedTopics
 from broker.hub.topics.topics import Topics
 from broker.hub.topics.watermarks import SharedWatermarks, Watermarks
@@ -151,7 +160,19 @@ class HubRouter(Router):
             now=clock.monotonic,
         )
         scheduler = Scheduler(clock, sessions.flush)
-        subscriptions = SubscriptionTable(lambda pattern, is_wanted: topic_store.add_interest(pattern, is_wanted))
+
+        # The store.
+        opened, is_shared = store or open_memory_store(clock), cluster.shares_store
+        topic_store = self.store = (partial(SharedStore, cluster=cluster) if is_shared else TopicStore)(
+            opened, config, clock,
+            after_callbacks=lambda: scheduler.flush_now(topics),
+            on_required=lambda pattern: topics.on_pattern_required(pattern),
+        )  # fmt: skip
+        shared_store = topic_store if isinstance(topic_store, SharedStore) else None
+        subscriptions = SubscriptionTable(shared_store.add_interest) if shared_store else SubscriptionTable()
+        log_subscriptions = SubscriptionTable()  # its keys are readers, not connections
+        self.subscriptions, self.log_subscriptions = subscriptions, log_subscriptions
+
         calls = self.calls = factories.calls(
             _call_limits(config),
             leg_prefix=rng.randbytes(4).hex(),
@@ -202,40 +223,68 @@ class HubRouter(Router):
         self.call_messages, self.operations = call_messages, operations
 
         # Topics, by stream and by gossip.
-        opened = store or open_memory_store(clock)
-        is_shared = cluster.shares_store
-        make_store = partial(SharedStore, cluster=cluster) if is_shared else TopicStore
-        topic_store = make_store(
-            opened, config, clock,
-            after_callbacks=lambda: scheduler.flush_now(topics),
-            on_required=lambda pattern: topics.on_pattern_required(pattern),
-        )  # fmt: skip
         losses = self.losses = (SharedLosses if is_shared else Losses)(
             topic_store, opened.state, saved_state, rng, cluster
         )
-        read_queues = ReadQueues(scheduler)
+        registry = TopicRegistry(
+            max_topics=topic_store.limits.most_topics,
+            max_bytes=config.topics.log_bytes_total,
+            retention=topic_store.retention,
+            record_limit=metrics.record_limit,
+        )
+        fan_out, read_queues = FanOut(registry, sessions, clock, limits.send), ReadQueues(scheduler)
+        chunk_bytes = config.limits.max_frame_bytes // 2
+
+        def flush_topics() -> None:
+            scheduler.schedule_flush(topics)
+
+        lagging = self.lagging = (SharedBacklog if is_shared else Backlog)(
+            topic_store,
+            read_queues,
+            flush_topics,
+            transport,
+            registry,
+            fan_out,
+            subscriptions,
+            sessions,
+            metrics,
+            clock,
+        )
+        ingress = RingIngress(lagging, config.topics.ring_events, config.limits.max_frame_bytes)
+        watermarks = self.watermarks = (SharedWatermarks if is_shared else factories.watermarks)(
+            transport.node_id, registry, lagging, subscriptions, topic_store, losses, cluster, chunk_bytes, clock
+        )
+        writer = (SharedWriter if is_shared else StoreWriter)(
+            topic_store, registry, ingress, fan_out, lagging, watermarks, sessions
+        )
+        topic_store.add_listener(writer, is_writer=True)
+        missing = self.missing = MissingTopics(lagging, subscriptions, cluster, topic_store, clock, chunk_bytes)
+        resends = Resends(registry, lagging, sessions, clock)
+        self.reservations = Reservations(
+            registry, fan_out, lagging, subscriptions, metrics, scheduler, clock, flush_topics
+        )
         topics: Topics = (SharedTopics if is_shared else Topics)(
             config, transport, sessions, subscriptions, cluster, metrics, scheduler, clock,
-            store=topic_store, losses=losses, read_queues=read_queues, send=limits.send, make_ring=factories.ring,
-            make_writer=SharedWriter if is_shared else StoreWriter,
-            make_watermarks=SharedWatermarks if is_shared else factories.watermarks,
+            store=topic_store, losses=losses, registry=registry, ingress=ingress, fan_out=fan_out, lagging=lagging,
+            watermarks=watermarks, missing=missing, resends=resends, reservations=self.reservations,
+            send=limits.send, make_ring=factories.ring,
         )  # fmt: skip
-        lagging, missing = topics.lagging, topics.missing
+        metrics.registry.register(TopicGauges(registry.by_name, sessions, missing, log_subscriptions))
         swarms: SwarmManager = SwarmManager(
             config, transport, endpoint, sessions, topics, subscriptions, lagging, missing, topic_store, cluster,
             admission, limits, metrics, scheduler, clock, rng, addrs=addrs, make_sequences=factories.sequences,
         )  # fmt: skip
         self.topics, self.swarms = topics, swarms
         topics.add_listener(swarms)
-        starts = Starts(topics, topic_store, losses, topics.watermarks, cluster)
+        starts = Starts(topics, topic_store, losses, watermarks, cluster)
         log = LogService(
-            transport, sessions, topics, topic_store, losses, topics.missing, starts, cluster, limits, metrics,
-            read_queues,
+            transport, sessions, topics, log_subscriptions, topic_store, losses, missing, starts, cluster, limits,
+            metrics, read_queues,
         )  # fmt: skip
         shared_roster = None
-        if isinstance(topic_store, SharedStore):  # before the first commit, so that no spoke finds an unrecorded hub
+        if shared_store:  # before the first commit, so that no spoke finds an unrecorded hub
             has_secret = config.cluster.secret is not None
-            shared_roster = SharedRoster(config.name, topic_store, cluster, clock, has_secret=has_secret)
+            shared_roster = SharedRoster(config.name, shared_store, cluster, clock, has_secret=has_secret)
         topics.restore(opened)
         metrics.registry.register(StoreMetrics(topic_store, clock))
         self.datagrams = DatagramForwarder(transport, subscriptions, limits, metrics, sessions)
@@ -264,17 +313,17 @@ class HubRouter(Router):
         )
         metrics.registry.register(holding)
         forwarding = None
-        if isinstance(topics, SharedTopics) and isinstance(topic_store, SharedStore):
+        if shared_store and isinstance(topics, SharedTopics):
             counts = swarms.linked.counts
             forwarding = EventForwarding(
-                transport, sessions, topics, lagging, topic_store, cluster, scheduler, clock, counts, swarm_messages,
+                transport, sessions, topics, lagging, shared_store, cluster, scheduler, clock, counts, swarm_messages,
                 self.throttle,
             )  # fmt: skip
-            topics.fan_out.add_listener(forwarding.forward)
+            fan_out.add_listener(forwarding.forward)
         metrics.registry.register(swarms.linked.counts)
         topic_messages = TopicMessages(
-            sessions, topics, subscriptions, topics.ring_ingress, lagging, topics.resends, topics.reservations,
-            topic_store, limits, swarm_messages, self.throttle, holding, rng,
+            sessions, topics, subscriptions, ingress, lagging, resends, self.reservations, topic_store,
+            limits, swarm_messages, self.throttle, holding, rng,
             default_max_block=config.topics.max_block,
             on_hub_event=forwarding.on_event if forwarding else swarm_messages.relayed,
             on_subscribe=lambda session: receipts.on_subscribe(session),
@@ -284,7 +333,7 @@ class HubRouter(Router):
         # Consumer groups, presence and wills.
         publisher = HubPublisher(transport.node_id, topics, rng, config.topics.max_topics)
         groups = self.groups = GroupManager(
-            config, topics, topic_store, losses, topics.missing, publisher, scheduler, clock, rng
+            config, topics, topic_store, losses, missing, publisher, scheduler, clock, rng
         )
         self.coordinator = CoordinatorProxy(groups, sessions, scheduler)
         if not cluster.shares_store:  # with a shared store, a lease selects the group coordinator
@@ -315,11 +364,10 @@ class HubRouter(Router):
             on_hub_registered=on_hub_registered,
         )  # fmt: skip
         hosts = tuple(dict.fromkeys(filter(is_host, config.advertise)))
-        storing = (
-            StoreWatch(topic_store, sessions, self.coordinator, clock) if isinstance(topic_store, SharedStore) else None
-        )
+        storing = StoreWatch(shared_store, sessions, self.coordinator, clock) if shared_store else None
+        history = HistoryExchange(sessions, swarms, lagging, missing, topic_store, losses)
         self.links: ClusterLinks = ClusterLinks(
-            sessions, cluster, admission, dialling, self.registrations, swarms, losses, clock,
+            sessions, cluster, admission, dialling, self.registrations, swarms, history, missing, clock,
             own_address=lambda: Ticket(cluster.hub, tuple(addrs()), config.relays, hosts=hosts),
             on_change=on_cluster_changed, can_store=lambda: not (storing and storing.is_failing),
             join_refusal=lambda: NEEDS_SHARED_STORE if len(groups) and not cluster.shares_store else "",
@@ -338,7 +386,7 @@ class HubRouter(Router):
         # The hub's own operations.
         queries = ClusterQueries(config.name, cluster, sessions, admission, metrics, scheduler, clock)
         listings = self.listings = Listings(
-            transport, sessions, calls, topics, subscriptions, topics.log_subscriptions, operations, queries, clock,
+            transport, sessions, calls, topics, subscriptions, log_subscriptions, operations, queries, clock,
             lag_of=lambda peer: lagging.lag_of(peer) + log.count_waiting(peer),
         )  # fmt: skip
         add_admin_operations(
@@ -358,10 +406,8 @@ class HubRouter(Router):
             sessions, subscriptions, admission, queries, operations, listings, metrics, scheduler, clock,
             restarted=saved_state.port is not None, file=roster, shared=shared_roster,
         )  # fmt: skip
-        self.receipts, self.coverage = (
-            receipts,
-            Coverage(receipts, topics, lagging.omissions, sessions, queries, metrics, clock),
-        )
+        self.receipts = receipts
+        self.coverage = Coverage(receipts, topics, lagging.omissions, sessions, queries, metrics, clock)
         metrics.registry.register(self.coverage)
         savings = GossipSavings(sessions, topics, swarms, metrics, clock)
         metrics.registry.register(savings)
@@ -382,7 +428,7 @@ class HubRouter(Router):
             self.throttle,  # must see a disconnect before others discard that connection's state
             receipts,  # likewise
             topics,
-            topics.reservations,
+            self.reservations,
             topic_messages,
             log,
             read_queues,
@@ -430,9 +476,9 @@ class HubRouter(Router):
 
     def count_subscribers(self, topic: str) -> int:
         """Return the number of a topic's connected subscribers and consumer groups, without other hubs."""
-        peers, by_node = self.topics.subscriptions.match(topic), self.sessions.by_node
+        peers, by_node = self.subscriptions.match(topic), self.sessions.by_node
         hubs = sum(peer in peers for hub in self.cluster.others for peer in by_node.get(hub, ()))
-        return len(peers) - hubs + len(self.topics.log_subscriptions.match(topic)) + self.groups.log.count_groups(topic)
+        return len(peers) - hubs + len(self.log_subscriptions.match(topic)) + self.groups.log.count_groups(topic)
 
     def kick(self, node_id: str, reason: str) -> int:
         """Close all connections of a NodeId, including its direct connections to other spokes. Return how many it had

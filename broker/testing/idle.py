@@ -85,7 +85,7 @@ def _network_state(hub: MemoryHub) -> list[tuple[object, int]] | None:
 
 def _hub_work(hub: MemoryHub, *, retries: bool) -> Iterator[str]:
     router = hub.router
-    if router.topics.store.is_committing:
+    if router.store.is_committing:
         yield "the hub is storing events or acknowledgements"
     for name, group in router.groups.rows().items():
         if not group["connected"]:  # its events wait for a member, which only the test can start

@@ -55,7 +55,7 @@ async def test_group_and_concurrency(options, declared_by):
 async def test_max_block_reaches_the_hub(options):
     async with a_hub() as hub, spokes(hub.ticket, "sub") as (spoke,), spoke.subscribe("t", **options) as events:
         await events.settle(TIMEOUT)
-        assert [one.max_block for one in hub.router.topics.subscriptions.match("t").values()] == [7]
+        assert [one.max_block for one in hub.router.subscriptions.match("t").values()] == [7]
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from broker import Hub, Spoke
 
 def queued_repairs(hub: Hub, conn: int) -> int:
     """Return how many repair requests of a connection wait at the hub."""
-    return len(hub.router.topics.lagging._repairs.get(conn, ()))
+    return len(hub.router.lagging._repairs.get(conn, ()))
 
 
 def open_outboxes(spoke: Spoke) -> int:

@@ -54,9 +54,9 @@ async def refusal(publishing: Awaitable[object]) -> str | None:
 
 async def stuck_subscriber(hub: Hub, peer: Peer, topic: str, **options: Any) -> None:
     """Subscribe a raw peer to a topic, and make it stop reading."""
-    before = len(hub.router.topics.subscriptions)
+    before = len(hub.router.subscriptions)
     peer.send("__subscribe", {"topics": [topic], **options})
-    await until(lambda: len(hub.router.topics.subscriptions) > before)
+    await until(lambda: len(hub.router.subscriptions) > before)
     peer.stop_reading()
 
 
@@ -144,7 +144,7 @@ async def test_a_subscriber_with_no_backpressure_budget_left_gets_no_reservation
     ):
         await stuck_subscriber(hub, stuck, "a", policy="block", patience=0.3)
         quick.send("__subscribe", {"topics": ["a"], "policy": "block", "patience": 5})
-        await until(lambda: len(hub.router.topics.subscriptions) == 2)
+        await until(lambda: len(hub.router.subscriptions) == 2)
         await pub.publish("a", 0)
         await pub.flush(TIMEOUT)
         ring = hub.router.topics.by_name["a"].ring
@@ -153,10 +153,10 @@ async def test_a_subscriber_with_no_backpressure_budget_left_gets_no_reservation
             await pub.publish("a", "x" * 500)
         cut(hub, "stuck")
         await until(lambda: len(hub.router.sessions) == 2)
-        assert not len(hub.router.topics.reservations), "no reservation is made for it"
+        assert not len(hub.router.reservations), "no reservation is made for it"
         cut(hub, "quick")
         await until(lambda: len(hub.router.sessions) == 1)
-        assert len(hub.router.topics.reservations) == 1, "a fast subscriber keeps its budget"
+        assert len(hub.router.reservations) == 1, "a fast subscriber keeps its budget"
 
 
 @pytest.mark.slow
@@ -261,11 +261,11 @@ async def test_reservations_for_disconnected_subscribers(monkeypatch: pytest.Mon
             peer.send("__subscribe", {"topics": ["a"], "patience": 60})
         await pub.publish("a", 1)
         await pub.flush()
-        await until(lambda: len(hub.router.topics.subscriptions) == 5)
+        await until(lambda: len(hub.router.subscriptions) == 5)
         for number in range(5):
             cut(hub, f"p{number}")
         await until(lambda: len(hub.router.sessions) == 1)
-        assert len(hub.router.topics.reservations) == 2
+        assert len(hub.router.reservations) == 2
         assert MetricValues(hub)("limited_total", limit="places") == 3
         assert hub.router.topics.by_name["a"].ring.lagging_count == 2, "the ring waits for no more of them"
 

@@ -125,7 +125,7 @@ async def test_a_spoke_that_stops_reading_its_connection(policy: str) -> None:
         sub.subscribe("a") as events,
     ):
         stuck.send("__subscribe", {"topics": ["a"], "policy": policy, "patience": 0.2})
-        await until(lambda: len(hub.router.topics.subscriptions) == 2)
+        await until(lambda: len(hub.router.subscriptions) == 2)
         stuck.stop_reading()
         queued = 0
 
@@ -181,7 +181,7 @@ async def test_publishers_wait_for_a_blocking_subscriber_within_its_budget() -> 
         a_peer(hub.ticket, name="slow", inbox_bytes=65_536) as slow,
     ):
         slow.send("__subscribe", {"topics": ["a"], "policy": "block", "patience": 60})
-        await until(lambda: len(hub.router.topics.subscriptions) == 1)
+        await until(lambda: len(hub.router.subscriptions) == 1)
         slow.stop_reading()
         publishing = asyncio.create_task(flood(pub, count, pad=pad))
         await until(lambda: hub.router.topics.by_name.get("a") and hub.router.topics.by_name["a"].ring.blocked)

@@ -179,7 +179,7 @@ class GroupDriver(HubDriver):
             hub.groups._connections,
             hub.shortcuts._callers,
             hub.watch._watchers,
-            hub.topics.store.records("presence"),
+            hub.store.records("presence"),
         )
         assert not any(left), left
 

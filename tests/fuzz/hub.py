@@ -230,7 +230,7 @@ class HubDriver:
         assert self.router.sessions.keys() <= self.endpoint.live.keys()
         assert len(self.router.topics.by_name) <= SMALL_TOPICS.max_topics
         for node_id, sessions in self.router.sessions.by_node.items():
-            held = sum(self.router.topics.subscriptions.count(conn) for conn in sessions)
+            held = sum(self.router.subscriptions.count(conn) for conn in sessions)
             assert held <= LOW_LIMITS.subscriptions_per_node, node_id
 
     def _disconnect_all(self) -> None:
@@ -249,11 +249,11 @@ class HubDriver:
             hub.sessions.by_node,
             hub.sessions.backlog,
             hub.sessions._out_bytes,
-            hub.topics.lagging.topics,
-            hub.topics.reservations._reservations,
+            hub.lagging.topics,
+            hub.reservations._reservations,
         )
         assert not any(left), left
-        assert (len(hub.calls), len(hub.topics.subscriptions), len(hub.topics._pauses)) == (0, 0, 0)
+        assert (len(hub.calls), len(hub.subscriptions), len(hub.topics._pauses)) == (0, 0, 0)
         assert hub.topics.ring_bytes == sum(state.accounted_bytes for state in hub.topics.by_name.values())
         assert not any(len(group) for group in self.endpoint.groups)
 

@@ -51,7 +51,7 @@ async def test_a_goodbye_cancels_the_will_at_a_hub_that_was_down(tmp_path):
             moved.send("hub.presence", {"online": False})
             assert not (await take(events, 1))[0].detail["online"]
         async with a_hub(**config) as two:
-            await until(lambda: not two.router.topics.store.records("presence"))
+            await until(lambda: not two.router.store.records("presence"))
             async with connect(two.ticket) as spoke, spoke.subscribe("hub.presence.*", since="last") as last:
                 while (await take(last, 1))[0].detail["online"]:  # the stored event may come first
                     pass

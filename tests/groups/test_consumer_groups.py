@@ -325,7 +325,7 @@ async def test_rewind_and_forget(tmp_path):
         await admin.call("hub.name", {"name": "w", "forget": True})
     async with stage(data=tmp_path) as (hub, admin):
         assert await admin.call("hub.names") == []
-        [(store, _)] = hub.router.topics.store.records("name").values()
+        [(store, _)] = hub.router.store.records("name").values()
         async with a_peer(hub.ticket) as sleeper:
             sleeper.send("topic.join", {"member": "m", "name": "w", "topics": ["jobs"], "store": store})
             await sleeper.receive("topic.standing", code="NAME_FORGOTTEN")

@@ -33,7 +33,7 @@ async def test_a_key_keeps_its_order_across_topics_and_restarts(tmp_path):
     async with stage(data=tmp_path) as (hub, admin):
         await publish_steps(admin, range(30, 40))
         assert details(taken + await handle(admin, 30, "jobs.*")) == list(range(40))
-        await until(lambda: set(hub.router.topics.store.records("name")) == {"", "w", "w >"})
+        await until(lambda: set(hub.router.store.records("name")) == {"", "w", "w >"})
 
 
 async def test_a_group_without_members_reads_no_events_and_knows_its_lag(tmp_path, monkeypatch):

@@ -203,7 +203,7 @@ async def test_invalid_subscribe_options_get_an_error() -> None:
             assert await peer.receive("hub.error", code="BAD_PATTERN", about=pattern)
         peer.send("__subscribe", {"topics": ["hub.spokes"]})
         assert await peer.receive("hub.error", code="RESERVED_TOPIC", about="hub.spokes")
-        assert hub.router.topics.subscriptions.rows() == [("good", 1)]
+        assert hub.router.subscriptions.rows() == [("good", 1)]
 
 
 # Faults that the extension detects, tested through a hub. tests/ext has the byte-level tests.

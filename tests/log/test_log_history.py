@@ -37,7 +37,7 @@ async def test_compact_positions_continue_without_duplicates_after_a_restart(tmp
         await publish(app, range(6))
         await take(events, 6)
         await events.settle(TIMEOUT)
-        await until(lambda: events.positions()[""][hub.node_id][1] == hub.router.topics.watermarks.number)
+        await until(lambda: events.positions()[""][hub.node_id][1] == hub.router.watermarks.number)
         watermarks = {"": events.positions()[""]}
         await publish(app, range(6, 9))
     async with stage(data=tmp_path) as (_, app):

@@ -182,7 +182,7 @@ async def test_trimmed_and_expired_events_are_counted_once(tmp_path):
         await publish(app, range(7))
         await app.publish("a.y", "expired", ttl=0)
         await app.flush()
-        await until(lambda: hub.router.topics.store.topics["a.x"].first == 2)
+        await until(lambda: hub.router.store.topics["a.x"].first == 2)
         values, verdict, saved = await read_all(app, saved)
         assert (values, verdict) == ([1, 2, 4, 5, 6], "lost(3)")
         assert (await read_all(app, saved))[:2] == ([], "complete")

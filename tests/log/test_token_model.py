@@ -95,7 +95,7 @@ class World(StoreListener):
             clock=self.clock, rng=self.rng, sign=lambda _: bytes(64), ticket=lambda _: Ticket("0" * 64),
             store=OpenedStore(self.disk, LoopWorker(self.clock), self.disk.load()), saved_state=state,
         )  # fmt: skip
-        self.store = self.hub.topics.store
+        self.store = self.hub.store
         self.store.add_listener(self)
         self.connect(PUBLISHER, PUBLISHER_ID)
         self.reconnect()

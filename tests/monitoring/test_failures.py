@@ -37,7 +37,7 @@ async def test_failures_of_listeners_are_counted():
             seen.append(event.detail)
             assert event.detail % 2
 
-        await until(lambda: len(hub.router.topics.subscriptions))
+        await until(lambda: len(hub.router.subscriptions))
         await publish(app, "t", range(7))
         await until(lambda: len(seen) == 7)
         assert (value("handler_errors", kind="listener"), value("handler_errors", kind="group")) == (4, 0)

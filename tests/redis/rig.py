@@ -27,3 +27,8 @@ def partitioned(*hubs):
             for session in router.sessions.hubs():
                 refuse(router, session, None)
         yield
+
+
+def stop_forwarding(hub):
+    """Keep a hub from sending its new events over its links, so that the others get them only from the log."""
+    hub.router.topics._fan_out._listeners.pop()

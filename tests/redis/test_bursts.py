@@ -6,6 +6,7 @@ import pytest
 
 from broker import connect
 from broker.protocol.gossip.mode import MIN_SUBSCRIBERS
+from tests.redis.rig import stop_forwarding
 from tests.redis.test_shared_log import EXACT, SECRET, place
 from tests.rig import TIMEOUT, a_hub, details, take, until
 
@@ -21,7 +22,7 @@ async def test_a_burst_goes_by_the_other_hubs_swarm(server, monkeypatch, path):
             far.router.swarms.uplink, "remote_sample", lambda state: (state.fan_out_set.members(), True)
         )
         if path == "log":
-            near.router.topics.fan_out.on_published = None
+            stop_forwarding(near)
         spokes = [await stack.enter_async_context(connect(place(far))) for _ in range(MIN_SUBSCRIBERS + 2)]
         readers = [await stack.enter_async_context(spoke.subscribe("news")) for spoke in spokes]
         for events in readers:
@@ -33,8 +34,6 @@ async def test_a_burst_goes_by_the_other_hubs_swarm(server, monkeypatch, path):
         for events in readers:
             assert details(await take(events, 2)) == burst
             assert (await events.settle(TIMEOUT)).startswith(EXACT)
-        streamed = [
-            far.router.transport.stats(peer).bytes_sent for peer in far.router.topics.subscriptions.match("news")
-        ]
+        streamed = [far.router.transport.stats(peer).bytes_sent for peer in far.router.subscriptions.match("news")]
         assert sum(streamed) < 300_000 * len(spokes) / 2
         assert not near.router.swarms.by_topic

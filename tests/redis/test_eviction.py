@@ -129,10 +129,10 @@ async def test_retention_and_a_purge_at_any_hub_apply_to_all(interchangeable):
     async with interchangeable(**config) as first, interchangeable(**config) as second, admin_at(second) as admin:
         for number in range(5):
             await admin.publish("jobs.a", number, confirm=True)
-        await until(lambda: second.router.topics.store.topics["jobs.a"].first == 3)
+        await until(lambda: second.router.store.topics["jobs.a"].first == 3)
         async with admin.subscribe("jobs.*", since="start") as replay:
             assert (details(await take(replay, 2)), await replay.settle(TIMEOUT)) == ([3, 4], "lost([1, 3])")
         await Admin(admin).purge("jobs.a")
         async with spokes(place(first), "s") as [spoke], spoke.subscribe("jobs.*", since="start") as replay:
             assert await replay.settle(TIMEOUT) == "lost([1, 5])"
-        assert first.router.topics.store.size == second.router.topics.store.size == 0
+        assert first.router.store.size == second.router.store.size == 0

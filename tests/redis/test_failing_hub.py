@@ -93,7 +93,7 @@ def with_will(hub):
 
 async def recovered(hub):
     hub.route.mend()
-    await until(lambda: not hub.router.topics.store.failure and not hub.router.leaving.not_ready_reason)
+    await until(lambda: not hub.router.store.failure and not hub.router.leaving.not_ready_reason)
 
 
 async def test_a_spoke_moves_although_connecting_takes_longer_than_its_first_attempt(pair, monkeypatch):

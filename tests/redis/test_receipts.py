@@ -62,7 +62,7 @@ async def incomplete_until(operator, event, unanswered=(), **statuses):
 
 
 def stored(hub, of=None):
-    keys = (key.split(" ") for key in hub.router.topics.store.records(shared_roster.KIND))
+    keys = (key.split(" ") for key in hub.router.store.records(shared_roster.KIND))
     return {node_id for owner, node_id in keys if node_id and owner == (of or hub).node_id}
 
 
@@ -156,12 +156,12 @@ async def test_events_change_no_record_and_an_evicted_subscriber_leaves_only_a_t
     hub = await hubs.start()
     async with at(hub) as operator, device(hub, "near") as events:
         await until(lambda: stored(hub))
-        before = hub.router.topics.store.records(shared_roster.KIND)
+        before = hub.router.store.records(shared_roster.KIND)
         for number in range(2):
             event = await operator.publish("config", number, confirm=True)
             await events.settle(TIMEOUT)
             assert await operator.receipts("config", event, timeout=TIMEOUT)
-        assert hub.router.topics.store.records(shared_roster.KIND) == before
+        assert hub.router.store.records(shared_roster.KIND) == before
     await until(lambda: stored(hub) == {FORGOTTEN})
     await hubs.stop(hub)
     hub = await hubs.start()

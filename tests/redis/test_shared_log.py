@@ -21,7 +21,7 @@ from broker.protocol.wire import CloseCode
 from broker.redis import lease
 from tests.hub.store.contract import ANN, BOB, EPOCH
 from tests.redis.logs import appending, commit_elsewhere, event
-from tests.redis.rig import unsent_proxy_bytes
+from tests.redis.rig import stop_forwarding, unsent_proxy_bytes
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, details, not_reading, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
@@ -91,7 +91,7 @@ async def test_events_are_stored_once_and_forwarded_only_to_hubs_that_subscribe(
 async def test_publishers_at_three_hubs_give_one_order_everywhere(three, monkeypatch, hindrance):
     hubs, everyone = three
     for hub in hubs if hindrance == "no links" else ():
-        hub.router.topics.fan_out.on_published = None
+        stop_forwarding(hub)
     if hindrance == "small updates":
         monkeypatch.setattr(engine, "MAX_UPDATE_BYTES", 1)
     total = 600
@@ -224,7 +224,7 @@ async def test_forwarded_events_that_their_hub_never_appends_are_adopted(three, 
         while not MetricValues(hubs[0])("cluster_events_forwarded_total"):
             await near.publish("t", None, confirm=True)
             await take(log, 1)
-        monkeypatch.setattr(hubs[0].router.topics.store, "on_appended", lambda *_, **__: None)
+        monkeypatch.setattr(hubs[0].router.store, "on_appended", lambda *_, **__: None)
         await near.publish("t", "orphan")
         assert (details(await take(log, 1)), await log.settle(TIMEOUT)) == (["orphan"], "complete")
         await near.flush(TIMEOUT)
@@ -241,7 +241,7 @@ async def test_a_publisher_that_moves_keeps_its_order_across_topics(interchangea
             while not MetricValues(hub)("cluster_events_forwarded_total"):
                 await publisher.publish("t.probe", None, confirm=True)
                 await take(live, 1)
-            monkeypatch.setattr(hub.router.topics.store, "on_appended", lambda *_, **__: None)
+            monkeypatch.setattr(hub.router.store, "on_appended", lambda *_, **__: None)
             await publisher.publish("t.a", 0, key="k")
             await take(live, 1)  # forwarded, and not in the log
             await first.aclose()
@@ -262,7 +262,7 @@ async def test_a_hub_that_a_publisher_has_left_stores_its_events_in_order(three,
     async with reader.subscribe("t.*") as live, reader.subscribe("t.*", carrier="log") as log:
         assert await live.settle(TIMEOUT) == await log.settle(TIMEOUT) == "complete"
         server.kill()
-        monkeypatch.setattr(new.router.topics.store, "on_appended", lambda *_, **__: None)
+        monkeypatch.setattr(new.router.store, "on_appended", lambda *_, **__: None)
         async with a_peer(place(old), secret=secret) as peer:
             send(peer, ("t.a", 1), ("t.b", 1))
             await take(live, 2)
@@ -279,7 +279,7 @@ async def test_a_coordinator_whose_lease_ended_early_stops_before_it_sees_later_
 ):
     monkeypatch.setattr(lease, "TERM_SECONDS", 3600)  # so that no renewal tells it
     async with interchangeable() as old, interchangeable() as new, connect(place(new)) as spoke:
-        former, store = old.router.topics.store, new.router.topics.store
+        former, store = old.router.store, new.router.store
         assert former.term
         server.client.delete(LEASE_KEY)  # as when Redis's clock steps forward
         await until(lambda: store.term)
@@ -301,7 +301,7 @@ async def test_a_gossip_topic_has_the_same_events_at_every_hub(interchangeable):
                 for events in here, there:
                     assert sorted(details(await take(events, 50))) == list(range(50))
                     assert await events.settle(TIMEOUT) in EXACT
-        await until(lambda: [hub.router.topics.store.topics["t"].stored for hub in (one, other)] == [50, 50])
+        await until(lambda: [hub.router.store.topics["t"].stored for hub in (one, other)] == [50, 50])
 
 
 async def test_presence_events_are_in_the_log_once(three):
@@ -313,7 +313,7 @@ async def test_presence_events_are_in_the_log_once(three):
     async with everyone[2].subscribe(topic, since="start", carrier="log") as events:
         while details(await take(events, 1))[0]["online"]:
             pass
-    await until(lambda: [hub.router.topics.store.topics[topic].stored for hub in hubs] == [2] * 3)
+    await until(lambda: [hub.router.store.topics[topic].stored for hub in hubs] == [2] * 3)
 
 
 async def test_a_hub_with_another_store_gets_the_events_by_gossip(hub_on, tmp_path):
@@ -338,16 +338,16 @@ async def test_expired_events_and_gaps_of_another_hub_are_reported_as_lost(serve
 
 async def test_a_forgotten_publishers_resent_events_are_acknowledged_and_not_stored_twice(server, cluster):
     async with a_peer(cluster[0].ticket) as peer:
-        publisher, topics = peer.endpoint.node_id, cluster[0].router.topics
+        publisher, topics, store = peer.endpoint.node_id, cluster[0].router.topics, cluster[0].router.store
         commit_elsewhere(server, appending(event("t", publisher, 1), event("t", publisher, 2)))
-        await until(lambda: "t" in topics.by_name and topics.store.topics["t"].stored == 2)
+        await until(lambda: "t" in topics.by_name and store.topics["t"].stored == 2)
         table = topics.by_name["t"].ring.sequences
         table.current.clear()
         table.active.clear()
         for seq in 2, 3:
             peer.send("t", seq, meta={"author": publisher, "epoch": EPOCH, "seq": seq})
         assert await peer.receive("topic.ack", seq=3)
-        assert (topics.store.topics["t"].stored, topics.store.topics["t"].next, topics.store.waiting_bytes) == (3, 3, 0)
+        assert (store.topics["t"].stored, store.topics["t"].next, store.waiting_bytes) == (3, 3, 0)
 
 
 async def test_a_publisher_from_a_dead_hub_does_not_overtake_its_events_stored_there(server, cluster):

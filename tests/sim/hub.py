@@ -184,12 +184,12 @@ class SimHub(Process):
             else HubState(),
         )
         self.admission = router.admission
-        router.topics.abridger.max_listed = 0
+        router.topics._abridger.max_listed = 0
         if previous is not None:
-            router.topics.reservations.expect_reconnects(config.topics.max_block)
+            router.reservations.expect_reconnects(config.topics.max_block)
         self._checker.verdicts.on_hub_started(self.name, router.losses.incarnation)
         if self.disk is not None:
-            self._checker.verdicts.by_process[self.name].on_restored(self.disk.ever, router.topics.store.policy_for)
+            self._checker.verdicts.by_process[self.name].on_restored(self.disk.ever, router.store.policy_for)
         self.endpoint.swarm_handler = router.swarms
         self.endpoint.batch_done = lambda: router.batch_done(1)
         router.links.start()
@@ -240,11 +240,11 @@ class SimHub(Process):
     def broadcast_watermark(self) -> None:
         """Send subscribers a final watermark, as a real hub does before a clean shutdown."""
         self.run(self.router.flush_all)
-        self.run(self.router.topics.watermarks.broadcast, swarms=True)
+        self.run(self.router.watermarks.broadcast, swarms=True)
 
     def stop(self) -> None:
         """Shut down cleanly: save the watermark and close all connections."""
-        self.last_watermark = self.run(self.router.topics.watermarks.checkpoint)
+        self.last_watermark = self.run(self.router.watermarks.checkpoint)
         for conn in list(self.endpoint.connections):
             self.endpoint.close_connection(conn, CloseCode.GOING_AWAY, "stopped")
         self.alive = False
@@ -272,8 +272,8 @@ class SimHub(Process):
             return f"{self.name}: is not connected to the hubs {missing}"
         if ended := [conn for conn, connection in self.endpoint.connections.items() if connection.ended]:
             return f"{self.name}: has not noticed that the connections {ended} ended"
-        if router.topics.store.waiting_bytes:
-            return f"{self.name}: {router.topics.store.waiting_bytes} bytes wait for its store"
+        if router.store.waiting_bytes:
+            return f"{self.name}: {router.store.waiting_bytes} bytes wait for its store"
         for topic, state in router.topics.by_name.items():
             if state.ring.lagging_count or state.pending or state.unacked:
                 return f"{self.name}: {topic} has {state.ring.lagging_count} lagging, {state.unacked} unacknowledged"
@@ -303,7 +303,7 @@ class SimHub(Process):
         if delivered < sent or (delivered > sent and self._log_readers <= self.endpoint.connections.keys()):
             raise Failure(f"{self.name} counts {delivered} delivered, but sent {sent}")
         # A subscriber that lags behind retention is told the whole removed range, but only what it missed is counted.
-        removed = self.disk is not None and any(self.router.topics.store.rules.values())
+        removed = self.disk is not None and any(self.router.store.rules.values())
         if lost < self.endpoint.lost_to_spokes and not removed:
             raise Failure(f"{self.name} counts {lost} lost, but reported {self.endpoint.lost_to_spokes}")
         if not totals.repairs_served <= self.repairs:

@@ -159,7 +159,7 @@ async def test_a_refused_listener_subscribes_again_after_a_reconnect(
             await until(lambda: "orders.new receives no events until the hub allows it" in caplog.text)
         async with hub("orders.*") as second, connect(second.ticket, options=FAST, timeout=TIMEOUT) as other:
             await until(lambda: app.connected)
-            await until(lambda: len(second.router.topics.subscriptions))
+            await until(lambda: len(second.router.subscriptions))
             await other.publish("orders.new", 1)
             await recorder.has(1)
     finally:

@@ -21,6 +21,9 @@ from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.history.losses import Losses, UnknownHistory
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
+from broker.hub.store.topic_store import TopicStore
+from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.missing import MissingTopics
 from broker.protocol.messages import Flag, Schema
 from broker.protocol.registration import HISTORY
 from broker.protocol.topics.patterns import check_pattern, check_topic
@@ -51,9 +54,17 @@ class HistoryExchange:
     """Tells the cluster's other hubs on which topics this hub may lack past events, and receives their reports of the
     same."""
 
-    def __init__(self, sessions: Sessions, swarms: SwarmManager, losses: Losses) -> None:
+    def __init__(
+        self,
+        sessions: Sessions,
+        swarms: SwarmManager,
+        lagging: LaggingSubscribers,
+        missing: MissingTopics,
+        store: TopicStore,
+        losses: Losses,
+    ) -> None:
         self._sessions, self._swarms, self._cluster, self._topics = sessions, swarms, swarms.cluster, swarms.topics
-        self._losses = losses
+        self._lagging, self._missing, self._store, self._losses = lagging, missing, store, losses
         self._last_losses: dict[str, float] = {}
         """By NodeId, when each other hub last found that its store had lost events. Only hubs that have reported since
         this hub's start are listed."""
@@ -72,7 +83,7 @@ class HistoryExchange:
         """Drop what is known of a hub that has left the cluster. If its events did not reach this hub, the history of
         topics that are not stored stays unknown."""
         self._last_losses.pop(node_id, None)
-        if self._topics.missing.discard_hub(node_id):
+        if self._missing.discard_hub(node_id):
             self._losses.inherit(UnknownHistory(all=True))
 
     def on_hubs_departed(self) -> None:
@@ -90,7 +101,7 @@ class HistoryExchange:
         if message.step == "invited":
             self._sessions.queue(session.peer, _HistoryMessage("joined").frame())
         elif message.step == "joined":
-            peer, send = session.peer, self._topics.lagging.send_in_order
+            peer, send = session.peer, self._lagging.send_in_order
             self._swarms.linked.on_hub_ready(peer, lambda: send(peer, [self._report(session)]))
         else:
             _check(message.own)
@@ -100,7 +111,7 @@ class HistoryExchange:
     def _report(self, hub: Session) -> bytes:
         losses, topics = self._losses, self._topics.by_name
         own = losses.report(name for name, state in topics.items() if state.ring.sequences.newest_evicted_index >= 0)
-        report = _HistoryMessage("told", own, losses.inherited, losses.joining, self._topics.store.last_loss)
+        report = _HistoryMessage("told", own, losses.inherited, losses.joining, self._store.last_loss)
         max_bytes = min(self._sessions.max_frame_bytes, hub.registration.max_frame_bytes or 65_536)
         if len(frame := report.frame()) <= max_bytes:
             return frame

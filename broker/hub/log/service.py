@@ -38,7 +38,7 @@ from broker.protocol.log.messages import (
     batch_frames,
     batch_text,
 )
-from broker.protocol.topics.patterns import check_pattern
+from broker.protocol.topics.patterns import SubscriptionTable, check_pattern
 from broker.protocol.topics.retention import any_durable
 from broker.transport import TOPICS, Transport
 
@@ -78,6 +78,7 @@ class LogService(Component, StoreListener):
         transport: Transport,
         sessions: Sessions,
         topics: Topics,
+        subscriptions: SubscriptionTable,
         store: TopicStore,
         losses: Losses,
         missing: MissingTopics,
@@ -92,7 +93,7 @@ class LogService(Component, StoreListener):
         self._store, self._missing, self._starts = store, missing, starts
         self._serials = itertools.count(1)
         self._readers: dict[int, LogReader] = {}
-        self._index = topics.log_subscriptions
+        self._index = subscriptions
         """The patterns of the readers, under their keys in ``_readers``."""
         self._connections: dict[int, _Connection] = {}
         self._searches: dict[LogReader, Search] = {}

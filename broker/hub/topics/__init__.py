@@ -5,12 +5,12 @@ registry       the table of topics, their memory accounting and eviction
 fan_out        delivery to subscribers that keep up, and acknowledgements to publishers
 lagging        delivery to subscribers that are behind, from the topic's ring; repairs
 stored_frames  turns stored rows into the frames for a subscriber
-seeks          finds a subscriber's start in the store
-log_reader     replays the topics of a subscription in the order of arrival
+replay         replays the topics of a subscription in the order of arrival
 backlog        runs the replays, and all other reads from the store for subscribers
 ingress        appends incoming events to the ring
 compact_positions  finds where the sequences continue that saved positions leave out
 watermarks     tells subscribers where sequences begin and how far they are up to date
+writer         hands new events to the store, and applies its results to the rings
 requests       subscribe requests that wait for the store
 start_times    finds the start of a subscription with a time as its since
 missing        topics whose events at other hubs do not reach this one
@@ -19,7 +19,7 @@ metrics        the gauges that are read from the table of topics
 replays        the history that subscribers asked to have replayed
 resends        events that a reconnected publisher is sending again
 reservations   backpressure on behalf of subscribers whose connection broke
-topics         the component that ties these together
+topics         the component that opens and evicts topics, and manages subscriptions
 shared_topics  its variant for a log that several hubs share
 messages       validation and access checks of incoming messages
 datagrams      unreliable events, which have no sequence number

@@ -23,11 +23,15 @@ from broker.hub.topics.replay import Replay
 from broker.hub.topics.state import ReadBatch, TopicState
 from broker.hub.topics.stored_frames import StoredFrames, frames_for_range
 from broker.protocol.topics.cursor import Cursor, RingSequence
+from broker.protocol.topics.patterns import SubscriptionTable
 from broker.protocol.topics.positions import RingSince
 from broker.protocol.topics.trie import TopicTrie
+from broker.runtime.clock import Alarm
 
-__all__ = ["Backlog"]
+__all__ = ["Backlog", "SharedBacklog"]
 
+ORDER_TIMEOUT: Final = 1.0
+"""Seconds without an answer from the log after which subscribers that need its order get tentative events instead."""
 MAX_QUEUED_GAPS: Final = 8_192
 """Maximum number of one subscriber's requests for missing events that wait for a store read: enough for one for each
 publisher of a topic. The subscriber repeats any further ones."""
@@ -439,3 +443,40 @@ class Backlog(LaggingSubscribers):
 
         self._store.query(lambda store: store.find(*key, begin, MAX_RUN_BYTES), self._end_read(connection, peer, found))
         return True
+
+
+class SharedBacklog(Backlog):
+    """The `Backlog` of a hub on a shared log, where another hub may commit an event before those that this one has
+    accepted. So subscribers that need the hub's order wait for the log."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.ordered, self.awaits_log = SubscriptionTable(self._on_ordered_pattern), self._awaits_log
+        self._unordered: dict[TopicState, None] = {}
+        """The topics in which subscribers may be waiting for the log to order tentative events."""
+        self._order_alarm = Alarm(self._clock, self._check_unordered)
+
+    def _on_ordered_pattern(self, pattern: str, is_subscribed: bool) -> None:
+        (self._store.require if is_subscribed else self._store.release)(pattern)  # for prompt commits and polls
+
+    def _awaits_log(self, state: TopicState) -> bool:
+        store = self._store
+        if not (state.stored and self.ordered.match(state.topic) and store.has_other_hubs()):
+            return False
+        now = self._clock.monotonic()
+        if state not in self._unordered:
+            self._unordered[state] = None
+            self._order_alarm.set(now + ORDER_TIMEOUT)
+        return not store.failure and now < (store.commit_started or now) + ORDER_TIMEOUT
+
+    def _check_unordered(self) -> None:
+        """Deliver the tentative events that need wait no longer, because the log is away or has no other hub."""
+        unordered, self._unordered = self._unordered, {}
+        for state in unordered:
+            if self._registry.by_name.get(state.topic) is state:
+                self.feed_all(state)
+                state.ingress.on_settled()
+        self._schedule_flush()
+
+    def stop(self) -> None:
+        self._order_alarm.cancel()

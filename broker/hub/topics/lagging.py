@@ -69,8 +69,6 @@ class LaggingSubscribers:
         sessions: Sessions,
         metrics: HubMetrics,
         clock: Clock,
-        awaits_log: Callable[[TopicState], bool] | None = None,
-        ordered: SubscriptionTable | None = None,
     ) -> None:
         self._transport, self._registry, self._fan_out = transport, registry, fan_out
         self._subscriptions, self._sessions, self._metrics, self._clock = subscriptions, sessions, metrics, clock
@@ -82,9 +80,9 @@ class LaggingSubscribers:
         self.supports_pending: set[int] = set()
         """The subscribers that understand ``topic.pending``, the reply that requested events are still on their way
         from the publisher."""
-        self.ordered = SubscriptionTable() if ordered is None else ordered
+        self.ordered = SubscriptionTable()
         """The subscribed patterns for which each connection needs the hub's order across publishers (ordered.py)."""
-        self.awaits_log = awaits_log
+        self.awaits_log: Callable[[TopicState], bool] | None = None
         """On a shared log, returns whether those subscribers must wait for the log to order a topic's events."""
         self._unread_topics: dict[int, set[str]] = {}
         """By connection, the topics whose unread events are sent to it when its send queue drains."""

@@ -7,6 +7,7 @@ budget. A restarted hub holds one in every topic on behalf of all subscribers, s
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import count
 from typing import NamedTuple
 
@@ -51,9 +52,9 @@ class Reservations(Component):
         metrics: HubMetrics,
         scheduler: Scheduler,
         clock: Clock,
-        topics: Component,
+        flush_topics: Callable[[], None],
     ) -> None:
-        self._scheduler, self._clock, self._topics = scheduler, clock, topics
+        self._scheduler, self._clock, self._flush_topics = scheduler, clock, flush_topics
         self._fan_out, self._lagging, self._subscriptions = fan_out, lagging, subscriptions
         self._registry, self._metrics = registry, metrics
         self._reservations: dict[int, _Reservation] = {}
@@ -128,7 +129,7 @@ class Reservations(Component):
         Also schedule the topics' next round of sending. Publishers that waited for those subscribers may now have to
         wait for other slow ones instead.
         """
-        self._scheduler.schedule_flush(self._topics)
+        self._flush_topics()
         for id in [id for id, reservation in self._reservations.items() if reservation.until <= now]:
             self._release(id)
 

@@ -19,6 +19,7 @@ from broker.hub.store.shared_log import LogUpdate
 from broker.hub.store.shared_store import Followed, SharedStore
 from broker.hub.store.shared_topic import SharedTopic
 from broker.hub.store.topic_store import StoreListener
+from broker.hub.topics.backlog import SharedBacklog
 from broker.hub.topics.requests import SubscribeRequest
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
@@ -37,8 +38,6 @@ log = logging.getLogger("broker.hub")
 
 CATCH_UP_TIMEOUT: Final = 1.0
 """Seconds for which a request for past events waits until the hub has seen the log's end, unless it is to settle."""
-ORDER_TIMEOUT: Final = 1.0
-"""Seconds without an answer from the log after which subscribers that need its order get tentative events instead."""
 MAX_WAITING_BYTES: Final = 32 * 1024 * 1024
 """Maximum estimated size of one connection's requests that wait so. Beyond it the connection is closed."""
 
@@ -48,21 +47,19 @@ Sequences = Mapping[tuple[str, str], SequenceRow]
 class SharedTopics(Topics, StoreListener):
     """Manages the topics and subscriptions of a hub whose store is a `SharedStore`."""
 
-    store: SharedStore
-    watermarks: SharedWatermarks
+    _store: SharedStore
+    _lagging: SharedBacklog
+    _watermarks: SharedWatermarks
     _losses: SharedLosses
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.store.add_listener(self)
+        self._store.add_listener(self)
         self._waiting: list[tuple[int, SubscribeRequest]] = []
         """The requests that wait for the log's end, each with the number of the look at the log that answers it."""
         self._waiting_bytes: dict[int, int] = {}
         self._looks, self._is_looking = 0, False
         self._impatience = Alarm(self._clock, partial(self._release, None))
-        self._unordered: dict[TopicState, None] = {}
-        """The topics in which subscribers may be waiting for the log to order tentative events."""
-        self._order_alarm = Alarm(self._clock, self._check_unordered)
 
     def _new_ring(self) -> Ring:
         config = self._config
@@ -75,7 +72,7 @@ class SharedTopics(Topics, StoreListener):
         return state.stored is not None
 
     def on_hub_connected(self, hub: Session) -> None:
-        if self.store.capability not in hub.registration.capabilities and not self._cluster.has_outsiders:
+        if self._store.capability not in hub.registration.capabilities and not self._cluster.has_outsiders:
             log.warning("hub %s has another store, so all events pass to it and are stored twice", hub.label)
             self._cluster.has_outsiders = True
             self._losses.on_outsider()
@@ -92,8 +89,8 @@ class SharedTopics(Topics, StoreListener):
     def accept_forwarded(self, state: TopicState, publisher: str, epoch: str, seq: int, frames: list[bytes]) -> None:
         """Deliver consecutive events that were published at another hub."""
         if len(state.pending) > state.replicated:  # only the last pending events count as this hub's own
-            self.lagging.flush_topic(state)
-        self.ring_ingress.extend(state, publisher, epoch, seq, frames, replicated=True)
+            self._lagging.flush_topic(state)
+        self._ingress.extend(state, publisher, epoch, seq, frames, replicated=True)
 
     def on_publisher_head(self, peer: int, publisher: str, head: ProgressMessage) -> None:
         state, key = self.by_name.get(head.topic), (publisher, head.epoch)
@@ -101,48 +98,24 @@ class SharedTopics(Topics, StoreListener):
             kept, sequence.forwarded = max(sequence.stored, sequence.newest_direct), None
             if state.ingress.is_direct and head.first <= kept + 1 <= sequence.newest:
                 # Its former hub forwarded these topic by topic. They are resent in the order in which it published.
-                self.lagging.flush_topic(state)
+                self._lagging.flush_topic(state)
                 _ring(state).forget_after(sequence, kept)
-                self.lagging.on_reordered()
+                self._lagging.on_reordered()
         super().on_publisher_head(peer, publisher, head)
         if state and state.stored:  # any tentative events of the publisher that remain are now this hub's to append
-            self.store.on_appended(state.stored)
-
-    # Subscribers that need the log's order. Another hub may commit an event before those that this hub has accepted.
-
-    def _on_ordered_pattern(self, pattern: str, is_subscribed: bool) -> None:
-        (self.store.require if is_subscribed else self.store.release)(pattern)  # for prompt commits and polls
-
-    def _awaits_log(self, state: TopicState) -> bool:
-        store = self.store
-        if not (state.stored and self.lagging.ordered.match(state.topic) and store.has_other_hubs()):
-            return False
-        now = self._clock.monotonic()
-        if state not in self._unordered:
-            self._unordered[state] = None
-            self._order_alarm.set(now + ORDER_TIMEOUT)
-        return not store.failure and now < (store.commit_started or now) + ORDER_TIMEOUT
-
-    def _check_unordered(self) -> None:
-        """Deliver the tentative events that need wait no longer, because the log is away or has no other hub."""
-        unordered, self._unordered = self._unordered, {}
-        for state in unordered:
-            if self.by_name.get(state.topic) is state:
-                self.lagging.feed_all(state)
-                state.ingress.on_settled()
-        self.schedule_flush()
+            self._store.on_appended(state.stored)
 
     # Subscribe requests. One for past events is answered once the hub has all that any hub had acknowledged before.
 
     def _needs_log(self, request: SubscribeRequest) -> bool:
-        is_stored = any(any_durable(self.store.rules, one) for one in request.patterns)
-        return request.since is not None and is_stored and self.store.may_be_behind
+        is_stored = any(any_durable(self._store.rules, one) for one in request.patterns)
+        return request.since is not None and is_stored and self._store.may_be_behind
 
     def _must_wait(self, request: SubscribeRequest) -> bool:
         return request.settle and self._needs_log(request)
 
     def _enqueue(self, request: SubscribeRequest) -> None:
-        store, peer = self.store, request.peer
+        store, peer = self._store, request.peer
         # Any settle waits briefly for a commit, which stores the subscriber for receipts.
         if not (self._must_wait(request) if store.failure else request.settle or self._needs_log(request)):
             super()._enqueue(request)
@@ -157,7 +130,7 @@ class SharedTopics(Topics, StoreListener):
     def _look(self) -> None:
         if not self._is_looking:
             self._is_looking, self._looks = True, self._looks + 1
-            self.store.when_stored(partial(self._release, self._looks))
+            self._store.when_stored(partial(self._release, self._looks))
 
     def _release(self, look: int | None) -> None:
         """Answer the requests for which the hub has looked at the log or, without ``look``, those that wait no more."""
@@ -181,20 +154,20 @@ class SharedTopics(Topics, StoreListener):
 
     def stop(self) -> None:
         super().stop()
-        self._order_alarm.cancel()
+        self._lagging.stop()
         self._impatience.cancel()
 
     # Updates of the log. Until `finish_update`, the store's head stays at a version that all topics have reached.
 
     def on_log_update(self, update: LogUpdate) -> None:
-        if update.head != self.store.log_head or update.eras is not self.store.eras or update.is_whole:
+        if update.head != self._store.log_head or update.eras is not self._store.eras or update.is_whole:
             self._follow_all(update)
             self.schedule_flush()
-        if self.store.term:
+        if self._store.term:
             self._evict_surplus()
 
     def _follow_all(self, update: LogUpdate) -> None:
-        store, before = self.store, self.store.log_head
+        store, before = self._store, self._store.log_head
         if update.is_reset:
             self._reset()
         records = store.adopt_records(update)
@@ -210,30 +183,30 @@ class SharedTopics(Topics, StoreListener):
                 followed.append(one)
         store.finish_update(update, followed, records)
         if update.is_reset:
-            self.watermarks.on_reset()
+            self._watermarks.on_reset()
             self._losses.on_reset()
         # Beyond the floor, topics have come and gone whose tombstones this hub never saw.
         if update.head.floor > max(before.offset, before.floor) or update.head.lost > before.lost:
-            self.watermarks.announce_loss()
+            self._watermarks.announce_loss()
         for topic, _, begin, runs in followed:
             state = self.by_name[topic.name]
             self._registry.changed[state] = None
             self._registry.account(state)
             if state.lagging and begin < topic.stored:
-                self.lagging.feed_all(state)
+                self._lagging.feed_all(state)
             state.ingress.on_settled()
             for peer in state.gossip_subscribers if begin < topic.stored and not runs else ():
-                self.lagging.send_heads(state, peer)
+                self._lagging.send_heads(state, peer)
 
     def _follow(self, name: str, row: TopicRow, sequences: Sequences, runs: list[StoredRun]) -> Followed | None:
         """Bring a topic's ring up to its row in the log. Return None if this hub does not store the topic."""
         state = self.by_name.get(name) or self._open(name, self._new_ring())
         if not isinstance(topic := state.stored, SharedTopic):
             if not any(listener.on_stored_elsewhere(state) for listener in self._listeners):
-                self.missing.add("(any)", [name], "not_copied")
+                self._missing.add("(any)", [name], "not_copied")
             return None
         ring, begin = _ring(state), topic.stored
-        self.lagging.flush_topic(state)
+        self._lagging.flush_topic(state)
         if begin < row.next and not self._deliver(state, begin, runs):
             self._skip(state, topic, row, sequences)
             return Followed(topic, row, begin, [])
@@ -252,7 +225,7 @@ class SharedTopics(Topics, StoreListener):
                 has_moved = True
             sequence.removed = max(sequence.removed, one.removed)
         if has_moved:
-            self.lagging.on_reordered()
+            self._lagging.on_reordered()
         return Followed(topic, row, begin, runs)
 
     def _deliver(self, state: TopicState, begin: int, runs: list[StoredRun]) -> bool:
@@ -260,7 +233,7 @@ class SharedTopics(Topics, StoreListener):
         ``runs`` begin at the index ``begin`` and can be sent as they are."""
         if not runs or runs[0].start != begin or not all(run.frames for run in runs):
             return False
-        newest, now, limit = state.ring.newest, self.store.now, self.store.max_frame_bytes
+        newest, now, limit = state.ring.newest, self._store.now, self._store.max_frame_bytes
         lacking = [run for run in runs if run.last > newest(run.publisher, run.epoch)]
         if any(run.loss_reason(now()) or (run.size > limit and max(map(len, run.frames)) > limit) for run in lacking):
             return False
@@ -271,7 +244,7 @@ class SharedTopics(Topics, StoreListener):
             if (known := max(0, newest(run.publisher, run.epoch) + 1 - run.first)) < run.events:
                 self.accept_forwarded(state, run.publisher, run.epoch, run.first + known, run.frames[known:])
         if lacking:
-            self.lagging.flush_topic(state)
+            self._lagging.flush_topic(state)
         return True
 
     def _skip(self, state: TopicState, topic: SharedTopic, row: TopicRow, sequences: Sequences) -> None:
@@ -292,8 +265,8 @@ class SharedTopics(Topics, StoreListener):
         if row.forgot >= begin:
             table.newest_evicted_index = max(table.newest_evicted_index, row.forgot)
         if len(state.fan_out_set) or state.lagging:
-            self.lagging.on_reordered()
-            self.lagging.send_from(state, begin)
+            self._lagging.on_reordered()
+            self._lagging.send_from(state, begin)
         for key, one in () if state.ingress.is_direct else sequences.items():
             state.ingress.on_logged(*key, one.newest + 1, [])
 
@@ -310,7 +283,7 @@ class SharedTopics(Topics, StoreListener):
         name, events, tombstone, has_new_watermark = burial
         if has_new_watermark:
             self._losses.record_evicted(name, tombstone.watermark)
-        if not events or self.store.policy_for(name) is None:
+        if not events or self._store.policy_for(name) is None:
             if has_new_watermark and not events:
                 self._on_missed(name, tombstone.watermark)
             return
@@ -320,7 +293,7 @@ class SharedTopics(Topics, StoreListener):
 
     def _on_missed(self, name: str, watermark: int) -> None:
         self._losses.record_evicted(name, watermark)
-        self.missing.notify_subscribers([name], "forgot")
+        self._missing.notify_subscribers([name], "forgot")
 
     def _drop(self, state: TopicState, end: int = 0, last_offset: int = -1) -> None:
         """Close a topic that the log has deleted with ``end`` events. If it has uncommitted events, open it again with
@@ -334,10 +307,10 @@ class SharedTopics(Topics, StoreListener):
         if (begin := topic.stored) < end:
             _ring(state).skip_to(end)
             topic.last_offset = last_offset
-            self.store.report_skipped(topic, begin, self.store.head)
-            self.missing.notify_subscribers([name], "forgot")
+            self._store.report_skipped(topic, begin, self._store.head)
+            self._missing.notify_subscribers([name], "forgot")
         self._send_final_acks(state)
-        self.store.forget(topic)
+        self._store.forget(topic)
         self._close(state, members)
         if tentative:
             new = self._open(name, self._new_ring())
@@ -347,7 +320,7 @@ class SharedTopics(Topics, StoreListener):
 
     def _reset(self) -> None:
         """Forget all that this hub knows of a log that has gone back. Its spokes connect and subscribe again."""
-        self.store.depose()
+        self._store.depose()
         for session in [one for one in self._sessions.values() if not one.is_hub]:
             self._sessions.close(session.peer, CloseCode.NORMAL, "the hub's store has lost commits; connect again")
         for state in [one for one in self.by_name.values() if one.stored]:
@@ -362,7 +335,7 @@ class SharedTopics(Topics, StoreListener):
             self._drop(victim)
 
     def _evict_surplus(self) -> None:
-        store = self.store
+        store = self._store
         for _ in range(self._registry.surplus - len(store.evicting)):
             if (victim := self._registry.choose_victim()) is None:
                 return

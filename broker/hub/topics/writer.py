@@ -25,11 +25,7 @@ __all__ = ["SharedWriter", "StoreWriter"]
 
 
 class StoreWriter(StoreListener):
-    """Connects the rings to a store of this hub alone. It must be the store's first listener.
-
-    The others may publish at the start of a commit, which they hear of before it, and read rings after it has updated
-    them.
-    """
+    """Connects the rings to a store of this hub alone."""
 
     def __init__(
         self,

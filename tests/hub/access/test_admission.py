@@ -45,7 +45,7 @@ async def test_a_ban_ends_a_live_spoke_and_no_other(tmp_path: Path) -> None:
         for turn in range(1, 4):
             secret, node_id = identity()
             async with a_peer(hub.ticket, secret=secret) as bad, b.subscribe("t") as events:
-                await until(lambda: len(hub.router.topics.subscriptions))
+                await until(lambda: len(hub.router.subscriptions))
                 answer = await admin.call("hub.ban", {"node_id": node_id})
                 assert (await bad.wait_closed())[0] == CloseCode.BANNED
                 assert answer == {"node_id": node_id, "changed": True, "connections": 1, "durable": True}

@@ -110,7 +110,7 @@ async def test_a_new_invite_changes_the_scopes_of_a_live_spoke(tmp_path: Path) -
             assert (await peer.receive("hub.error", about="a.b"))["action"] == "subscribe"
             peer.send("a.b", 2)
             await until(lambda: "a.b" in hub.router.topics.by_name)
-            assert not hub.router.topics.subscriptions.rows()
+            assert not hub.router.subscriptions.rows()
 
 
 async def test_scopes_are_labels_where_none_is_defined(tmp_path: Path) -> None:

@@ -123,18 +123,18 @@ async def test_subscriptions() -> None:
         a_peer(hub.ticket, secret=secret) as two,
     ):
         one.send("__subscribe", {"topics": ["a", "b"]})
-        await until(lambda: len(hub.router.topics.subscriptions) == 2)
+        await until(lambda: len(hub.router.subscriptions) == 2)
         two.send("__subscribe", {"topics": ["c", "d"]})
         complaint = await two.receive("hub.error", code="LIMIT", about="d")
         assert (complaint["action"], "limits.subscriptions_per_node" in complaint["message"]) == ("subscribe", True)
         one.send("__subscribe", {"topics": ["a", "b"]})  # what it has already does not count again
         one.send("__unsubscribe", {"topics": ["a"]})
-        await until(lambda: len(hub.router.topics.subscriptions) == 2)
+        await until(lambda: len(hub.router.subscriptions) == 2)
         two.send("__subscribe", {"topics": ["d"]})
-        await until(lambda: hub.router.topics.subscriptions.rows() == [("b", 1), ("c", 1), ("d", 1)])
+        await until(lambda: hub.router.subscriptions.rows() == [("b", 1), ("c", 1), ("d", 1)])
         assert MetricValues(hub)("limited_total", limit="subscriptions") == 1
         async with spokes(hub.ticket, "another") as (another,), another.subscribe("x", "y", "z"):
-            await until(lambda: len(hub.router.topics.subscriptions) == 6)
+            await until(lambda: len(hub.router.subscriptions) == 6)
 
 
 async def test_over_the_publish_rate_a_publisher_is_slowed_and_nothing_is_lost() -> None:
@@ -144,7 +144,7 @@ async def test_over_the_publish_rate_a_publisher_is_slowed_and_nothing_is_lost()
         spokes(hub.ticket, "author", "reader") as (publisher, subscriber),
         subscriber.subscribe("t") as events,
     ):
-        await until(lambda: len(hub.router.topics.subscriptions))
+        await until(lambda: len(hub.router.subscriptions))
         reading = asyncio.create_task(read(events, count))
         began = time.monotonic()
         for number in range(count):
@@ -173,7 +173,7 @@ async def test_a_publisher_far_over_its_rate_is_disconnected_and_loses_nothing(
         spokes(hub.ticket, "author", "reader") as (publisher, subscriber),
         subscriber.subscribe("t.*") as events,
     ):
-        await until(lambda: len(hub.router.topics.subscriptions))
+        await until(lambda: len(hub.router.subscriptions))
         reading = asyncio.create_task(read(events, count * len(topics)))
         for number in range(count):
             for topic in topics:
@@ -210,7 +210,7 @@ async def test_bytes_queued(monkeypatch: pytest.MonkeyPatch) -> None:
     ):
         for peer in (one, two):
             peer.send("__subscribe", {"topics": ["t"], "policy": "drop_oldest"})
-        await until(lambda: len(hub.router.topics.subscriptions) == 2)
+        await until(lambda: len(hub.router.subscriptions) == 2)
         for peer in (one, two):
             peer.stop_reading()
         while not MetricValues(hub)("limited_total", limit="queued_bytes"):

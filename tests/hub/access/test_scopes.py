@@ -97,7 +97,7 @@ async def test_publishing_beyond_the_scopes_raises_and_reaches_nobody() -> None:
         connect(hub.ticket, secret=secret, options=FAST, timeout=TIMEOUT) as publisher,
         watch.subscribe(">") as events,
     ):
-        await until(lambda: len(hub.router.topics.subscriptions))
+        await until(lambda: len(hub.router.subscriptions))
         await publisher.publish("carts.new", 1)
         with pytest.raises(AccessDenied, match="do not let it publish"):
             await publisher.flush()
@@ -123,7 +123,7 @@ async def test_subscribing_beyond_the_scopes_ends_with_access_denied() -> None:
                 with pytest.raises(AccessDenied, match="do not let it subscribe"):
                     await anext(events)
         async with user.subscribe("orders.*"):
-            await until(lambda: hub.router.topics.subscriptions.rows() == [("orders.*", 1)])
+            await until(lambda: hub.router.subscriptions.rows() == [("orders.*", 1)])
 
 
 async def test_a_repair_is_no_way_around_a_subscription() -> None:
@@ -151,7 +151,7 @@ async def test_a_topic_and_an_operation_with_one_name_are_checked_separately() -
         connect(hub.ticket, secret=secret, options=FAST, timeout=TIMEOUT) as writer,
         reader.subscribe("a.b") as events,
     ):
-        await until(lambda: len(hub.router.topics.subscriptions))
+        await until(lambda: len(hub.router.subscriptions))
         reader.offer("a.b", lambda input, call: get())
         await reader.publish("a.b", 1)
         with pytest.raises(AccessDenied):
@@ -164,7 +164,7 @@ async def test_without_scopes_everything_is_allowed() -> None:
     async with Hub(config_with({}, {})) as hub, spokes(hub.ticket, "a", "b") as (a, b):
         a.offer("any.thing", lambda input, call: get())
         async with b.subscribe(">") as events:
-            await until(lambda: len(hub.router.topics.subscriptions))
+            await until(lambda: len(hub.router.subscriptions))
             await a.publish("any.topic", 1)
             assert (await anext(events)).detail == 1
         await until(lambda: any(row.id == "any.thing" for row, _ in hub.router.calls.operations()))

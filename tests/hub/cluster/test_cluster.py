@@ -56,7 +56,7 @@ async def two_hubs_again(tmp_path: Path) -> AsyncIterator[tuple[Hub, Hub]]:
 
 async def subscribed(hub: Hub, count: int) -> None:
     """Wait until the hub has ``count`` subscriptions, so that they receive what is published next."""
-    await until(lambda: len(hub.router.topics.subscriptions) >= count)
+    await until(lambda: len(hub.router.subscriptions) >= count)
 
 
 async def test_events_reach_the_spokes_of_either_hub(tmp_path: Path) -> None:

@@ -169,7 +169,7 @@ def test_rates_and_readiness():
 
 async def test_alerts_of_the_store(tmp_path):
     async with a_hub(data=tmp_path) as hub:
-        health, store = Health(hub.router.metrics.registry.collect, lambda: None), hub.router.topics.store
+        health, store = Health(hub.router.metrics.registry.collect, lambda: None), hub.router.store
         health.evaluate(0, 0)
         store.errors += 1
         store.commits.add(2.0)

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 def drop_events(patch, hub, to):
     """Make ``hub`` find its link to another hub full whenever it forwards events."""
-    lagging, try_send = hub.router.topics.lagging, hub.router.topics.lagging.try_send
+    lagging, try_send = hub.router.lagging, hub.router.lagging.try_send
 
     def unless_forwarded(peer, frames):
         is_event = hub.router.sessions[peer].node_id == to.node_id and frames and b'"topic.' not in frames[0]
@@ -123,7 +123,7 @@ async def test_what_only_one_hub_got_from_a_stopped_hub_reaches_the_others(tmp_p
         async with a_hub(data=tmp_path / "third", join=invite_ticket(first, "realm").encode()) as third:
             await until(lambda: len(third.router.sessions.hubs()) == len(first.router.sessions.hubs()) == 2)
             drop_events(monkeypatch, third, second)
-            monkeypatch.setattr(third.router.topics.lagging, "send_heads", lambda *_: None)
+            monkeypatch.setattr(third.router.lagging, "send_heads", lambda *_: None)
             async with connect(third.ticket) as publisher:
                 await publisher.publish("news", 1)
             await until(lambda: "news" in first.router.topics.by_name)
@@ -143,7 +143,7 @@ async def test_events_go_around_a_cut_between_two_of_three_hubs(tmp_path, monkey
         await events.settle(TIMEOUT)
         await publisher.publish("news", 0)
         assert details(await take(events, 1)) == [0]
-        monkeypatch.setattr(left.router.topics.lagging, "send_heads", lambda *_: None)
+        monkeypatch.setattr(left.router.lagging, "send_heads", lambda *_: None)
         drop_events(monkeypatch, left, right)
         await publisher.publish("news", 1)  # before the hubs notice the cut
         await until(lambda: len(middle.router.topics.by_name["news"].ring) == 2)

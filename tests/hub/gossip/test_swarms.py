@@ -311,7 +311,7 @@ async def test_a_hundred_equal_repair_requests_within_the_jitter_are_looked_up_o
         await until(lambda: "a" in x.swarms and x.swarms["a"].neighbours())
         x.gossip("a", 1, 20)
         await x.receive("topic.ack", seq=20)
-        table, got, asked = hub.router.topics.lagging, dict[int, list[bytes]](), list[tuple[int, int]]()
+        table, got, asked = hub.router.lagging, dict[int, list[bytes]](), list[tuple[int, int]]()
         ring = hub.router.topics.by_name["a"].ring
         real = ring.read_range
 

@@ -55,7 +55,7 @@ async def nothing(data, **config):
 
 async def retention(data):
     async with away(data, **KEEP_TWO) as (hub, _):
-        await until(lambda: hub.router.topics.store.topics["o.a"].first == 11)
+        await until(lambda: hub.router.store.topics["o.a"].first == 11)
 
 
 async def purge(data):

@@ -93,7 +93,7 @@ async def test_a_subscriber_that_lags_on_many_topics_is_one_slow_consumer():
         await events.settle(TIMEOUT)
         for number in range(30):
             await a.publish(f"sensors.{number % 3}", number)
-        await until(lambda: len(hub.router.topics.lagging.topics) == 3)
+        await until(lambda: len(hub.router.lagging.topics) == 3)
         assert (await scrape(hub))["slow_consumers"] == 1
 
 

@@ -312,7 +312,7 @@ async def test_an_absence_shorter_than_the_wills_delay_publishes_nothing(become)
 async def test_receipts_list_an_absent_subscriber_as_offline(become):
     async with a_hub() as hub, a_peer(hub.ticket, name="door") as door, connect(hub.ticket) as spoke:
         door.send("__subscribe", {"topics": ["a"]})
-        await until(lambda: hub.router.topics.subscriptions.match("a"))
+        await until(lambda: hub.router.subscriptions.match("a"))
         for liveness, status in ((SILENT, "unreported"), (ABSENT, "offline"), (RESPONSIVE, "unreported")):
             await become(hub, "door", liveness)
             receipts = await spoke.call("hub.receipts", {"topic": "a", "epoch": EPOCH, "seq": 1})

@@ -122,7 +122,7 @@ async def test_events_deleted_by_a_rule_are_reported_as_lost_with_the_reason(tmp
     values = [str(number) * 1_000 for number in range(10)]
     async with a_hub(data=tmp_path, topics={"retention": {"t": keep}}) as hub:
         sequence = await publish_all(hub, "t", values, apart="bytes" in keep)
-        await until(lambda: hub.router.topics.store.topics["t"].first == gone)
+        await until(lambda: hub.router.store.topics["t"].first == gone)
         assert await read(hub, "t") == (values[gone:], f"lost([1, {gone}])")
     async with a_hub(data=tmp_path) as hub:
         assert await repair(hub, sequence, 2, 10) == [(2, gone, why), *values[gone:]]
@@ -259,7 +259,7 @@ async def test_a_flipped_bit_loses_its_run_and_no_more(tmp_path, capsys):
 
 async def test_the_write_backlog_of_a_hanging_store_is_bounded(tmp_path):
     async with a_hub(data=tmp_path, store={"waiting_bytes": 1 << 20}) as hub, a_peer(hub.ticket) as peer:
-        store, go = hub.router.topics.store, threading.Event()
+        store, go = hub.router.store, threading.Event()
         store.query(lambda _store: go.wait(TIMEOUT), bool)
         for _ in range(2):
             peer.send("t", "x" * 600_000)
@@ -274,7 +274,7 @@ async def test_the_write_backlog_of_a_hanging_store_is_bounded(tmp_path):
 async def test_an_evicted_topic_counts_as_waiting_until_its_deletion_is_committed(tmp_path):
     config = {"store": {"waiting_bytes": 1 << 20}, "topics": {"max_topics": 1}}
     async with a_hub(data=tmp_path, **config) as hub, a_peer(hub.ticket) as peer:
-        store, go = hub.router.topics.store, threading.Event()
+        store, go = hub.router.store, threading.Event()
         store.query(lambda _store: go.wait(TIMEOUT), bool)
         for topic in "ab":
             peer.send(topic, "x" * 600_000)
@@ -289,7 +289,7 @@ async def test_an_evicted_topic_counts_as_waiting_until_its_deletion_is_committe
 async def test_settle_waits_for_the_events_after_a_loss(tmp_path):
     async with a_hub(data=tmp_path, topics={**SMALL, "retention": {"t": {"events": 99}}}) as hub:
         await publish_all(hub, "t", ["x" * 100_000] * 100)
-        await until(lambda: hub.router.topics.store.topics["t"].first)
+        await until(lambda: hub.router.store.topics["t"].first)
         async with spokes(hub.ticket, "late") as (late,), late.subscribe("t", since="start") as events:
             assert (await events.settle(TIMEOUT), events.queued) == ("lost([1, 1])", 99)
             assert [row["stored"] for row in await late.call("hub.topics") if row["topic"] == "t"] == [99]
@@ -312,7 +312,7 @@ async def test_early_events_are_acknowledged_once_they_would_survive_a_kill(tmp_
         frames = {seq: encode("t", seq, {"author": key[0], "epoch": EPOCH, "seq": seq}) for seq in range(1, 5)}
         peer.send_frames(frames[1])
         await peer.receive("topic.ack", seq=1)
-        swarm, store = hub.router.swarms.by_topic["t"], hub.router.topics.store
+        swarm, store = hub.router.swarms.by_topic["t"], hub.router.store
         swarm.on_gossip(*key, 3, [frames[3], frames[4]])
         swarm.ack_past_gap(key, 2, 2)
         await peer.receive("topic.ack", seq=4)
@@ -325,7 +325,7 @@ async def test_early_events_are_acknowledged_once_they_would_survive_a_kill(tmp_
         async with a_hub(data=tmp_path / "killed") as hub:
             sequence = {"topic": "t", "author": key[0], "epoch": EPOCH}
             assert await repair(hub, sequence, 1, 4) == [1, 2 if filled else (2, 2, None), 3, 4]
-            assert hub.router.topics.store.topics["t"].stored == 3 + filled
+            assert hub.router.store.topics["t"].stored == 3 + filled
 
 
 async def test_sync_is_answered_behind_a_repair_that_the_store_serves(tmp_path):

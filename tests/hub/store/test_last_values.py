@@ -110,7 +110,7 @@ async def test_no_group_gets_a_spared_value_before_a_restarted_hub_has_checked_i
     async with a_hub(data=tmp_path) as hub:
         hub.router.groups.create("idle", ["t"], {}, 0.0, 0, in_order=False)
         assert (await work(hub, "old"), await work(hub, "new")) == ([], [])
-        hub.router.topics.store.retention.wake(0)
+        hub.router.store.retention.wake(0)
         await until(lambda: not backlog(hub, "idle")[0])
         assert [backlog(hub, group)[1] for group in ("old", "new", "idle")] == [1, 0, 0]
 
@@ -150,7 +150,7 @@ async def test_a_full_store_deletes_large_spared_values_before_newer_events(tmp_
         await retention_has_run(hub)
         assert not MetricValues(hub)("store_removed_total", why="room")
         await publish_all(hub, "stream", [pad] * 45, apart=True)
-        await until(lambda: hub.router.topics.store.size <= 1 << 20)
+        await until(lambda: hub.router.store.size <= 1 << 20)
         assert (retained(hub, "stream"), retained(hub, "config")) == (45, 1)
 
 
@@ -164,7 +164,7 @@ async def test_a_spared_value_is_evicted_after_empty_topics_and_before_all_other
         await retention_has_run(hub)
         for topic, remaining in (("a", {"spared", "finished", "a"}), ("b", {"finished", "a", "b"})):
             await publish_all(hub, topic, [1])
-            assert hub.router.topics.store.topics.keys() == remaining
+            assert hub.router.store.topics.keys() == remaining
 
 
 async def test_a_new_rule_that_deletes_a_spared_value_is_logged(tmp_path, set_clock, caplog):

@@ -37,7 +37,7 @@ def numbers(events):
 
 
 def retained(hub, topic):
-    stored = hub.router.topics.store.topics.get(topic)
+    stored = hub.router.store.topics.get(topic)
     return stored.stored - stored.first if stored else 0
 
 
@@ -58,7 +58,7 @@ async def test_a_full_store_deletes_unread_logs_before_waiting_jobs_and_logs_tho
         await publish_apart(admin, padded(range(40)), "jobs")
         for log in range(4):
             await publish_apart(admin, padded(range(8)), f"log.{log}")
-        await until(lambda: hub.router.topics.store.size <= MIB)
+        await until(lambda: hub.router.store.size <= MIB)
         assert (retained(hub, "jobs"), row(hub)["lost"]) == (40, 0)
         await publish_apart(admin, padded(range(20)), "jobs")
         await until(lambda: "consumer groups had not acknowledged" in caplog.text and row(hub)["lost"])
@@ -90,7 +90,7 @@ async def test_an_evicted_topic_gives_back_its_share_of_the_protected_bytes(tmp_
         assert MetricValues(hub)("store_protected_bytes") > len(PAD)
         for topic in ("jobs.a", "jobs.b"):
             await publish(admin, [0], topic)
-        await until(lambda: "jobs.large" not in hub.router.topics.store.topics)
+        await until(lambda: "jobs.large" not in hub.router.store.topics)
         assert 0 < MetricValues(hub)("store_protected_bytes") < len(PAD)
 
 
@@ -202,7 +202,7 @@ async def test_a_full_disk_blocks_publishers_instead_of_deleting_jobs(tmp_path, 
 
 async def test_publishers_ahead_of_the_disk_wait_and_stay_connected(tmp_path):
     async with stage(data=tmp_path, store={"waiting_bytes": MIB}) as (hub, admin):
-        store, go, connection = hub.router.topics.store, threading.Event(), conn_of(hub, "admin")
+        store, go, connection = hub.router.store, threading.Event(), conn_of(hub, "admin")
         is_held = threading.Event()
         store.query(lambda _store: (is_held.set(), go.wait(TIMEOUT)), bool)
         await until(is_held.is_set)
@@ -234,7 +234,7 @@ async def test_a_client_without_rewind_is_disconnected_only_when_it_can_go_on(tm
         assert retained(hub, "jobs.a") == 1
         await handle(admin, 1, "jobs.>")
         assert (await peer.wait_closed())[0] == CloseCode.LIMIT
-        assert hub.router.topics.store.topics["jobs.a"].next == 1
+        assert hub.router.store.topics["jobs.a"].next == 1
 
 
 async def test_a_blocked_publisher_that_reconnects_or_leaves_causes_no_gap(tmp_path):
@@ -265,7 +265,7 @@ async def test_a_purge_is_reported_as_a_loss_and_survives_a_restart(tmp_path, mo
         await publish_apart(admin, range(5), "t.a")
         await publish(admin, range(2), "t.b")
         await publish(admin, range(2), "u")
-        middle, size = time.time(), hub.router.topics.store.size
+        middle, size = time.time(), hub.router.store.size
         await publish(admin, ["later"], "t.a")
         answer = await admin.call("hub.purge", {"topic": "t.*", "before": middle})
         assert 0 < answer.pop("bytes") < size

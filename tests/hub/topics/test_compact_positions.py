@@ -31,7 +31,7 @@ async def positions_after_one_each(hub, publisher):
         await events.settle(TIMEOUT)
         await publish(publisher, TOPICS, "read")
         await take(events, len(TOPICS))
-        mark = hub.router.topics.watermarks.broadcast(swarms=True)
+        mark = hub.router.watermarks.broadcast(swarms=True)
         await until(lambda: events.positions()[""][hub.node_id] == mark)
         return json.loads(json.dumps(events.positions()))
 
@@ -69,8 +69,8 @@ async def overwrite(hub, publisher, topic, count):
     """Publish to a topic that keeps one event, with a watermark after each, and wait until the others are removed."""
     for number in range(count):
         await publish(publisher, [topic], number)
-        hub.router.topics.watermarks.advance()
-    stored = hub.router.topics.store.topics[topic]
+        hub.router.watermarks.advance()
+    stored = hub.router.store.topics[topic]
     await until(lambda: stored.first == stored.next - 1)
 
 
@@ -172,7 +172,7 @@ async def test_watermarks_are_forgotten_with_their_events(tmp_path):
         topics = hub.router.topics
         for number in range(60):
             await publish(spoke, ["t"], number)
-            topics.watermarks.advance()
-        ring, newest = topics.by_name["t"].ring, topics.watermarks.number
+            hub.router.watermarks.advance()
+        ring, newest = topics.by_name["t"].ring, hub.router.watermarks.number
         await until(lambda: ring.index_after_watermark(newest - 30) == 0)
         assert ring.index_after_watermark(newest - 5) >= 55

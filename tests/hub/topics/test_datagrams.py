@@ -276,7 +276,7 @@ async def test_an_event_target_sends_and_receives_datagrams() -> None:
             target.add_event_listener("t", heard.put_nowait)
             target.dispatch_event(TargetEvent("hub.register", {"operations": []}))
             target.dispatch_event(TargetEvent("__subscribe", {"topics": ["t"]}))
-            await until(lambda: len(hub.router.topics.subscriptions.match("t")) == 2)
+            await until(lambda: len(hub.router.subscriptions.match("t")) == 2)
             target.dispatch_event(TargetEvent("t", 1), reliable=False)
             assert (await take(events, 1))[0].detail == 1
             got = await asyncio.wait_for(heard.get(), 20)

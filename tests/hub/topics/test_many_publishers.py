@@ -65,7 +65,7 @@ async def test_a_replay_that_reconnects_skips_no_forgotten_publisher(tmp_path):
 async def test_removed_events_of_forgotten_publishers_are_not_complete(tmp_path):
     async with a_hub(data=tmp_path, topics={**SMALL, "retention": {"jobs": {"events": 28}}}) as hub:
         await publish_once_each(hub, range(32))
-        await until(lambda: hub.router.topics.store.topics["jobs"].first == 4)
+        await until(lambda: hub.router.store.topics["jobs"].first == 4)
         got, _, verdict, _ = await read(hub, "start", 28)
         assert (got, verdict) == ([*range(4, 32)], "unknown")
 

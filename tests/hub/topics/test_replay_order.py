@@ -79,11 +79,11 @@ async def test_events_published_during_a_replay_follow_it_even_on_a_new_topic(tm
             await publish_in_order(pub, ["t.done", *["t.a"] * 500, *["t.b"] * 500], padding=PADDING)
             async with sub.subscribe("t.*", since="start") as events:
                 with not_reading(sub):
-                    await until(lambda: hub.router.topics.lagging.count)
+                    await until(lambda: hub.router.lagging.count)
                     await publish_in_order(pub, ["t.new", "t.done", "t.b", "t.a"], 1_001)
                 assert await numbers(events, 1_005) == list(range(1_005))
                 assert await events.settle(TIMEOUT) == "complete"
-                assert not hub.router.topics.lagging.count
+                assert not hub.router.lagging.count
 
 
 async def test_a_replay_stays_in_order_across_a_reconnect(tmp_path):
@@ -124,7 +124,7 @@ async def test_a_live_subscription_waits_for_a_replay_only_for_a_limited_time(tm
             await live.settle(TIMEOUT)
             async with sub.subscribe("t.*", since="start") as replay:
                 with not_reading(sub):
-                    await until(lambda: hub.router.topics.lagging.count)
+                    await until(lambda: hub.router.lagging.count)
                     await publish_in_order(pub, ["t.new", "t.stop"], 1_000)
                 found = await numbers(replay, 1_002)
                 assert found.index(1_001) in position
@@ -140,7 +140,7 @@ async def test_removed_and_expired_events_are_reported_and_the_rest_stays_in_ord
         await publish_in_order(pub, ["t.short", "t.a", "t.short", "t.b"])
         await publish_in_order(pub, ["t.a"], 4, ttl=0)
         await publish_in_order(pub, ["t.b", "t.a", "t.short", "t.b", "t.a"], 5)
-        await until(lambda: hub.router.topics.store.topics["t.short"].first == 2)
+        await until(lambda: hub.router.store.topics["t.short"].first == 2)
         async with sub.subscribe("t.*", since="start") as events:
             assert await numbers(events, 7) == [1, 3, 5, 6, 7, 8, 9]
             await events.settle(TIMEOUT)
@@ -166,7 +166,7 @@ async def test_pages_that_are_read_without_their_rows_keep_order_and_losses(tmp_
             assert sorted(set(range(40)) - set(found)) == [13, 26]
             await events.settle(TIMEOUT)
             assert (events.summary.lost, events.summary.duplicates) == (2, 0)
-        assert hub.router.topics.store.damaged
+        assert hub.router.store.damaged
 
 
 async def test_a_replay_outlives_the_eviction_of_its_topics(tmp_path):
@@ -177,7 +177,7 @@ async def test_a_replay_outlives_the_eviction_of_its_topics(tmp_path):
         await publish_in_order(pub, [*["t.a"] * 900, "t.victim", *["t.a"] * 20], padding=PADDING)
         async with sub.subscribe("t.*", since="start") as events:
             with not_reading(sub):
-                await until(lambda: hub.router.topics.lagging.count)
+                await until(lambda: hub.router.lagging.count)
                 await publish_in_order(pub, [f"other.{number // 2}" for number in range(20)])
                 assert "t.victim" not in hub.router.topics.by_name
             assert await numbers(events, 920) == [number for number in range(921) if number != 900]

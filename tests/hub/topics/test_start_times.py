@@ -77,7 +77,7 @@ async def test_the_verdict_is_unknown_if_events_after_the_time_are_gone(tmp_path
         between = await a_moment()
         await publish_in_order(pub, ["t.a"] * 3, 21)
         if stored:
-            await until(lambda: hub.router.topics.store.topics["t.a"].first == 7)
+            await until(lambda: hub.router.store.topics["t.a"].first == 7)
         assert await read(hub, before) == (list(range(7, 24)), "unknown")
         assert await read(hub, between) == ([21, 22, 23], "complete")
 

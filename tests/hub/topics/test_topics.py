@@ -43,13 +43,13 @@ async def test_unsubscribing_is_counted_by_reference() -> None:
         async with sub.subscribe("a") as staying:
             async with sub.subscribe("a") as leaving:
                 await sub.call("hub.topics")
-                assert hub.router.topics.subscriptions.rows() == [("a", 1)]
+                assert hub.router.subscriptions.rows() == [("a", 1)]
                 await pub.publish("a", 1)
                 assert details(await take(leaving, 1) + await take(staying, 1)) == [1, 1]
             await pub.publish("a", 2)
             assert details(await take(staying, 1)) == [2]
-            assert hub.router.topics.subscriptions.rows() == [("a", 1)]
-        await until(lambda: not hub.router.topics.subscriptions.rows())
+            assert hub.router.subscriptions.rows() == [("a", 1)]
+        await until(lambda: not hub.router.subscriptions.rows())
         await pub.publish("a", 3)
         await pub.flush()
         assert MetricValues(hub)("events_delivered_total") == 2
@@ -245,7 +245,7 @@ async def test_ten_thousand_subscriptions_in_one_spoke_and_no_more() -> None:
         for one in many:
             await one.__aenter__()
         await sub.call("hub.spokes")
-        assert len(hub.router.topics.subscriptions) == 10_000
+        assert len(hub.router.subscriptions) == 10_000
         async with sub.subscribe("one.more") as refused:
             with pytest.raises(TopicError, match="10000") as error:
                 await asyncio.wait_for(anext(refused), TIMEOUT)
@@ -256,7 +256,7 @@ async def test_ten_thousand_subscriptions_in_one_spoke_and_no_more() -> None:
             assert details(await take(many[number], 1)) == [number]
         for one in many:
             await one.__aexit__(None, None, None)
-        await until(lambda: not len(hub.router.topics.subscriptions))
+        await until(lambda: not len(hub.router.subscriptions))
         assert MetricValues(hub)("protocol_errors_total", code="limit") == 1
 
 

@@ -126,7 +126,7 @@ async def test_watermarks_follow_events_and_skip_lagging_subscribers() -> None:
             await pub.publish("a", 1)
         await pub.flush()
         await until(lambda: hub.router.topics.by_name["a"].paused)
-        assert hub.router.topics.watermarks.broadcast(swarms=True) == (incarnation, number + 2)
+        assert hub.router.watermarks.broadcast(swarms=True) == (incarnation, number + 2)
         await sub.call("hub.topics")
         assert (events.verdict, events.marks[hub.node_id]) == ("pending", (incarnation, number + 1))
         assert len(await take(events, 9)) == 9
@@ -140,7 +140,7 @@ async def test_many_subscribers_get_their_watermarks_less_often(monkeypatch) -> 
         await events.settle()
         await pub.publish("a", 0)
         await take(events, 1)
-        assert hub.router.topics.watermarks.next_deadline() > time.monotonic() + 50
+        assert hub.router.watermarks.next_deadline() > time.monotonic() + 50
 
 
 async def test_a_partly_refused_subscribe_reports_unknown_history() -> None:
@@ -163,10 +163,10 @@ async def test_a_gossip_subscriber_gets_its_watermark_after_events_stop() -> Non
         await pub.publish("a", 0)
         await pub.flush()
         assert len(await take(events, 1)) == 1
-        watermarks, state = hub.router.topics.watermarks, hub.router.topics.by_name["a"]
+        watermarks, state = hub.router.watermarks, hub.router.topics.by_name["a"]
         watermarks.broadcast(swarms=True)
         assert watermarks.next_deadline() is None
-        state.gossip_subscribers.update(hub.router.topics.lagging.last_watermarks)
+        state.gossip_subscribers.update(hub.router.lagging.last_watermarks)
         await pub.publish("a", 1)
         await pub.flush()
         watermarks.broadcast(swarms=False)

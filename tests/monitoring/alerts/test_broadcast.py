@@ -81,7 +81,7 @@ async def test_ten_of_twenty_devices_are_killed_before_a_broadcast(tmp_path):
         )
         publisher = await stack.enter_async_context(connect(a.ticket))
         async with asyncio.timeout(2 * TIMEOUT):
-            while sum(len(hub.router.topics.subscriptions) for hub in (a, b)) < 22:  # noqa: ASYNC110
+            while sum(len(hub.router.subscriptions) for hub in (a, b)) < 22:  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
         assert await asyncio.to_thread(spare.end, signal.SIGTERM) == 0
         south.process.kill()

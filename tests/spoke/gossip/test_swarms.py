@@ -373,8 +373,8 @@ async def test_a_publisher_that_ends_another_subscription_stays_in_its_swarm() -
     async with swarm_of(2) as (hub, [author, subscriber]), reading(subscriber) as reader:
         await author.publish(TOPIC, 0, carrier="gossip")
         async with author.subscribe("another"):
-            await until(lambda: len(hub.router.topics.subscriptions) == 2)
-        await until(lambda: len(hub.router.topics.subscriptions) == 1)
+            await until(lambda: len(hub.router.subscriptions) == 2)
+        await until(lambda: len(hub.router.subscriptions) == 1)
         before = author.gossip_counts()["events_out"]
         await publish(author, range(1, 10))
         await reader.expect(range(10))

@@ -77,7 +77,7 @@ async def test_gossip_that_arrives_in_reverse_is_put_in_order_without_the_hub_an
         with missing_gossip(device) as missed:
             await publish(2, 3, 4, 5)
             await until(lambda: len(missed) == 4)
-        with patch.object(hub.router.topics.lagging, "try_send", return_value=False):
+        with patch.object(hub.router.lagging, "try_send", return_value=False):
             for batch in reversed(missed):
                 swarms_of(device).accept_batch(*batch.args)
             await until(lambda: plain.queued == 4)
@@ -170,10 +170,10 @@ async def test_a_value_is_cleared_before_the_clearing_event_is_committed(carrier
         await spoke.publish(TOPIC, "old", confirm=True)
         topics = hub.router.topics
         async with AsyncExitStack() as stack:
-            with patch.object(topics.store, "schedule_commit"):
+            with patch.object(hub.router.store, "schedule_commit"):
                 await spoke.publish(TOPIC, "cleared", ttl=0)
                 await until(lambda: topics.by_name[TOPIC].ring.next_index == 2)
                 events = await stack.enter_async_context(spoke.subscribe(TOPIC, since="last", carrier=carrier))
-                await until(lambda: len(topics.subscriptions) or len(topics.log_subscriptions))
+                await until(lambda: len(hub.router.subscriptions) or len(hub.router.log_subscriptions))
             await spoke.publish(TOPIC, "new", confirm=True)
             assert (details(await take(events, 1)), await events.settle(TIMEOUT)) == (["new"], "complete")

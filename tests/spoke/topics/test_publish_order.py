@@ -17,7 +17,7 @@ TOPICS = ("ok.created", "ok.paid", "ok.cancelled")
 
 async def stored(hub):
     """Return the events in a hub's log, in its order."""
-    store, frames, start = hub.router.topics.store, [], 0
+    store, frames, start = hub.router.store, [], 0
     while start < store.head:
         read = asyncio.get_running_loop().create_future()
         store.read_log(list(store.topics.values()), start, 1 << 20, read.set_result)

@@ -114,7 +114,7 @@ async def test_a_slow_listener_pauses_the_hub():
     async with a_hub() as hub, spokes(hub.ticket, "publisher") as (publisher,):
         app.start(hub.ticket)
         try:
-            await until(lambda: hub.router.topics.subscriptions.match("a"))
+            await until(lambda: hub.router.subscriptions.match("a"))
             await publish(publisher, 60)
             await until(lambda: hub.router.topics.by_name["a"].paused)
             assert app.counts()["received"] < 60

@@ -32,7 +32,7 @@ async def test_the_hubs_max_block_applies_unless_the_program_gives_one(configure
         for options in given:
             events = await stack.enter_async_context(spoke.subscribe("a", **options))
             await events.settle(TIMEOUT)
-        assert [one.max_block for one in hub.router.topics.subscriptions.match("a").values()] == [expected]
+        assert [one.max_block for one in hub.router.subscriptions.match("a").values()] == [expected]
 
 
 @pytest.mark.slow
@@ -43,7 +43,7 @@ async def test_a_subscription_with_too_many_patterns_fails_alone():
                 await take(events, 1)
         assert await other.settle(TIMEOUT) == "complete"
         assert spoke.counts()["connects"] == 1
-        assert not hub.router.topics.subscriptions.match(PATTERNS[0])
+        assert not hub.router.subscriptions.match(PATTERNS[0])
 
 
 @pytest.mark.slow
