@@ -21,10 +21,11 @@ from typing import Any, NamedTuple
 import psutil
 
 from benchmarks.delivery import ERRORS, percentile
+from benchmarks.deployment import DeploymentRig
 from benchmarks.fleet_rows import BASIC_ROWS, ROWS, SLOW_UP_MBIT, Scenario
 from benchmarks.processes import AGAINST_VARIABLE
 from broker.errors import UsageError
-from broker.lab.deployment import BROKER, HUB_PORT, POLL_SECONDS, START_SECONDS, Deployment
+from broker.lab.deployment import BROKER, HUB_PORT, POLL_SECONDS, START_SECONDS
 from broker.lab.fleet import Fleet, FleetError, FleetSubscriberReport
 from broker.lab.sites import add_routers
 from broker.lab.wan import HUB, PUBLISHER, Firewall, Wan, address, check_requirements, spoke_hosts
@@ -163,7 +164,7 @@ async def _run(case: Case, row: Scenario, parent: Path, seed: int) -> list[Figur
     # More than twice the time that one copy for each subscriber needs.
     deadline = math.ceil(max(MIN_DEADLINE_SECONDS, row.events * row.size * len(hosts) / 1e6))
     with tempfile.TemporaryDirectory(dir=parent) as directory:
-        async with Deployment(Path(directory), seed=seed) as lab:
+        async with DeploymentRig(Path(directory), seed=seed) as lab:
             lines, addresses = _configure(lab.wan, row, hosts)
             count = max(row.hubs, math.ceil(len(hosts) / PROCESS_SUBSCRIBERS))
             publisher, *processes = await _start_system(lab, case.system, row.hubs, 1 + count, deadline)
@@ -198,7 +199,7 @@ async def collect(fleets: Fleets, *, reset: bool = True) -> list[FleetSubscriber
     return [part[host] for part, hosts in zip(parts, fleets.values(), strict=True) for host in hosts]
 
 
-async def _start_system(lab: Deployment, system: str, hubs: int, processes: int, deadline: int) -> list[Fleet]:
+async def _start_system(lab: DeploymentRig, system: str, hubs: int, processes: int, deadline: int) -> list[Fleet]:
     """Start the system's servers, and return ``processes`` processes for its clients, which use the hubs in turn."""
     if system != "nats":
         env = environment(system)
@@ -213,7 +214,7 @@ async def _start_system(lab: Deployment, system: str, hubs: int, processes: int,
     return [await lab.start_fleet(command=command, server=server) for _ in range(processes)]
 
 
-async def _join_hub(lab: Deployment, env: Mapping[str, str]) -> str:
+async def _join_hub(lab: DeploymentRig, env: Mapping[str, str]) -> str:
     """Start a second hub that joins the first, and return its ticket."""
     invite = await lab.run_broker("invite", "@ticket", "--key", "data/admin.key", "--scopes", "realm", env=env)
     if invite.returncode:

@@ -22,10 +22,10 @@ from typing import Annotated, Final, Literal
 
 import typer
 
+from benchmarks.access_link import AccessLink, InternetWithLinks
 from broker.errors import UsageError
-from broker.lab.access_link import AccessLink
 from broker.lab.authority import Authority
-from broker.lab.internet import Internet, Lan, Nat, sweep
+from broker.lab.internet import Lan, Nat, sweep
 from broker.lab.network import check_privileges
 
 __all__ = ["ROWS", "IdleLab", "Row", "idle_lab"]
@@ -138,7 +138,7 @@ class Line(AccessLink):
 class IdleLab:
     """A relay, and the hubs and spokes of some rows. :func:`idle_lab` creates it."""
 
-    def __init__(self, folder: Path, internet: Internet, cleanup: ExitStack) -> None:
+    def __init__(self, folder: Path, internet: InternetWithLinks, cleanup: ExitStack) -> None:
         self.folder, self.internet, self._cleanup = folder, internet, cleanup
         self.lines: dict[str, Line] = {}
         self.lans: dict[str, Lan] = {}
@@ -219,7 +219,7 @@ def idle_lab(folder: Path, rows: Mapping[str, Row]) -> Iterator[IdleLab]:
     check_privileges("run it as root")
     sweep()
     with ExitStack() as cleanup:
-        internet = Internet()
+        internet = InternetWithLinks()
         cleanup.callback(internet.down)
         internet.up()
         lab = IdleLab(folder, internet, cleanup)

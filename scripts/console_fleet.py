@@ -14,8 +14,9 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 
+from benchmarks.deployment import DeploymentRig
 from broker import SpokeOptions, connect
-from broker.lab.deployment import METRICS, Deployment
+from broker.lab.deployment import METRICS
 from broker.lab.wan import address
 
 TOPIC = "fleet.config"
@@ -23,7 +24,7 @@ TIMEOUT = 120
 
 
 @asynccontextmanager
-async def emulated_hub(directory: Path) -> AsyncIterator[tuple[Deployment, str]]:
+async def emulated_hub(directory: Path) -> AsyncIterator[tuple[DeploymentRig, str]]:
     """Start a hub, and yield its deployment and a URL on this machine's loopback that leads to its console."""
 
     async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -36,7 +37,7 @@ async def emulated_hub(directory: Path) -> AsyncIterator[tuple[Deployment, str]]
         inside = await asyncio.open_connection(sock=lab.wan.namespace.call(lambda: socket.create_connection(METRICS)))
         await asyncio.gather(copy(reader, inside[1]), copy(inside[0], writer))
 
-    async with Deployment(directory) as lab:
+    async with DeploymentRig(directory) as lab:
         with closing(await asyncio.start_server(forward, "127.0.0.1", 0)) as server:
             url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
             await lab.start_hub(config=f'web.origins = ["{url}"]\ntopics.carrier = "gossip"')
@@ -44,18 +45,18 @@ async def emulated_hub(directory: Path) -> AsyncIterator[tuple[Deployment, str]]
             yield lab, url
 
 
-async def broadcast(lab: Deployment) -> None:
+async def broadcast(lab: DeploymentRig) -> None:
     """Publish one event to `TOPIC`."""
     (await lab.run_broker("pub", "@ticket", TOPIC, '{"log_level": "debug"}', timeout=TIMEOUT)).check_returncode()
 
 
-def start_devices(lab: Deployment, hosts: Mapping[str, int]) -> subprocess.Popen[bytes]:
+def start_devices(lab: DeploymentRig, hosts: Mapping[str, int]) -> subprocess.Popen[bytes]:
     """Start one process with a subscriber of `TOPIC` for each name, on the given host."""
     devices = [f"{name}={host}" for name, host in hosts.items()]
     return lab.wan.namespace.start([sys.executable, "-m", "scripts.console_fleet", *devices], log="devices")
 
 
-async def wait_for_swarm(lab: Deployment, members: int) -> None:
+async def wait_for_swarm(lab: DeploymentRig, members: int) -> None:
     """Wait until gossip serves this many subscribers."""
     async with asyncio.timeout(TIMEOUT):
         while True:

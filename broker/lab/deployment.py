@@ -1,4 +1,4 @@
-"""A hub, a relay and fleets of spokes on an emulated wide-area network, for system tests and benchmarks.
+"""A hub and fleets of spokes on an emulated wide-area network, for experiments, system tests and benchmarks.
 
 ::
 
@@ -18,21 +18,17 @@ The network is in wan.py, and the control of spokes in fleet.py.
 from __future__ import annotations
 
 import asyncio
-import http.client
-import socket
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, Final, Self
 
 from broker.lab import fleet_worker
-from broker.lab.authority import Authority
 from broker.lab.fleet import LOG_TAIL_CHARS, Fleet, FleetError
-from broker.lab.wan import HUB, RELAY, Wan, address
+from broker.lab.wan import HUB, Wan, address
 
 __all__ = ["Deployment"]
 
@@ -44,7 +40,6 @@ It runs the file by path, so that the environment decides which ``broker`` it im
 of sys.path.
 """
 HUB_PORT: Final = 4433
-RELAY_PORT: Final = 3340
 METRICS: Final = ("127.0.0.1", 9464)
 """The address at which the hub on the emulated network serves its metrics over HTTP. It is on the namespace's loopback,
 so that scrapes are neither delayed nor counted as traffic."""
@@ -53,24 +48,22 @@ POLL_SECONDS: Final = 0.05
 
 
 class Deployment:
-    """An async context manager that creates an emulated wide-area network on which to start a hub, a relay and spokes,
-    and at the end kills every process on it.
+    """An async context manager that creates an emulated wide-area network on which to start a hub and spokes, and at
+    the end kills every process on it.
 
     Args:
-        directory: The working directory of all processes. It receives ``ticket``, ``hub.log``, ``relay.log`` and
-            ``fleet.log``.
+        directory: The working directory of all processes. It receives ``ticket``, ``hub.log`` and ``fleet.log``.
         seed: Seeds the network's loss and jitter.
     """
 
     hub: subprocess.Popen[bytes]
     """The process of the hub that was started last."""
-    relay: subprocess.Popen[bytes]
 
     def __init__(self, directory: Path, *, seed: int = 0) -> None:
         self.wan = Wan(directory, seed=seed)
         self.directory = self.wan.directory
         self.ticket = ""
-        self._relay_ca: Path | None = None
+        self._spoke_options: dict[str, Any] = {}
         self._cleanup = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -80,19 +73,9 @@ class Deployment:
     async def __aexit__(self, *_: object) -> None:
         await self._cleanup.aclose()
 
-    async def start_relay(self) -> None:
-        """Start ``broker relay`` with TLS on the emulated network's relay host. Hubs and spokes that start afterwards
-        use it."""
-        authority = Authority(self.directory / "relay")
-        issued = authority.issue("relay", [address(RELAY)])
-        flags = ["--open", "--bind", f"{address(RELAY)}:{RELAY_PORT}", "--name", address(RELAY)]
-        flags += ["--tls-cert", str(issued.cert), "--tls-key", str(issued.key)]
-        self.relay = await self.start_server([*BROKER, "relay", *flags], RELAY, RELAY_PORT, log="relay")
-        self._relay_ca = authority.file
-
     async def start_hub(self, *flags: str, config: str = "", env: Mapping[str, str] | None = None) -> None:
         """Start a hub that admits every spoke on the emulated network, and wait for its ticket. May be called again
-        after :meth:`kill_hub`.
+        after that hub has ended.
 
         Args:
             flags: Further arguments of ``broker hub``, such as ``"--data", "data"``.
@@ -104,29 +87,9 @@ class Deployment:
         (self.directory / "hub.toml").write_text(config)
         command = [*BROKER, "hub", "--open", "--config", "hub.toml", "--ticket-file", "ticket"]
         command += ["--bind", f"{address(HUB)}:{HUB_PORT}", "--http", f"{METRICS[0]}:{METRICS[1]}"]
-        if self._relay_ca is not None:
-            command += ["--relay", f"https://{address(RELAY)}:{RELAY_PORT}", "--relay-ca", str(self._relay_ca)]
         self.hub = self.wan.namespace.start([*command, *flags], log="hub", env=env)
         await self._wait_until_ready(self.hub, "hub", ticket_file.exists)
         self.ticket = ticket_file.read_text().strip()
-
-    def kill_hub(self) -> None:
-        """End the hub with SIGKILL."""
-        self.hub.kill()
-        self.hub.wait()
-
-    async def start_server(self, command: Sequence[str], host: int, port: int, *, log: str) -> subprocess.Popen[bytes]:
-        """Start a server program on the emulated network, and wait until it accepts TCP connections on this host and
-        port."""
-
-        def listening() -> bool:
-            with self.wan.open_socket(host, socket.SOCK_STREAM) as probe:
-                probe.settimeout(1)
-                return probe.connect_ex((address(host), port)) == 0
-
-        process = self.wan.namespace.start(command, log=log)
-        await self._wait_until_ready(process, log, listening)
-        return process
 
     async def start_fleet(
         self, *, env: Mapping[str, str] | None = None, command: Sequence[str] = SPOKE_WORKER, server: str = ""
@@ -140,54 +103,15 @@ class Deployment:
             server: What the clients connect to; by default the ticket of the hub that was started last.
         """
 
-        def defaults() -> tuple[str, dict[str, Any]]:
-            return server or self.ticket, {"relay_ca": str(self._relay_ca)} if self._relay_ca else {}
-
-        fleet = await Fleet.start(self.wan.namespace, command, defaults, env)
+        fleet = await Fleet.start(
+            self.wan.namespace, command, lambda: (server or self.ticket, self._spoke_options), env
+        )
         self._cleanup.push_async_callback(fleet.kill)
         return fleet
 
-    async def run_broker(
-        self, *arguments: str, timeout: float = 30.0, env: Mapping[str, str] | None = None
-    ) -> subprocess.CompletedProcess[str]:
-        """Run a ``broker`` CLI command on the emulated network, and return its exit status and output.
-
-        It runs on the host UNBOUND. The argument ``@ticket`` names the hub.
-
-        Raises:
-            subprocess.TimeoutExpired: The command ran for more than ``timeout`` seconds and was killed.
-        """
-        with tempfile.TemporaryFile("w+") as stdout, tempfile.TemporaryFile("w+") as stderr:
-            command = [*BROKER, *arguments]
-            process = self.wan.namespace.start(command, log="commands", env=env, stdout=stdout, stderr=stderr)
-            try:
-                status = await asyncio.to_thread(process.wait, timeout)
-            finally:
-                process.kill()
-            stdout.seek(0)
-            stderr.seek(0)
-            return subprocess.CompletedProcess(command, status, stdout.read(), stderr.read())
-
-    async def metrics(self, prefix: str = "") -> dict[str, float]:
-        """Scrape the hub's Prometheus metrics. Returns the samples whose name starts with ``prefix``, keyed as
-        ``name{label="value"}``."""
-        lines = (await asyncio.to_thread(self._scrape)).splitlines()
-        samples = (line.rpartition(" ") for line in lines if line.startswith(prefix) and not line.startswith("#"))
-        return {series: float(value) for series, _, value in samples if series}
-
     def read_log(self, name: str = "hub") -> str:
-        """Return the log output so far of the process ``name``: ``hub``, ``relay`` or ``fleet``."""
+        """Return the log output so far of the process ``name``, such as ``hub`` or ``fleet``."""
         return self.wan.namespace.read_log(name)
-
-    def _scrape(self) -> str:
-        with closing(http.client.HTTPConnection(*METRICS)) as connection:
-            connection.sock = self.wan.namespace.call(lambda: socket.create_connection(METRICS, timeout=10))
-            connection.request("GET", "/metrics")
-            response = connection.getresponse()
-            text = response.read().decode()
-        if response.status != http.client.OK:
-            raise FleetError(f"the hub answered a scrape with status {response.status}: {text}")
-        return text
 
     async def _wait_until_ready(self, process: subprocess.Popen[bytes], log: str, ready: Callable[[], bool]) -> None:
         deadline = time.monotonic() + START_SECONDS

@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Any, Final, Literal, Self, get_args
 
 from broker.errors import UsageError
-from broker.lab.access_link import AccessLink
 from broker.lab.network import GATEWAY, TABLE, Network, run_command
 
 __all__ = ["NATS", "Internet", "Lan", "Nat", "configure_router", "sweep"]
@@ -100,10 +99,9 @@ class Internet(Network):
         run_command("ip", "netns", "add", self._bridge_namespace)
         self._add_bridge()
 
-    def add_lan(self, router: str, nat: Nat, *hosts: str, link: AccessLink | None = None) -> Lan:
-        """Add a NAT router to the public segment, with a local network that contains ``hosts``. ``link`` is the
-        router's connection to the segment; None is a perfect one."""
-        self.add(router, link)
+    def add_lan(self, router: str, nat: Nat, *hosts: str) -> Lan:
+        """Add a NAT router to the public segment, with a local network that contains ``hosts``."""
+        self.add(router)
         self.lans[router] = lan = Lan(self, router)
         lan.up()
         lan.set_nat(nat)
@@ -184,9 +182,9 @@ class Lan(Network):
         for chain, hook in CHAINS.items():
             self._nft(self.router, f"add chain {TABLE} {chain} {{ type {hook}; }}")
 
-    def add(self, host: str, link: AccessLink | None = None) -> str:
-        address = super().add(host, link)
-        self._add_default_route(host)
+    def add(self, host: str) -> str:
+        address = super().add(host)
+        run_command("ip", "-n", self._namespace(host), "route", "add", "default", "via", f"{self.subnet}.{GATEWAY}")
         return address
 
     def remove(self, host: str) -> None:
@@ -195,9 +193,6 @@ class Lan(Network):
 
     def down(self) -> None:
         self.internet.remove(self.router)
-
-    def _add_default_route(self, host: str) -> None:
-        run_command("ip", "-n", self._namespace(host), "route", "add", "default", "via", f"{self.subnet}.{GATEWAY}")
 
     # Router behaviour and faults.
 
@@ -221,25 +216,10 @@ class Lan(Network):
 
     def _flush_flows(self) -> None:
         address = self.internet.address(self.router)
-        self._readdress(self.router, address, address)
+        self.replace_address(self.router, address, address)
 
-    def change_public_address(self) -> str:
-        """Give the router a new public address, as an internet provider might, and return it. Its mappings are lost."""
-        before = self.internet.address(self.router)
-        number = 1 + max(self.internet.hosts.values())
-        self.internet.hosts[self.router] = number
-        self._readdress(self.router, before, self.internet.address(self.router))
-        return self.internet.address(self.router)
-
-    def change_host_address(self, host: str) -> str:
-        """Give a host a new address in the local network, and return it."""
-        before = self.address(host)
-        self.hosts[host] = 1 + max(self.hosts.values())
-        self._readdress(host, before, self.address(host))
-        self._add_default_route(host)
-        return self.address(host)
-
-    def _readdress(self, host: str, before: str, after: str) -> None:
+    def replace_address(self, host: str, before: str, after: str) -> None:
+        """Replace the address of a host's interface. The host loses its routes, and the router its NAT mappings."""
         run_command("ip", "-n", self._namespace(host), "address", "delete", f"{before}/24", "dev", "eth0")
         if host == self.router:
             self._wait_for_no_flows()

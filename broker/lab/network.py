@@ -13,7 +13,6 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from broker.errors import UsageError
-from broker.lab.access_link import AccessLink
 
 __all__ = ["TABLE", "Network", "check_privileges", "run_command"]
 
@@ -63,7 +62,6 @@ class Network:
     ) -> None:
         self.prefix, self.subnet, self._bridge_namespace = prefix, subnet, f"{prefix}-{holder}"
         self.hosts: dict[str, int] = dict(hosts or {})
-        self._links: dict[str, AccessLink] = {}
 
     def state(self) -> dict[str, Any]:
         """Return the constructor arguments, as JSON data, with which another process can control this network."""
@@ -92,26 +90,13 @@ class Network:
         run_command("ip", "-n", self._bridge_namespace, "link", "add", "bridge", "type", "bridge")
         run_command("ip", "-n", self._bridge_namespace, "link", "set", "bridge", "up")
 
-    def add(self, host: str, link: AccessLink | None = None) -> str:
-        """Create a host (a network namespace) in the emulated network, and return its IP address.
-
-        With ``link``, all its traffic passes through that link, which works only while this process runs.
-        """
+    def add(self, host: str) -> str:
+        """Create a host (a network namespace) in the emulated network, and return its IP address."""
         number = next(number for number in range(GATEWAY + 1, 255) if number not in self.hosts.values())
         self.hosts[host] = number
         namespace, device = self._namespace(host), f"{self.prefix}{number}"
         run_command("ip", "netns", "add", namespace)
-        if link is None:
-            run_command("ip", "-n", self._bridge_namespace, "link", "add", device, "type", "veth", "peer", "name",
-                "eth0", "netns", namespace)  # fmt: skip
-        else:
-            self._links[host] = link
-            link.open(device, f"{device}h")
-            run_command("ip", "link", "set", device, "netns", self._bridge_namespace)
-            run_command("ip", "link", "set", f"{device}h", "netns", namespace, "name", "eth0")
-            # A mobile link has no ARP, whose failure would tell the host of an outage and prolong it.
-            run_command("ip", "-n", namespace, "ntable", "change", "name", "arp_cache", "dev", "eth0",
-                "base_reachable", "3600000")  # fmt: skip
+        self._add_link(host, device)
         run_command("ip", "-n", self._bridge_namespace, "link", "set", device, "master", "bridge", "up")
         run_command("ip", "-n", namespace, "address", "add", f"{self.address(host)}/24", "dev", "eth0")
         run_command("ip", "-n", namespace, "link", "set", "lo", "up")
@@ -120,9 +105,12 @@ class Network:
         self._nft(host, f"add chain {TABLE} arriving {{ type filter hook input priority 0; }}")
         return self.address(host)
 
+    def _add_link(self, host: str, device: str) -> None:
+        """Connect the host's ``eth0`` to a new ``device`` in the bridge's namespace."""
+        peer = "peer", "name", "eth0", "netns", self._namespace(host)
+        run_command("ip", "-n", self._bridge_namespace, "link", "add", device, "type", "veth", *peer)
+
     def remove(self, host: str) -> None:
-        if (link := self._links.pop(host, None)) is not None:
-            link.close()
         run_command("ip", "netns", "delete", self._namespace(host), check=False)
         del self.hosts[host]
 

@@ -9,10 +9,10 @@ import math
 import re
 import ssl
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -40,10 +40,14 @@ class Certificate:
 
     def __init__(self, cert: Path, key: Path) -> None:
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        self.on_new_context: Callable[[ssl.SSLContext], None] = lambda _context: None
-        """Called when `context` is replaced. A context keeps one certificate for each type of key and cannot forget
+        """The context for new connections. A context keeps one certificate for each type of key and cannot forget
         one, so each certificate gets a new context."""
+        self._server: Any = None
         self.load(cert, key)
+
+    def keep_current(self, server: asyncio.Server) -> None:
+        """Give each later `context` to this aiofastnet server, which was started with the present one."""
+        self._server = server
 
     def load(self, cert: Path, key: Path) -> None:
         """Use and watch these files from now on. Raise ConfigError, and change nothing, if they cannot be used."""
@@ -52,7 +56,8 @@ class Certificate:
         pem = _load_into(context, cert, key, "web.cert")
         _load_into(self.context, cert, key, "web.cert")  # for a connection that is being accepted with it
         self.context = context
-        self.on_new_context(context)
+        if self._server is not None:  # aiofastnet has no public way to change the context of a running server
+            self._server._ssl_context = context
         self._cert, self._key, self._files, self.expiry = cert, key, files, CertificateExpiry(cert, log)
         self.expiry.on_loaded(pem)
 

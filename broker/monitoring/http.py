@@ -153,8 +153,8 @@ async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, ad
         else:
             problem = f"cannot be bound: {error.strerror or error}"
         raise BindError(f"the HTTP address {address} {problem}\n{advice}") from None
-    if tls is not None:  # aiofastnet has no public way to change the context of a running server
-        tls.on_new_context = partial(setattr, server, "_ssl_context")
+    if tls is not None:
+        tls.keep_current(server)
     for listener in server.sockets:
         with listener.dup() as tcp:
             tcp.listen(ACCEPT_QUEUE)

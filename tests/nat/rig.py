@@ -15,12 +15,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from benchmarks.access_link import InternetWithLinks
 from broker.lab.authority import Authority
-from broker.lab.internet import Internet, Lan, Nat, sweep
-from broker.lab.network import check_privileges
+from broker.lab.internet import Lan, Nat, sweep
+from broker.lab.network import GATEWAY, check_privileges, run_command
 from tests.faults.gossip_rig import START_TIMEOUT, ProcessLauncher, Program, published, until
 
-__all__ = ["NatNetwork", "NatTraffic", "nat_network"]
+__all__ = ["NatNetwork", "NatTraffic", "change_host_address", "change_public_address", "nat_network"]
 
 RATE = 100
 """The number of calls, and of events, per second."""
@@ -33,7 +34,7 @@ class NatNetwork(ProcessLauncher):
     ``near`` calls and publishes; ``far`` answers and subscribes.
     """
 
-    def __init__(self, folder: Path, internet: Internet, hub_nat: Nat, spoke_nat: Nat, relays: int) -> None:
+    def __init__(self, folder: Path, internet: InternetWithLinks, hub_nat: Nat, spoke_nat: Nat, relays: int) -> None:
         super().__init__(folder, internet)
         self.internet = internet
         self.lans: dict[str, Lan] = {}
@@ -169,6 +170,24 @@ class NatTraffic:
         return {**calls, "said": [row for row in self.caller.rows() if row["event"] != "calls"]}
 
 
+def change_public_address(lan: Lan) -> str:
+    """Give a router a new public address, as an internet provider might, and return it. Its mappings are lost."""
+    internet, router = lan.internet, lan.router
+    before = internet.address(router)
+    internet.hosts[router] = 1 + max(internet.hosts.values())
+    lan.replace_address(router, before, internet.address(router))
+    return internet.address(router)
+
+
+def change_host_address(lan: Lan, host: str) -> str:
+    """Give a host a new address in its local network, and return it."""
+    before = lan.address(host)
+    lan.hosts[host] = 1 + max(lan.hosts.values())
+    lan.replace_address(host, before, lan.address(host))
+    run_command(*lan.command(host, "ip", "route", "add", "default", "via", f"{lan.subnet}.{GATEWAY}"))
+    return lan.address(host)
+
+
 def _wait_until_ready(program: Program) -> None:
     until(lambda: program.lines() or not program.running, START_TIMEOUT, lambda: program.errors)
     assert program.lines(), program.errors
@@ -181,7 +200,7 @@ def nat_network(
     """Create the network, start its relays and hub, and remove everything afterwards."""
     check_privileges()
     sweep()
-    internet = Internet()
+    internet = InternetWithLinks()
     try:
         internet.up()
         with NatNetwork(folder, internet, hub, spokes, relays) as wan:

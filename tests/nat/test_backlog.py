@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.lab.access_link import AccessLink
+from benchmarks.access_link import AccessLink
 from tests.faults.gossip_rig import START_TIMEOUT, Program, until
 from tests.nat.rig import nat_network
 

@@ -16,6 +16,7 @@ import pytest
 
 from broker.lab.internet import REBIND_PORTS, Internet, Nat, sweep
 from broker.lab.network import check_privileges
+from tests.nat.rig import change_host_address, change_public_address
 
 pytestmark = pytest.mark.system
 
@@ -152,10 +153,10 @@ def test_a_flow_continues_from_a_new_port_after_a_rebind(internet: Internet, pee
     lan.rebind()
     second = a.seen()
     assert (second[0], second[1] != 4433) == (first[0], True)
-    assert lan.change_public_address() != first[0]
+    assert change_public_address(lan) != first[0]
     assert a.seen()[0] == internet.address("r1") != first[0]
     before = internet.address("a")
-    assert lan.change_host_address("a") == internet.address("a") != before
+    assert change_host_address(lan, "a") == internet.address("a") != before
     assert a.seen() is not None
     lan.block_udp(internet.address("server"))
     assert a.seen() is None

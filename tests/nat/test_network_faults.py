@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.faults.gossip_rig import until
-from tests.nat.rig import NatNetwork, NatTraffic, nat_network
+from tests.nat.rig import NatNetwork, NatTraffic, change_host_address, change_public_address, nat_network
 
 pytestmark = pytest.mark.timeout(300)
 system = pytest.mark.system
@@ -82,7 +82,7 @@ def test_a_spokes_address_changes(tmp_path: Path) -> None:
     with nat_network(tmp_path) as wan:
         traffic = wan.traffic()
         traffic.wait_path("direct", SOON)
-        wan.lans["near"].change_host_address("near")
+        change_host_address(wan.lans["near"], "near")
         traffic.wait_for_events(SOON)
         traffic.wait_path("direct", SOON)
         _no_call_failed(traffic)
@@ -93,10 +93,10 @@ def test_the_hubs_own_address_changes_and_then_its_routers(tmp_path: Path) -> No
     with nat_network(tmp_path) as wan:
         traffic = wan.traffic()
         traffic.wait_path("direct", SOON)
-        wan.lans["hub"].change_host_address("hub")
+        change_host_address(wan.lans["hub"], "hub")
         traffic.wait_for_events(STALL)
         traffic.wait_path("direct", SOON)
-        wan.lans["hub"].change_public_address()
+        change_public_address(wan.lans["hub"])
         traffic.wait_path("relay", SOON)
         traffic.wait_for_events(STALL)
         traffic.wait_path("direct", NEW_ADDRESS_TIMEOUT)

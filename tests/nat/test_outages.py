@@ -11,9 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from broker.lab.access_link import AccessLink
+from benchmarks.access_link import AccessLink, InternetWithLinks
 from broker.lab.authority import Authority
-from broker.lab.internet import Internet
 from tests.faults.gossip_rig import START_TIMEOUT, ProcessLauncher, Program, until
 from tests.nat.rig import NatNetwork, nat_network
 
@@ -42,7 +41,7 @@ def wan(tmp_path: Path) -> Iterator[NatNetwork]:
 
 @pytest.fixture
 def without_relay(tmp_path: Path) -> Iterator[ProcessLauncher]:
-    internet = Internet()
+    internet = InternetWithLinks()
     try:
         internet.up()
         with ProcessLauncher(tmp_path, internet) as launcher:

@@ -13,7 +13,7 @@ from broker.lab.network import GATEWAY, TABLE, run_command
 from broker.protocol.link_health import MAX_AWAITED_OUTAGE
 from broker.protocol.ticket import Ticket
 from tests.faults.gossip_rig import START_TIMEOUT, until
-from tests.nat.rig import nat_network
+from tests.nat.rig import change_host_address, nat_network
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(180)]  # several processes start one after another
 
@@ -91,7 +91,7 @@ def test_a_relay_that_is_not_in_the_ticket_leads_to_a_hub_that_has_moved(tmp_pat
         device = Device(wan, ticket, address_book=book)
         device.wait(connects=1)
 
-        wan.lans["hub"].change_host_address("hub")
+        change_host_address(wan.lans["hub"], "hub")
         wan.lans["hub"].set_nat("udp-blocked")
         device.wait(connects=2)
         device.program.kill()

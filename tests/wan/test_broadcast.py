@@ -6,7 +6,7 @@ import statistics
 
 import pytest
 
-from broker.lab.deployment import Deployment
+from benchmarks.deployment import DeploymentRig
 from broker.lab.wan import HUB, PUBLISHER, RELAY, Firewall, spoke_hosts
 from tests import releases
 
@@ -18,7 +18,7 @@ GOSSIP = '[topics]\ncarrier = "gossip"\n'
 
 @pytest.fixture
 async def lab(tmp_path):
-    async with Deployment(tmp_path) as lab:
+    async with DeploymentRig(tmp_path) as lab:
         yield lab
 
 

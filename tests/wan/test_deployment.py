@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import broker
-from broker.lab.deployment import Deployment
+from benchmarks.deployment import DeploymentRig
 from broker.lab.fleet import FleetError
 from broker.lab.wan import HUB, PUBLISHER, RELAY, Firewall, spoke_hosts
 
@@ -19,7 +19,7 @@ HOSTS = spoke_hosts(3)
 
 @pytest.fixture
 async def lab(tmp_path):
-    async with Deployment(tmp_path) as lab:
+    async with DeploymentRig(tmp_path) as lab:
         yield lab
 
 

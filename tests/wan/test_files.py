@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from broker.lab.deployment import Deployment
+from benchmarks.deployment import DeploymentRig
 from broker.lab.wan import HUB, address, spoke_hosts
 from tests import releases
 from tests.rig import until
@@ -41,7 +41,7 @@ async def test_a_slow_a_late_a_killed_and_an_older_member_get_every_byte(tmp_pat
         paths = [tmp_path / address(host) for host in hosts]
         return all(path.exists() and path.read_bytes() == (tmp_path / "firmware").read_bytes() for path in paths)
 
-    async with Deployment(tmp_path) as lab, AsyncExitStack() as cleanup:
+    async with DeploymentRig(tmp_path) as lab, AsyncExitStack() as cleanup:
         lab.wan.configure(HUB, up_mbit=30)
         lab.wan.configure(slow, down_mbit=2)
         await lab.start_hub("--data", "data", config="[topics]\nuplink_bytes = 3750000\n")

@@ -12,11 +12,11 @@ from datetime import timedelta
 
 import pytest
 
+from benchmarks.deployment import DeploymentRig
 from broker import SpokeOptions
 from broker.cli.spoke_http import spoke_http
 from broker.errors import AccessDenied, CallError
 from broker.lab.authority import Authority
-from broker.lab.deployment import Deployment
 from broker.lab.wan import PUBLISHER, Firewall, spoke_hosts
 from broker.monitoring.alerts.table import RULES
 from broker.monitoring.exposition import encode
@@ -328,7 +328,7 @@ def test_memory_is_measured_against_the_limit(expect, healthy, used, limit, fire
 async def test_a_firewall_blocks_gossip_between_subscribers(expect, tmp_path):
     # The hub judges gossip after two windows of 30 s.
     (tmp_path / "sitecustomize.py").write_text("from broker.hub.reports import savings\nsavings.WINDOW = 4.0\n")
-    async with Deployment(tmp_path) as lab:
+    async with DeploymentRig(tmp_path) as lab:
 
         async def scrape_lab():
             return without_lag(parse("".join(f"{key} {value}\n" for key, value in (await lab.metrics()).items())))

@@ -1,7 +1,8 @@
 """An emulated access link, such as a mobile connection: it has a delay and a rate, and can fail for a while.
 
 The kernel's own emulator (netem) is often missing, so a thread copies Ethernet frames between two TAP devices. That is
-enough for a few megabits a second; wan.py emulates many fast hosts, but neither NAT nor a host's own link to a relay.
+enough for a few megabits a second. broker/lab/wan.py emulates many fast hosts, but neither NAT nor a host's own link to
+a relay.
 """
 
 from __future__ import annotations
@@ -18,9 +19,11 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from broker.errors import UsageError
+from broker.lab.internet import Internet, Lan, Nat
+from broker.lab.network import run_command
 from broker.lab.wan_router import IFF_NO_PI, TUN, TUNSETIFF
 
-__all__ = ["AccessLink"]
+__all__ = ["AccessLink", "InternetWithLinks"]
 
 IFF_TAP: Final = 0x0002
 MAX_FRAME_BYTES: Final = 65_536
@@ -38,7 +41,7 @@ class _Direction:
 
 
 class AccessLink:
-    """A link with the same delay and rate in both directions. Pass it to `Network.add` or `Internet.add_lan`.
+    """A link with the same delay and rate in both directions. Pass it to `InternetWithLinks.add_lan`.
 
     Args:
         rtt: The round-trip time in seconds.
@@ -90,6 +93,37 @@ class AccessLink:
 
     def _on_frame(self, frame: bytes) -> None:
         """Do nothing; a subclass can count each frame that the link accepts. This runs in the link's thread."""
+
+
+class InternetWithLinks(Internet):
+    """An isolated emulated internet whose NAT routers can be behind access links."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._links: dict[str, AccessLink] = {}
+
+    def add_lan(self, router: str, nat: Nat, *hosts: str, link: AccessLink | None = None) -> Lan:
+        """Add a NAT router and its hosts. ``link`` connects the router to the public segment; None is a perfect one."""
+        if link is not None:
+            self._links[router] = link
+        return super().add_lan(router, nat, *hosts)
+
+    def remove(self, host: str) -> None:
+        if (link := self._links.pop(host, None)) is not None:
+            link.close()
+        super().remove(host)
+
+    def _add_link(self, host: str, device: str) -> None:
+        if host not in self._links:
+            return super()._add_link(host, device)
+        namespace = self._namespace(host)
+        self._links[host].open(device, f"{device}h")
+        run_command("ip", "link", "set", device, "netns", self._bridge_namespace)
+        run_command("ip", "link", "set", f"{device}h", "netns", namespace, "name", "eth0")
+        # A mobile link has no ARP, whose failure would tell the host of an outage and prolong it.
+        run_command(
+            "ip", "-n", namespace, "ntable", "change", "name", "arp_cache", "dev", "eth0", "base_reachable", "3600000"
+        )
 
 
 def _create_device(name: str, cleanup: contextlib.ExitStack) -> int:
