@@ -87,7 +87,7 @@ def call(
 
 
 @asynccontextmanager
-async def _connect_for_call(common: ClientOptions, ticket: str, operation: str) -> AsyncIterator[Spoke]:
+async def _connect_for_call(common: ClientOptions, ticket: str) -> AsyncIterator[Spoke]:
     """Connect to the hub for one call. Report the loss of the hub as a connection error, not as the call's result."""
     async with common.connect(ticket, "broker call") as spoke:
         try:
@@ -104,7 +104,7 @@ async def _call(
     writer = LineWriter()
     # If the ticket file does not exist yet, the provider is probably starting with the hub, so wait for it too.
     provider_wait = common.connect_timeout if is_ticket_pending(ticket) else 0.0
-    async with _connect_for_call(common, ticket, operation) as spoke:
+    async with _connect_for_call(common, ticket) as spoke:
         until = time.monotonic() + provider_wait
         while True:
             try:
@@ -130,7 +130,7 @@ async def _stream(
     writer = LineWriter()
     async with (
         writer.watch_reader(),
-        _connect_for_call(common, ticket, operation) as spoke,
+        _connect_for_call(common, ticket) as spoke,
         # Closing the generator cancels the call if this command ends first.
         aclosing(
             cast("AsyncGenerator[Any]", spoke.stream(operation, value, timeout=seconds, headers=headers, to=to))
@@ -154,7 +154,7 @@ async def _roll_call(
     common: ClientOptions, ticket: str, operation: str, value: Any, headers: Headers, seconds: float
 ) -> int:
     writer = LineWriter()
-    async with _connect_for_call(common, ticket, operation) as spoke:
+    async with _connect_for_call(common, ticket) as spoke:
         result = await spoke.roll_call(operation, value, timeout=seconds, headers=headers)
     rows = [_row(answer.node_id, answer.name, answer.output, answer.error) for answer in result.answers]
     missing = [{"node_id": one.node_id, "name": one.name} for one in result.missing]

@@ -176,7 +176,7 @@ def serve(
     secret = load_key(key, ticket)
     app_logging = partial(application_logging, log_level, keep_format=json or log_format is not None)
     with app_logging():
-        spoke = _spoke(module)
+        spoke = Spoke() if module is None else load_app(module)
     given: dict[str, Any] = {"relays": relay_urls(relay) or None, "relay_ca": relay_ca, "lookup": lookup}
     given |= {
         "accept": listen,
@@ -233,10 +233,6 @@ def _node_ids(values: list[str] | None) -> tuple[str, ...]:
     return node_ids
 
 
-def _spoke(module: str | None) -> Spoke:
-    return Spoke() if module is None else load_app(module)
-
-
 def load_app(path: str) -> Spoke:
     """Import and return the Spoke at ``module:attribute``. The working directory is added to the import path."""
     module_name, colon, attribute = path.partition(":")
@@ -247,7 +243,7 @@ def load_app(path: str) -> Spoke:
     app: Any = _import(module_name)
     for part in attribute.split("."):
         if not hasattr(app, part):
-            raise UsageError(f"the module {module_name} has no {attribute}{_spokes_in(app, Spoke)}")
+            raise UsageError(f"the module {module_name} has no {attribute}{_spokes_in(app)}")
         app = getattr(app, part)
     if not isinstance(app, Spoke):
         raise UsageError(f"{path} is a {type(app).__name__}, not a Spoke")
@@ -284,8 +280,8 @@ def _location(error: Exception, package: str) -> str:
     return f"{frame.f_code.co_filename}:{line}"
 
 
-def _spokes_in(module: Any, kind: type) -> str:
-    found = [name for name, value in vars(module).items() if isinstance(value, kind)]
+def _spokes_in(module: Any) -> str:
+    found = [name for name, value in vars(module).items() if isinstance(value, Spoke)]
     return f"; its Spokes are {', '.join(found)}" if found else ", nor any Spoke"
 
 

@@ -152,17 +152,8 @@ class ProcessLab:
 
     def add_observer(self, name: str, hub: str) -> LabProcess:
         _, http = self._add_host(name, HTTP_PORT, AWAY)
-        command = [
-            "lab",
-            "observer",
-            f"@{self.ticket(hub)}",
-            "lab.>",
-            "--name",
-            name,
-            "--http",
-            http,
-            *self.relay_ca_flags,
-        ]
+        command = ["lab", "observer", f"@{self.ticket(hub)}", "lab.>", "--name", name, "--http", http]
+        command += self.relay_ca_flags
         return self.add(LabProcess(name, "observer", http, command))
 
     def add_misfit(self, name: str, hub: str, kind: str) -> LabProcess:

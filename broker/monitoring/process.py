@@ -22,26 +22,16 @@ LAG_INTERVAL: Final = 0.5
 
 def process_families(version: str, lag: Histogram | None = None) -> Iterator[Metric]:
     """Yield the metrics about this process: its version, its memory limit if it has one, and ``lag`` if given."""
-    yield _build_info_family(version)
+    text = "Always 1. The labels give the versions of the broker and of Python."
+    build = GaugeMetricFamily("broker_build_info", text, labels=("version", "python"))
+    build.add_metric((version, platform.python_version()), 1)
+    yield build
     if (limit := memory_limit()) is not None:
         text = "The memory limit of the process's control group (cgroup), such as its container. Absent without one."
         yield GaugeMetricFamily("broker_memory_limit_bytes", text, value=limit)
     if lag is not None:
-        yield _loop_lag_family(lag)
-
-
-def _build_info_family(version: str) -> Metric:
-    """Build the metric ``broker_build_info`` for this version of the package."""
-    text = "Always 1. The labels give the versions of the broker and of Python."
-    family = GaugeMetricFamily("broker_build_info", text, labels=("version", "python"))
-    family.add_metric((version, platform.python_version()), 1)
-    return family
-
-
-def _loop_lag_family(lag: Histogram) -> Metric:
-    """Build the metric ``broker_loop_lag_seconds`` from the measurements of :func:`watch_loop_lag`."""
-    text = f"Event loop lag: how late a timer fires. Measured every {LAG_INTERVAL:g} s."
-    return HistogramMetricFamily("broker_loop_lag_seconds", text, buckets=lag.buckets(), sum_value=lag.total)
+        text = f"Event loop lag: how late a timer fires. Measured every {LAG_INTERVAL:g} s."
+        yield HistogramMetricFamily("broker_loop_lag_seconds", text, buckets=lag.buckets(), sum_value=lag.total)
 
 
 async def watch_loop_lag(record: Callable[[float], None]) -> None:
