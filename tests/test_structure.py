@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import ast
 import re
+import sys
+import threading
 from pathlib import Path
 
 import pytest
 
+from broker import Hub, connect
 from broker.config import HubConfig
 from broker.hub.component import Component
 from tests.clock import ManualClock
 from tests.fuzz.endpoint import FakeEndpoint
 from tests.fuzz.hub import router_on
+from tests.rig import until
 
 pytestmark = pytest.mark.lint
 
@@ -98,6 +102,30 @@ def test_only_fault_injection_patches_anything():
     paths = [path for folder in ("sim", "fuzz") for path in (ROOT / "tests" / folder).glob("*.py")]
     patching = {path.name for path in paths if re.search(r"setattr\(|sys\.modules|mock", path.read_text())}
     assert {name for name in patching if not name.startswith("test_")} == {"mutations.py", "old_faults.py"}
+
+
+async def test_a_durable_event_takes_the_steps_of_the_architecture_page(tmp_path):
+    page = (ROOT / "docs/internals/architecture.md").read_text()
+    steps, taken = re.findall(r"^\| \d+ \| `([\w.]+)` \|", page, re.MULTILINE), []
+    assert len(steps) > 10
+
+    def trace(frame, event, _argument):
+        if event == "call" and frame.f_code.co_qualname in steps:
+            taken.append(frame.f_code.co_qualname)
+
+    threading.setprofile(trace)  # for the store's worker
+    try:
+        async with Hub(HubConfig(open=True, http="", data=tmp_path)) as hub, connect(hub.ticket) as spoke:
+            await spoke.publish("orders", 1, confirm=True)
+            await until(lambda: not hub.router.store.is_committing)
+            taken.clear()
+            sys.setprofile(trace)
+            await spoke.publish("orders", 2, confirm=True)
+            sys.setprofile(None)
+            assert taken == steps
+    finally:
+        sys.setprofile(None)
+        threading.setprofile(None)
 
 
 def test_the_architecture_names_each_folder():

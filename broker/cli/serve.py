@@ -298,7 +298,6 @@ class _Server:
 
     async def serve(self, app_logging: AbstractContextManager[None]) -> int:
         """Serve until a signal arrives or the application closes its spoke. ``app_logging`` surrounds the start-up."""
-        self.service.report = _report
         with stop_signal() as stop, ExitStack() as starting:
             announcing: list[asyncio.Task[None]] = []
 
@@ -309,7 +308,7 @@ class _Server:
 
             starting.enter_context(app_logging)
             try:
-                await self.service.run(start, insist=True)
+                await self.service.run(start, insist=True, report=_report)
             except (BrokerError, BrokenPipeError):
                 raise
             except Exception:

@@ -1,7 +1,7 @@
 """Detects that the hub itself was not running, as in a stopped process or a paused virtual machine.
 
 Peers cannot be heard during a pause, and their connections time out. The hub must then wait for them as after a restart
-(reconnect.py) before it declares any of them gone.
+(timeouts.py) before it declares any of them gone.
 """
 
 from __future__ import annotations

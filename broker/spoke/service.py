@@ -30,6 +30,9 @@ ABORT_TIMEOUT: Final = 1.0
 POLL_INTERVAL: Final = 0.005
 """Seconds between checks whether the hub has answered the subscriptions of all handlers."""
 
+Report = Callable[[int, str], None]
+"""Receives the log level and the text of the line that says what the shutdown has dropped."""
+
 
 class Service:
     """One run of a spoke with its lifespan and HTTP port.
@@ -55,16 +58,14 @@ class Service:
         self.was_interrupted = False
         """Whether the drain was cut short, as by a second signal."""
         self.http_address: str | None = None
-        self.report: Callable[[int, str], None] = log.log
-        """Receives the log level and the text of the line that says what the shutdown has dropped."""
 
-    async def run(self, start: Callable[[], Awaitable[None]], insist: bool) -> None:
+    async def run(self, start: Callable[[], Awaitable[None]], insist: bool, report: Report = log.log) -> None:
         """Await ``start()`` after the lifespan's start-up, and serve until a signal, a close or a cancellation.
 
         Only a signal drains: a program that cancels this expects it to end promptly. After a signal, a spoke in a
         background task stays connected for the program's clean-up, unless it has a lifespan (docs/decisions/0027).
         """
-        async with signals_cancel_first() as signals, self.running():
+        async with signals_cancel_first() as signals, self.running(report):
             self._drains = False
             try:
                 await start()
@@ -77,7 +78,7 @@ class Service:
                     self._stays_for = signals
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
+    async def running(self, report: Report = log.log) -> AsyncIterator[None]:
         """Set up the HTTP port and the lifespan for a block that starts the spoke, and shut everything down after."""
         runtime = self._runtime
         async with AsyncExitStack() as stack:
@@ -92,7 +93,7 @@ class Service:
                 runtime.presence.crashed |= not runtime.closing and is_crash(error)
                 raise
             finally:
-                await self._stop()
+                await self._stop(report)
 
     async def wait_subscribed(self) -> None:
         """Wait until the spoke is connected and the hub has answered its handlers' subscriptions.
@@ -127,7 +128,7 @@ class Service:
             # Without the exception, so that the code after the lifespan's yield runs even if it is in no finally block.
             stack.push_async_callback(resources.__aexit__, None, None, None)
 
-    async def _stop(self) -> None:
+    async def _stop(self, report: Report) -> None:
         """Drain, close, and report what was dropped."""
         runtime, now = self._runtime, asyncio.get_running_loop().time
         deadline = now() + (self._drain_timeout if self._drains else 0)
@@ -140,7 +141,7 @@ class Service:
         except BaseException:
             self.was_interrupted = True
             unfinished = unfinished or runtime.count_running() or None
-            self.report(logging.WARNING, "the drain was interrupted; running handlers are cancelled")
+            report(logging.WARNING, "the drain was interrupted; running handlers are cancelled")
             with suppress(TimeoutError):
                 async with asyncio.timeout(ABORT_TIMEOUT):
                     await self._close(0)
@@ -157,9 +158,9 @@ class Service:
         finally:
             handlers = [f"{unfinished} running call(s) or job(s), or queued event(s)"] if unfinished else []
             if dropped := [*handlers, *runtime.unconfirmed(), *runtime.undelivered()]:
-                self.report(logging.WARNING, f"dropped: {'; '.join(dropped)}")
+                report(logging.WARNING, f"dropped: {'; '.join(dropped)}")
             elif unfinished == 0:
-                self.report(logging.INFO, "drained; nothing was dropped")
+                report(logging.INFO, "drained; nothing was dropped")
 
     async def _drain(self) -> int | None:
         """Return the number of unfinished calls and events, or None if a close has cancelled an unknown number."""
