@@ -265,13 +265,10 @@ class Cluster:
         topics = {
             topic: max(self.generation(topic), overrides.get(topic, base)) for topic in (*self._overrides, *overrides)
         }
-        new_base = max(self._base, base)
         before = (self._base, self._overrides, dict(self.others), self.admins)
         self._merge_admins(admins)
-        self._base, self._overrides = (
-            new_base,
-            {topic: number for topic, number in topics.items() if number != new_base},
-        )
+        self._base = max(self._base, base)
+        self._overrides = {topic: number for topic, number in topics.items() if number != self._base}
         for one in hubs:
             is_known = one.node_id in self.others or one.node_id in self.departed
             accepted = self.has_room_for(one.node_id) and (not is_known or sender in (None, one.node_id))

@@ -11,7 +11,7 @@ import errno
 import logging
 import secrets
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
@@ -71,6 +71,7 @@ from broker.runtime.ffi import attach
 from broker.runtime.files import describe_error, write_atomically
 from broker.runtime.identity import load, load_or_create
 from broker.runtime.memory import memory_limit
+from broker.runtime.tasks import in_background
 from broker.transport.combined import CombinedTransport
 from broker.version import VERSION
 
@@ -406,28 +407,25 @@ class Hub:
             await self._stack.enter_async_context(shared.following(router.links, router.admission))
             await self._stack.enter_async_context(competing(redis_url, router.store, cluster, router.coordinator))
             if config.cluster.secret is not None:  # only now is it certain that no other cluster runs on this database
-                await shared.check_secret(claim=True)
+                await shared.membership.check_secret(claim=True)
         self._stack.callback(attach(endpoint, router, router.swarms if config.gossip.enabled else None))
         self._stack.callback(web.transport.attach(router))
         self._stack.push_async_callback(self._send_final_watermark)
-        lag = asyncio.create_task(watch_loop_lag(metrics.record_loop_lag), name="broker-loop-lag")
-        self._stack.push_async_callback(_cancel_and_wait, lag)
+        await self._start_task(watch_loop_lag(metrics.record_loop_lag), "broker-loop-lag")
         voucher = self._stack.enter_context(vouching(endpoint, router.admission)) if config.relays else None
-        refusals = asyncio.create_task(self._log_refusals(voucher), name="broker-refusals")
-        self._stack.push_async_callback(_cancel_and_wait, refusals)
+        await self._start_task(self._log_refusals(voucher), "broker-refusals")
         if config.relays:
             watch = self._relay_watch = RelayWatch(
                 endpoint, config.relays, self._on_addresses_changed, metered=config.metered
             )
             metrics.registry.register(watch)
-            watching = asyncio.create_task(watch.run(), name="broker-relay-watch")
-            self._stack.push_async_callback(_cancel_and_wait, watching)
+            await self._start_task(watch.run(), "broker-relay-watch")
         for watcher in (
             watch_addresses(lambda: (*addrs(), *endpoint.relay_urls()), self._publish_addresses),
             self._advertised.follow(),
             follow_join_file(config.join, router.links.use_join_ticket),
         ):
-            self._stack.push_async_callback(_cancel_and_wait, asyncio.create_task(watcher, name="broker-addresses"))
+            await self._start_task(watcher, "broker-addresses")
         if config.cluster.secret is not None:
             self._member_list = MemberList(config, ClusterSecret(cluster.secret), self._available_hubs)
         await self._stack.enter_async_context(
@@ -441,8 +439,7 @@ class Hub:
         self.http_address, self.metrics_url = web.address, web.metrics_url
         self.url = None if web.address is None else web.url(web.address)
         dial_list.start(router.dialling)  # a bad entry must fail before the ticket is published
-        following = asyncio.create_task(self._follow_dial_files(dial_list), name="broker-dial-files")
-        self._stack.push_async_callback(_cancel_and_wait, following)
+        await self._start_task(dial_list.follow(router.dialling, FILE_POLL_INTERVAL), "broker-dial-files")
         self._write_state(endpoint)
         router.links.start(join)
         await self._wait_for_other_hubs(endpoint)
@@ -451,6 +448,10 @@ class Hub:
         self._write_first_ticket()
         router.watch.start()
         router.admission.log_warnings()
+
+    async def _start_task(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        """Run ``work`` in the background until the hub stops."""
+        await self._stack.enter_async_context(in_background(work, name))
 
     def _report_unused_store(self) -> None:
         """Log an error if the hub now stores events only in memory, although earlier runs used a persistent store.
@@ -473,10 +474,9 @@ class Hub:
         """Wait until this hub, having just joined a cluster, has learned which past events the other hubs have, or that
         their events cannot reach it."""
         losses, missing = self.router.losses, self.router.missing
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(HISTORY_TIMEOUT):
-                while losses.at_other_hubs([">"]) == "joining" and not missing.has_hub("no_gossip"):  # noqa: ASYNC110
-                    await asyncio.sleep(DRAIN_POLL_INTERVAL)
+        await _wait_while(
+            lambda: losses.at_other_hubs([">"]) == "joining" and not missing.has_hub("no_gossip"), HISTORY_TIMEOUT
+        )
 
     async def _wait_for_other_hubs(self, endpoint: ext.Endpoint) -> None:
         """Wait until calls reach each other hub, unless its port is closed. A rolling update stops the next hub as soon
@@ -486,15 +486,7 @@ class Hub:
         def is_down(node_id: str) -> bool:
             return (progress := dial_progress(node_id)) is not None and is_turned_away(read_findings(progress[0]))
 
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LINK_TIMEOUT):
-                while not all(map(is_down, self.router.calls.unreachable_hubs())):  # noqa: ASYNC110
-                    await asyncio.sleep(DRAIN_POLL_INTERVAL)
-
-    async def _follow_dial_files(self, dial_list: DialList) -> None:
-        while dial_list.files:
-            await asyncio.sleep(FILE_POLL_INTERVAL)
-            dial_list.reload(self.router.dialling)
+        await _wait_while(lambda: not all(map(is_down, self.router.calls.unreachable_hubs())), LINK_TIMEOUT)
 
     async def _log_refusals(self, voucher: ext.Voucher | None) -> None:
         while True:
@@ -591,10 +583,7 @@ class Hub:
             return
         self.router.flush_all()
         self.router.watermarks.broadcast(swarms=True)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(FINAL_SEND_TIMEOUT):
-                while self._outstanding_work()["queued_bytes"]:  # noqa: ASYNC110 - as in drain
-                    await asyncio.sleep(DRAIN_POLL_INTERVAL)
+        await _wait_while(lambda: self._outstanding_work()["queued_bytes"] > 0, FINAL_SEND_TIMEOUT)
 
     def _save_watermark(self) -> None:
         """Write the final watermark (the hub-wide counter from which subscribers resume after a restart) to
@@ -718,6 +707,9 @@ class Hub:
         )
 
 
-async def _cancel_and_wait(task: asyncio.Task[Any]) -> None:
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)
+async def _wait_while(condition: Callable[[], bool], seconds: float) -> None:
+    """Poll until ``condition`` is false, or ``seconds`` have passed."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            while condition():  # noqa: ASYNC110 - see DRAIN_POLL_INTERVAL
+                await asyncio.sleep(DRAIN_POLL_INTERVAL)

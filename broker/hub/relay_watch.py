@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
@@ -20,6 +21,7 @@ from broker import _gossip_ext as ext
 from broker.config.values import relay_url
 from broker.discovery.relays import all_on_loopback
 from broker.errors import Closed
+from broker.monitoring.exposition import CounterTable
 from broker.protocol.reachability import (
     Effect,
     HomeState,
@@ -52,7 +54,7 @@ class RelayWatch(Collector):
         self._machine = RelayMonitor([relay_url(url) for url in urls], time.monotonic(), metered=metered)
         self._addrs = endpoint.addrs()
         self._logged_reachability: dict[str, bool | None] = {}
-        self._probe_outcomes: dict[Outcome, int] = {}
+        self._probe_outcomes = Counter[Outcome]()
         self._last_probe_seconds = 0.0
 
     async def run(self) -> None:
@@ -94,10 +96,8 @@ class RelayWatch(Collector):
 
     def _collect_counters(self) -> Iterator[Metric]:
         text = "Probes of the hub through its relays, by outcome."
-        probes = CounterMetricFamily("broker_relay_probes", text, labels=("outcome",))
-        for outcome, count in self._probe_outcomes.items():
-            probes.add_metric((outcome,), count)
-        yield probes
+        rows = [((outcome,), count) for outcome, count in self._probe_outcomes.items()]
+        yield CounterTable("broker_relay_probes", text, ("outcome",), rows)
         yield GaugeMetricFamily(
             "broker_relay_probe_seconds", "Duration of the last probe through a relay.", value=self._last_probe_seconds
         )
@@ -119,8 +119,7 @@ class RelayWatch(Collector):
             log.warning("could not replace the socket for relay traffic, so the old one stays in use: %s", error)
         if (probed := self._endpoint.probed()) is not None:
             outcome, self._last_probe_seconds, message = probed
-            label = "unreachable" if outcome == "offline" else outcome
-            self._probe_outcomes[label] = self._probe_outcomes.get(label, 0) + 1
+            self._probe_outcomes["unreachable" if outcome == "offline" else outcome] += 1
             log.debug("probe by relay: %s after %.3f s: %s", outcome, self._last_probe_seconds, message)
             effects += self._machine.on_probe_result(now, outcome, message)
         url, connected, relay_error, denied = home or ("", False, None, False)

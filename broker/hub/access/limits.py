@@ -118,16 +118,15 @@ class NodeLimits(Component, Collector):
         At a limit, the connection of an absent spoke is closed in favour of the new one.
         """
         limits, own = self._config, self._sessions.by_node.get(node_id, {})
-        node_has_capacity = self._make_capacity(own.values(), limits.connections_per_node)
-        if node_has_capacity and not self._make_capacity(self._sessions.values(), limits.connections):
-            self._metrics.record_limit("hub_connections")
-            return f"the hub has {limits.connections} connections, which is its limit (limits.connections)"
-        if not node_has_capacity:
+        if not self._make_capacity(own.values(), limits.connections_per_node):
             self._metrics.record_limit("connections")
             return (
                 f"this NodeId has {limits.connections_per_node} connections, which is the limit "
                 "(limits.connections_per_node)"
             )
+        if not self._make_capacity(self._sessions.values(), limits.connections):
+            self._metrics.record_limit("hub_connections")
+            return f"the hub has {limits.connections} connections, which is its limit (limits.connections)"
         return ""
 
     def _make_capacity(self, sessions: Collection[Session], limit: int) -> bool:

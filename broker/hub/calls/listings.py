@@ -219,17 +219,15 @@ class Listings:
                 # A space sorts before every character that an operation id can contain.
                 if (key := f"{operation.id} {start:08}") <= after:
                     continue
-                yield (
-                    key,
-                    {
-                        "operation": operation.id,
-                        "kind": operation.kind,
-                        "description": operation.description,
-                        "input_schema": _raw_json(operation.input_schema),
-                        "output_schema": _raw_json(operation.output_schema),
-                        "spokes": providers[start : start + per_row],
-                    },
-                )
+                row = {
+                    "operation": operation.id,
+                    "kind": operation.kind,
+                    "description": operation.description,
+                    "input_schema": _raw_json(operation.input_schema),
+                    "output_schema": _raw_json(operation.output_schema),
+                    "spokes": providers[start : start + per_row],
+                }
+                yield key, row
 
     def _spoke_rows(self, after: str) -> Iterator[tuple[str, Row]]:
         hub = self._queries.own_id[:10]
@@ -269,19 +267,17 @@ class Listings:
                 yield name, {"topic": name, "subscribers": patterns[name], **nothing}
             else:
                 subscribers = self._subscriptions.match(name)
-                yield (
-                    name,
-                    {
-                        "topic": name,
-                        "subscribers": len(subscribers) + len(self._log_subscriptions.match(name)),
-                        "by_gossip": len(state.gossip_subscribers.intersection(subscribers)),  # not other hubs
-                        "carrier": state.ingress.name,
-                        "authors": len({author for author, _, _ in state.ring.heads()}),
-                        "events": state.published,
-                        "kept": len(state.ring),
-                        "stored": state.stored and state.stored.stored - state.stored.first,
-                    },
-                )
+                row = {
+                    "topic": name,
+                    "subscribers": len(subscribers) + len(self._log_subscriptions.match(name)),
+                    "by_gossip": len(state.gossip_subscribers.intersection(subscribers)),  # not other hubs
+                    "carrier": state.ingress.name,
+                    "authors": len({author for author, _, _ in state.ring.heads()}),
+                    "events": state.published,
+                    "kept": len(state.ring),
+                    "stored": state.stored and state.stored.stored - state.stored.first,
+                }
+                yield name, row
 
 
 def rows_from_dict(rows: dict[str, Row]) -> Rows:

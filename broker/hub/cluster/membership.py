@@ -29,7 +29,7 @@ from broker.protocol.ticket import Ticket
 from broker.redis.server import RedisFails, Server, script
 from broker.version import VERSION
 
-__all__ = ["Membership", "check_secret", "has_been_member"]
+__all__ = ["Membership", "has_been_member"]
 
 log = logging.getLogger("broker.hub")
 
@@ -77,19 +77,6 @@ return redis.call('GET', KEYS[1])
 """
 
 
-async def check_secret(server: Server, secret: ClusterSecret, *, claim: bool) -> None:
-    """Raise ConfigError if the Redis database belongs to hubs with another secret. With ``claim``, a database that has
-    no owner becomes this cluster's."""
-    owner = await server.execute(script(_CLAIM, [ID_KEY], secret.cluster_id) if claim else ("GET", ID_KEY))
-    if owner not in (None, secret.cluster_id.encode()):
-        raise ConfigError(
-            f"{server.name} belongs to a cluster with another secret\n"
-            "set cluster.secret as at its other hubs, or give this hub a database of its own (redis://HOST:PORT/1). "
-            f"To change the cluster's secret, stop all its hubs and delete the Redis key {ID_KEY}",
-            key="cluster.secret",
-        )
-
-
 async def has_been_member(server: Server, secret: ClusterSecret, node_id: str) -> bool:
     """Return whether Redis lists a hub, running or departed, in the cluster of this secret."""
     return await server.execute(("ZSCORE", secret.redis_key("leases"), node_id)) is not None
@@ -113,6 +100,20 @@ class Membership:
         self._has_lease = False
         self._expire_from = 0.0
         """The monotonic time before which no hub departs, because an outage of Redis has ended every lease."""
+
+    async def check_secret(self, *, claim: bool) -> None:
+        """Raise ConfigError if the Redis database belongs to hubs with another secret. With ``claim``, a database that
+        has no owner becomes this cluster's."""
+        cluster_id = self._secret.cluster_id
+        owner = await self._server.execute(script(_CLAIM, [ID_KEY], cluster_id) if claim else ("GET", ID_KEY))
+        if owner not in (None, cluster_id.encode()):
+            raise ConfigError(
+                f"{self._server.name} belongs to a cluster with another secret\n"
+                "set cluster.secret as at its other hubs, or give this hub a database of its own "
+                f"(redis://HOST:PORT/1). To change the cluster's secret, stop all its hubs and delete the Redis key "
+                f"{ID_KEY}",
+                key="cluster.secret",
+            )
 
     async def join(self) -> None:
         """Take a lease, and add the running hubs to the cluster's state. Wait until they know this hub, so that they

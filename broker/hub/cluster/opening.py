@@ -14,7 +14,7 @@ from broker.errors import ConfigError
 from broker.hub.access.admission import Admission
 from broker.hub.cluster.joining import join_cluster
 from broker.hub.cluster.links import ClusterLinks
-from broker.hub.cluster.membership import Membership, check_secret, has_been_member
+from broker.hub.cluster.membership import Membership, has_been_member
 from broker.hub.cluster.secret import ClusterSecret
 from broker.hub.cluster.stored_access import StoredAccess
 from broker.hub.cluster_state import Cluster
@@ -67,12 +67,7 @@ class RedisCluster:
     """A hub's part in a cluster on Redis: its lease, and the stored admissions, bans and invites."""
 
     def __init__(self, server: Server, cluster: Cluster, own_address: Callable[[], Ticket]) -> None:
-        self._server, self._secret = server, ClusterSecret(cluster.secret)
         self.membership, self.access = Membership(server, cluster, own_address), StoredAccess(server, cluster)
-
-    async def check_secret(self, *, claim: bool) -> None:
-        """Raise ConfigError if the database belongs to hubs with another secret. With ``claim``, reserve it."""
-        await check_secret(self._server, self._secret, claim=claim)
 
     @asynccontextmanager
     async def following(self, links: ClusterLinks, admission: Admission) -> AsyncIterator[None]:
@@ -102,7 +97,7 @@ async def redis_cluster(url: str, cluster: Cluster, own_address: Callable[[], Ti
     """
     async with aclosing(Server(url)) as server:
         shared = RedisCluster(server, cluster, own_address)
-        await shared.check_secret(claim=False)
+        await shared.membership.check_secret(claim=False)
         try:
             await shared.membership.join()
             await shared.access.load()

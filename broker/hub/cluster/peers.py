@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector
 from broker.hub.cluster.departures import Departures
 from broker.hub.cluster_state import Cluster
 from broker.hub.sessions import Sessions
-from broker.monitoring.exposition import CounterTable
+from broker.monitoring.exposition import CounterTable, GaugeTable
 from broker.runtime.clock import Clock
 
 __all__ = ["PeerStatus"]
@@ -133,15 +133,13 @@ class PeerStatus(Collector):
         for node_id, name, state in peers:
             up.add_metric((name if name and uses[name] == 1 else _describe(node_id, name),), state == "connected")
         yield up
-        members = GaugeMetricFamily(
+        yield GaugeTable(
             "broker_cluster_members",
             "Hubs of the cluster as this hub sees them, by state: connected (including itself), unreachable, or lost "
             "(gone from a cluster on Redis without an orderly stop, and not replaced).",
-            labels=("state",),
+            ("state",),
+            [((state,), count) for state, count in self._count_hubs(peers).items()],
         )
-        for state, count in self._count_hubs(peers).items():
-            members.add_metric((state,), count)
-        yield members
         yield from self._redis_families()
 
     def _redis_families(self) -> Iterable[Metric]:

@@ -86,11 +86,8 @@ class Broadcasts(Component):
 
         Missing subscribers have the first keys, so that a truncated list keeps them.
         """
-        subscribers, swarm, now = (
-            self._coverage.subscribers(topic),
-            self._swarms.by_topic.get(topic),
-            self._clock.time(),
-        )
+        subscribers, now = self._coverage.subscribers(topic), self._clock.time()
+        swarm = self._swarms.by_topic.get(topic)
         places = swarm.overlay.places if swarm else {}
         state, rows = self._swarms.topics.by_name.get(topic), dict[str, Row]()
         for node_id in subscribers.keys() | places.keys():

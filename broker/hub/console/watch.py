@@ -269,11 +269,8 @@ class ConsoleWatch(Component):
             yield key, row
 
     def _topic_rows(self) -> KeyedRows:
-        now, lost, (then, before) = (
-            self._clock.monotonic(),
-            self._health.sum_by("topic", "broker_events_lost"),
-            self._previous_event_counts,
-        )
+        now, lost = self._clock.monotonic(), self._health.sum_by("topic", "broker_events_lost")
+        then, before = self._previous_event_counts
         _, events = self._previous_event_counts = now, {}
         for name, row in self._listings.lists["topics"](""):
             row |= {"rate": None, "lost": lost.get(name), "behind": 0, "slowest": None}

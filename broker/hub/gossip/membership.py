@@ -95,17 +95,9 @@ class SwarmMembership:
         context = self._context
         generation = context.cluster.generation(self._topic)
         inherited = context.cluster.is_old(generation)
-        sites = max(
-            int(min(context.uplink.bandwidth(self._clock.monotonic()) / SITE_BANDWIDTH, MAX_SITES)), HUB_CHILDREN
-        )
-        return Overlay(
-            context.node_id,
-            generation,
-            context.rng.sample,
-            inherited=inherited,
-            mode=self._selector.mode,
-            max_sites=sites,
-        )
+        bandwidth, mode = context.uplink.bandwidth(self._clock.monotonic()), self._selector.mode
+        sites = max(int(min(bandwidth / SITE_BANDWIDTH, MAX_SITES)), HUB_CHILDREN)
+        return Overlay(context.node_id, generation, context.rng.sample, inherited=inherited, mode=mode, max_sites=sites)
 
     @property
     def active(self) -> bool:

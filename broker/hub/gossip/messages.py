@@ -291,12 +291,8 @@ class SwarmMessages(Component):
             if session.peer in swarms.linked:
                 swarms.unshared.decline(session, topic)
                 return
-            self._sessions.send_error(
-                session.peer,
-                "NO_SWARM",
-                "this hub cannot join the swarm: it has too many, or gossip.enabled is false",
-                topic,
-            )
+            reason = "this hub cannot join the swarm: it has too many, or gossip.enabled is false"
+            self._sessions.send_error(session.peer, "NO_SWARM", reason, topic)
             swarms.mark_unshared(session.node_id, topic)
             return
         self._missing.discard(session.node_id, topic)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from broker.monitoring.exposition import GaugeTable
 from broker.monitoring.extension import DIRECTIONS, labelled_counter
 from broker.monitoring.swarms import BAD_BATCH_REASONS, SWARM_HELP, traffic_families
 
@@ -169,7 +170,4 @@ def _verdict_family(swarms: Iterable[ScrapedSwarm]) -> Metric:
         "Sequences (one per topic, publisher and epoch) in gossip swarms, by the hub's own verdict: complete, "
         "repaired, lost, missing (a gap is still open) or unknown."
     )
-    family = GaugeMetricFamily("broker_swarm_sequences", text, labels=("verdict",))
-    for status, count in counts.items():
-        family.add_metric((status,), count)
-    return family
+    return GaugeTable("broker_swarm_sequences", text, ("verdict",), [((word,), n) for word, n in counts.items()])

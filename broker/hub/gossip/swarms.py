@@ -374,11 +374,7 @@ class SwarmManager(Component, TopicListener):
         may need one."""
         for topic in self.by_topic.keys() & busy:
             self.by_topic[topic].used_at = now
-        standby = [
-            topic_swarm
-            for topic_swarm in self.by_topic.values()
-            if topic_swarm.overlay.mode == "standby" and not topic_swarm.overlay.ending
-        ]
+        standby = [one for one in self.by_topic.values() if one.overlay.mode == "standby" and not one.overlay.ending]
         for swarm in standby:
             if now > swarm.used_at + STANDBY_TIMEOUT or not swarm.overlay.has_subscribers(MIN_SUBSCRIBERS):
                 swarm.end(now)

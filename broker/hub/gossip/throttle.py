@@ -306,9 +306,8 @@ class IngressThrottle(Component, IngressHandler, TopicListener):
         estimator, saturated = self._measure_uplink(backlog, now)
         if saturated:
             swarms.uplink.record(estimator.rate * len(state.fan_out_set), now)
-        predictable = backlog.distant or swarms.uplink.is_measured(
-            now
-        )  # on a local network it is cheap to try the streams
+        # On a local network it is cheap to try the streams.
+        predictable = backlog.distant or swarms.uplink.is_measured(now)
         if ending or not predictable or not swarms.uplink.may_try_gossip(state, now, measured=saturated):
             return estimator.capacity if estimator.rate < FAST_STREAM_RATE else UNTHROTTLED_BYTES
         ready = swarm is not None and not swarm.overlay.is_forming(now)

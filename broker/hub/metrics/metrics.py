@@ -213,10 +213,6 @@ class HubMetrics(Collector):
         """Return the stream counters of the label value ``other``, for events whose topic is not known."""
         return self._topics.other.counters("stream")
 
-    def topic_totals(self, name: str) -> TopicTotals:
-        """Return a topic's metric counters that are shared by all its delivery modes."""
-        return self.topic(name).totals
-
     def topic_with_events(self, name: str, carrier: str, count: int) -> TopicCounters:
         """Return the counters for ``count`` new events of a topic whose present counters are not ``labelled``. The
         events may earn the topic a label."""
@@ -339,16 +335,12 @@ class HubMetrics(Collector):
         for labels, count in {("iroh", "direct"): 0, ("iroh", "relay"): 0, **gauges.spokes}.items():
             spokes.add_metric(labels, count)
         yield spokes
-        yield CounterMetricFamily(
-            "broker_connects", "Times that a spoke connected and registered.", value=self.connects
-        )
+        yield CounterMetricFamily("broker_connects", "Times that a spoke connected and registered.", self.connects)
         yield self._disconnects.family(
             "broker_disconnects",
             "Times that a spoke disconnected, by reason: the close code's name, or path_lost if there was none.",
         )
-        early = {
-            label_value: gauges.endpoint.get(f"refused_{label_value}", 0) for label_value in ("not_admitted", "banned")
-        }
+        early = {reason: gauges.endpoint.get(f"refused_{reason}", 0) for reason in ("not_admitted", "banned")}
         yield self._refused.family(
             "broker_refused",
             "Connections that the hub refused, by reason, such as not_admitted, banned or limit.",

@@ -4,11 +4,12 @@ no bandwidth."""
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from broker.hub.component import Component
@@ -17,6 +18,7 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.sessions import Sessions
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
+from broker.monitoring.exposition import GaugeTable
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.reports.savings import Problem, Totals, diagnose
 from broker.runtime.clock import Clock
@@ -112,16 +114,10 @@ class GossipSavings(Component, Collector):
 
     def collect(self) -> Iterator[Metric]:
         self._poll()
-        ineffective = GaugeMetricFamily(
+        counts = Counter((one.state.counters.totals.label, one.problem) for one in self._meters.values() if one.problem)
+        yield GaugeTable(
             "broker_gossip_ineffective",
             "Topics with traffic for which gossip has served nobody or saved nothing for a minute.",
-            labels=("topic", "reason"),
+            ("topic", "reason"),
+            list(counts.items()),
         )
-        counts: dict[tuple[str, Problem], int] = {}
-        for meter in self._meters.values():
-            if meter.problem:
-                labels = meter.state.counters.totals.label, meter.problem
-                counts[labels] = counts.get(labels, 0) + 1
-        for labels, count in counts.items():
-            ineffective.add_metric(labels, count)
-        yield ineffective

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, Final
 
@@ -45,22 +45,20 @@ MAX_DIAL_TARGETS: Final = 1_000
 _NODE_ID: Final = re.compile(r"[0-9a-fA-F]{64}")
 
 
+@dataclass(slots=True)
 class _DialTarget:
     """The state of the hub's outgoing connection to one NodeId, which it redials whenever the connection ends."""
 
-    __slots__ = ("attempts", "conn", "failure", "on_failure", "ticket", "timer", "token")
-
-    def __init__(self, ticket: Ticket) -> None:
-        self.ticket = ticket
-        self.token = 0
-        """The id of the hub's latest attempt to dial this peer; failures of earlier attempts are ignored."""
-        self.attempts = 0
-        self.conn: int | None = None
-        """The id of the connection that the hub has dialled to this peer; None until the peer has registered."""
-        self.failure: str | None = None
-        self.on_failure: Callable[[str, str], None] | None = None
-        """For another hub of the cluster, the function that is told its NodeId and the reason after each failure."""
-        self.timer: Timer | None = None
+    ticket: Ticket
+    token: int = 0
+    """The id of the hub's latest attempt to dial this peer; failures of earlier attempts are ignored."""
+    attempts: int = 0
+    conn: int | None = None
+    """The id of the connection that the hub has dialled to this peer; None until the peer has registered."""
+    failure: str | None = None
+    on_failure: Callable[[str, str], None] | None = None
+    """For another hub of the cluster, the function that is told its NodeId and the reason after each failure."""
+    timer: Timer | None = None
 
 
 class Dialler(Component):
@@ -110,16 +108,12 @@ class Dialler(Component):
             "relay nor a lookup service\ngive its ticket, which `broker serve --listen` prints, or NODE_ID@HOST:PORT"
         )
 
-    def add_target(self, ticket: Ticket) -> None:
-        """Dial the ticket's node and keep it connected from now on. Raise TicketError if it cannot be dialled."""
-        self._add(ticket, None)
+    def add_target(self, ticket: Ticket, on_failure: Callable[[str, str], None] | None = None) -> None:
+        """Dial the ticket's node and keep it connected from now on. Raise TicketError if it cannot be dialled.
 
-    def add_hub(self, ticket: Ticket, on_failure: Callable[[str, str], None]) -> None:
-        """Stay connected to another hub of the cluster, or update its addresses. It is dialled only while it has no
-        connection to this hub. ``on_failure`` is called with its NodeId and the reason whenever a dial fails."""
-        self._add(ticket, on_failure)
-
-    def _add(self, ticket: Ticket, on_failure: Callable[[str, str], None] | None) -> None:
+        Pass ``on_failure`` for another hub of the cluster, which is dialled only while it has no connection to this
+        hub. It is called with that hub's NodeId and the reason whenever a dial fails.
+        """
         if self._stopped:
             return
         if ticket.node_id == self._transport.node_id:
@@ -274,11 +268,8 @@ class Dialler(Component):
 
     def _max_backoff(self, dialled: _DialTarget) -> float:
         """Return the maximum seconds between two attempts to dial this target."""
-        return (
-            MAX_CLUSTER_BACKOFF
-            if CLUSTER_SCOPE in self._admission.permissions_of(dialled.ticket.node_id).scopes
-            else MAX_BACKOFF
-        )
+        is_hub = CLUSTER_SCOPE in self._admission.permissions_of(dialled.ticket.node_id).scopes
+        return MAX_CLUSTER_BACKOFF if is_hub else MAX_BACKOFF
 
     def _cancel_retry(self, dialled: _DialTarget) -> None:
         if dialled.timer is not None:

@@ -184,12 +184,7 @@ class Introductions(Component):
         self._pending[ref] = _PendingIntroduction(
             caller, callee, renewal, grant, answer, self._clock.monotonic() + ANSWER_TIMEOUT
         )
-        about = {
-            "id": caller,
-            "name": session.registration.name,
-            **self._with_observed_address(session, addresses),
-            **more,
-        }
+        about = self._describe(session, addresses) | more
         self._sessions.send(callee.peer, "hub.introduce", {"ref": ref, **about, "grant": grant, "now": self._now_ms()})
         return answer
 
@@ -218,14 +213,14 @@ class Introductions(Component):
         )
         return make(self._transport.node_id, claims, self._sign)
 
-    def _with_observed_address(self, session: Session, addresses: PeerAddresses) -> dict[str, Any]:
-        """Return a spoke's reported addresses plus the one from which the hub sees it connect, which a spoke behind a
-        NAT does not know."""
+    def _describe(self, session: Session, addresses: PeerAddresses) -> dict[str, Any]:
+        """Return a spoke's NodeId, name and addresses, with the one that the hub sees, which may be that of a NAT."""
         stats = self._transport.stats(session.peer)
         addrs = list(addresses.addrs)
         if stats is not None and stats.path == "direct" and stats.remote_addr and stats.remote_addr not in addrs:
             addrs = [*addrs, stats.remote_addr]
-        return {"addrs": addrs, "relays": list(addresses.relays)}
+        name = session.registration.name
+        return {"id": session.node_id, "name": name, "addrs": addrs, "relays": list(addresses.relays)}
 
     def _on_introduced(self, session: Session, detail: Any) -> None:
         """Handle ``hub.introduced``: a spoke's reply to a request for a direct connection, or a reconnected spoke's
@@ -256,12 +251,7 @@ class Introductions(Component):
             pending.answer.set_exception(error or ExecutionFailed("the other spoke replied with malformed addresses"))
             return
         self._metrics.grants_issued += 1
-        callee = pending.callee
-        about = {
-            "id": callee.node_id,
-            "name": callee.registration.name,
-            **self._with_observed_address(callee, addresses),
-        }
+        about = self._describe(pending.callee, addresses)
         pending.answer.set_result({**about, "grant": pending.grant, "now": self._now_ms()})
 
     def tick(self, now: float) -> None:
@@ -323,7 +313,7 @@ class Introductions(Component):
         for session in self._sessions.values():
             if node_id in session.introduced:
                 session.introduced -= {node_id}
-                self._sessions.send(session.peer, "hub.introduce", {"id": node_id, "grant": None, "reason": reason})
+                self._revoke_at(session.peer, node_id, reason)
 
     def _revoke_grant(self, caller: str, callee: str, reason: str) -> None:
         if self._grants.pop((caller, callee), None) is not None:
@@ -333,7 +323,10 @@ class Introductions(Component):
     def _send_revocation(self, first: str, second: str, reason: str) -> None:
         for one, other in ((first, second), (second, first)):
             for peer in self._sessions.by_node.get(one, ()):
-                self._sessions.send(peer, "hub.introduce", {"id": other, "grant": None, "reason": reason})
+                self._revoke_at(peer, other, reason)
+
+    def _revoke_at(self, peer: int, other: str, reason: str) -> None:
+        self._sessions.send(peer, "hub.introduce", {"id": other, "grant": None, "reason": reason})
 
     def _watch_peers(self, session: Session, others: Iterable[str]) -> None:
         """Record which spokes a spoke is directly connected to, and tell it to disconnect from those that the hub does
@@ -345,8 +338,7 @@ class Introductions(Component):
         admitted = set()
         for other in others:
             if not self._admission.admits(other):
-                reason = {"id": other, "grant": None, "reason": "it is not admitted any more"}
-                self._sessions.send(session.peer, "hub.introduce", reason)
+                self._revoke_at(session.peer, other, "it is not admitted any more")
             else:
                 admitted.add(other)
         session.introduced = frozenset(admitted)

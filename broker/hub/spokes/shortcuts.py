@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Any, Final
 
@@ -47,19 +48,17 @@ HUB_ENFORCED_LIMITS: Final = (
 since only the hub enforces them."""
 
 
+@dataclass(slots=True)
 class _ShortcutCaller:
     """The hub's record of a spoke that may call other spokes over automatic direct connections (shortcuts)."""
 
-    __slots__ = ("balances", "callees", "in_flight", "reportable")
-
-    def __init__(self) -> None:
-        self.callees: dict[str, dict[str, int]] = {}
-        """The operations that the caller may call directly, each with its number of providers, by the callee's
-        NodeId."""
-        self.balances = False
-        """Whether the caller can spread the calls of one operation over several providers."""
-        self.reportable: dict[str, None] = {}
-        self.in_flight = 0
+    callees: dict[str, dict[str, int]] = field(default_factory=dict)
+    """The operations that the caller may call directly, each with its number of providers, by the callee's
+    NodeId."""
+    balances: bool = False
+    """Whether the caller can spread the calls of one operation over several providers."""
+    reportable: dict[str, None] = field(default_factory=dict)
+    in_flight: int = 0
 
 
 class ShortcutGrants(Component):

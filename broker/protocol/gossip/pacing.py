@@ -337,12 +337,9 @@ class Pacing:
 
         Members that were so slow that the publisher no longer waits for them are left out.
         """
-        sequence = self._sequences.get(key)
-        return (
-            {}
-            if sequence is None
-            else {peer: member.seq for peer, member in sequence.members.items() if not member.left_behind}
-        )
+        if (sequence := self._sequences.get(key)) is None:
+            return {}
+        return {peer: member.seq for peer, member in sequence.members.items() if not member.left_behind}
 
     def forget(self, key: Key) -> None:
         """Discard what the gossip swarm's members have reported about a publisher's events, because that publisher has

@@ -129,7 +129,7 @@ async def test_a_broadcast_is_shown_only_to_those_who_may_publish_it():
 TROUBLES = {
     "EventsLost": lambda metrics: setattr(metrics.topic("t"), "lost", 1),
     "DeliveriesDropped": lambda metrics: setattr(metrics.topic("t"), "dropped", 1),
-    "SubscribersMissEvents": lambda metrics: metrics.topic_totals("t").add(Counts(dropped=1)),
+    "SubscribersMissEvents": lambda metrics: metrics.topic("t").totals.add(Counts(dropped=1)),
     "CallsFailing": lambda metrics: metrics.call_ended("a", "TIMEOUT", 0.1),
     "CallsSlow": lambda metrics: metrics.call_ended("a", "OK", 2),
     "LoopLag": lambda metrics: metrics.record_loop_lag(0.3),

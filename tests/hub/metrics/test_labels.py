@@ -140,7 +140,7 @@ def test_broadcasts_get_labels_without_an_event_and_do_not_trade_them():
     metrics.topic("chatter").published += 1
     for counts in ({"a": 2, "b": 3, "c": 4}, {"a": 4, "b": 5, "c": 6}):
         metrics.label_broadcasts(counts)
-        assert [metrics.topic_totals(name).label for name in ("chatter", *counts)] == ["other", "other", "b", "c"]
+        assert [metrics.topic(name).totals.label for name in ("chatter", *counts)] == ["other", "other", "b", "c"]
 
 
 @pytest.mark.parametrize("carrier", ["stream", "datagram"])
