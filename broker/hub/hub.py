@@ -439,7 +439,7 @@ class Hub:
         self.http_address, self.metrics_url = web.address, web.metrics_url
         self.url = None if web.address is None else web.url(web.address)
         dial_list.start(router.dialling)  # a bad entry must fail before the ticket is published
-        await self._start_task(dial_list.follow(router.dialling, FILE_POLL_INTERVAL), "broker-dial-files")
+        await self._start_task(self._follow_dial_files(dial_list), "broker-dial-files")
         self._write_state(endpoint)
         router.links.start(join)
         await self._wait_for_other_hubs(endpoint)
@@ -487,6 +487,11 @@ class Hub:
             return (progress := dial_progress(node_id)) is not None and is_turned_away(read_findings(progress[0]))
 
         await _wait_while(lambda: not all(map(is_down, self.router.calls.unreachable_hubs())), LINK_TIMEOUT)
+
+    async def _follow_dial_files(self, dial_list: DialList) -> None:
+        while dial_list.files:
+            await asyncio.sleep(FILE_POLL_INTERVAL)
+            dial_list.reload(self.router.dialling)
 
     async def _log_refusals(self, voucher: ext.Voucher | None) -> None:
         while True:

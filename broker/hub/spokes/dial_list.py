@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Iterable
 
@@ -25,6 +24,7 @@ class DialList:
             """The text of each entry, which for a file is its content when it was last read."""
         except TicketError as error:
             raise ConfigError(str(error), key="dial") from None
+        self.files = [entry for entry in self._texts if TicketFile.from_argument(entry)]
         self._node_ids: dict[str, str] = {}
         """The NodeId that is dialled for each entry."""
 
@@ -39,13 +39,10 @@ class DialList:
         except (TicketError, Unreachable) as error:
             raise ConfigError(str(error), key="dial") from None
 
-    async def follow(self, dialler: Dialler, poll_interval: float) -> None:
-        """Dial the new ticket of a file whenever it is rewritten. Return at once if no entry is a file."""
-        files = [entry for entry in self._texts if TicketFile.from_argument(entry)]
-        while files:
-            await asyncio.sleep(poll_interval)
-            for entry in files:
-                self._reload(dialler, entry)
+    def reload(self, dialler: Dialler) -> None:
+        """Dial the new ticket of each file that has been rewritten."""
+        for entry in self.files:
+            self._reload(dialler, entry)
 
     def _reload(self, dialler: Dialler, entry: str) -> None:
         try:
