@@ -137,7 +137,9 @@ class Sentinels:
             for connection, error in zip(self._connections, answers, strict=True)
         )
         refused = all(isinstance(one, AuthenticationError) for one in answers)
-        raise (AuthenticationError if refused else RedisConnectionError)(f"no sentinel names a primary ({reasons})")
+        failure = AuthenticationError if refused else RedisConnectionError
+        causes = ExceptionGroup("the sentinels' errors", [one for one in answers if isinstance(one, Exception)])
+        raise failure(f"no sentinel names a primary ({reasons})") from causes
 
     async def _ask(self, connection: Any) -> _Answer | Exception:
         """Return one sentinel's answer, or the reason why it gave none."""

@@ -26,14 +26,14 @@ async def test_a_hub_waits_for_a_redis_that_is_down_and_then_loading(tmp_path, s
         await asyncio.to_thread(server.start)
         async with spokes((await starting).ticket, "s") as [spoke]:
             await spoke.publish("t", 1, confirm=True)
-    assert "is loading" in caplog.text
+    assert any("waiting up to 600 s" in line and "is loading" in line for line in caplog.messages)
 
 
 async def test_a_redis_that_stays_down_or_refuses_the_login_is_named(tmp_path, server, monkeypatch):
     with pytest.raises(StoreError, match=r"Redis at .*invalid username-password[^\n]*$"):
         await a_hub(data=tmp_path / "hub", store={"engine": server.url.replace(PASSWORD, "wrong")}).__aenter__()
     server.kill()
-    monkeypatch.setattr("broker.redis.waiting.START_TIMEOUT", 0.2)
+    monkeypatch.setattr("broker.hub.store.opening.START_TIMEOUT", 0.2)
     with pytest.raises(StoreError, match=rf"Redis at redis://127.0.0.1:{server.port}: .*\nwaited 0.2 s"):
         await a_hub(data=tmp_path / "hub", store={"engine": server.url}).__aenter__()
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import ssl
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
@@ -17,8 +19,7 @@ from broker.hub.store.memory import MemoryStore
 from broker.hub.store.redis import STOP_TIMEOUT, RedisStore
 from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.hub.store.worker import LoopWorker, ThreadWorker
-from broker.redis.server import RedisFails
-from broker.redis.waiting import wait_for_redis
+from broker.redis.server import RedisFails, Server, pauses
 from broker.runtime.clock import Clock
 
 __all__ = ["open_memory_store", "open_store", "wait_until_stored"]
@@ -27,6 +28,10 @@ log = logging.getLogger("broker.hub")
 
 FINAL_COMMIT_TIMEOUT: Final = 3.0
 """Seconds that a stopping hub waits for its store. Events that are not stored by then have not been acknowledged."""
+START_TIMEOUT: Final = 30.0
+"""Seconds for which an unreachable Redis is awaited."""
+LOADING_TIMEOUT: Final = 600.0
+"""Seconds for which a Redis that is loading its data is awaited."""
 
 
 def open_memory_store(clock: Clock) -> OpenedStore:
@@ -50,7 +55,7 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
     try:
         try:
             if isinstance(store, RedisStore):
-                await wait_for_redis(store.url)
+                await _wait_for_redis(store.url)
             state = await worker.run(store.load)
         except (StoreError, RedisFails) as error:
             raise StoreError(f"the store cannot be opened: {error}") from None
@@ -68,6 +73,40 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
                 worker.run(store.close), FINAL_COMMIT_TIMEOUT + (STOP_TIMEOUT if may_fail_over else 0)
             )
         worker.stop()
+
+
+async def _wait_for_redis(url: str) -> None:
+    """Wait until the Redis server at a URL takes commands, and log each new reason for the wait.
+
+    Raises:
+        RedisFails: The wait has timed out, or cannot help, as with a wrong password or an untrusted certificate.
+    """
+    started, logged = time.monotonic(), ""
+    async with contextlib.aclosing(Server(url)) as server:
+        from redis.exceptions import BusyLoadingError  # `Server` has checked that redis-py is installed
+
+        for pause in pauses():
+            try:
+                await server.execute(("PING",))
+            except RedisFails as error:
+                reason = str(error)
+                timeout = LOADING_TIMEOUT if _is_caused_by(error, BusyLoadingError) else START_TIMEOUT
+                if not error.retryable or _is_caused_by(error, ssl.SSLCertVerificationError):
+                    raise
+                if time.monotonic() - started >= timeout:
+                    raise RedisFails(f"{reason}\nwaited {timeout:g} s: start Redis, or correct its URL") from None
+                if reason != logged:
+                    log.warning("waiting up to %g s for %s", timeout, logged := reason)
+                await asyncio.sleep(pause)
+            else:
+                return
+
+
+def _is_caused_by(error: BaseException | None, kind: type[BaseException]) -> bool:
+    """Return whether an error, or one that led to it, has a type. redis-py wraps the errors of its sockets."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(_is_caused_by(one, kind) for one in error.exceptions)
+    return error is not None and (isinstance(error, kind) or _is_caused_by(error.__cause__ or error.__context__, kind))
 
 
 def _create_engine(config: HubConfig, node_id: str) -> StoreEngine | RedisStore | None:
