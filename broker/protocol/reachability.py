@@ -301,18 +301,19 @@ class RelayMonitor:
 
     def _wait(self, relay: _RelayHealth, message: str, now: float) -> list[Effect]:
         """Record a failure that may be due to the hub's own link, and only probe again."""
-        relay.reachable, relay.message, relay.failed_probes = False, message, 1
-        self._schedule_recheck(now)
+        relay.failed_probes = 1
+        self._mark_unreachable(relay, message, now)
         return []
 
-    def _schedule_recheck(self, now: float) -> None:
+    def _mark_unreachable(self, relay: _RelayHealth, message: str, now: float) -> None:
+        """Record why a relay is unreachable, and schedule the next probe."""
+        relay.reachable, relay.message = False, message
         doublings = min(max(0, self._failures - PROMPT_RECHECKS), 10)
         self._next_probe_at = now + min(RECHECK_DELAY * 2**doublings, self._max_recheck_delay)
 
     def _reconnect(self, url: str, message: str, now: float) -> list[Effect]:
-        self._relays[url].reachable, self._relays[url].message = False, message
+        self._mark_unreachable(self._relays[url], message, now)
         self.renewals += 1
-        self._schedule_recheck(now)
         return [ReconnectRelay(url)]
 
     def _may_be_stuck(self, url: str, now: float) -> bool:
@@ -320,9 +321,8 @@ class RelayMonitor:
         return any(relay.down_at is not None and now - relay.down_at < STUCK_WINDOW for relay in others)
 
     def _rebuild(self, url: str, message: str, now: float) -> list[Effect]:
-        self._relays[url].reachable, self._relays[url].message = False, message
+        self._mark_unreachable(self._relays[url], message, now)
         self.rebuilds += 1
-        self._schedule_recheck(now)
         self._rebuild_from = now + self._rebuild_pause
         self._rebuild_pause = min(self._rebuild_pause * 2, MAX_REBUILD_INTERVAL)
         return [RebuildEndpoint()]
@@ -330,8 +330,7 @@ class RelayMonitor:
     def _fail_over(self, url: str, message: str, now: float) -> list[Effect]:
         """Mark a relay as unreachable and stop using it for a while, unless it is the only one."""
         relay = self._relays[url]
-        relay.reachable, relay.message = False, message
-        self._schedule_recheck(now)
+        self._mark_unreachable(relay, message, now)
         others = [one for one in self._relays if one != url]
         if not others:
             return []

@@ -24,15 +24,19 @@ __all__ = [
     "UrlWithSecret",
     "decode_relay_ticket",
     "encode_relay_ticket",
+    "from_base32",
     "is_relay_ticket",
     "relay_secrets",
+    "to_base32",
     "without_pin",
 ]
 
 PREFIX: Final = "relay1"
 SECRET_BYTES: Final = 32
 CHECKSUM_BYTES: Final = 8
+"""Length of a ticket's checksum. A mistyped ticket passes it with a probability of 1 in 2**64."""
 
+_CHECKSUM_DOMAIN: Final = b"relay-ticket"
 _ADVICE: Final = "copy the whole ticket again from where `broker relay` printed it"
 
 
@@ -71,8 +75,7 @@ def is_relay_ticket(text: str) -> bool:
 
 def encode_relay_ticket(url: str, secret: bytes) -> str:
     """Return the relay ticket for a relay's URL and the secret key that admits hubs there."""
-    payload = secret + url.encode()
-    return PREFIX + _base32(payload + _checksum(payload))
+    return PREFIX + to_base32(secret + url.encode(), _CHECKSUM_DOMAIN)
 
 
 def decode_relay_ticket(text: str) -> tuple[str, bytes]:
@@ -91,11 +94,7 @@ def decode_relay_ticket(text: str) -> tuple[str, bytes]:
     if wrong := re.search(r"[^a-z2-7]", digits):
         position = len(PREFIX) + wrong.end()
         raise ValueError(f"{wrong[0]!r} at character {position} is not valid in a relay ticket; {_ADVICE}")
-    whole_bytes = len(digits) % 8 not in (1, 3, 6)
-    raw = b32decode(digits.upper() + "=" * (-len(digits) % 8)) if whole_bytes else b""
-    payload, checksum = raw[:-CHECKSUM_BYTES], raw[-CHECKSUM_BYTES:]
-    # Base32 ignores the spare bits of the last digit, so only comparing the text detects every changed character.
-    if len(payload) <= SECRET_BYTES or _checksum(payload) != checksum or _base32(raw) != digits:
+    if len(payload := from_base32(digits, _CHECKSUM_DOMAIN)) <= SECRET_BYTES:
         raise ValueError(f"the relay ticket is cut off or mistyped ({len(text)} characters, checksum wrong); {_ADVICE}")
     return payload[SECRET_BYTES:].decode(errors="replace"), payload[:SECRET_BYTES]
 
@@ -104,9 +103,16 @@ def _compact(text: str) -> str:
     return "".join(text.split()).lower()
 
 
-def _base32(raw: bytes) -> str:
-    return b32encode(raw).decode().rstrip("=").lower()
+def to_base32(payload: bytes, domain: bytes) -> str:
+    """Return the digits of a hub's or a relay's ticket: its payload, and a checksum that depends on ``domain``."""
+    checksum = blake2b(payload, digest_size=CHECKSUM_BYTES, person=domain).digest()
+    return b32encode(payload + checksum).decode().rstrip("=").lower()
 
 
-def _checksum(payload: bytes) -> bytes:
-    return blake2b(payload, digest_size=CHECKSUM_BYTES, person=b"relay-ticket").digest()
+def from_base32(digits: str, domain: bytes) -> bytes:
+    """Return the payload in the digits from `to_base32`, or nothing if they are cut off or mistyped."""
+    if len(digits) % 8 in (1, 3, 6):  # not a whole number of bytes
+        return b""
+    payload = b32decode(digits.upper() + "=" * (-len(digits) % 8))[:-CHECKSUM_BYTES]
+    # Base32 ignores the spare bits of the last digit, so only comparing the text detects every changed character.
+    return payload if to_base32(payload, domain) == digits else b""

@@ -19,17 +19,15 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from base64 import b32decode, b32encode
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from hashlib import blake2b
 from typing import Any, Final
 
 import orjson
 
 from broker.errors import TicketError
 from broker.protocol.address import dial_address
-from broker.protocol.relay_ticket import is_relay_ticket
+from broker.protocol.relay_ticket import from_base32, is_relay_ticket, to_base32
 from broker.protocol.url import HubUrl, is_url
 
 __all__ = [
@@ -45,8 +43,7 @@ __all__ = [
 
 PREFIX: Final = "hub1"
 VERSION: Final = 1
-CHECKSUM_BYTES: Final = 8
-"""Length of a ticket's checksum. A mistyped ticket passes it with a probability of 1 in 2**64."""
+_CHECKSUM_DOMAIN: Final = b"hub-ticket"
 MAX_TICKET: Final = 8_192
 """Maximum number of characters in an encoded ticket, so that it stays short enough to paste."""
 MAX_ADDRS: Final = 32
@@ -180,14 +177,8 @@ class Ticket:
     def place(self) -> dict[str, Any]:
         """Return the hub's NodeId and addresses as a JSON object with ``id`` and, unless empty, ``addrs``,
         ``relays`` and ``hosts``."""
-        body: dict[str, Any] = {"id": self.node_id}
-        if self.addrs:
-            body["addrs"] = self.addrs
-        if self.relays:
-            body["relays"] = self.relays
-        if self.hosts:
-            body["hosts"] = self.hosts
-        return body
+        body = {"id": self.node_id, "addrs": self.addrs, "relays": self.relays, "hosts": self.hosts}
+        return {key: value for key, value in body.items() if value}
 
     @staticmethod
     def at(place: Any) -> Ticket:
@@ -224,8 +215,7 @@ class Ticket:
             body["max"] = self.message_bytes
         if self.cluster is not None:
             body["cluster"] = {"key": self.cluster.key, "urls": self.cluster.urls}
-        payload = bytes([VERSION]) + orjson.dumps(body)
-        text = PREFIX + b32encode(payload + _checksum(payload)).decode().rstrip("=").lower()
+        text = PREFIX + to_base32(bytes([VERSION]) + orjson.dumps(body), _CHECKSUM_DOMAIN)
         if len(text) > MAX_TICKET:
             raise TicketError(
                 f"the ticket would have {len(text)} characters, but the limit is {MAX_TICKET}; leave out some addresses"
@@ -384,21 +374,9 @@ def _decode_payload(text: str) -> bytes:
     for position, digit in enumerate(digits, len(PREFIX) + 1):
         if digit not in _ALPHABET:
             raise TicketError(f"{digit!r} at character {position} is not valid in a ticket. {_ADVICE}")
-    # A length of 1, 3 or 6 digits more than a multiple of 8 does not encode a whole number of bytes.
-    damaged = f"the ticket is cut off or mistyped ({len(text)} characters, checksum wrong). {_ADVICE}"
-    if len(digits) % 8 in (1, 3, 6):
-        raise TicketError(damaged)
-    raw = b32decode(digits.upper() + "=" * (-len(digits) % 8))
-    payload, checksum = raw[:-CHECKSUM_BYTES], raw[-CHECKSUM_BYTES:]
-    # Base32 ignores the spare bits of the last digit, so only comparing the text detects every changed character.
-    canonical = b32encode(raw).decode().rstrip("=").lower()
-    if not payload or _checksum(payload) != checksum or canonical != digits:
-        raise TicketError(damaged)
+    if not (payload := from_base32(digits, _CHECKSUM_DOMAIN)):
+        raise TicketError(f"the ticket is cut off or mistyped ({len(text)} characters, checksum wrong). {_ADVICE}")
     return payload
-
-
-def _checksum(payload: bytes) -> bytes:
-    return blake2b(payload, digest_size=CHECKSUM_BYTES, person=b"hub-ticket").digest()
 
 
 def _find_problem(node_id: object, addrs: object, relays: object, secret: object, hosts: object) -> str | None:
