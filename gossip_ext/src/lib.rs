@@ -45,15 +45,13 @@ mod _gossip_ext {
     #[pymodule_export]
     use crate::python::keys::{generate_secret, is_node_id, node_id, sign, verify};
     #[pymodule_export]
-    use crate::python::overview::Overview;
-    #[pymodule_export]
     use crate::python::relay::Relay;
     #[pymodule_export]
     use crate::python::runtime::{
         begin_batch, drive, end_batch, forget, runtime_stats, start_thread,
     };
     #[pymodule_export]
-    use crate::python::stats::ConnectionStats;
+    use crate::python::stats::{ConnectionStats, Overview};
     #[pymodule_export]
     use crate::python::swarm::Swarm;
     #[pymodule_export]
@@ -62,12 +60,11 @@ mod _gossip_ext {
     use pyo3::prelude::*;
 
     use crate::python::inbox;
-    use crate::python::process;
     use crate::wire::outbox;
 
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
-        process::register_fork_hook(module.py())
+        crate::python::runtime::register_fork_hook(module.py())
     }
 
     #[pymodule_export]

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use iroh::address_lookup::memory::MemoryLookup;
 use iroh::address_lookup::{AddrFilter, PkarrPublisher, PkarrResolver};
@@ -24,6 +24,7 @@ use crate::relay::reports::Needs;
 use crate::relay::retired::{self, RetiringPublisher};
 use crate::relay::tls::TrustRoots;
 use crate::runtime::error::{Error, Result};
+use crate::runtime::lock;
 
 /// The arguments of `Endpoint.bind`.
 #[derive(Debug)]
@@ -113,8 +114,7 @@ impl SocketFactory {
     }
 
     fn publisher(&self) -> MutexGuard<'_, Option<PkarrPublisher>> {
-        let publisher = self.publisher.lock();
-        publisher.unwrap_or_else(PoisonError::into_inner)
+        lock(&self.publisher)
     }
 
     /// Stops publishing to the lookup service.

@@ -1,6 +1,6 @@
 //! The state of a whole endpoint: its connection layer, plus the optional relay client and gossip.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use iroh::EndpointAddr;
 
@@ -9,6 +9,7 @@ use crate::endpoint::findings::Dials;
 use crate::gossip::overlay::Gossip;
 use crate::net::core::Core;
 use crate::relay::client::Relays;
+use crate::runtime::lock;
 
 /// The components of one bound endpoint.
 #[derive(Debug)]
@@ -44,14 +45,12 @@ impl EndpointState {
 
     /// Returns the gossip state; `None` after close, or if gossip is disabled.
     pub fn gossip(&self) -> Option<Arc<Gossip>> {
-        let gossip = self.gossip.lock();
-        gossip.unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.gossip).clone()
     }
 
     /// Drops the reference to the gossip state.
     pub fn release_gossip(&self) {
-        let gossip = self.gossip.lock();
-        *gossip.unwrap_or_else(PoisonError::into_inner) = None;
+        *lock(&self.gossip) = None;
     }
 
     /// Drops everything that keeps a socket open.

@@ -118,6 +118,10 @@ pub struct SwarmOptions {
     pub events: EventFormat,
     /// Whether events that fit no batch are sent in chunks.
     pub chunks: bool,
+    /// Whether messages are expected to start at the hub alone.
+    pub hub_fed: bool,
+    /// Whether a hub assigns the neighbours.
+    pub assigned: bool,
 }
 
 /// The state of one swarm.

@@ -4,10 +4,12 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
 use iroh::{RelayUrl, TransportAddr};
 use tokio::net::UdpSocket;
+
+use crate::runtime::lock;
 
 /// The most addresses that every reader of a registration accepts.
 const MAX_ADDRESSES: usize = 16;
@@ -54,7 +56,7 @@ impl OwnAddresses {
         if found.is_empty() {
             return found; // the endpoint is closed
         }
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = lock(&self.cache);
         if cache.found != found {
             cache.shared = self.ordered(&found).take(MAX_ADDRESSES).collect();
             cache.found = found;

@@ -12,6 +12,7 @@ use crate::net::gossip_peers::GossipPeers;
 use crate::net::keys;
 use crate::runtime::counters::Counters;
 use crate::runtime::error::Result;
+use crate::runtime::lock;
 use crate::wire::alpn::GOSSIP_ALPN;
 use crate::wire::close;
 use crate::wire::token::decode_hex;
@@ -103,7 +104,7 @@ impl Admission {
 
     /// Remembers a peer whose incoming connection was refused, for the log.
     pub fn remember(&self, peer: PublicKey, refusal: &close::Close) {
-        let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refused = lock(&self.refused);
         let entry = (peer, refusal.code);
         if refused.len() < MAX_REFUSED && !refused.contains(&entry) {
             refused.push(entry);
@@ -112,7 +113,7 @@ impl Admission {
 
     /// Removes and returns the remembered peers with their close codes.
     pub fn take_refused(&self) -> Vec<(PublicKey, u32)> {
-        std::mem::take(&mut *self.refused.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *lock(&self.refused))
     }
 }
 

@@ -19,12 +19,13 @@
 
 use std::any::Any;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use iroh::endpoint::{Controller, ControllerFactory, ControllerMetrics, RttEstimator};
 use noq_proto::congestion::CubicConfig;
 
+use crate::runtime::lock;
 use crate::wire::queue::{Ceiling, Crowd, Spacing};
 
 /// A round trip counts as inflated if it takes this many times the path's shortest one, and at least
@@ -59,7 +60,7 @@ struct Shared<T>(Arc<Mutex<T>>);
 
 impl<T> Shared<T> {
     fn lock(&self) -> MutexGuard<'_, T> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use crate::net::paths;
 use crate::net::quic::Profile;
 use crate::runtime::counters::{Counter, Counters};
 use crate::runtime::inbox::InboxShare;
+use crate::runtime::lock;
 use crate::runtime::writers::{self, Writer};
 use crate::wire::close::{self, Close, CloseInfo};
 use crate::wire::outbox::{Outbox, Push, SharedFrames};
@@ -155,7 +156,7 @@ impl Link {
 
     /// Locks the connection's send lanes.
     pub fn outbox(&self) -> MutexGuard<'_, Outbox> {
-        self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.outbox)
     }
 
     fn queue(self: &Arc<Self>, push: impl FnOnce(&mut Outbox) -> Push) -> SendOutcome {
@@ -247,10 +248,6 @@ impl Link {
         self.gone.store(true, Ordering::Release);
     }
 
-    fn activity(&self) -> MutexGuard<'_, Activity> {
-        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the number of packets that have arrived, on any path.
     pub fn packets_received(&self) -> u64 {
         self.quic.stats().udp_rx.datagrams
@@ -263,7 +260,7 @@ impl Link {
             return false;
         };
         let packets = self.packets_received();
-        let mut activity = self.activity();
+        let mut activity = lock(&self.activity);
         activity.silence = match std::mem::replace(&mut activity.packets, packets) == packets {
             true => activity.silence + elapsed,
             false => Duration::ZERO,
@@ -273,7 +270,7 @@ impl Link {
 
     /// Returns for how long a hub link has been silent, if a keep-alive is overdue.
     pub fn silence(&self) -> Option<Duration> {
-        let activity = self.activity();
+        let activity = lock(&self.activity);
         let silent = activity.silence >= self.profile.silent_after()?;
         (silent && activity.packets == self.packets_received()).then_some(activity.silence)
     }
@@ -281,19 +278,19 @@ impl Link {
     /// Records the peer's address on the path in use, if that path is direct.
     pub fn record_direct_address(&self) {
         let now = paths::direct_address(&self.quic.paths());
-        let mut activity = self.activity();
+        let mut activity = lock(&self.activity);
         activity.direct_address = now.or(activity.direct_address);
     }
 
     /// Records the addresses that the peer has listed as its own.
     pub fn set_peer_addresses(&self, addresses: Vec<SocketAddr>) {
-        self.activity().peer_addresses = addresses;
+        lock(&self.activity).peer_addresses = addresses;
     }
 
     /// Returns the address of the last direct path, if it is the peer's own and not that of a router in between.
     pub fn untranslated_address(&self) -> Option<SocketAddr> {
         self.record_direct_address();
-        let activity = self.activity();
+        let activity = lock(&self.activity);
         let seen = activity.direct_address?;
         // A peer that listens on all interfaces does not list loopback.
         let is_seen = |own: &SocketAddr| {

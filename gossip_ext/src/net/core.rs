@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use iroh::PublicKey;
@@ -14,6 +14,7 @@ use crate::net::sockets::Sockets;
 use crate::net::stats::{ConnectionSnapshot, QuicTotals};
 use crate::runtime::counters::Counters;
 use crate::runtime::inbox::Inbox;
+use crate::runtime::lock;
 use crate::runtime::process::OwningProcess;
 
 /// The limits and timeouts of an endpoint's framed connections.
@@ -89,10 +90,6 @@ impl Core {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Arc<Link>>> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the iroh endpoint that currently uses the relays and dials; `None` after close.
     pub fn endpoint(&self) -> Option<iroh::Endpoint> {
         Some(self.sockets.current()?.iroh)
@@ -105,25 +102,25 @@ impl Core {
 
     /// Returns the open connection with this id.
     pub fn link(&self, id: u64) -> Option<Arc<Link>> {
-        self.lock().get(&id).cloned()
+        lock(&self.links).get(&id).cloned()
     }
 
     /// Returns all open connections.
     pub fn links(&self) -> Vec<Arc<Link>> {
-        self.lock().values().cloned().collect()
+        lock(&self.links).values().cloned().collect()
     }
 
     /// Returns all open connections, and the QUIC totals of those that have ended.
     pub fn links_and_ended(&self) -> (Vec<Arc<Link>>, QuicTotals) {
-        let links = self.lock();
-        let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
+        let links = lock(&self.links);
+        let ended = lock(&self.ended);
         (links.values().cloned().collect(), *ended)
     }
 
     /// Adds a connection to the table. Returns false if the endpoint has closed.
     pub fn register(&self, link: &Arc<Link>) -> bool {
         // Checked under the lock: closing sets the flag first and then reads the table.
-        let mut links = self.lock();
+        let mut links = lock(&self.links);
         if self.closed.load(Ordering::Acquire) {
             return false;
         }
@@ -134,9 +131,9 @@ impl Core {
     /// Removes a connection that has ended, and keeps its QUIC totals.
     pub fn unregister(&self, link: &Link) {
         let last = ConnectionSnapshot::take(&link.quic, &link.congestion).quic;
-        let mut links = self.lock();
+        let mut links = lock(&self.links);
         if links.remove(&link.id).is_some() {
-            let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut ended = lock(&self.ended);
             ended.add(&last);
         }
     }

@@ -5,11 +5,13 @@
 //! where it takes the packets of the next endpoint with its key. So such a socket is dropped instead, which makes iroh
 //! abort it. That needs every task to let go of it.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
+
+use crate::runtime::lock;
 
 /// The assumed round trips for which QUIC drains an unanswered handshake.
 const DRAIN_ROUND_TRIPS: u32 = 9;
@@ -29,9 +31,7 @@ pub struct Drain {
 
 impl Drain {
     fn lock(&self) -> MutexGuard<'_, Handshakes> {
-        self.handshakes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.handshakes)
     }
 
     /// Runs a handshake that assumes this round trip, and records if it is abandoned.

@@ -3,7 +3,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use iroh::endpoint::{Connection, SendStream, WriteError};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::runtime::lock;
 use crate::wire::outbox::{Batch, CALLS};
 use crate::wire::window::{MIN_TRACKED_BYTES, PathSample, Permit, SendWindow};
 
@@ -67,7 +68,7 @@ impl Default for Flight {
 
 impl Flight {
     fn window(&self) -> MutexGuard<'_, SendWindow> {
-        self.window.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.window)
     }
 
     /// Returns the time since the stream began, which is the clock of the other methods.

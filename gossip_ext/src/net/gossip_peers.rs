@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use iroh::PublicKey;
@@ -11,6 +11,7 @@ use iroh::endpoint::{Connection, WeakConnectionHandle};
 use tokio::time::Instant;
 
 use crate::net::stats::{ConnectionSnapshot, QuicTotals};
+use crate::runtime::lock;
 use crate::wire::close::{self, Close};
 
 /// The most open gossip connections with one peer. Two are common when both sides dial at once, and a new dial leaves
@@ -175,23 +176,19 @@ impl State {
 pub struct GossipPeers(Mutex<State>);
 
 impl GossipPeers {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the close with which this peer is refused, or `None` if it may gossip.
     pub fn refusal(&self, peer: &PublicKey) -> Option<Close> {
-        self.lock().refusal(peer)
+        lock(&self.0).refusal(peer)
     }
 
     /// Sets whether gossip peers may also connect on `alkhub/1`.
     pub fn set_framed(&self, framed: bool) {
-        self.lock().framed = framed;
+        lock(&self.0).framed = framed;
     }
 
     /// Returns whether this peer may connect on `alkhub/1` because it is a gossip peer.
     pub fn allows_framed(&self, peer: &PublicKey) -> bool {
-        let state = self.lock();
+        let state = lock(&self.0);
         state.framed && state.refusal(peer).is_none()
     }
 
@@ -203,7 +200,7 @@ impl GossipPeers {
         denied: impl FnOnce() -> Option<Close>,
     ) -> Option<Close> {
         let peer = connection.remote_id();
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         if let Some(refusal) = denied().or_else(|| state.refusal(&peer)) {
             return Some(refusal);
         }
@@ -222,7 +219,7 @@ impl GossipPeers {
     /// Updates the allowed peers and disconnects the removed ones. With `full`, `add` replaces the whole set. Returns
     /// the number of connections closed.
     pub fn admit(&self, add: HashSet<PublicKey>, remove: &HashSet<PublicKey>, full: bool) -> usize {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         let mut gone: Vec<_> = remove.iter().copied().collect();
         if full {
             let before = std::mem::take(&mut state.allowed);
@@ -239,7 +236,7 @@ impl GossipPeers {
 
     /// Closes the connections of every peer for which `denied` returns a close. Returns their number.
     pub fn disconnect_denied(&self, denied: impl Fn(&PublicKey) -> Option<Close>) -> usize {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         let peers: Vec<_> = state.live.keys().copied().collect();
         let cut = |peer: &PublicKey| denied(peer).map_or(0, |close| state.disconnect(peer, &close));
         peers.iter().map(cut).sum()
@@ -247,14 +244,14 @@ impl GossipPeers {
 
     /// Disconnects a peer and refuses it until this swarm is left.
     pub fn block(&self, peer: PublicKey, swarm: u64) {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         state.blocked.entry(peer).or_default().insert(swarm);
         state.disconnect(&peer, &close::blocked());
     }
 
     /// Lifts the blocks that a swarm has imposed. Call it when the swarm is left.
     pub fn unblock_all(&self, swarm: u64) {
-        self.lock().blocked.retain(|_, swarms| {
+        lock(&self.0).blocked.retain(|_, swarms| {
             swarms.remove(&swarm);
             !swarms.is_empty()
         });
@@ -262,7 +259,7 @@ impl GossipPeers {
 
     /// Returns whether the peer has an open connection that satisfies `fresh`.
     pub fn connected(&self, peer: &PublicKey, fresh: impl Fn(&PeerConnection) -> bool) -> bool {
-        let state = self.lock();
+        let state = lock(&self.0);
         let live = state.live.get(peer);
         live.is_some_and(|live| {
             live.iter()
@@ -273,7 +270,7 @@ impl GossipPeers {
     /// Updates the activity of every connection, removes those that have ended, and returns the others, oldest first
     /// for each peer. `pause` is the time for which the runtime did not run, which is not counted against the peers.
     pub fn observe(&self, now: Instant, pause: Duration) -> Vec<PeerConnection> {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         let State { live, ended, .. } = &mut *state;
         live.retain(|_, live| {
             live.retain_mut(|live| live.observe(now, pause) || live.retire(ended));
@@ -285,7 +282,7 @@ impl GossipPeers {
     /// Returns a snapshot of each connection, and the QUIC totals of those that have ended. The totals miss what a
     /// connection did after its last snapshot, which covers half a second at most.
     pub fn snapshots(&self) -> (Vec<ConnectionSnapshot>, QuicTotals) {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         let mut ended = state.ended;
         let mut snapshots = Vec::new();
         for live in state.live.values_mut().flatten() {
@@ -299,7 +296,7 @@ impl GossipPeers {
 
     /// Returns the number of open gossip connections.
     pub fn count(&self) -> usize {
-        let state = self.lock();
+        let state = lock(&self.0);
         let live = state.live.values().flatten();
         live.filter(|live| live.connection().is_some()).count()
     }

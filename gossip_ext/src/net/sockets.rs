@@ -5,12 +5,13 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use iroh::metrics::SocketMetrics;
 
 use crate::net::drain::Drain;
 use crate::net::router::Router;
+use crate::runtime::lock;
 
 /// The number of the first socket.
 pub const FIRST_SOCKET: u64 = 0;
@@ -138,25 +139,21 @@ impl Sockets {
         }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, SocketTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Stores the router that serves the first socket.
     pub fn serve(&self, router: Router) {
-        if let Some(first) = &mut self.lock().first {
+        if let Some(first) = &mut lock(&self.0).first {
             first.router = Some(router);
         }
     }
 
     /// Returns the socket that uses the relays and dials; `None` after [`Self::release`].
     pub fn current(&self) -> Option<Socket> {
-        self.lock().current().map(|served| served.socket.clone())
+        lock(&self.0).current().map(|served| served.socket.clone())
     }
 
     /// Returns the sockets that are not being closed: the first, then its replacement.
     pub fn active(&self) -> Vec<Socket> {
-        let table = self.lock();
+        let table = lock(&self.0);
         let active = table.first.iter().chain(&table.replacement);
         active.map(|served| served.socket.clone()).collect()
     }
@@ -164,7 +161,7 @@ impl Sockets {
     /// Makes `socket` the current one, and returns the socket that it retires. The first socket stays open. The caller
     /// must close a retired replacement, and then call [`Self::remove`].
     pub fn replace(&self, socket: Socket, router: Router) -> Option<(Socket, Router)> {
-        let mut table = self.lock();
+        let mut table = lock(&self.0);
         let before = table.current().map(|served| {
             served.socket.retired.store(true, Ordering::Release);
             (served.socket.clone(), served.router.clone())
@@ -179,7 +176,7 @@ impl Sockets {
 
     /// Removes a socket that has closed, and keeps its totals.
     pub fn remove(&self, number: u64) {
-        let mut table = self.lock();
+        let mut table = lock(&self.0);
         if let Some(served) = table.take(number) {
             add(&mut table.ended, &served.socket.metrics());
         }
@@ -187,7 +184,7 @@ impl Sockets {
 
     /// Returns iroh's counters since bind, summed over all sockets.
     pub fn totals(&self) -> Totals {
-        self.lock().totals()
+        lock(&self.0).totals()
     }
 
     /// Returns how many connections to relays have ended.
@@ -199,7 +196,7 @@ impl Sockets {
 
     /// Returns the local addresses of all sockets.
     pub fn bound(&self) -> Vec<SocketAddr> {
-        let table = self.lock();
+        let table = lock(&self.0);
         let bound = table
             .served()
             .flat_map(|served| served.socket.iroh.bound_sockets());
@@ -227,7 +224,7 @@ impl Sockets {
 
     /// Returns the number, the local addresses and the router of each socket.
     pub fn served(&self) -> Vec<(u64, Vec<SocketAddr>, Option<Router>)> {
-        let table = self.lock();
+        let table = lock(&self.0);
         let served = table.served().map(|served| {
             let socket = &served.socket;
             (
@@ -241,7 +238,7 @@ impl Sockets {
 
     /// Drops all sockets, and keeps their totals.
     pub fn release(&self) {
-        let mut table = self.lock();
+        let mut table = lock(&self.0);
         *table = SocketTable {
             first: None,
             replacement: None,

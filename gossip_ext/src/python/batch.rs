@@ -17,7 +17,6 @@ const CONTEXT: &[u8] = b"iroh-broker swarm v1\0";
 /// Derives the swarm id of a topic: BLAKE3, keyed with the cluster secret, of the context string, the topic, a zero
 /// byte and the generation as 8 big-endian bytes.
 #[pyfunction]
-#[pyo3(signature = (realm_secret, topic, generation))]
 pub fn topic_id<'py>(
     py: Python<'py>,
     realm_secret: &[u8],
@@ -37,7 +36,6 @@ pub fn topic_id<'py>(
 
 /// Returns the BLAKE3 hash of an encoded event, as it appears in a batch's reference to that event.
 #[pyfunction]
-#[pyo3(signature = (message))]
 pub fn event_hash<'py>(py: Python<'py>, message: &[u8]) -> Bound<'py, PyBytes> {
     PyBytes::new(py, &batch::hash(message))
 }
@@ -137,7 +135,6 @@ const MAX_SPLIT_FRAME_BYTES: usize = 16_384;
 /// Does for frames that arrived by stream what [`to_parts`] does for a batch. It converts the longest prefix of
 /// `frames[start:stop]` that holds consecutive events of `sequence`, numbered from `first`.
 #[pyfunction]
-#[pyo3(signature = (frames, start, stop, sequence, first))]
 pub fn run_parts<'py>(
     frames: &Bound<'py, PyList>,
     start: usize,

@@ -19,19 +19,20 @@ use crate::endpoint::lifecycle;
 use crate::endpoint::rebuild;
 use crate::endpoint::state::EndpointState;
 use crate::gossip::overlay::MESSAGE_BYTES_RANGE;
+use crate::gossip::swarm::SwarmOptions;
 use crate::net::admission::AccessLists;
 use crate::net::connection::{BufferLimits, DatagramOutcome, Link, SendOutcome};
 use crate::net::core::{Core, Options};
 use crate::net::flight::Progress;
 use crate::net::keys;
 use crate::net::quic::{Profile, Timeouts};
-use crate::python::args::{check_payload, parse_all, payloads, public_set, seconds};
+use crate::python::args::{
+    GroundsArgument, check_payload, parse_all, parse_grounds, payloads, public_set, seconds,
+};
 use crate::python::fanout::{Frames, Group};
-use crate::python::grounds::{self, GroundsArgument};
 use crate::python::inbox;
-use crate::python::overview::Overview;
-use crate::python::stats::ConnectionStats;
-use crate::python::swarm::{Join, Swarm};
+use crate::python::stats::{ConnectionStats, Overview};
+use crate::python::swarm::{Swarm, parse_rules, parse_topic};
 use crate::relay::client::{self, Relays};
 use crate::relay::tls::TrustRoots;
 use crate::runtime::error::{Error, Result};
@@ -191,7 +192,7 @@ impl Endpoint {
                 },
             },
         };
-        let grounds = grounds::parse(relay_grounds)?;
+        let grounds = parse_grounds(relay_grounds)?;
         let state = py.detach(|| executor::block_on(lifecycle::bind(settings, grounds)))??;
         let core = state.core.clone();
         Ok(Self { state, core })
@@ -271,7 +272,6 @@ impl Endpoint {
         lost.iter().map(ToString::to_string).collect()
     }
 
-    #[pyo3(signature = (url, timeout))]
     fn probe(&self, url: &str, timeout: f64) -> Result<()> {
         let limit = seconds("timeout", timeout)?;
         let url = parse_relay_url(url)?;
@@ -528,26 +528,23 @@ impl Endpoint {
     ) -> Result<Swarm> {
         self.check_open()?;
         let gossip = self.state.gossip().ok_or(Error::NoGossip)?;
-        let join = Join {
+        let options = SwarmOptions {
+            events: parse_event_format(events)?,
+            topic_id: parse_topic(&topic, &id)?,
             topic,
-            id,
-            peers,
-            hubs,
-            authors,
+            rules: parse_rules(&hubs, authors.as_deref())?,
             inbox_bytes,
             keep_bytes,
-            events: parse_event_format(events)?,
             chunks,
             hub_fed,
-            candidates,
             assigned,
         };
-        Swarm::join(&self.state, gossip, join)
+        Swarm::join(&self.state, gossip, options, &peers, &candidates)
     }
 
     fn gossip_direct_only(&self, direct_only: bool) {
         if let Some(gossip) = self.state.gossip() {
-            (gossip.direct_only).store(direct_only, std::sync::atomic::Ordering::Relaxed);
+            gossip.direct_only.store(direct_only, Ordering::Relaxed);
         }
     }
 
@@ -609,11 +606,6 @@ pub fn arrived<'py>(endpoints: &Bound<'py, PyDict>) -> PyResult<Vec<Bound<'py, E
 }
 
 impl Endpoint {
-    /// Returns the components of the endpoint.
-    pub fn state(&self) -> &EndpointState {
-        &self.state
-    }
-
     /// Returns the relay client. Fails if the endpoint has none, or is closed.
     pub fn relays(&self) -> Result<Arc<Relays>> {
         let relays = self.state.relays.clone().ok_or(Error::NoRelays)?;

@@ -1,7 +1,7 @@
 //! Fan-out: encodes frames once and sends the same buffer to many connections.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use bytes::Bytes;
 use pyo3::prelude::*;
@@ -10,6 +10,7 @@ use pyo3::types::PyBytes;
 use crate::net::connection::{DatagramOutcome, Link, SendOutcome};
 use crate::net::core::Core;
 use crate::python::args::payloads;
+use crate::runtime::lock;
 use crate::wire::outbox::{SharedFrames, TOPICS};
 
 /// From this many members on, the GIL is released during fan-out. With fewer, reacquiring it costs more than the loop.
@@ -43,15 +44,14 @@ impl Group {
 
     /// Locks the members, after removing the connections that have ended.
     fn live_members(&self) -> MutexGuard<'_, Members> {
-        let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut members = lock(&self.members);
         members.retain(|_, link| link.upgrade().is_some_and(|link| !link.is_gone()));
         members
     }
 
     /// Returns the number of members, including ended connections that have not been removed yet.
     fn count(&self) -> usize {
-        let members = self.members.lock();
-        members.unwrap_or_else(PoisonError::into_inner).len()
+        lock(&self.members).len()
     }
 
     /// Sends a datagram to every member. Returns how many QUIC accepted and how many it did not. No member is removed.
@@ -72,7 +72,7 @@ impl Group {
     /// Queues frames for every member. Removes and returns the members whose lane was full.
     fn send_to_all(&self, shared: &SharedFrames) -> Vec<u64> {
         let mut full = Vec::new();
-        let mut members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut members = lock(&self.members);
         members.retain(|&id, link| {
             let sent = link.upgrade().map(|link| link.send_shared(TOPICS, shared));
             if sent == Some(SendOutcome::Full) {

@@ -9,7 +9,6 @@ use crate::runtime::error::Result;
 
 /// Returns whether the text is 64 hex digits that encode a public key. About half of all such strings do not.
 #[pyfunction]
-#[pyo3(signature = (text))]
 pub fn is_node_id(text: &str) -> bool {
     public(text).is_ok()
 }
@@ -22,14 +21,12 @@ pub fn generate_secret(py: Python<'_>) -> Bound<'_, PyBytes> {
 
 /// Returns the NodeId that belongs to a secret key.
 #[pyfunction]
-#[pyo3(signature = (secret))]
 pub fn node_id(secret: &[u8]) -> Result<String> {
     Ok(keys::secret(secret)?.public().to_string())
 }
 
 /// Signs a message with Ed25519.
 #[pyfunction]
-#[pyo3(signature = (secret, message))]
 pub fn sign<'py>(py: Python<'py>, secret: &[u8], message: &[u8]) -> Result<Bound<'py, PyBytes>> {
     let signature = keys::secret(secret)?.sign(message);
     Ok(PyBytes::new(py, &signature.to_bytes()))
@@ -37,7 +34,6 @@ pub fn sign<'py>(py: Python<'py>, secret: &[u8], message: &[u8]) -> Result<Bound
 
 /// Returns whether the signature of the message was made by this NodeId.
 #[pyfunction]
-#[pyo3(signature = (node_id, message, signature))]
 pub fn verify(node_id: &str, message: &[u8], signature: &[u8]) -> bool {
     let Ok(key) = public(node_id) else {
         return false;

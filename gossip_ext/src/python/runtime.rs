@@ -1,4 +1,4 @@
-//! The functions with which Python runs and inspects the tokio runtime.
+//! The functions with which Python runs and inspects the tokio runtime, and the hook that resets it after a fork.
 
 use std::collections::HashMap;
 use std::os::fd::RawFd;
@@ -9,7 +9,7 @@ use tokio::runtime::Runtime;
 
 use crate::python::signal;
 use crate::runtime::error::{Error, Result};
-use crate::runtime::{executor, mode, writers};
+use crate::runtime::{executor, mode, process, writers};
 
 /// Returns tokio's statistics for the runtime, which all endpoints share.
 #[pyfunction]
@@ -85,4 +85,20 @@ fn parse_timeout(seconds: f64) -> Result<Duration> {
         return Ok(Duration::ZERO);
     }
     Duration::try_from_secs_f64(seconds).map_err(Error::value)
+}
+
+/// Resets the extension's state in a child that has just been forked.
+#[pyfunction]
+fn on_fork(py: Python<'_>) {
+    process::on_fork();
+    signal::on_fork(py);
+}
+
+/// Registers [`on_fork`] with `os.register_at_fork`.
+pub fn register_fork_hook(py: Python<'_>) -> PyResult<()> {
+    let options = pyo3::types::PyDict::new(py);
+    options.set_item("after_in_child", wrap_pyfunction!(on_fork, py)?)?;
+    py.import("os")?
+        .call_method("register_at_fork", (), Some(&options))?;
+    Ok(())
 }

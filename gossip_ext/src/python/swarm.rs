@@ -23,7 +23,6 @@ use crate::net::keys;
 use crate::python::args::public_set;
 use crate::runtime::error::{Error, Result};
 use crate::runtime::executor;
-use crate::runtime::inbox::EventFormat;
 use crate::wire::batch::{self, MAX_SEQ};
 use crate::wire::chunk;
 
@@ -38,35 +37,6 @@ fn parse_epoch(epoch: &str) -> Result<u64> {
     })
 }
 
-/// The arguments of `Endpoint.join`.
-#[derive(Debug)]
-pub struct Join {
-    /// The topic name.
-    pub topic: String,
-    /// The swarm id, 32 bytes.
-    pub id: Vec<u8>,
-    /// The NodeIds of the members through which to join.
-    pub peers: Vec<String>,
-    /// The NodeIds from which the first neighbours are chosen.
-    pub candidates: Vec<String>,
-    /// The NodeIds that may sign on behalf of other publishers.
-    pub hubs: Vec<String>,
-    /// The NodeIds that may publish; `None` allows all.
-    pub authors: Option<Vec<String>>,
-    /// The limit on received bytes that Python has not drained.
-    pub inbox_bytes: usize,
-    /// The size of the repair cache in bytes.
-    pub keep_bytes: usize,
-    /// The form in which Python receives events.
-    pub events: EventFormat,
-    /// Whether events that fit no batch are sent in chunks.
-    pub chunks: bool,
-    /// Whether messages are expected to start at the hub alone.
-    pub hub_fed: bool,
-    /// Whether a hub assigns the neighbours.
-    pub assigned: bool,
-}
-
 /// This endpoint's membership of one topic's gossip swarm.
 #[pyclass(frozen, module = "broker._gossip_ext")]
 #[derive(Debug)]
@@ -75,7 +45,22 @@ pub struct Swarm {
     shared: Arc<SwarmState>,
 }
 
-fn parse_rules(hubs: &[String], authors: Option<&[String]>) -> Result<Rules> {
+/// Checks a swarm id and the name of its topic, and returns the id.
+pub fn parse_topic(topic: &str, id: &[u8]) -> Result<TopicId> {
+    let id = id
+        .try_into()
+        .map_err(|_| Error::Value(format!("a swarm id must be 32 bytes, not {}", id.len())))?;
+    if topic.is_empty() || topic.len() > MAX_TOPIC_BYTES {
+        return Err(Error::Value(format!(
+            "a topic name must be 1 to {MAX_TOPIC_BYTES} bytes, not {}",
+            topic.len()
+        )));
+    }
+    Ok(TopicId::from_bytes(id))
+}
+
+/// Parses the NodeIds that may sign for others, and those that may publish (`None` allows all).
+pub fn parse_rules(hubs: &[String], authors: Option<&[String]>) -> Result<Rules> {
     Ok(Rules {
         hubs: public_set(hubs)?,
         publishers: authors.map(public_set).transpose()?,
@@ -92,52 +77,34 @@ fn parse_peers(core: &Core, ids: &[String]) -> Result<Vec<PublicKey>> {
 }
 
 impl Swarm {
-    /// Validates the arguments, joins the swarm and starts its tasks.
-    pub fn join(endpoint: &Arc<EndpointState>, gossip: Arc<Gossip>, join: Join) -> Result<Self> {
+    /// Joins the swarm and starts its tasks. `peers` are the members through which to join, and the first neighbours
+    /// are chosen from `candidates`.
+    pub fn join(
+        endpoint: &Arc<EndpointState>,
+        gossip: Arc<Gossip>,
+        options: SwarmOptions,
+        peers: &[String],
+        candidates: &[String],
+    ) -> Result<Self> {
         let core = &endpoint.core;
-        let id: [u8; 32] = join.id.as_slice().try_into().map_err(|_| {
-            Error::Value(format!(
-                "a swarm id must be 32 bytes, not {}",
-                join.id.len()
-            ))
-        })?;
-        if join.topic.is_empty() || join.topic.len() > MAX_TOPIC_BYTES {
-            return Err(Error::Value(format!(
-                "a topic name must be 1 to {MAX_TOPIC_BYTES} bytes, not {}",
-                join.topic.len()
-            )));
-        }
         let _inside = executor::runtime()?.enter();
         gossip.update_own_address();
-        let rules = parse_rules(&join.hubs, join.authors.as_deref())?;
-        let (is_hub, message_bytes) = (rules.hubs.contains(&core.id), gossip.message_bytes);
+        let (is_hub, message_bytes) = (options.rules.hubs.contains(&core.id), gossip.message_bytes);
         let protocol = Protocol::new(
             core.id,
             gossip.own_address(),
             message_bytes,
             is_hub,
-            join.hub_fed,
-            join.assigned,
+            options.hub_fed,
+            options.assigned,
         );
-        let options = SwarmOptions {
-            topic: join.topic,
-            topic_id: TopicId::from_bytes(id),
-            rules,
-            inbox_bytes: join.inbox_bytes,
-            keep_bytes: join.keep_bytes,
-            events: join.events,
-            chunks: join.chunks,
-        };
         let shared = Arc::new(SwarmState::new(
             core.next_id(),
             options,
             message_bytes,
             protocol,
         ));
-        let (peers, candidates) = (
-            parse_peers(core, &join.peers)?,
-            parse_peers(core, &join.candidates)?,
-        );
+        let (peers, candidates) = (parse_peers(core, peers)?, parse_peers(core, candidates)?);
         gossip.add_swarm(&shared);
         gossip.node(&shared).join_candidates(&candidates);
         executor::runtime()?.spawn(tasks::run(core.clone(), gossip, shared.clone(), peers));

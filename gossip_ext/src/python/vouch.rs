@@ -1,17 +1,18 @@
 //! The Python side of admission at relays: an endpoint's grounds for being admitted, and a hub's voucher.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use pyo3::prelude::*;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
+use crate::python::args::{GroundsArgument, bytes_32, parse_grounds};
 use crate::python::endpoint::Endpoint;
-use crate::python::grounds::{self, GroundsArgument, bytes_32};
 use crate::relay::voucher;
 use crate::runtime::error::Result;
 use crate::runtime::executor;
+use crate::runtime::lock;
 use crate::wire::token::encode_hex;
 use crate::wire::vouch::{Answer, Membership, Node};
 
@@ -52,7 +53,7 @@ impl Voucher {
         banned: Vec<String>,
         invites: Invites,
     ) -> Result<Self> {
-        let (state, relays) = (endpoint.state(), endpoint.relays()?);
+        let (state, relays) = (&endpoint.state, endpoint.relays()?);
         let settings = &state.factory.settings;
         let (membership, receiver) = watch::channel(membership(&members, &banned, &invites)?);
         let (refused, refusals) = mpsc::channel(MAX_REFUSALS);
@@ -78,7 +79,7 @@ impl Voucher {
     }
 
     fn take_refused(&self) -> Vec<(String, u8)> {
-        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refusals = lock(&self.refusals);
         let refusals = std::iter::from_fn(|| refusals.try_recv().ok()).take(MAX_REFUSALS);
         refusals
             .map(|(node, answer)| (encode_hex(&node), answer as u8))
@@ -99,8 +100,8 @@ impl Drop for Voucher {
 /// Replaces an endpoint's grounds for being admitted at relays.
 #[pyfunction]
 pub fn set_relay_grounds(endpoint: &Endpoint, grounds: GroundsArgument) -> Result<()> {
-    let grounds = grounds::parse(Some(grounds))?;
-    if let Some(relays) = &endpoint.state().relays {
+    let grounds = parse_grounds(Some(grounds))?;
+    if let Some(relays) = &endpoint.state.relays {
         relays.prober().credentials().replace(&grounds);
     }
     Ok(())

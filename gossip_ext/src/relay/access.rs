@@ -2,7 +2,7 @@
 //! effects.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use iroh::PublicKey;
@@ -14,6 +14,7 @@ use crate::relay::local::LocalClient;
 use crate::relay::refusal::Refusal;
 use crate::relay::roster::{Decision, Effect, Request, Roster};
 use crate::runtime::counters::Counter;
+use crate::runtime::lock;
 use crate::wire::claim::{self, Claim};
 use crate::wire::token;
 
@@ -101,7 +102,7 @@ impl Gate {
 
     /// Changes the state, and carries out the effects of the change.
     fn update<T>(&self, change: impl FnOnce(&mut State, Instant) -> T) -> T {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         let result = change(&mut state, Instant::now());
         for effect in std::mem::take(&mut state.roster.effects) {
             match effect {

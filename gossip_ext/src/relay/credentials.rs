@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use iroh::{PublicKey, RelayUrl, SecretKey};
 
+use crate::runtime::lock;
 use crate::wire::claim::{self, Claim, Instance, InviteHash};
 
 /// The grounds on which an endpoint asks to be admitted at relays that do not list its NodeId.
@@ -53,7 +54,7 @@ impl Credentials {
     }
 
     fn lock(&self) -> MutexGuard<'_, String> {
-        self.token.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.token)
     }
 
     /// Replaces the grounds. iroh presents the new token once a relay has been renewed.

@@ -5,7 +5,7 @@
 //! The prober's key is derived from its owner's. A relay with an allow list admits the prober if it presents a token
 //! signed by the owner (`access.rs`).
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use iroh::{PublicKey, RelayUrl, SecretKey};
@@ -18,6 +18,7 @@ use crate::relay::credentials::Credentials;
 use crate::relay::fault::{Cause, Fault};
 use crate::relay::tls::TrustRoots;
 use crate::relay::{diagnosis, echo};
+use crate::runtime::lock;
 use crate::wire::token;
 
 /// The time allowed for diagnosing a relay.
@@ -89,7 +90,7 @@ impl Prober {
 
     /// Returns and clears the result of the last probe.
     pub fn take(&self) -> Option<ProbeResult> {
-        let mut result = self.result.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut result = lock(&self.result);
         result.take()
     }
 
@@ -112,7 +113,7 @@ impl Prober {
             seconds: began.elapsed().as_secs_f64(),
             message,
         };
-        let mut result = self.result.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut result = lock(&self.result);
         *result = Some(probed);
         kind == "ok"
     }
@@ -203,7 +204,7 @@ impl Prober {
     }
 
     fn replace_idle(&self, new: Option<IdleConnection>) -> Option<IdleConnection> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = lock(&self.idle);
         std::mem::replace(&mut idle, new)
     }
 

@@ -21,6 +21,7 @@ use crate::relay::refusal::Refusal;
 use crate::relay::tls::certificates;
 use crate::runtime::error::{Error, Result};
 use crate::runtime::executor;
+use crate::runtime::lock;
 use crate::runtime::process::OwningProcess;
 
 /// How many ports are tried to find one that is free for both TCP and UDP.
@@ -247,11 +248,7 @@ impl RelayServer {
     /// Stops the server, blocking for at most `limit`. A second call does nothing.
     pub fn close(&self, limit: Duration) -> Result<()> {
         self.process.check()?;
-        let running = self
-            .running
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let running = lock(&self.running).take();
         if let Some(running) = running {
             executor::block_on(async {
                 // A timeout is harmless: the rest ends when the server is dropped.

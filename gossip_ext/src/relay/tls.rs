@@ -1,6 +1,6 @@
 //! Decides which certificate a relay must present: one with its pinned key, or one from a trusted authority.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use iroh::address_lookup::{self, AddressLookup, EndpointData, EndpointInfo, Item};
 use iroh::tls::CaTlsConfig;
@@ -15,6 +15,7 @@ use rustls::server::ParsedCertificate;
 use crate::net::addresses::without_fragment;
 use crate::relay::verifier::{Precheck, PrecheckingVerifier, Verdict};
 use crate::runtime::error::{Error, Result};
+use crate::runtime::lock;
 use crate::wire::pins::Pins;
 
 /// The DER that precedes the 32 bytes of an Ed25519 key in a certificate's `SubjectPublicKeyInfo` (RFC 8410).
@@ -73,19 +74,15 @@ impl TrustRoots {
         })
     }
 
-    fn pins(&self) -> MutexGuard<'_, Pins> {
-        self.pins.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a relay from the program, a ticket or a hub. Returns the one URL, without a fragment, that names it.
     pub fn trust(&self, url: &RelayUrl) -> RelayUrl {
-        self.pins().trust(&without_fragment(url))
+        lock(&self.pins).trust(&without_fragment(url))
     }
 
     /// Records a relay that a peer has named, which cannot change what is accepted from a trusted one. Returns the one
     /// URL, without a fragment, that names it.
     pub fn hear(&self, url: &RelayUrl) -> RelayUrl {
-        self.pins().hear(&without_fragment(url))
+        lock(&self.pins).hear(&without_fragment(url))
     }
 
     /// Returns iroh's TLS configuration for relays. It follows the pins that are recorded later.
@@ -162,7 +159,7 @@ fn has_any_key(certificate: &CertificateDer<'_>, keys: &[PublicKey]) -> bool {
 /// Accepts a pinned key whatever its certificate's names and dates are, and leaves other hosts to the authorities.
 impl Precheck for TrustRoots {
     fn decide(&self, certificate: &CertificateDer<'_>, host: &ServerName<'_>) -> Option<Verdict> {
-        let accepted = self.pins().accepted(&host.to_str());
+        let accepted = lock(&self.pins).accepted(&host.to_str());
         if has_any_key(certificate, &accepted.pins) {
             return Some(Ok(ServerCertVerified::assertion()));
         }

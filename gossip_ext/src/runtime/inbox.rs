@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::io::{PipeReader, PipeWriter, pipe};
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use iroh::PublicKey;
@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 use crate::runtime::counters::Counters;
 use crate::runtime::error::Result;
 use crate::runtime::executor;
+use crate::runtime::lock;
 use crate::wire::close::CloseInfo;
 use crate::wire::verify::Opened;
 
@@ -251,13 +252,9 @@ impl Inbox {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds an item.
     pub fn push(&self, item: Item) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if !state.closed {
             state.items.push_back(item);
             self.mark_non_empty();
@@ -268,7 +265,7 @@ impl Inbox {
     pub fn push_frames(&self, conn: u64, share: &Arc<InboxShare>, mut frames: Vec<Bytes>) {
         let cost = frames.iter().map(|frame| frame.len() + FRAME_COST).sum();
         share.add(cost);
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.closed {
             return;
         }
@@ -299,7 +296,7 @@ impl Inbox {
 
     /// Returns whether so many items are waiting that new connections and datagrams are refused.
     pub fn is_overloaded(&self) -> bool {
-        self.lock().items.len() >= MAX_PENDING_ITEMS
+        lock(&self.state).items.len() >= MAX_PENDING_ITEMS
     }
 
     /// Marks the inbox as non-empty. Call it under the lock, so that the pipe always agrees with the queue.
@@ -328,7 +325,7 @@ impl Inbox {
 
     /// Returns the wake-up pipe's reading end. From now on it is readable whenever the inbox has items.
     pub fn fileno(&self) -> RawFd {
-        let _state = self.lock();
+        let _state = lock(&self.state);
         if !self.pipe_enabled.swap(true, Ordering::AcqRel) && self.non_empty.load(Ordering::Acquire)
         {
             self.fill_pipe();
@@ -343,7 +340,7 @@ impl Inbox {
 
     /// Drops all items and ignores later ones. Call it when the endpoint is dropped, since nobody will drain it again.
     pub fn shut_down(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.closed = true;
         state.items.clear();
         self.mark_empty();
@@ -351,7 +348,7 @@ impl Inbox {
 
     /// Removes and returns the oldest items, up to about [`MAX_DRAIN_BYTES`].
     pub fn take(&self) -> Vec<Item> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let (mut out, mut bytes) = (Vec::with_capacity(state.items.len().min(1024)), 0);
         while bytes < MAX_DRAIN_BYTES
             && let Some(item) = state.items.pop_front()
