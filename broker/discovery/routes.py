@@ -12,7 +12,7 @@ import fcntl
 import socket
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from typing import ClassVar, Final, NamedTuple
+from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from broker.runtime.clock import Clock, SystemClock, Timer
@@ -55,6 +55,10 @@ class NetworkReader(NamedTuple):
         return self.read(self.addrs)
 
 
+_pollers: WeakValueDictionary[tuple[int, NetworkReader], _Poller] = WeakValueDictionary()
+"""The running pollers, by the id of their event loop and their reader."""
+
+
 class NetworkWatch:
     """Polls ``read`` until `stop`, and calls ``on_change`` after each gain, with whether the machine has slept.
 
@@ -63,39 +67,28 @@ class NetworkWatch:
     """
 
     def __init__(self, read: NetworkReader, clock: Clock, on_change: Callable[[bool], None]) -> None:
-        self._poller = _Poller.shared(read, clock)
+        self._key = id(asyncio.get_running_loop()), read
+        self._poller = _pollers.get(self._key) or _pollers.setdefault(self._key, _Poller(read, clock))
         self._poller.listeners[self] = on_change
 
     def stop(self) -> None:
-        self._poller.remove(self)
+        if self._poller.listeners.pop(self, None) is not None and not self._poller.listeners:
+            self._poller.timer.cancel()
+            del _pollers[self._key]
 
 
 class _Poller:
     """Reads the network's state for as long as it has listeners."""
 
-    _running: ClassVar[WeakValueDictionary[tuple[int, NetworkReader], _Poller]] = WeakValueDictionary()
-
-    def __init__(self, key: tuple[int, NetworkReader], clock: Clock) -> None:
-        self._key, self._read, self._clock = key, key[1], clock
+    def __init__(self, read: NetworkReader, clock: Clock) -> None:
+        self._read, self._clock = read, clock
         self._loop = asyncio.get_running_loop()  # held so that no other loop gets its id
         self.listeners: dict[NetworkWatch, Callable[[bool], None]] = {}
         self._state = self._read()
-        self._timer: Timer = clock.call_later(POLL_INTERVAL, self._poll)
-
-    @classmethod
-    def shared(cls, read: NetworkReader, clock: Clock) -> _Poller:
-        key = id(asyncio.get_running_loop()), read
-        if (poller := cls._running.get(key)) is None:
-            poller = cls._running[key] = cls(key, clock)
-        return poller
-
-    def remove(self, watch: NetworkWatch) -> None:
-        if self.listeners.pop(watch, None) is not None and not self.listeners:
-            self._timer.cancel()
-            del self._running[self._key]
+        self.timer: Timer = clock.call_later(POLL_INTERVAL, self._poll)
 
     def _poll(self) -> None:
-        self._timer = self._clock.call_later(POLL_INTERVAL, self._poll)
+        self.timer = self._clock.call_later(POLL_INTERVAL, self._poll)
         before, self._state = self._state, self._read()
         slept = self._state.suspended - before.suspended >= MIN_SLEEP
         if slept or self._state.routes - before.routes:

@@ -17,7 +17,7 @@ import contextlib
 import logging
 import re
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 from broker.errors import Closed, ConnectionLost, EventTooLarge, FrameError
 from broker.protocol.codec import MAX_FRAME_BYTES, FrameReader, frame
@@ -169,7 +169,7 @@ class StreamTransport:
                 for job in jobs:
                     group.create_task(job)
         except* _Terminate as group_error:
-            self._finish(_first_close(group_error))
+            self._finish(cast("_Terminate", group_error.exceptions[0]).close)
         except* asyncio.CancelledError:
             self._finish(_internal_close("cancelled"))
         except* Exception:
@@ -322,14 +322,6 @@ class StreamTransport:
 
 def _internal_close(reason: str) -> Close:
     return Close(CloseCode.INTERNAL, reason, remote=False, error=Closed(f"the event target was closed: {reason}"))
-
-
-def _first_close(group_error: BaseExceptionGroup[_Terminate]) -> Close:
-    error: BaseException = group_error
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    assert isinstance(error, _Terminate)
-    return error.close
 
 
 def _node_id(connection: Any) -> str:

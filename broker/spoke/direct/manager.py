@@ -259,7 +259,7 @@ class DirectManager(Component):
             return
         if older is not None:
             ages = {"older": (older.dialled, older.since), "newer": (dialled, now)}
-            if not keep_newer(self.peers.own_node_id, node_id, **ages):
+            if not keep_newer(self.hub.node_id, node_id, **ages):
                 self.connections.close(conn, CloseCode.NORMAL, DUPLICATE_REASON)
                 return
         link = peer.link = self._links[conn] = DirectLink(

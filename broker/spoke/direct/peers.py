@@ -162,10 +162,6 @@ class DirectPeers:
         self._hubs: tuple[str, ...] = ()
         self._hub_time, self._hub_time_at = 0.0, 0.0
 
-    @property
-    def own_node_id(self) -> str:
-        return self._link.endpoint.node_id if self._link.endpoint is not None else ""
-
     def find(self, spoke: str) -> list[DirectPeer]:
         """Return the peers whose name or NodeId is ``spoke``."""
         return [one for one in self.by_id.values() if spoke in (one.node_id, one.name)]
@@ -208,11 +204,8 @@ class DirectPeers:
             return
         self._revoked.pop(introduction.node_id, None)
         peer = self._add_or_update(introduction)
-        peer.inbound_until, peer.calls_by_shortcut, peer.left_hub = (
-            max(peer.inbound_until, until),
-            introduction.shortcut,
-            False,
-        )
+        peer.inbound_until = max(peer.inbound_until, until)
+        peer.calls_by_shortcut, peer.left_hub = introduction.shortcut, False
         self._update_allow_list()
         self._link.control("hub.introduced", {"ref": introduction.ref, **self.own_addresses()})
         self.check_grants(peer)
@@ -250,7 +243,7 @@ class DirectPeers:
         self._set_hub_time(introduction.now)
         try:
             claims = read(introduction.grant, self._hubs, ext.verify)
-            check(claims, caller=self.own_node_id, callee=introduction.node_id, now=self.hub_time())
+            check(claims, caller=self._link.node_id, callee=introduction.node_id, now=self.hub_time())
         except BadGrant as error:
             raise ExecutionFailed(f"the hub issued an invalid grant: {error}") from None
         peer = self._add_or_update(introduction)
@@ -286,7 +279,7 @@ class DirectPeers:
         """Verify the hub-signed permission for direct calls (grant) that ``caller`` presents, and return its claims.
         Raise BadGrant unless it is currently valid for calls to this spoke."""
         claims = read(grant, self._hubs, ext.verify)
-        check(claims, caller=caller, callee=self.own_node_id, now=self.hub_time())
+        check(claims, caller=caller, callee=self._link.node_id, now=self.hub_time())
         return claims
 
     def _set_hub_time(self, now: float) -> None:
@@ -302,9 +295,8 @@ class DirectPeers:
     # The peer table.
 
     def _add_or_update(self, introduction: Introduction) -> DirectPeer:
-        peer = self.by_id.get(introduction.node_id) or self.by_id.setdefault(
-            introduction.node_id, DirectPeer(introduction.node_id)
-        )
+        if (peer := self.by_id.get(introduction.node_id)) is None:
+            peer = self.by_id[introduction.node_id] = DirectPeer(introduction.node_id)
         peer.name, peer.addrs, peer.relays = introduction.name or peer.name, introduction.addrs, introduction.relays
         return peer
 
@@ -386,7 +378,9 @@ class DirectPeers:
             if link is not None:
                 link.close(CloseCode.NOT_ADMITTED, EXPIRED_REASON)
         if peer.wanted and peer.renew_at <= now:
-            self._start_renewal(peer)
+            peer.renew_at = math.inf
+            if peer.renewal is None:
+                peer.renewal = asyncio.create_task(self._renew(peer), name=f"broker-direct-{peer}")
         if peer.timer is not None:
             peer.timer.cancel()
         dues = (mine, theirs, peer.renew_at if peer.wanted else math.inf)
@@ -394,13 +388,6 @@ class DirectPeers:
         if due < math.inf:
             seconds = max(due - now, 1.0) / 1000
             peer.timer = self._link.clock.call_later(seconds, self.check_grants, peer)
-
-    def _start_renewal(self, peer: DirectPeer) -> None:
-        """Start a task that renews the permission to call ``peer`` directly and reconnects to it, unless one is
-        running."""
-        peer.renew_at = math.inf
-        if peer.renewal is None:
-            peer.renewal = asyncio.create_task(self._renew(peer), name=f"broker-direct-{peer}")
 
     async def _renew(self, peer: DirectPeer) -> None:
         """Renew the permission to call a peer directly, restore the connection, and schedule the next renewal or a

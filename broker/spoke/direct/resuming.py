@@ -72,7 +72,8 @@ class CallResumer:
         resumed. With ``permanently``, cancel the calls and discard the results instead."""
         if permanently:
             link.server.on_connection_lost()
-            self._forget(results)
+            self._links.pop(results, None)
+            self.cache.forget(results)
             return
         self.cache.on_closed(results, self._clock.monotonic())
         self._timers.call_later(RETENTION_SECONDS, self._tick)
@@ -114,8 +115,7 @@ class CallResumer:
 
     def close(self) -> None:
         for results, link in list(self._links.items()):
-            link.server.on_connection_lost()
-            self._forget(results)
+            self.on_link_ended(results, link, permanently=True)
 
     # Serving resumed calls.
 
@@ -173,10 +173,6 @@ class CallResumer:
         for results in self.cache.tick(self._clock.monotonic()):
             link = self._links.pop(results)
             self.counts["forgotten"] += link.server.abort_all_except(results.calls)
-
-    def _forget(self, results: ConnectionResults) -> None:
-        self._links.pop(results, None)
-        self.cache.forget(results)
 
 
 def _output_or_raise(type: str, detail: Any) -> Any:

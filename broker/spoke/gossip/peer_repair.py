@@ -149,7 +149,7 @@ class PeerRepair(Component):
         if not self._swarms.ids(repair.topic):
             return None
         candidates = {repair.publisher, *self._swarms.neighbours_of(repair.topic)}
-        candidates -= {self._own_id(), *self._swarms.hubs(repair.topic)}
+        candidates -= {self._link.node_id, *self._swarms.hubs(repair.topic)}
         if responder in candidates:
             return responder
         if not (untried := candidates - attempts.members):
@@ -200,7 +200,7 @@ class PeerRepair(Component):
         """Return the ``topic`` and ``proof`` fields for a request to another spoke for missed events. The proof shows
         that this spoke is in the topic's gossip swarm, and is empty if it is not."""
         ids = self._swarms.ids(topic)
-        return {"topic": topic, "proof": membership_proof(ids[0], self._own_id(), member.node_id) if ids else ""}
+        return {"topic": topic, "proof": membership_proof(ids[0], self._link.node_id, member.node_id) if ids else ""}
 
     def _restart_idle_timer(self, member: _RepairPeer) -> None:
         if member.idle_timer is not None:
@@ -241,7 +241,7 @@ class PeerRepair(Component):
         if not isinstance(topic, str) or not isinstance(proof, str):
             return False
         offered = proof.encode("utf-8", "replace")
-        valid_proofs = (membership_proof(id, node_id, self._own_id()).encode() for id in self._swarms.ids(topic))
+        valid_proofs = (membership_proof(id, node_id, self._link.node_id).encode() for id in self._swarms.ids(topic))
         return any(hmac.compare_digest(offered, valid) for valid in valid_proofs)
 
     def _on_request(self, conn: int, node_id: str, detail: Any) -> None:
@@ -330,6 +330,3 @@ class PeerRepair(Component):
 
     def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         self._on_dial_failure(self._dials.pop(token))
-
-    def _own_id(self) -> str:
-        return self._link.endpoint.node_id if self._link.endpoint is not None else ""

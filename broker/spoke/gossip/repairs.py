@@ -7,7 +7,6 @@ the requester asks again for the rest.
 
 from __future__ import annotations
 
-import binascii
 import logging
 from base64 import b64decode, b64encode
 from collections import Counter
@@ -83,14 +82,12 @@ class RepairResponder(Component):
 
     def _admit_request(self) -> bool:
         self.counts["repairs_asked"] += 1
-        allowed = self._may_respond(self._link.clock.monotonic())
-        self.counts["repairs_refused"] += not allowed
-        return allowed
-
-    def _may_respond(self, now: float) -> bool:
+        now = self._link.clock.monotonic()
         self._tokens = min(MAX_BYTES_PER_SECOND, self._tokens + (now - self._refilled_at) * MAX_BYTES_PER_SECOND)
         self._refilled_at = now
-        return self._tokens > 0
+        allowed = self._tokens > 0
+        self.counts["repairs_refused"] += not allowed
+        return allowed
 
     def _send_own_events(self, requester: Requester, repair: Repair, publication: Publication) -> None:
         """Resend the requested range of events that this spoke itself published, and send ``topic.lost`` for those that
@@ -165,7 +162,7 @@ class RepairResponder(Component):
         topic, data = message.topic, message.data
         try:
             opened = self._open_batch(topic, b64decode(data, validate=True), self._swarms.hubs(topic))
-        except (ValueError, binascii.Error) as error:
+        except ValueError as error:
             self.counts["bad_batches"] += 1
             log.warning("%s: dropped an invalid batch in a repair response: %s", topic, error)
             return None

@@ -389,7 +389,7 @@ class SpokeSwarms(Component):
         for entry in list(self._topics.values()):
             self._step(entry, m.HubUp())
             for (publisher, epoch), sequence in list(entry.sequences.items())[-MAX_HEADS:]:
-                if publisher != self._own_id() and sequence.newest:
+                if publisher != self._link.node_id and sequence.newest:
                     self._report(entry, publisher, epoch, sequence)
 
     def _require_direct_paths(self, required: bool) -> None:
@@ -501,7 +501,7 @@ class SpokeSwarms(Component):
         if (
             entry is None
             or not entry.membership.ids
-            or (entry.publishers is not None and self._own_id() not in entry.publishers)
+            or (entry.publishers is not None and self._link.node_id not in entry.publishers)
         ):
             return False
         return entry.membership.mode in (None, "gossip") or (entry.membership.mode == "hub" and not self._link.up)
@@ -514,10 +514,11 @@ class SpokeSwarms(Component):
         now = self._clock.monotonic()
         entry.heads.on_publish(now)
         self._schedule(entry)
-        entry.record(self._own_id(), epoch, first_seq + len(frames) - 1)
+        own_id = self._link.node_id
+        entry.record(own_id, epoch, first_seq + len(frames) - 1)
         if self._subscriptions.wants(topic):  # the swarm does not echo a spoke's own events
             events = [decode(frame, Event) for frame in frames]
-            self._subscriptions.on_gossip(topic, self._own_id(), epoch, first_seq, events, size=sum(map(len, frames)))
+            self._subscriptions.on_gossip(topic, own_id, epoch, first_seq, events, size=sum(map(len, frames)))
             self._subscriptions.on_batch()
         return True
 
@@ -569,9 +570,6 @@ class SpokeSwarms(Component):
 
     # Internals.
 
-    def _own_id(self) -> str:
-        return self._link.endpoint.node_id if self._link.endpoint is not None else ""
-
     def _get_or_create(self, topic: str) -> SwarmTopic:
         if (entry := self._topics.get(topic)) is None:
             entry = self._topics[topic] = SwarmTopic(topic, self._counts, self._link.rng)
@@ -596,7 +594,9 @@ class SpokeSwarms(Component):
                 case m.LeaveSwarm(id):
                     self._leave(entry, id)
                 case m.SendState():
-                    self._on_state_changed(entry, effect)
+                    self._send_state(entry.name, effect)
+                    self._publisher().update_route(entry.name)
+                    self._wake(entry)
                 case m.Resubscribe():
                     self._subscriptions.switch_to_stream(entry.name)
         if entry.membership.joined and not (entry.membership.neighbours or self._link.up):
@@ -635,11 +635,6 @@ class SpokeSwarms(Component):
             self._handles.pop(swarm.id, None)
             self._counts.update({name: count for name, count in swarm.counters().items() if name not in GAUGE_COUNTERS})
             swarm.leave()
-
-    def _on_state_changed(self, entry: SwarmTopic, message: m.SendState) -> None:
-        self._send_state(entry.name, message)
-        self._publisher().update_route(entry.name)
-        self._wake(entry)
 
     def _send_state(self, topic: str, message: m.SendState) -> None:
         always = ("generation", "joined", "neighbours", "want")

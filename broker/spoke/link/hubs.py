@@ -41,8 +41,10 @@ class KnownHubs:
         """The known hubs that the cluster no longer lists, but that may return. The last to go comes first."""
         self._keeps_unlisted = True
         self._may_shuffle = False
-        self._file: TicketFile | None = None
-        self._ticket: Ticket | None = None
+        self.ticket_file: TicketFile | None = None
+        """The file that the spoke's ticket was read from, if any."""
+        self.ticket: Ticket | None = None
+        """The spoke's ticket as it was given or last read, or None before one is set."""
         self._invite: str | None = None
 
     def __len__(self) -> int:
@@ -54,59 +56,49 @@ class KnownHubs:
     @property
     def primary(self) -> str | None:
         """The NodeId of the hub that the spoke's ticket names, or None before a ticket is set."""
-        return None if self._ticket is None else self._ticket.node_id
+        return None if self.ticket is None else self.ticket.node_id
 
     @property
     def cluster(self) -> ClusterAddress | None:
         """The cluster's key and URLs if the spoke has a cluster ticket, and otherwise None."""
-        return None if self._ticket is None else self._ticket.cluster
+        return None if self.ticket is None else self.ticket.cluster
 
     @property
     def may_have_other_hubs(self) -> bool:
         """Whether the spoke knows several hubs, or can ask for the cluster's present ones."""
         return len(self._hubs) > 1 or bool(self.cluster and self.cluster.urls)
 
-    @property
-    def ticket(self) -> Ticket | None:
-        """The spoke's ticket as it was given or last read, or None before one is set."""
-        return self._ticket
-
-    @property
-    def ticket_file(self) -> TicketFile | None:
-        """The file that the spoke's ticket was read from, if any."""
-        return self._file
-
     def set_ticket(self, ticket: Ticket, file: TicketFile | None = None) -> None:
         """Replace the hubs that the spoke can connect to with those that ``ticket`` names. ``file`` is the ticket file
         that it was read from, if any."""
         self._hubs = {one.node_id: one for one in (ticket, *ticket.others)}
-        self._ticket, self._file, self.unlisted = ticket, file, []
+        self.ticket, self.ticket_file, self.unlisted = ticket, file, []
         self._invite = ticket.secret
         self._may_shuffle |= ticket.cluster is not None
 
     def rewritten_ticket(self) -> Ticket | None:
         """Read the ticket file again, and return its ticket if that is not the spoke's."""
-        if self._file is None:
+        if self.ticket_file is None:
             return None
         try:
-            ticket = self._file.read()
+            ticket = self.ticket_file.read()
         except TicketError:  # the file is missing or being written
             return None
-        return None if ticket == self._ticket else ticket
+        return None if ticket == self.ticket else ticket
 
     def reload_ticket_file(self) -> Ticket | None:
         """Read the ticket file again. If it has been rewritten, switch to its ticket and return that."""
-        if self._file is None or (ticket := self.rewritten_ticket()) is None:
+        if self.ticket_file is None or (ticket := self.rewritten_ticket()) is None:
             return None
         is_same_cluster = ticket.cluster and self.cluster and ticket.cluster.key == self.cluster.key
         if ticket.node_id != self.primary and not is_same_cluster:
-            log.warning("%s has the ticket of another hub now: %s", self._file.argument[1:], ticket.node_id[:10])
-            self.set_ticket(ticket, self._file)
+            log.warning("%s has the ticket of another hub now: %s", self.ticket_file.argument[1:], ticket.node_id[:10])
+            self.set_ticket(ticket, self.ticket_file)
             return ticket
         # The same hub or cluster has moved. Its ticket may list fewer hubs than the cluster has announced.
         announced, unlisted = self._hubs, self.unlisted
-        self.set_ticket(replace(ticket, secret=ticket.secret or self._invite), self._file)
-        self._ticket = ticket
+        self.set_ticket(replace(ticket, secret=ticket.secret or self._invite), self.ticket_file)
+        self.ticket = ticket
         for one in (ticket, *ticket.others) if not ticket.url else ():
             self._book.record(Ticket.at(one.place()))
         listed, self.unlisted = [*self._hubs, *(one for one in announced if one not in unlisted)], unlisted
@@ -144,10 +136,10 @@ class KnownHubs:
 
     def as_ticket(self) -> Ticket | None:
         """Return the spoke's ticket with all that is known of its hubs, or None before a ticket is set."""
-        if self._ticket is None or self._ticket.url:
-            return self._ticket
+        if self.ticket is None or self.ticket.url:
+            return self.ticket
         first, *others = (replace(self._hubs[one], secret=None, others=()) for one in self.dial_order())
-        ticket = replace(first, others=tuple(others[:MAX_OTHERS]), message_bytes=self._ticket.message_bytes)
+        ticket = replace(first, others=tuple(others[:MAX_OTHERS]), message_bytes=self.ticket.message_bytes)
         return self.with_known_addresses(ticket)
 
     def with_known_addresses(self, ticket: Ticket) -> Ticket:

@@ -143,8 +143,8 @@ def inject_control(spoke: Spoke, type: str, detail: Any) -> None:
 
 def inject_frame(spoke: Spoke, frame: bytes) -> None:
     """Handle a frame as if the hub had sent it."""
-    assert spoke._link._conn is not None
-    spoke._link.frames(spoke._link._conn, [frame])
+    assert spoke._link.conn is not None
+    spoke._link.frames(spoke._link.conn, [frame])
     spoke._link.batch_done(1)
 
 

@@ -13,8 +13,7 @@ import pytest
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import SystemClock
 from broker.spoke.link import connections as connections_module
-from broker.spoke.link.connections import PeerConnections
-from broker.spoke.link.incoming import AdmissionCheck, HubAdmission
+from broker.spoke.link.connections import AdmissionCheck, HubAdmission, PeerConnections
 from tests.rig import until
 
 HUB, MEMBER = "a" * 64, "b" * 64
