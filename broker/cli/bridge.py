@@ -24,7 +24,6 @@ from broker.redis.channels import check_channel_prefix
 from broker.redis.server import Server
 from broker.redis.stream import KEY
 from broker.runtime.signals import stop_on_hangup
-from broker.runtime.tasks import in_background
 from broker.targets.redis_bridge import RedisBridge
 
 __all__ = ["bridge"]
@@ -125,10 +124,14 @@ def bridge(
                 on_status=tell,
             )
             with stop_signal() as stop:
-                async with in_background(one.run()) as work:
+                work = asyncio.create_task(one.run())
+                try:
                     stopped = await wait_for_either(work, stop)
                     with suppress(TimeoutError):
                         await asyncio.wait_for(one.drain(), drain_timeout)
+                finally:
+                    work.cancel()
+                    await asyncio.wait([work])  # asyncio logs a failure during the drain
             with suppress(OSError) if stopped is signal.SIGHUP else nullcontext():  # the terminal may be gone
                 await tell("stopped")
         return 128 + signal.SIGHUP if stopped is signal.SIGHUP else 0

@@ -182,8 +182,12 @@ def observer(
     events, progress = spoke.subscribe(*topics), Progress(name or "observer")
 
     async def read() -> None:
-        async with events, in_background(log_incomplete(events)):
-            await progress.read(events)
+        async with events:
+            logging_task = asyncio.create_task(log_incomplete(events))
+            try:
+                await progress.read(events)
+            finally:
+                logging_task.cancel()
 
     return run(_LabSpoke(spoke, ticket, http, json, (VerdictCollector(events), progress)).serve(read))
 

@@ -26,7 +26,6 @@ from broker.monitoring.certificates import Certificate
 from broker.monitoring.exposition import content_type, encode
 from broker.runtime.container import health_endpoint
 from broker.runtime.descriptors import open_file_limit
-from broker.runtime.tasks import cancel_and_wait
 
 __all__ = ["serve_http"]
 
@@ -109,7 +108,9 @@ async def serve_http(
                 yield join_address(host, port)
         finally:
             server.close()
-            await cancel_and_wait(*tasks)
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)  # asyncio logs a crash of theirs
     finally:
         await runner.cleanup()
 

@@ -52,17 +52,10 @@ class StoreWriter(StoreListener):
         now, watermark = store.now(), self._watermarks.number  # a jump of the clock is recorded in this commit
         runs: list[StoredRun] = []
         for topic in store.due_topics():
-            state = self._by_name[name := topic.name]
+            state = self._by_name[topic.name]
             runs += self._cut_runs(state, topic, now, watermark)
-            table = state.ring.sequences
-            for changed in state.changed_sequences:
-                one, key = table.get(changed.publisher, changed.epoch), (name, changed.publisher, changed.epoch)
-                if one is not None and (index := one.newest_index) >= 0:
-                    row = one.first, one.newest, one.removed, index, one.watermark
-                    topic.sequences[key] = tuple.__new__(SequenceRow, row)
-                else:
-                    topic.sequences[key] = changed.last_evicted_index
-            state.changed_sequences, topic.forgot = {}, table.newest_evicted_index
+            self._update_sequences(state, topic)
+            state.changed_sequences = {}
         store.append(runs)
 
     def _cut_runs(self, state: TopicState, topic: StoredTopic, now: float, watermark: int) -> list[StoredRun]:
@@ -83,6 +76,18 @@ class StoreWriter(StoreListener):
                 runs.append(tuple.__new__(StoredRun, row))  # three times as fast as the constructor
                 start, first = end, first + events
         return runs
+
+    def _update_sequences(self, state: TopicState, topic: StoredTopic) -> None:
+        """Give the store the rows of a topic's changed sequences."""
+        table = state.ring.sequences
+        topic.forgot = table.newest_evicted_index
+        for changed in state.changed_sequences:
+            one, key = table.get(changed.publisher, changed.epoch), (topic.name, changed.publisher, changed.epoch)
+            if one is not None and (index := one.newest_index) >= 0:
+                row = one.first, one.newest, one.removed, index, one.watermark
+                topic.sequences[key] = tuple.__new__(SequenceRow, row)
+            else:
+                topic.sequences[key] = changed.last_evicted_index
 
     # From the store's results to the rings and the publishers.
 
@@ -153,6 +158,19 @@ class SharedWriter(StoreWriter):
                 row = topic.name, 0, publisher, epoch, first, events, size, 0, 0.0, expires, frames, arrivals[at:end]
                 yield tuple.__new__(StoredRun, row)
                 at, first = end, first + events
+
+    def _update_sequences(self, state: TopicState, topic: StoredTopic) -> None:
+        """Tell the log which sequences are forgotten, and how far the others are removed.
+
+        A forgotten sequence may have returned as a new record, which knows nothing of the events that the log has.
+        """
+        table = state.ring.sequences
+        for key in [key for key, row in topic.sequences.items() if isinstance(row, int) and table.get(*key[1:])]:
+            del topic.sequences[key]  # from a failed commit
+        for one in state.changed_sequences:
+            row = SequenceRow(one.first, one.stored, one.removed, one.newest_index, one.watermark)
+            is_known = table.get(one.publisher, one.epoch) is not None
+            topic.sequences[topic.name, one.publisher, one.epoch] = row if is_known else one.last_evicted_index
 
     def on_restoring(self, snapshot: StoreState) -> None:
         version = self._store.log_head.version

@@ -31,7 +31,6 @@ from broker.spoke.handlers.executor_work import ExecutorWork
 from broker.spoke.handlers.pipeline import Next, Pipeline
 from broker.spoke.handlers.stopping import TeardownWatch, has_timed_out, stop, time_out, was_stopped
 from broker.spoke.handlers.threads import is_handler_thread
-from broker.spoke.listed import Listed
 
 __all__ = ["GroupSubscription", "NamedSubscription"]
 
@@ -176,7 +175,7 @@ class _LoopIterator:
         return self._subscription._advance(self, self._source)
 
 
-class GroupSubscription(metaclass=Listed):
+class GroupSubscription:
     """One member of a consumer group, as returned by ``spoke.subscribe(..., group=...)``.
 
     Enter it with ``async with``, and then iterate over it::
@@ -188,6 +187,9 @@ class GroupSubscription(metaclass=Listed):
     * To process several events at a time: :meth:`handle`.
     * To learn whether the group has missed events: :meth:`settle`, :attr:`verdict` and :attr:`why`.
     * To stop gracefully: :meth:`drain`.
+    * To get the group's name: :attr:`group`.
+
+    The other methods and properties are for the spoke's own use.
 
     The next turn of a loop acknowledges the previous event, and so does the next call of ``anext(events)``. An event at
     which a loop ends is acknowledged only by :meth:`Event.ack`. Without that it is delivered again, and counts a failed
@@ -198,8 +200,6 @@ class GroupSubscription(metaclass=Listed):
         patterns: The group's topic patterns.
         id: This member's random id.
     """
-
-    _for_programs = ("handle", "settle", "verdict", "why", "drain", "group")
 
     def __init__(self, join: GroupJoin, owner: GroupOwner, clock: Clock) -> None:
         self.id, self.name, self.patterns = join.member, join.name, tuple(join.topics)

@@ -110,6 +110,9 @@ class HealthWatch(Component):
         assert link.conn is not None
         silence, counters = dict(endpoint.silences()).get(link.conn, 0.0), endpoint.progress(link.conn)
         trial, answer = self._pending.get(Action.SEEK_WAY), self._pending.get(Action.PROBE_WAY)
+        if trial is not None and trial.done() and (error := trial.exception()):
+            log.error("the search for another way to the hub has failed", exc_info=error)
+            trial = self._pending[Action.SEEK_WAY] = None
         is_back, self._network_is_back = self._network_is_back, False
         return Reading(
             progress=None if counters is None else Progress(*counters),
@@ -121,7 +124,7 @@ class HealthWatch(Component):
             has_moved=has_moved,
             network_is_back=is_back,
             network_is_new=self._network_is_new,
-            answers_elsewhere=trial is not None and trial.done() and not trial.exception() and trial.result(),
+            answers_elsewhere=trial is not None and trial.done() and trial.result(),
             is_probe_answered=answer is not None and answer.done(),
         )
 

@@ -17,6 +17,7 @@ from broker.protocol.topics.sequence import Summary
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.link.link import Link
 from broker.spoke.topics.foreign_subscription import Foreign
+from broker.spoke.topics.loss_log import LossLog
 from broker.spoke.topics.readable import Readable
 from broker.spoke.topics.subscription import Subscription
 from broker.spoke.topics.unread import Interleaved
@@ -29,8 +30,15 @@ DEFAULT_WINDOW: Final = 8 * 1024 * 1024
 
 @Subscription.register
 class LogSubscription(Readable):
-    """A subscription with ``carrier="log"``. It tracks no publishers, so :attr:`verdicts` is empty, and a
-    :attr:`verdict` of ``lost(n)`` gives the number of lost events."""
+    """A subscription with ``carrier="log"``, which is read like any `Subscription`::
+
+        async with spoke.subscribe("orders.*", carrier="log", since=saved) as events:
+            async for event in events:
+                saved = events.positions()
+
+    It tracks no publishers, so :attr:`verdicts` is empty, and a :attr:`verdict` of ``lost(n)`` gives the number of lost
+    events.
+    """
 
     _owner: LogSubscriptions
 
@@ -39,6 +47,7 @@ class LogSubscription(Readable):
     ) -> None:
         super().__init__(patterns, owner)
         self.since, self.progress = since, LogProgress(since, max_bytes or DEFAULT_WINDOW, Event)
+        self._loss_log = LossLog(self.patterns, lambda: self.summary, drops_by_choice=False)
         self._failure = ""
         """The text of the error with which the hub has ended the subscription."""
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from abc import ABC
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
@@ -21,7 +22,6 @@ from broker.errors import BrokerError
 from broker.events import Event
 from broker.protocol.codec import Run
 from broker.protocol.topics.verdict import Summary, Verdict
-from broker.spoke.listed import Listed
 from broker.spoke.topics.loss_log import LossLog
 from broker.spoke.topics.unread import UnreadQueue
 
@@ -38,7 +38,7 @@ ONE_READER = "a subscription can have only one reader at a time; subscribe a sec
 NOT_STARTED = "this subscription has not been started: write `async with spoke.subscribe(...) as events:`, and then "
 
 
-class Readable(metaclass=Listed):
+class Readable(ABC):
     """Holds a subscription's unread events and datagrams, and hands them to one reader at a time.
 
     Args:
@@ -46,10 +46,7 @@ class Readable(metaclass=Listed):
             ``resubscribe``.
     """
 
-    _for_programs = (
-        "batches", "details", "runs", "settle", "verdict", "why", "verdicts", "summary", "positions", "queued",
-        "paused", "max_block",
-    )  # fmt: skip
+    _loss_log: LossLog
 
     def __init__(self, patterns: tuple[str, ...], owner: Any, policy: Policy = "block") -> None:
         self.patterns = tuple(dict.fromkeys(patterns))
@@ -59,7 +56,6 @@ class Readable(metaclass=Listed):
         self.dropped = self.datagrams = self.datagrams_dropped = 0
         self.tag = ""
         """The id of this subscription in messages to the hub; empty until it has started."""
-        self._loss_log = LossLog(self.patterns, lambda: self.summary, drops_by_choice=policy == "drop_oldest")
         self._unread = UnreadQueue()
         self._datagrams: deque[Event] = deque()
         self._paused = False

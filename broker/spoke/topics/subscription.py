@@ -34,6 +34,7 @@ from broker.protocol.topics.retention import all_durable
 from broker.protocol.topics.sequence import Repair, Sequences, Summary, Verdict
 from broker.protocol.topics.times import StartTime, unix_time_warning
 from broker.runtime.clock import Clock
+from broker.spoke.topics.loss_log import LossLog
 from broker.spoke.topics.readable import Policy, Readable
 from broker.spoke.topics.unread import Interleaved, estimate_size
 
@@ -147,7 +148,9 @@ class Subscription(Readable):
     * To learn whether events were missed: :meth:`settle`, :attr:`verdict`, :attr:`why`, :attr:`verdicts` and
       :attr:`summary`.
     * To resume later: :meth:`positions`.
-    * To watch the queue: :attr:`queued` and :attr:`paused`.
+    * To watch the queue: :attr:`queued`, :attr:`paused` and :attr:`max_block`.
+
+    The other methods and properties are for the spoke's own use.
 
     The events of one publisher on one topic arrive in order and without duplicates. Iteration raises SlowConsumer
     under the policy ``disconnect``, and AccessDenied or TopicError if the hub refuses a pattern.
@@ -227,6 +230,7 @@ class Subscription(Readable):
         self._sequences = sequences(
             start, repair_delays=gap_patience, max_held_bytes=spare_bytes, size_of=estimate_size
         )
+        self._loss_log = LossLog(self.patterns, self._sequences.summary, drops_by_choice=policy == "drop_oldest")
         self.handshake = Handshake(self.patterns, start, self._sequences, gap_patience)
         """The state machine that tracks the hub's confirmation of where this subscription starts, and derives its
         delivery status. It is internal to the spoke."""

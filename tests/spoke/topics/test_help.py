@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import gc
 import pydoc
 import re
+import weakref
 from pathlib import Path
+from unittest.mock import create_autospec
 
 import pytest
 
 from broker import Spoke
 from broker.spoke import GroupSubscription, Subscription
+from tests.rig import a_hub, spokes, until
 
 READING = ["batches", "details", "runs"]
 STATUS = ["settle", "verdict", "why"]
@@ -19,19 +23,13 @@ FOR_PROGRAMS = {
 }
 
 
-def shown_by_help(thing: object) -> list[str]:
-    text = pydoc.render_doc(thing, renderer=pydoc.plaintext)
-    return sorted(re.findall(r"^ \|  (?:async )?([a-z]\w*)(?:\(.*| = .*)?$", text, re.MULTILINE))
-
-
 @pytest.mark.parametrize("cls", FOR_PROGRAMS)
-def test_help_leads_with_an_example_and_lists_only_what_programs_use(cls: type) -> None:
-    assert "async with spoke.subscribe(" in "".join(pydoc.getdoc(cls).splitlines()[:6])
-    assert shown_by_help(cls) == sorted(FOR_PROGRAMS[cls])
-
-
-def test_help_on_a_subscription_to_the_log_lists_the_same() -> None:
-    assert shown_by_help(Spoke().subscribe("a", carrier="log")) == sorted(FOR_PROGRAMS[Subscription])
+def test_help_leads_with_an_example_and_what_programs_use(cls: type) -> None:
+    text = pydoc.render_doc(cls, renderer=pydoc.plaintext)
+    lead = text[: text.index("for the spoke's own use")]
+    assert "async with spoke.subscribe(" in lead
+    assert "defined here" not in lead
+    assert [name for name in FOR_PROGRAMS[cls] if f"`{name}`" not in lead] == []
 
 
 @pytest.mark.parametrize("cls", FOR_PROGRAMS)
@@ -49,3 +47,19 @@ def test_released_members_still_work(carrier: str) -> None:
     assert isinstance(events, Subscription)
     assert (events.placed, events.begun, events.marks, events.takes("a")) == (False, False, {}, False)
     assert [name for name in dir(Spoke().subscribe("a")) if name[0] != "_" and not hasattr(events, name)] == []
+
+
+def test_a_mock_of_a_subscription_has_the_released_members() -> None:
+    assert create_autospec(Subscription, instance=True).wait_registered
+
+
+async def test_a_finished_subscription_is_freed_without_the_garbage_collector() -> None:
+    async with a_hub() as hub, spokes(hub.ticket, "reader") as (reader,):
+        gc.disable()
+        try:
+            async with reader.subscribe("a") as events:
+                reference = weakref.ref(events)
+            del events
+            await until(lambda: reference() is None)
+        finally:
+            gc.enable()
