@@ -8,7 +8,7 @@ from collections import Counter, deque
 import orjson
 import pytest
 
-from broker.hub.groups.loading import locate, unfold_all
+from broker.hub.groups.log import locate, unfold_all
 from broker.hub.store import BLOCK_OFFSETS, StoredRun, TopicRow, WriteBatch
 from broker.hub.store.blocks import assign_offsets, in_log_order
 from broker.hub.store.memory import MemoryStore

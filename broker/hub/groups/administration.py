@@ -19,6 +19,7 @@ from typing import Any, Final
 from broker.errors import CallError, TopicError, ValidationFailed
 from broker.hub.groups.log import Starts, bounds_of
 from broker.hub.groups.manager import GroupManager
+from broker.hub.history.seek import seek_indexes
 from broker.hub.store import StoredRun
 from broker.hub.store.topic_store import StoredTopic, TopicStore
 from broker.protocol.codec import decode
@@ -161,7 +162,7 @@ def _find_starts(
     elif isinstance(when, str):
         then(None, {topic: topic.settled_end for topic in topics})
     else:
-        groups.log.find_starts(topics, when, then)
+        seek_indexes(groups.store, topics, when, then)
 
 
 def _rewind(
@@ -201,7 +202,7 @@ def _set_patterns(
     at ``starts`` in the added ones. Without ``since`` it also gets the events that ``until_acked`` has kept there."""
     progress, had = group.progress, {topic.name for topic in groups.log.topics_of(group.name, group.patterns)}
     kept = {  # asked before the group consumes the topics, as it would then need all their events
-        topic: min(starts[topic], groups.store.retention.first_needed(topic))
+        topic: min(starts[topic], groups.store.retention.consumption.first_needed(topic))
         for topic in starts
         if since is None and topic.policy.until_acked
     }

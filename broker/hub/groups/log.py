@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from broker.hub.groups.index import GroupIndex
-from broker.hub.groups.loading import locate, unfold_all
 from broker.hub.history.losses import Losses
-from broker.hub.history.seek import seek_indexes
-from broker.hub.store import LogPage, StoredRun, StoreReader, TopicRow
+from broker.hub.store import BLOCK_OFFSETS, LogPage, StoredRun, StoreReader, TopicRow
 from broker.hub.store.blocks import in_log_order
 from broker.hub.store.purge import Progress
 from broker.hub.store.topic_store import StoredTopic, StoreListener, TopicStore
@@ -20,21 +18,59 @@ from broker.protocol.codec import decode, new_tuple
 from broker.protocol.groups.dispatcher import Reread
 from broker.protocol.groups.group import KIND, ConsumerGroup, TopicBounds
 from broker.protocol.groups.progress import LogRead
-from broker.protocol.groups.records import CURSOR, Deleted, GroupRecords, TopicRecord, by_group, forget_deleted, unfold
-from broker.protocol.groups.tracks import EventRun, IndexRanges, TopicProgress
+from broker.protocol.groups.records import (
+    CURSOR,
+    Deleted,
+    GroupRecords,
+    TopicLog,
+    TopicRecord,
+    by_group,
+    forget_deleted,
+    unfold,
+)
+from broker.protocol.groups.tracks import EventRun, IndexRanges, Location, TopicProgress
+from broker.protocol.topics.trie import TopicTrie
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 
-__all__ = ["GroupLog", "Starts", "bounds_of"]
+__all__ = ["GroupLog", "Starts", "bounds_of", "locate", "unfold_all"]
 
 SEARCH_INTERVAL: Final = 1.0
 """The least seconds between two look-ups of the age of a group's backlog in each topic, while it has members."""
 SEARCH_INTERVAL_PER_TOPIC: Final = 0.002
 """Seconds that each topic of such a look-up adds to the interval, which keeps their cost to about 1 % of the time."""
-REREAD_BYTES: Final = 1024 * 1024
-"""The bytes that are read at a time for the payloads that a dispatcher has dropped."""
+READ_BYTES: Final = 1024 * 1024
+"""The bytes that are read at a time for a cursor's window, and for the payloads that a dispatcher has dropped."""
 
 Starts = Mapping[StoredTopic, int]
 """The index of the event at which a consumer group starts in each topic. Other topics start at their oldest event."""
+
+
+class _GroupIndex:
+    """An index from topic patterns to the names of the consumer groups that use them."""
+
+    def __init__(self) -> None:
+        self._patterns = TopicTrie()
+        self._groups: dict[str, dict[str, None]] = {}
+
+    def add(self, group: str, patterns: Iterable[str]) -> None:
+        for pattern in patterns:
+            if pattern not in self._groups:
+                self._patterns.add(pattern)
+            self._groups.setdefault(pattern, {})[group] = None
+
+    def remove(self, group: str, patterns: Iterable[str]) -> None:
+        for pattern in patterns:
+            del self._groups[pattern][group]
+            if not self._groups[pattern]:
+                del self._groups[pattern]
+                self._patterns.remove(pattern)
+
+    def matching(self, topic: str) -> Iterable[str]:
+        """Return the name of each consumer group that consumes the topic, once. None consumes its own dead letters."""
+        found = {group: None for pattern in self._patterns.patterns_matching(topic) for group in self._groups[pattern]}
+        if topic.startswith(DEAD_LETTER_PREFIX):
+            found.pop(topic.removeprefix(DEAD_LETTER_PREFIX), None)
+        return found
 
 
 @dataclass(slots=True, eq=False)
@@ -57,7 +93,7 @@ class GroupLog(StoreListener):
     ) -> None:
         self._store, self._matching_topics, self._on_changed = store, topics.matching, on_changed
         self._readers: dict[str, _Reader] = {}
-        self._index = GroupIndex()
+        self._index = _GroupIndex()
         self._losses, self._numbering = losses, losses.numbering
         self._store.add_listener(self)
 
@@ -92,10 +128,6 @@ class GroupLog(StoreListener):
         letters = DEAD_LETTER_PREFIX + name
         return [one.stored for one in self._matching_topics(patterns) if one.stored and one.topic != letters]
 
-    def find_starts(self, topics: list[StoredTopic], time: float, then: Callable[[int, Starts], object]) -> None:
-        """Find the offset at which the system time ``time`` was reached, and each topic's first event from there on."""
-        seek_indexes(self._store, topics, time, then)
-
     def tracks_of(self, topic: str) -> Iterator[tuple[ConsumerGroup, TopicProgress]]:
         """Yield the groups that record their progress through a topic, each with that progress.
 
@@ -123,7 +155,7 @@ class GroupLog(StoreListener):
         if topic.startswith(DEAD_LETTER_PREFIX) and (owner := self._readers.get(topic[len(DEAD_LETTER_PREFIX) :])):
             track = owner.group.progress.tracks.get(topic)
             index, end = (track.settled.first_missing(0), track.end) if track else (0, 0)
-            if not indexes and any(map(self._store.retention.protects, (*owner.group.patterns, topic))):
+            if not indexes and any(map(self._store.retention.policies.protects, (*owner.group.patterns, topic))):
                 indexes += [index, *(track.parked.edges[:1] if track else ())]
             elif index < end:
                 indexes.append(index)
@@ -251,7 +283,7 @@ class GroupLog(StoreListener):
         if not reader.is_rereading and (again := group.dispatcher.next_reread()) is not None:
             reader.is_rereading = True
             stored = filter(None, map(self._store.topics.get, again.topics))
-            self._store.read_log(stored, again.offset, REREAD_BYTES, partial(self._on_reread, reader, again))
+            self._store.read_log(stored, again.offset, READ_BYTES, partial(self._on_reread, reader, again))
         if reader.is_busy or not progress.is_behind:
             return None
         if progress.must_search or (reader.search_at is not None and (reader.search_at <= now or not has_members)):
@@ -330,3 +362,72 @@ def _truncated_dead_letters(runs: Iterator[StoredRun]) -> Iterator[int]:
         for index, frame in enumerate(run.frames, run.start):
             if "cut" in (decode(frame).meta or {}).get("dead", ()):
                 yield index
+
+
+# Turning cursors into progress in each topic. These functions block, and use nothing but their arguments, so they may
+# run on any thread.
+
+
+def locate(row: StoredRun, index: int) -> Location:
+    """Return the location of the event with a topic index, given the topic's first row that ends after it."""
+    return Location(index, row.offsets[min(max(index - row.start, 0), row.events - 1)], row.at)
+
+
+def unfold_all(
+    groups: Mapping[str, GroupRecords], topics: Mapping[str, TopicRow], deleted: Deleted, store: StoreReader
+) -> dict[str, GroupRecords]:
+    """Return the records of consumer groups in unfolded form, given the store's existing and deleted topics.
+
+    Groups are taken in the order of their cursors, so that a topic's row is looked up once for all that it answers.
+    """
+    cursors = {name: records[CURSOR]["offset"] for name, records in groups.items() if CURSOR in records}
+    index, consumed = _GroupIndex(), defaultdict[str, list[str]](list)
+    for name, records in groups.items():
+        index.add(name, records[""]["patterns"])
+    created = {topic: row.created_offset for topic, row in topics.items()}
+    lacking: dict[str, dict[str, int]] = {name: {} for name in groups}
+    for topic, events in deleted.events.items():
+        for name in index.matching(topic):
+            lacking[name][topic] = events
+    groups = {
+        name: forget_deleted(name, records, created, deleted._replace(events=lacking[name]))
+        for name, records in groups.items()
+    }
+    for topic in topics if cursors else ():
+        for name in index.matching(topic):
+            consumed[name].append(topic)
+    unfolded, rows = dict(groups), dict[str, StoredRun]()
+    for name, offset in sorted(cursors.items(), key=lambda one: one[1]):
+        later = {topic for topic in consumed[name] if topics[topic].last_offset >= offset}
+        if unknown := {topic for topic in later if topic not in rows or rows[topic].offsets[-1] < offset}:
+            for topic in unknown:
+                rows.pop(topic, None)
+            rows |= store.rows_from(unknown, offset)
+        in_window = _read_window(store, later, offset, groups[name][CURSOR]["window"])
+        logs = {
+            topic: _describe(topics[topic], offset, rows.get(topic) if topic in later else None, in_window.get(topic))
+            for topic in consumed[name]
+        }
+        unfolded[name] = unfold(groups[name], logs)
+    return unfolded
+
+
+def _describe(topic: TopicRow, cursor: int, row: StoredRun | None, in_window: list[int] | None) -> TopicLog:
+    if row is None or (index := max(row.index_at(cursor), topic.first)) >= topic.next:
+        at_cursor = Location(topic.next, cursor)
+    else:
+        at_cursor = locate(row, index)
+    reason = topic.removal_reason if topic.removed_offset >= cursor else ""
+    return TopicLog(topic.created_offset, topic.next, at_cursor, reason, in_window or ())
+
+
+def _read_window(store: StoreReader, topics: Set[str], cursor: int, edges: list[int]) -> dict[str, list[int]]:
+    """Return, by topic, the indexes of the events that a cursor's window lists as settled."""
+    found = defaultdict[str, list[int]](list)
+    settled, start, end = IndexRanges(cursor + edge for edge in edges), cursor, cursor + max(edges, default=0)
+    while start < end and topics:
+        page = store.read_log(topics, start, -(-end // BLOCK_OFFSETS) * BLOCK_OFFSETS, READ_BYTES)
+        for row in page.runs:
+            found[row.topic] += (index for index, offset in enumerate(row.offsets, row.start) if offset in settled)
+        start = page.end
+    return found

@@ -20,6 +20,7 @@ from broker.hub.component import Component, Scheduler, earliest
 from broker.hub.groups.log import GroupLog, Starts, bounds_of
 from broker.hub.groups.publisher import HubPublisher
 from broker.hub.history.losses import Losses
+from broker.hub.history.seek import seek_indexes
 from broker.hub.store.topic_store import StoredTopic, StoreListener, TopicStore
 from broker.hub.topics.missing import MissingTopics
 from broker.hub.topics.topics import Topics
@@ -108,18 +109,18 @@ class _ConnectedMember:
     patterns: list[str]
     """The group's patterns when this member joined. If they have changed, it gets no more events, and is refused once
     it has finished those it holds."""
-    unsent: deque[bytes] = field(default_factory=deque)
-    """Frames for a consumer group member that its connection has not accepted yet. Nothing more is dispatched to the
-    member while any wait here."""
-    lost_commit: int = 0
+    lost_commit: int
     """The number of a store commit that the hub confirmed to this consumer group member and the store later lost; 0 if
     there is none.
 
     The member quotes the last commit that was confirmed to it when it joins.
     """
-    skipped: int = 0
+    skipped: int
     """The number of older stored events that a new consumer group does not receive, if this member's join created the
     group; otherwise 0."""
+    unsent: deque[bytes] = field(default_factory=deque)
+    """Frames for a consumer group member that its connection has not accepted yet. Nothing more is dispatched to the
+    member while any wait here."""
     stored_ref: int = 0
     commit: int = 0
     needs_status: bool = False
@@ -274,39 +275,27 @@ class GroupManager(Component, StoreListener):
                 return
             skipped = 0 if join.name in self._groups else self._create_for(join)
             active = self._groups[join.name]
-            if id not in active.group.dispatcher.members and len(active.group.dispatcher.members) >= MAX_MEMBERS:
+            dispatcher = active.group.dispatcher
+            if id not in dispatcher.members and len(dispatcher.members) >= MAX_MEMBERS:
                 raise TopicError(
                     f"consumer group {join.name} already has {MAX_MEMBERS} members, the limit", code="LIMIT"
                 )
         except TopicError as error:
             connection.send([GroupStatus(join.member, code=error.code, why=str(error)).frame()])
             return
-        was_removed = bool(join.store) and id not in active.group.dispatcher.members
-        state = active.group.dispatcher.join(id, join.at_once, self._clock.monotonic())
+        was_removed, policy = bool(join.store) and id not in dispatcher.members, dispatcher.policy
+        state = dispatcher.join(id, join.at_once, self._clock.monotonic())
         state.was_removed |= was_removed
-        self._adopt_policy(active, state, join)
-        if state in active.members:  # still attached to a connection whose end has not been noticed
-            self._detach(active.members[state])
-        lost_commit = join.commit if self._lacks_commit(join.commit) else 0
-        member = _ConnectedMember(
-            connection,
-            join.member,
-            active,
-            state,
-            join,
-            active.group.patterns,
-            lost_commit=lost_commit,
-            skipped=skipped,
-        )
-        active.members[state] = self._connections.setdefault(connection, {})[join.member] = member
-        self._touch(active)
-
-    def _adopt_policy(self, active: _ActiveGroup, state: MemberState, join: GroupJoin) -> None:
-        dispatcher, before = active.group.dispatcher, active.group.dispatcher.policy
         if note := dispatcher.adopt_policy(state, join):
             log.warning("consumer group %s: %s", join.name, note)
-        if dispatcher.policy != before:
+        if dispatcher.policy != policy:
             self._notify_members(active)
+        if state in active.members:  # still attached to a connection whose end has not been noticed
+            self._detach(active.members[state])
+        lost = join.commit if self._lacks_commit(join.commit) else 0
+        member = _ConnectedMember(connection, join.member, active, state, join, active.group.patterns, lost, skipped)
+        active.members[state] = self._connections.setdefault(connection, {})[join.member] = member
+        self._touch(active)
 
     def on_report(self, connection: MemberConnection, report: MemberReport) -> None:
         member = self._connections.get(connection, {}).get(report.member)
@@ -375,7 +364,7 @@ class GroupManager(Component, StoreListener):
                 return False
             members, time = self._starting.setdefault(join.name, set()), start.resolve(self.store.now.date())
             on_found = partial(self._on_start_found, join, members, time)
-            self.log.find_starts(self.log.topics_of(join.name, join.topics), time, on_found)
+            seek_indexes(self.store, self.log.topics_of(join.name, join.topics), time, on_found)
         if len(members) < MAX_MEMBERS:
             members.add((connection, join.member))
         return True
@@ -407,7 +396,7 @@ class GroupManager(Component, StoreListener):
 
     def _start_index(self, topic: StoredTopic, since: str | None) -> int:
         if since is None and topic.policy.until_acked:  # the topic has kept them for a worker to come
-            return self.store.retention.first_needed(topic)
+            return self.store.retention.consumption.first_needed(topic)
         if since == "last" and not 0 < topic.expires <= self.store.now():
             return max(topic.first, topic.settled_end - 1)
         return topic.settled_end

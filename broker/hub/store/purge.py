@@ -111,7 +111,7 @@ class Purge:
     def _limit(self, topic: StoredTopic, end: int) -> int:
         """Return the index up to which ``until_acked`` lets the purge delete a topic's events, at most ``end``."""
         is_protected = topic.policy.until_acked and not self._request.force
-        return min(end, self._retention.first_needed(topic)) if is_protected else end
+        return min(end, self._retention.consumption.first_needed(topic)) if is_protected else end
 
     def _check(self, topics: list[StoredTopic]) -> None:
         """Refuse the whole purge if it would reach a protected event, and otherwise begin it."""
@@ -157,7 +157,7 @@ class Purge:
         """Delete a topic's events before the index ``end`` from among its oldest rows, and return whether more may
         follow."""
         first, size, has_more = topic.first, topic.size, len(runs) == MAX_RUNS_PER_STEP
-        needed = self._retention.first_needed(topic)
+        needed = self._retention.consumption.first_needed(topic)
         for run in runs:
             if run.start >= end or run.at >= self._before:
                 has_more = False

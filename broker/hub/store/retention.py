@@ -224,10 +224,6 @@ class Retention:
             self.review(topic)
             self._check_size(topic)
 
-    def first_needed(self, topic: StoredTopic) -> int:
-        """Return the index of a topic's first event that is still needed; see `Consumption.first_needed`."""
-        return self.consumption.first_needed(topic)
-
     def as_jobs(self, runs: list[StoredRun]) -> list[StoredRun]:
         """Return stored rows as consumer groups must see them: expired if they are older than the default age.
 
@@ -240,10 +236,6 @@ class Retention:
             else run._replace(expires=min(run.expires or math.inf, run.at + age))
             for run in runs
         ]
-
-    def protects(self, pattern: str) -> bool:
-        """Return whether a rule with ``until_acked`` may apply to some topic that matches a pattern."""
-        return self.policies.protects(pattern)
 
     def is_protected(self, name: str) -> bool:
         """Return whether a topic's retention policy has ``until_acked``."""
@@ -411,7 +403,7 @@ class Retention:
         ``runs`` are its oldest rows, read when its committed events ended at the index ``stored``.
         """
         policy, now, first, size = topic.policy, self._store.now(), topic.first, topic.size
-        needed = self.first_needed(topic)
+        needed = self.consumption.first_needed(topic)
         self._cancel_check(topic.name)
         for run in runs:
             if run.end <= topic.first or run.end > stored:

@@ -10,8 +10,9 @@ from typing import Any, Final, NamedTuple
 from broker.protocol.groups.dispatcher import Dispatcher, GroupRules
 from broker.protocol.groups.policy import GroupPolicy
 from broker.protocol.groups.progress import GroupProgress
-from broker.protocol.groups.records import CURSOR, GroupRecords, TopicRecord, consumes
+from broker.protocol.groups.records import CURSOR, GroupRecords, TopicRecord
 from broker.protocol.groups.tracks import Attempts, IndexRanges, Loss, TopicProgress
+from broker.protocol.topics.patterns import matches
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 
 __all__ = ["KIND", "ConsumerGroup", "TopicBounds", "restore"]
@@ -93,7 +94,8 @@ class ConsumerGroup:
         """The group's topic records in the store, in the order in which they are due for review."""
 
     def consumes(self, topic: str) -> bool:
-        return consumes(self.name, self.patterns, topic)
+        """Return whether the group gets a topic's new events. It never does for its own dead letters."""
+        return topic != self.dead_letter_topic and any(matches(pattern, topic) for pattern in self.patterns)
 
     def track(self, topic: str, created: int) -> TopicProgress:
         """Return the group's progress in a topic, which the store created at the offset ``created``. A topic that is

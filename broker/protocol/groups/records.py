@@ -15,11 +15,10 @@ without a cursor. A group is always rebuilt from that form.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from broker.protocol.groups.tracks import IndexRanges, Location
-from broker.protocol.topics.patterns import matches
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 
 __all__ = [
@@ -29,7 +28,6 @@ __all__ = [
     "TopicLog",
     "TopicRecord",
     "by_group",
-    "consumes",
     "forget_deleted",
     "unfold",
 ]
@@ -89,11 +87,6 @@ class TopicLog(NamedTuple):
     at_cursor: Location
     removal_reason: str
     in_window: Sequence[int]
-
-
-def consumes(name: str, patterns: Iterable[str], topic: str) -> bool:
-    """Return whether a consumer group gets a topic's new events. It never does for its own dead letters."""
-    return topic != DEAD_LETTER_PREFIX + name and any(matches(pattern, topic) for pattern in patterns)
 
 
 def by_group(records: Mapping[str, Any]) -> dict[str, GroupRecords]:
