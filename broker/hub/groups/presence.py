@@ -121,8 +121,6 @@ class PresenceTracker(Component, StoreListener):
         """The ``hub.presence`` message of each connection, to apply again when an absent spoke is heard, or when it
         gains the permission for its will."""
         self._pauses, self._restarts = PauseDetector(), RestartDetector()
-        self._identities: dict[str, str] = {}
-        """The digest by which the program of each online spoke is recognised after a restart, if it has one."""
         self._succeeded: dict[str, list[tuple[int, float]]] = {}
         """The online spokes that may be dead, because the same program has connected again under a new NodeId.
 
@@ -328,11 +326,11 @@ class PresenceTracker(Component, StoreListener):
     def _apply_changes(self, *, catching_up: bool = False) -> None:
         """Store and publish the table's changes. ``catching_up`` means that they come from a hub that has just
         connected, and may be old."""
-        table = self._table
+        table, restarts = self._table, self._restarts
         while True:
             while table.changes:
                 self._apply(table.changes.popleft(), catching_up=catching_up)
-            for node_id in [one for one in self._succeeded if table.is_abandoned(one) and self._has_successor(one)]:
+            for node_id in [one for one in self._succeeded if table.is_abandoned(one) and restarts.has_successor(one)]:
                 table.end(node_id, Status.REPLACED, self._now())
             if not table.changes:
                 return
@@ -381,14 +379,13 @@ class PresenceTracker(Component, StoreListener):
 
         That NodeId is declared offline, without a will, as soon as it is disconnected or absent.
         """
-        node_id, identity = record.node_id, _identity(record)
-        if (known := self._identities.get(node_id)) is not None:
+        node_id, identity = record.node_id, identity_of(record)
+        if (known := self._restarts.identities.get(node_id)) is not None:
             if known == identity:
                 return
-            self._restarts.remove(self._identities.pop(node_id), node_id, disconnected=self._table.pending)
+            self._restarts.remove(node_id, disconnected=self._table.pending)
         if identity is None:
             return
-        self._identities[node_id] = identity
         if (offline := self._last_runs.pop(identity, None)) is not None:
             self._store.put(LAST_RUN, identity, None)
             if first_seen and offline not in self._table.online:
@@ -405,13 +402,13 @@ class PresenceTracker(Component, StoreListener):
         """Remember a spoke that has gone offline as the last run of its program, unless another has replaced it."""
         node_id = record.node_id
         self._succeeded.pop(node_id, None)
-        if (identity := self._identities.pop(node_id, None)) is None:
+        if (identity := self._restarts.identities.get(node_id)) is None:
             return
-        if self._restarts.has_successor(identity, node_id):
+        if self._restarts.has_successor(node_id):
             self._hide(node_id)
         elif record.status is Status.OFFLINE and not self._restarts.is_fleet(identity):
             self._remember_last_run(identity, node_id)
-        self._restarts.remove(identity, node_id, disconnected=self._table.pending)
+        self._restarts.remove(node_id, disconnected=self._table.pending)
 
     def _readings(self, node_id: str) -> list[tuple[int, float]]:
         """Return connection statistics that change whenever a spoke sends anything. A WebSocket pong changes only the
@@ -422,18 +419,13 @@ class PresenceTracker(Component, StoreListener):
     def _on_alive(self, node_id: str) -> None:
         """Handle a sign of life from a spoke at this hub. If it seemed to be replaced, the other hubs must hear that it
         is not."""
-        if self._has_successor(node_id) and node_id in self._table.claimed:
+        if self._restarts.has_successor(node_id) and node_id in self._table.claimed:
             self._table.claim_again(node_id, self._now())
         self._mark_alive(node_id)
 
     def _mark_alive(self, node_id: str) -> None:
         self._succeeded.pop(node_id, None)
-        if (identity := self._identities.get(node_id)) is not None:
-            self._restarts.on_alive(identity, node_id)
-
-    def _has_successor(self, node_id: str) -> bool:
-        identity = self._identities.get(node_id)
-        return identity is not None and self._restarts.has_successor(identity, node_id)
+        self._restarts.on_alive(node_id)
 
     def _remember_last_run(self, identity: str, node_id: str) -> None:
         if len(self._last_runs) >= MAX_PRESENT:  # the oldest stays visible until its retention policy removes it
@@ -486,14 +478,6 @@ class PresenceTracker(Component, StoreListener):
     def _publish(self, topic: str, detail: Any, **meta: Any) -> None:
         at = round(self._store.now.date() * 1000)
         self._publisher.publish(topic, lambda own: encode(topic, detail, {**own, "ts": at, **meta}))
-
-
-def _identity(record: PresenceRecord) -> str | None:
-    """Return a digest of a spoke's name and last will, by which its program is recognised after a restart.
-
-    A name that is just the start of the NodeId is the placeholder for an unnamed spoke, and is ignored.
-    """
-    return identity_of(None if record.name == record.node_id[:10] else record.name, record.will)
 
 
 # Stored records, by which wills and goodbyes survive a restart of the hub.

@@ -15,13 +15,18 @@ from hashlib import blake2b
 import orjson
 
 from broker.protocol.codec import decode
+from broker.protocol.presence.records import PresenceRecord
 
 __all__ = ["RestartDetector", "identity_of"]
 
 
-def identity_of(name: str | None, will: str | None) -> str | None:
+def identity_of(record: PresenceRecord) -> str | None:
     """Return a digest of a spoke's name and last will, by which its program is recognised after a restart under a new
-    NodeId; None if it has neither."""
+    NodeId; None if it has neither.
+
+    A name that is just the start of the NodeId is the placeholder for an unnamed spoke, and is ignored.
+    """
+    name, will = None if record.name == record.node_id[:10] else record.name, record.will
     if name is None and will is None:
         return None
     about = decode(will.encode()).type if name is not None and will is not None else will
@@ -49,13 +54,14 @@ class RestartDetector:
 
     def __init__(self) -> None:
         self._runs: dict[str, _Runs] = {}
+        self.identities: dict[str, str] = {}
+        """The digest by which the program of each online spoke is recognised after a restart, if it has one."""
 
     def add(self, identity: str, node_id: str, *, first_seen: bool) -> str | None:
-        """Record that a spoke is online. If it may be a restart of the same program, return the earlier NodeId, which
+        """Start tracking an online spoke. If it may be a restart of the same program, return the earlier NodeId, which
         it replaces if that turns out to be dead."""
         runs = self._runs.setdefault(identity, _Runs())
-        if node_id in runs.node_ids:
-            return None
+        self.identities[node_id] = identity
         previous = next(reversed(runs.node_ids), None)
         runs.node_ids[node_id] = None
         if previous is None or runs.is_fleet:
@@ -71,30 +77,31 @@ class RestartDetector:
         runs = self._runs.get(identity)
         return None if runs is None else next(reversed(runs.node_ids))
 
-    def on_alive(self, identity: str, node_id: str) -> None:
+    def on_alive(self, node_id: str) -> None:
         """Record that a spoke is still alive, and so has not been restarted.
 
-        If a newer NodeId has the same ``identity`` (name and last will), the two now count as separate devices.
+        If a newer NodeId has the same name and last will, the two now count as separate devices.
         """
-        if self.has_successor(identity, node_id):
-            self._runs[identity].mark_as_fleet()
+        if self.has_successor(node_id):
+            self._runs[self.identities[node_id]].mark_as_fleet()
 
-    def has_successor(self, identity: str, node_id: str) -> bool:
+    def has_successor(self, node_id: str) -> bool:
         """Return whether a spoke is presumed to have restarted under a newer NodeId, because it has sent nothing since
         that one connected."""
-        return node_id in self._runs[identity].succeeded
+        return node_id in self.identities and node_id in self._runs[self.identities[node_id]].succeeded
 
     def is_fleet(self, identity: str) -> bool:
         """Return whether several spokes with the same name and last will were alive at the same time, and so are
         separate devices rather than restarts."""
         return self._runs[identity].is_fleet
 
-    def remove(self, identity: str, node_id: str, *, disconnected: Container[str]) -> None:
+    def remove(self, node_id: str, *, disconnected: Container[str]) -> None:
         """Stop tracking a spoke for restart detection.
 
-        Spokes with the same ``identity`` (name and last will) that were alive together count as separate devices, not
+        Spokes with the same name and last will that were alive together count as separate devices, not
         as restarts. That ends when only one of them is left and it is connected.
         """
+        identity = self.identities.pop(node_id)
         runs = self._runs[identity]
         del runs.node_ids[node_id]
         runs.succeeded.discard(node_id)
