@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol
 
 from broker.errors import EventTooLarge, ExecutionFailed, FrameError
@@ -59,11 +59,15 @@ class PeerStatus(Protocol):
 class DirectLinkOwner(Protocol):
     """The state and callbacks that all direct connections of a spoke share. `DirectManager` implements it."""
 
+    hub: Link
+    calls: CallClient
+    offers: Mapping[str, Offer]
+    listeners: list[CallEndedListener]
+    resumer: CallResumer
+    name: Callable[[], str | None]
     counts: Counter[str]
     hub_answers_pings: bool
 
-    @property
-    def name(self) -> Callable[[], str | None]: ...
     @property
     def draining(self) -> bool: ...
     @property
@@ -80,24 +84,12 @@ class DirectLink:
     """A direct connection to another spoke, which carries calls without the hub. It is the `DirectRoute` of outgoing
     calls, and serves the incoming calls that the hub's signed permission (grant) allows."""
 
-    def __init__(
-        self,
-        owner: DirectLinkOwner,
-        conn: int,
-        peer: PeerStatus,
-        *,
-        hub: Link,
-        calls: CallClient,
-        offers: Mapping[str, Offer],
-        listeners: Sequence[CallEndedListener],
-        resumer: CallResumer,
-        dialled: bool,
-        since: float,
-    ) -> None:
-        self._owner, self._calls, self._offers = owner, calls, offers
-        self._resumer, self._cache = resumer, resumer.cache
+    def __init__(self, owner: DirectLinkOwner, conn: int, peer: PeerStatus, *, dialled: bool, since: float) -> None:
+        hub = self._hub = owner.hub
+        self._owner, self._calls, self._offers = owner, owner.calls, owner.offers
+        self._resumer, self._cache = owner.resumer, owner.resumer.cache
         self.conn, self.node_id, self.dialled, self.since = conn, peer.node_id, dialled, since
-        self.peer, self._hub = peer, hub
+        self.peer = peer
         self.registered = self.ended = False
         # Outgoing calls.
         self.in_flight: dict[str, tuple[dict[str, Any], float]] = {}
@@ -113,8 +105,11 @@ class DirectLink:
         self._responses_received = 0
         # Incoming calls.
         self.peer_claims: Claims | None = None
-        self.results: ConnectionResults | None = None
-        self.server = CallServer(offers, self._send_response, self._send_final, hub.clock, listeners, call=DirectCall)
+        self.results: ConnectionResults
+        """The cached responses. This is set once the peer has ``registered``, before which it can make no call."""
+        self.server = CallServer(
+            owner.offers, self._send_response, self._send_final, hub.clock, owner.listeners, call=DirectCall
+        )
         self._announced: tuple[Operation, ...] | None = None
         # Sending.
         assert hub.transport is not None
@@ -182,7 +177,7 @@ class DirectLink:
 
     def _on_requested(self, detail: Any) -> None:
         request_id = request_id_of(detail, "call.requested")
-        claims, results, operation = self.peer_claims, self.results, detail.get("operationId")
+        claims, operation = self.peer_claims, detail.get("operationId")
         if claims is None or not isinstance(operation, str) or operation not in claims.operations:
             self._owner.counts["denied"] += 1
             message = f"{self.node_id[:10]} has no valid grant that covers {str(operation)[:80]!r}"
@@ -200,7 +195,7 @@ class DirectLink:
             self._queue(encode("call.error", busy), request_id)
             return
         stream = offer is not None and offer.streams
-        if results is None or not self._cache.begin_call(results, request_id, operation, stream=stream):
+        if not self._cache.begin_call(self.results, request_id, operation, stream=stream):
             return  # a duplicate request, or the connection is sealed
         detail["identity"] = {"id": self.node_id, "scopes": list(claims.scopes), "resources": {}}
         detail.pop("again", None)
@@ -208,15 +203,11 @@ class DirectLink:
         self.server.on_requested(detail)
 
     def _on_aborted(self, detail: Any) -> None:
-        request_id = request_id_of(detail, "call.aborted")
-        if self.results is not None:
-            self._cache.drop(self.results, request_id)
+        self._cache.drop(self.results, request_id_of(detail, "call.aborted"))
         self.server.on_message("call.aborted", detail)
 
     def _on_credit(self, detail: Any) -> None:
-        request_id = request_id_of(detail, "call.credit")
-        if self.results is not None:
-            self._cache.on_credit(self.results, request_id, detail.get("n"))
+        self._cache.on_credit(self.results, request_id_of(detail, "call.credit"), detail.get("n"))
         self.server.on_message("call.credit", detail)
 
     def _send_response(self, type: str, detail: Any) -> bool:
@@ -225,7 +216,7 @@ class DirectLink:
         request_id = detail["requestId"]
         is_shortcut = self.peer.calls_by_shortcut
         frame = self._encode_checked(type, detail, self._max_shortcut_frame if is_shortcut else self._max_frame)
-        cached = None if self.results is None else self.results.calls.get(request_id)
+        cached = self.results.calls.get(request_id)
         if cached is None or not cached.stream:
             if self.ended:
                 self._cache_final(request_id, frame)
@@ -236,7 +227,7 @@ class DirectLink:
                 return self._send_on_shortcut(frame, request_id)
             if not self._send(frame):
                 return False
-            self._count_sent(request_id)
+            self._cache.on_sent(self.results, request_id)
             return True
         if not self.ended and not self._send(frame):
             return False
@@ -254,13 +245,9 @@ class DirectLink:
             self._queue(frame, request_id)
 
     def _cache_final(self, request_id: str, frame: bytes) -> None:
-        cached = None if self.results is None else self.results.calls.get(request_id)
+        cached = self.results.calls.get(request_id)
         if cached is not None and self._cache.end_call(cached.connection, request_id, frame):
             self._resumer.on_result(cached)
-
-    def _count_sent(self, request_id: str) -> None:
-        if self.results is not None:
-            self._cache.on_sent(self.results, request_id)
 
     # Registration and grants.
 
@@ -289,14 +276,13 @@ class DirectLink:
     def _on_register(self, detail: Any) -> None:
         registration = parse(detail)
         direct = DirectRegistration.read(detail)
-        if self.results is None:
-            self.results = self._resumer.on_link_opened(self, direct.connection)
-            if self.results is None:
-                self.close(CloseCode.LIMIT, "this spoke has reached its limit of recent direct connections")
-                return
         self._max_frame = min(self._hub.peer_frame_bytes, registration.max_frame_bytes or self._max_frame)
         self._max_shortcut_frame = min(self._max_frame, self._hub.max_frame_bytes)
         if not self.registered:
+            if (results := self._resumer.on_link_opened(self, direct.connection)) is None:
+                self.close(CloseCode.LIMIT, "this spoke has reached its limit of recent direct connections")
+                return
+            self.results = results
             self.server.on_connected(peer_gives_credit=True, max_frame_bytes=self._max_frame)
         self.registered, self.name = True, registration.name
         self.accepted, self.resumes_streams = direct.granted, DIRECT_STREAMS in registration.capabilities
@@ -360,7 +346,7 @@ class DirectLink:
             self._backlog.popleft()
             self._backlog_bytes -= len(frame)
             if request_id is not None:
-                self._count_sent(request_id)
+                self._cache.on_sent(self.results, request_id)
         self.server.on_drained()
 
     def close(self, code: int, reason: str) -> None:
@@ -395,7 +381,7 @@ class DirectLink:
             if self._backlog_bytes + len(frame) > MAX_HELD_CALL_BYTES:
                 return False
             self._queue(frame, request_id)  # also if the connection has closed and that is not reported yet
-        elif request_id is not None and self.results is not None:
+        elif request_id is not None:
             self._cache.on_sent(self.results, request_id)
         return True
 
@@ -409,7 +395,7 @@ class DirectLink:
             return
         if self._send(frame):
             if request_id is not None:
-                self._count_sent(request_id)
+                self._cache.on_sent(self.results, request_id)
             return
         self._backlog.append((frame, request_id))
         self._backlog_bytes += len(frame)

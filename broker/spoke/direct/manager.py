@@ -1,7 +1,7 @@
 """Opens and closes a spoke's direct connections, and chooses which calls use them.
 
 The spoke that asked for the introduction dials immediately and the other a moment later, so that each opens its NAT for
-the other; one connection is kept (introductions.py). When it ends, its calls resume through the hub.
+the other; one connection is kept (`keep_newer`). When it ends, its calls resume through the hub.
 
 connection.py implements one connection, and peers.py tracks the peers and their grants.
 """
@@ -26,17 +26,19 @@ from broker.spoke.calls.operations import Offer
 from broker.spoke.calls.server import CallEndedListener
 from broker.spoke.component import Acceptor, Component, ConnectedHub
 from broker.spoke.direct.connection import DirectLink
-from broker.spoke.direct.introductions import keep_newer
 from broker.spoke.direct.peers import DIAL_TIMEOUT, DirectPeer, DirectPeers
 from broker.spoke.direct.resuming import CallResumer
 from broker.spoke.link.link import Link
 
-__all__ = ["DirectManager", "Neighbour"]
+__all__ = ["DirectManager", "Neighbour", "keep_newer"]
 
 log = logging.getLogger("broker.spoke")
 
 REGISTER_TIMEOUT: Final = 10.0
 """Seconds within which the other spoke must send its registration (``hub.register``) on a new direct connection."""
+SIMULTANEOUS_DIAL_WINDOW: Final = 3.0
+"""Seconds within which two direct connections between the same two spokes count as dialled simultaneously. If they are
+further apart, the older one is presumed broken."""
 DUPLICATE_REASON: Final = "these spokes already have another connection"
 
 
@@ -82,6 +84,17 @@ def find_complete_routes(
             links, old = [link for link, _ in rows], previous.get(operation)
             routes[operation] = old if old is not None and old.links == links else Replicas(links)
     return routes
+
+
+def keep_newer(me: str, other: str, *, older: tuple[bool, float], newer: tuple[bool, float]) -> bool:
+    """Return whether the newer of two connections between the spokes ``me`` and ``other`` is the one to keep.
+
+    Each connection is given as (whether this side dialled it, when it opened). If both sides dialled simultaneously,
+    the one dialled by the smaller NodeId is kept, so that both make the same choice.
+    """
+    if older[0] == newer[0] or newer[1] - older[1] > SIMULTANEOUS_DIAL_WINDOW:
+        return True
+    return newer[0] == (me < other)
 
 
 class Neighbour(NamedTuple):
@@ -262,18 +275,7 @@ class DirectManager(Component):
             if not keep_newer(self.hub.node_id, node_id, **ages):
                 self.connections.close(conn, CloseCode.NORMAL, DUPLICATE_REASON)
                 return
-        link = peer.link = self._links[conn] = DirectLink(
-            self,
-            conn,
-            peer,
-            hub=self.hub,
-            calls=self.calls,
-            offers=self.offers,
-            listeners=self.listeners,
-            resumer=self.resumer,
-            dialled=dialled,
-            since=now,
-        )
+        link = peer.link = self._links[conn] = DirectLink(self, conn, peer, dialled=dialled, since=now)
         if older is not None:
             older.close(CloseCode.NORMAL, DUPLICATE_REASON)
         link.send_registration()
@@ -320,7 +322,7 @@ class DirectManager(Component):
         if link.ended:
             return
         link.mark_ended()
-        if link.results is not None:
+        if link.registered:
             self.resumer.on_link_ended(link.results, link, permanently=gone or link.peer.left_hub)
         peer = self.peers.by_id.get(link.node_id)
         if peer is not None and peer.link is link:

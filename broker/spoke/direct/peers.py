@@ -15,7 +15,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from broker import _gossip_ext as ext
 from broker.errors import (
@@ -30,15 +30,16 @@ from broker.errors import (
 )
 from broker.protocol.access.grants import BadGrant, Claims, check, read
 from broker.protocol.backoff import backoff_delay
+from broker.protocol.introductions import IntroduceMessage, RevocationMessage
 from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, Registration
+from broker.protocol.topics.positions import MAX_ID_CHARS
 from broker.protocol.wire import DIRECT, CloseCode
 from broker.runtime.clock import Timer
 from broker.spoke.calls.client import CallClient
 from broker.spoke.direct.connection import DirectLink
-from broker.spoke.direct.introductions import Introduction, parse_introduction
 from broker.spoke.link.link import Link
 
-__all__ = ["DIAL_TIMEOUT", "DirectPeer", "DirectPeers"]
+__all__ = ["DIAL_TIMEOUT", "DirectPeer", "DirectPeers", "Introduction", "parse_introduction"]
 
 log = logging.getLogger("broker.spoke")
 
@@ -65,6 +66,39 @@ permission expires first is evicted."""
 CLOSE_LINGER: Final = 1.5
 """Maximum seconds that the Rust extension takes to send a connection's remaining data and close it."""
 EXPIRED_REASON: Final = "not admitted: the grant has expired"
+MAX_REASON: Final = 300
+
+
+class Introduction(NamedTuple):
+    """The hub's message that prepares a direct connection: another spoke's addresses, and a signed permission (grant)
+    for calls between the two. A ``grant`` of None revokes the introduction."""
+
+    node_id: str
+    name: str | None
+    addrs: tuple[str, ...]
+    relays: tuple[str, ...]
+    grant: dict[str, Any] | None
+    now: float
+    """The hub's clock, in Unix milliseconds, when it sent this introduction of another spoke."""
+    ref: str
+    """The correlation id that the called spoke must quote when it tells the hub whether it accepts the direct
+    connection."""
+    reason: str
+    shortcut: bool = False
+    """Whether the direct connection is being set up automatically, rather than because a program asked for it."""
+
+
+def parse_introduction(detail: Any) -> Introduction:
+    """Parse the hub's introduction of another spoke for a direct connection: a ``hub.introduce`` message, or the result
+    of a call of that name. Raise FrameError if it is malformed."""
+    if isinstance(detail, dict) and "grant" in detail and detail["grant"] is None:
+        revocation = RevocationMessage.read(detail)
+        return Introduction(revocation.id, None, (), (), None, 0.0, "", str(revocation.reason)[:MAX_REASON])
+    message = IntroduceMessage.read(detail)
+    name = None if message.name is None else message.name[:MAX_ID_CHARS]
+    return Introduction(
+        message.id, name, message.addrs, message.relays, message.grant, message.now, message.ref, "", message.shortcut
+    )
 
 
 class DirectPeer:
@@ -114,11 +148,6 @@ class DirectPeer:
     def signal(self) -> None:
         self.change.set()
         self.change = asyncio.Event()
-
-    def stop(self) -> None:
-        for timer in (self.timer, self.renewal):
-            if timer is not None:
-                timer.cancel()
 
     @property
     def usable(self) -> bool:
@@ -321,7 +350,9 @@ class DirectPeers:
         self.by_id.pop(peer.node_id, None)
         peer.wanted, peer.grant, peer.claims = False, None, None
         peer.failure = peer.failure or Refused(reason, close_code=code, reason=reason)
-        peer.stop()
+        for timer in (peer.timer, peer.renewal):
+            if timer is not None:
+                timer.cancel()
         if peer.link is not None:
             peer.link.close(code, reason)
         # Removing the peer from the allow list now would cut the connection before the close reason has arrived.

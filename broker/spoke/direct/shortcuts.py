@@ -29,9 +29,8 @@ from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Alarm
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.direct.connection import DirectLink
-from broker.spoke.direct.introductions import parse_introduction
 from broker.spoke.direct.manager import DirectManager
-from broker.spoke.direct.peers import DIAL_TIMEOUT, DirectPeer
+from broker.spoke.direct.peers import DIAL_TIMEOUT, DirectPeer, parse_introduction
 from broker.spoke.link.link import Link
 from broker.transport import Stats
 

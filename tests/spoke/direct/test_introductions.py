@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.errors import FrameError
-from broker.spoke.direct.introductions import SIMULTANEOUS_DIAL_WINDOW, keep_newer, parse_introduction
+from broker.spoke.direct.manager import SIMULTANEOUS_DIAL_WINDOW, keep_newer
+from broker.spoke.direct.peers import parse_introduction
 
 ANN, BOB = "a" * 64, "b" * 64
 moments = st.floats(0, 100, allow_nan=False)
