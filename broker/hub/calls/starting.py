@@ -84,7 +84,7 @@ class StartingCalls:
             return None
         if not self._lacks_providers(request):
             return None
-        if self._table.has_unreachable_hubs():
+        if self._table.unreachable_hubs():
             reason = "this hub has just started and not reached all other hubs"
         elif self._restarted_alone:
             reason = "this hub has just restarted, and its spokes may still be reconnecting"
@@ -94,7 +94,7 @@ class StartingCalls:
         return CallRefused("OPERATION_NOT_FOUND", message, {"retryable": True})
 
     def _needs_other_hubs(self, request: dict[str, Any]) -> bool:
-        return self._lacks_providers(request) and self._table.has_unreachable_hubs()
+        return self._lacks_providers(request) and bool(self._table.unreachable_hubs())
 
     def _lacks_providers(self, request: dict[str, Any]) -> bool:
         operation = request.get("operationId")

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Container
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, NamedTuple, TypeAlias
 
@@ -140,39 +141,22 @@ class Send(NamedTuple):
 Effect: TypeAlias = CallResolved | StreamItem | StreamFinished | CallFailed | Send
 
 
+@dataclass(slots=True, eq=False)
 class _OutgoingCall:
-    __slots__ = (
-        "exact_deadline",
-        "granted",
-        "is_roll_call",
-        "live",
-        "max_credit",
-        "multi_response",
-        "operation",
-        "request_id",
-        "timeout",
-        "unconsumed",
-        "window",
-    )
-
-    def __init__(
-        self,
-        request_id: str,
-        operation: str,
-        window: int,
-        multi_response: bool,
-        is_roll_call: bool,
-        exact_deadline: bool,
-        timeout: float | None,
-    ):
-        self.request_id, self.operation, self.timeout = request_id, operation, timeout
-        self.window, self.multi_response, self.is_roll_call = window, multi_response, is_roll_call
-        self.live, self.exact_deadline = True, exact_deadline
-        self.unconsumed = 0
-        """The number of received items of a streaming call that the program has not consumed yet."""
-        self.granted = self.max_credit = window
-        """The number of items that the provider of a streaming call may still send (its credit). ``max_credit`` is its
-        upper limit."""
+    request_id: str
+    operation: str
+    multi_response: bool
+    is_roll_call: bool
+    exact_deadline: bool
+    timeout: float | None
+    window: int
+    granted: int
+    """The number of items that the provider of a streaming call may still send (its credit)."""
+    max_credit: int
+    """The upper limit of ``granted``."""
+    unconsumed: int = 0
+    """The number of received items of a streaming call that the program has not consumed yet."""
+    live: bool = True
 
     def credit_limit(self) -> int:
         """Return the most items that the provider of a streaming call may now be allowed to send.
@@ -197,11 +181,6 @@ class OutgoingCalls:
 
     def __contains__(self, request_id: object) -> bool:
         return request_id in self._calls
-
-    @property
-    def full(self) -> bool:
-        """Whether the limit of calls in flight is reached, so that :meth:`start` would raise."""
-        return len(self._calls) >= MAX_CALLS
 
     def start(
         self,
@@ -249,7 +228,7 @@ class OutgoingCalls:
             window = detail["credit"] = min(window, MAX_WINDOW)
         if parent is not None:
             detail["parentRequestId"] = parent
-        call = _OutgoingCall(request_id, operation, window, stream or all, all, exact_deadline, timeout)
+        call = _OutgoingCall(request_id, operation, stream or all, all, exact_deadline, timeout, window, window, window)
         if timeout is not None:
             milliseconds = detail["timeoutMs"] = _milliseconds(timeout)
             grace = 0.0 if exact_deadline else STRICT_GRACE if type(timeout) is StrictTimeout else DEADLINE_GRACE

@@ -190,7 +190,7 @@ class CallTable:
         A scatter-gather call has one for each provider.
         """
         spoke = self._peers.get(peer)
-        return spoke.outgoing_legs if spoke else 0
+        return sum(len(call.legs) for call in spoke.calls.values()) if spoke else 0
 
     def has_call(self, peer: Peer, request_id: str) -> bool:
         """Return whether this peer has a call in flight under ``request_id``."""
@@ -257,10 +257,6 @@ class CallTable:
         if (lost := self._remote.on_offers(link, offers, now)) is not None:
             self._skip_in_roll_calls(lost, now, effects, abort=not offers.gone)
         return effects
-
-    def has_unreachable_hubs(self) -> bool:
-        """Return whether the cluster has a hub whose providers cannot be called."""
-        return bool(self._remote.unreachable_hubs())
 
     def unreachable_hubs(self) -> list[str]:
         """Return the NodeIds of the hubs whose providers cannot be called."""
@@ -334,12 +330,8 @@ class CallTable:
             operation = detail.get("operationId")
             named = operation[:MAX_OPERATION_ID] if isinstance(operation, str) else ""
             ended = CallEnded(named, None, refusal.code, 0.0, peer, None, request_id)
-            return [
-                SendToPeer(
-                    peer, "call.error", error_detail(request_id, refusal.code, refusal.message, refusal.details)
-                ),
-                ended,
-            ]
+            error = error_detail(request_id, refusal.code, refusal.message, refusal.details)
+            return [SendToPeer(peer, "call.error", error), ended]
 
     def on_aborted(self, peer: Peer, detail: Any, now: float) -> list[Effect]:
         """Handle ``call.aborted``: a caller cancels its call, or a provider gives up a request and the caller receives
@@ -572,7 +564,7 @@ class CallTable:
         operation, is_roll_call, stream, again = parse_request(detail)
         picked: CallPeer | None
         if has_target := "target" in detail:
-            picked = self._targets.find(caller.peer, detail, knows_all_hubs=not self.has_unreachable_hubs())
+            picked = self._targets.find(caller.peer, detail, knows_all_hubs=not self._remote.unreachable_hubs())
         else:
             picked = None if is_roll_call or again or to else self._balancer.pick(operation)
         unreachable = self._remote.unreachable_hubs() if is_roll_call and not operation.startswith("hub.") else None
@@ -628,7 +620,6 @@ class CallTable:
         """Record a request to one provider, address ``request`` to it, and return the message to send."""
         self._legs_made += 1
         self.legs += 1
-        call.caller.outgoing_legs += 1
         id = request["requestId"] = f"{self._prefix}{self._legs_made}"
         leg = call.legs[id] = spoke.legs[id] = Leg(id, call, spoke, window)
         if spoke.link is not None:
@@ -770,7 +761,6 @@ class CallTable:
             if leg.spoke.link is not None:
                 del leg.spoke.link.legs[leg.id]
             self.legs -= 1
-            caller.outgoing_legs -= 1
             answerer = leg.spoke.peer if call.missing is None else None
         effects.append(
             CallEnded(call.operation, call.kind, code, now - call.started, caller.peer, answerer, request_id)
@@ -787,14 +777,11 @@ class CallTable:
         for leg in ending:
             if (leg.spoke.link or leg.spoke).live:
                 effects.append(SendToPeer(leg.spoke.peer, "call.aborted", {"requestId": leg.id, "reason": reason}))
-                self._remember_aborted(leg.id)
+                self._aborted[leg.id] = None
+                if len(self._aborted) > MAX_REMEMBERED_ABORTS:
+                    del self._aborted[next(iter(self._aborted))]
             for child in list(leg.children or ()):
                 if child.caller.live:
                     error = error_detail(child.request_id, "ABORTED", "the parent call was aborted", None)
                     effects.append(SendToPeer(child.caller.peer, "call.error", error))
                 ending += self._remove(child, "ABORTED", now, effects).values()
-
-    def _remember_aborted(self, id: str) -> None:
-        self._aborted[id] = None
-        if len(self._aborted) > MAX_REMEMBERED_ABORTS:
-            del self._aborted[next(iter(self._aborted))]

@@ -82,9 +82,9 @@ def test_a_timeout_is_clamped(caller: OutgoingCalls, timeout: float, sent: int) 
 
 def test_a_caller_is_bounded(caller: OutgoingCalls) -> None:
     for n in range(MAX_CALLS):
-        assert not caller.full
+        assert len(caller) == n
         caller.start(str(n), "get", None, 0.0)
-    assert caller.full
+    assert len(caller) == MAX_CALLS
     with pytest.raises(ExecutionFailed, match="1024 calls are in flight") as caught:
         caller.start("x", "get", None, 0.0)
     assert caught.value.retryable
