@@ -42,6 +42,7 @@ from broker.hub.data_dir import (
     read_state,
     write_state,
 )
+from broker.hub.gossip.metrics import swarm_families
 from broker.hub.groups.election import competing
 from broker.hub.memory import fit_to_memory
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
@@ -324,7 +325,7 @@ class Hub:
         router = self.router
         calls = len(router.calls) - len(router.operations.streams)  # a console's stream never ends
         queued = sum(size for _, size in router.transport.queued())
-        bursts = sum(swarm.undelivered for swarm in router.swarms.by_topic.values())
+        bursts = sum(swarm.feed.undelivered for swarm in router.swarms.by_topic.values())
         return {"calls": calls, "queued_bytes": queued + bursts + router.throttle.bytes}
 
     # Start.
@@ -708,7 +709,7 @@ class Hub:
             websocket=self.web.transport.traffic(),
             overview=overview,
             datagrams_refused=router.datagrams.refused,
-            swarms=router.swarms.totals.families(router.swarms.by_topic.values()),
+            swarms=swarm_families(router.swarms.totals, router.swarms.by_topic.values()),
         )
 
 

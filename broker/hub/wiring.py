@@ -288,20 +288,9 @@ class HubRouter(Router):
         topics.restore(opened)
         metrics.registry.register(StoreMetrics(topic_store, clock))
         self.datagrams = DatagramForwarder(transport, subscriptions, limits, metrics, sessions)
-        self.throttle = IngressThrottle(transport, sessions, swarms, topics, lagging, metrics, scheduler, clock)
+        self.throttle = IngressThrottle(swarms, transport, metrics, scheduler)
         topics.add_listener(self.throttle)
-        swarm_messages = SwarmMessages(
-            sessions,
-            swarms,
-            self.throttle,
-            topics,
-            subscriptions,
-            lagging,
-            missing,
-            metrics,
-            clock,
-            factories.open_batch,
-        )
+        swarm_messages = SwarmMessages(swarms, self.throttle, missing, metrics, factories.open_batch)
         holding = Holding(
             topics,
             topic_store,

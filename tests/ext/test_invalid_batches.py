@@ -13,7 +13,8 @@ from contextlib import contextmanager
 import pytest
 
 from broker import _gossip_ext as ext
-from broker.hub.gossip.metrics import SwarmTotals
+from broker.hub.gossip.context import SwarmTotals
+from broker.hub.gossip.metrics import swarm_families
 from broker.monitoring.swarms import BAD_BATCH_REASONS
 from tests.ext.pair import Node, node, wait_until
 from tests.ext.swarms import ID, introduce_peers, join
@@ -148,7 +149,7 @@ def test_a_flood_beyond_a_publishers_rate_limit() -> None:
         assert taken * (MANY + 8) <= BURST + RATE * (time.monotonic() - began)
         totals = SwarmTotals()
         totals.add(counted)
-        bad = next(one for one in totals.families([]) if one.name == "broker_swarm_bad_batches")
+        bad = next(one for one in swarm_families(totals, []) if one.name == "broker_swarm_bad_batches")
         assert {one.labels["reason"]: one.value for one in bad.samples if one.value} == {
             "over_rate": counted["over_rate"]
         }

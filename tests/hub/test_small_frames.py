@@ -66,7 +66,7 @@ async def test_an_oversized_frame_does_not_affect_other_frames() -> None:
 
 def swarm_publisher_count(hub: Hub) -> int:
     swarm = hub.router.swarms.by_topic.get("a")
-    return len((swarm and swarm.publishers) or ())
+    return len((swarm and swarm.membership.publishers) or ())
 
 
 @pytest.mark.slow

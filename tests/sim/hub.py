@@ -25,8 +25,9 @@ from broker.config import (
 )
 from broker.hub.cluster_state import Cluster
 from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.topics.requests import SubscribeRequest
 from broker.hub.topics.state import TopicState
-from broker.hub.topics.watermarks import Watermarks
+from broker.hub.topics.watermarks import Listed, Watermarks
 from broker.hub.wiring import Factories, HubRouter
 from broker.keys import HubState
 from broker.protocol.calls.table import CallEnded, CallTable, Effect
@@ -176,7 +177,7 @@ class SimHub(Process):
             rng=self.rng,
             sign=lambda _message: bytes(64),
             ticket=lambda _secret: self.ticket,
-            admissions=None if previous is None else previous.admission._state,
+            admissions=None if previous is None else previous.admission.state,
             factories=factories,
             store=self.disk and self.disk.opened_by(self),
             saved_state=HubState(port=7, mark=previous.last_watermark, life=previous.router.losses.incarnation)
@@ -184,7 +185,7 @@ class SimHub(Process):
             else HubState(),
         )
         self.admission = router.admission
-        router.topics._abridger.max_listed = 0
+        router.topics._replies.max_listed = 0
         if previous is not None:
             router.reservations.expect_reconnects(config.topics.max_block)
         self._checker.verdicts.on_hub_started(self.name, router.losses.incarnation)
@@ -328,11 +329,11 @@ class RecordedWatermarks(Watermarks):
         return number
 
     def queue_subscribe_reply(
-        self, peer: int, states: Sequence[TopicState], since: Any, tag: str | None, **more: Any
+        self, request: SubscribeRequest, states: Sequence[TopicState], since: Any, listed: Listed
     ) -> None:
-        super().queue_subscribe_reply(peer, states, since, tag, **more)
+        super().queue_subscribe_reply(request, states, since, listed)
+        peer, name = request.peer, request.subscription
         spoke = self._hub.endpoint.connections[peer].spoke.name
-        name = (tag or "").partition(":")[0]
         if (
             isinstance(since, dict)
             and since.get(WATERMARKS_KEY) == {}

@@ -113,7 +113,7 @@ class Admission(Component):
         """The part of the policy that comes from the config. It is replaced only by one that differs."""
         self._sorted_lists: tuple[list[str], list[str]] | None = None
         """Cache of the admitted and the banned NodeIds in sorted order; None until they are next listed."""
-        self._state = state or (AdmissionState() if self._path is None else read_admissions(self._path))
+        self.state = state or (AdmissionState() if self._path is None else read_admissions(self._path))
         self._permissions: dict[tuple[tuple[str, ...], str | None], Permissions] = {}
         self._hubs: frozenset[str] = frozenset()
         self._hub_admins: Mapping[str, str] = {}
@@ -128,10 +128,6 @@ class Admission(Component):
         self._update_transport()
 
     @property
-    def state(self) -> AdmissionState:
-        return self._state
-
-    @property
     def durable(self) -> bool:
         return self._path is not None or (self.shared_invites is not None and self.shared_invites.is_reachable)
 
@@ -139,7 +135,7 @@ class Admission(Component):
     def has_usable_invites(self) -> bool:
         """Whether an unexpired invite exists and the hub is not shutting down."""
         now = self._clock.time()
-        return self._draining is None and any(invite.expires > now for invite in self._state.invites)
+        return self._draining is None and any(invite.expires > now for invite in self.state.invites)
 
     def admits(self, node_id: str) -> bool:
         """Return whether a NodeId is allowed to be connected to the hub.
@@ -154,14 +150,14 @@ class Admission(Component):
 
         An open hub vouches for no more than these, or it would open its relays to everybody.
         """
-        policy, state = self.policy, self._state
+        policy, state = self.policy, self.state
         invites = [(key, expires, 0) for key, expires in state.ended.items()]
         invites += [(one.hash, one.expires, one.uses or 1) for one in state.invites]
         return Membership([*policy.allow, *policy.admins], list(policy.deny), invites)
 
     def holder_of(self, name: str) -> str | None:
         """Return the NodeId that has a recorded name, even if it is offline or banned, or None if nobody has it."""
-        return self._state.holders.get(name)
+        return self.state.holders.get(name)
 
     def permissions_of(self, node_id: str) -> Permissions:
         """Return the permissions of a NodeId. Hubs of the cluster may do everything."""
@@ -170,7 +166,7 @@ class Admission(Component):
         scopes = self.policy.scopes_of(node_id)
         if CLUSTER_SCOPE in scopes:
             return HUB_PERMISSIONS
-        key = scopes, self._state.name_of(node_id)
+        key = scopes, self.state.name_of(node_id)
         if (grant := self._permissions.get(key)) is None:
             if len(self._permissions) >= MAX_CACHED_PERMISSIONS:
                 self._permissions.clear()
@@ -193,7 +189,7 @@ class Admission(Component):
 
     def log_warnings(self) -> None:
         """Log warnings about access rules of this hub that may surprise its operator."""
-        state = self._state
+        state = self.state
         has_admin = self.rules.admins or (self._extra_admins and self._data is None)
         if not (self.rules.open or self.policy.allow or has_admin or self.has_usable_invites):
             log.warning(
@@ -228,7 +224,7 @@ class Admission(Component):
     def shared_state(self) -> dict[str, Any]:
         """Return the admissions, names and bans in the form that is sent to the other hubs of the cluster. Invites are
         included only if Redis can decide who has spent one."""
-        return self._state.to_message(self._clock.time(), with_invites=self.shared_invites is not None)
+        return self.state.to_message(self._clock.time(), with_invites=self.shared_invites is not None)
 
     def merge(self, detail: Mapping[str, Any]) -> bool:
         """Merge the `shared_state` of another hub, and return whether anything changed.
@@ -236,8 +232,8 @@ class Admission(Component):
         Raises ValueError if ``detail`` is malformed or exceeds the limits.
         """
         is_shared = self.shared_invites is not None
-        state = self._state.merged(detail, self._clock.time(), with_invites=is_shared, hubs=self._hubs)
-        if state == self._state:
+        state = self.state.merged(detail, self._clock.time(), with_invites=is_shared, hubs=self._hubs)
+        if state == self.state:
             return False
         self._apply_or_roll_back(state)
         try:
@@ -272,25 +268,25 @@ class Admission(Component):
         if not 0 < ttl <= MAX_TTL:
             raise ValidationFailed(f"ttl must be more than 0 and at most {MAX_TTL:.0f} seconds, not {ttl:g}")
         now = self._clock.time()
-        if len(self._state.usable_invites(now)) >= MAX_INVITES:
+        if len(self.state.usable_invites(now)) >= MAX_INVITES:
             raise ExecutionFailed(
                 f"{MAX_INVITES} invites are unspent, which is the limit; wait until some are used or expire"
             )
         secret = self._rng.randbytes(SECRET_BYTES).hex()
         made = Invite(hash=invite_hash(secret), scopes=scopes, expires=now + ttl, uses=uses)
-        self._save_and_apply(self._state.with_invites(now, new=[made]))
+        self._save_and_apply(self.state.with_invites(now, new=[made]))
         return secret, made.expires
 
     def withdraw(self, invite_id: str) -> int:
         """End an unspent invite, and return the uses that it had left. The NodeIds that it has admitted stay."""
         now = self._clock.time()
-        found = next((one for one in self._state.usable_invites(now) if one.id == invite_id), None)
+        found = next((one for one in self.state.usable_invites(now) if one.id == invite_id), None)
         if found is None:
             raise ValidationFailed(
                 f"this hub has no unspent invite {invite_id}: it is spent, withdrawn or expired, or of another hub"
             )
-        left = self._state.uses_left(found)
-        self._save_and_apply(self._state.with_invites(now, spent=[found.hash]))
+        left = self.state.uses_left(found)
+        self._save_and_apply(self.state.with_invites(now, spent=[found.hash]))
         return left
 
     def _find_invite(self, state: AdmissionState, node_id: str, secret: object) -> Invite | None:
@@ -312,7 +308,7 @@ class Admission(Component):
         return state.redeemed(invite, node_id, name, self._clock.time())
 
     def _check_room(self, node_id: str) -> None:
-        if node_id not in self._state.admitted and len(self.policy.allow) >= MAX_ENTRIES:
+        if node_id not in self.state.admitted and len(self.policy.allow) >= MAX_ENTRIES:
             raise ValueError(f"the hub has admitted {MAX_ENTRIES:,} NodeIds, which is its limit")
 
     def _attempt(self, node_id: str, secret: object, name: str | None, state: AdmissionState) -> AdmissionState:
@@ -326,7 +322,7 @@ class Admission(Component):
     def needs_claim(self, node_id: str, secret: object, name: str | None) -> bool:
         """Return whether ``secret`` would spend an invite that another hub could also accept. Such an invite must go to
         `claim` before `redeem`."""
-        shared, state = self.shared_invites, self._state
+        shared, state = self.shared_invites, self.state
         return shared is not None and shared.is_contested and self._attempt(node_id, secret, name, state) is not state
 
     def claim(
@@ -336,11 +332,11 @@ class Admission(Component):
 
         ``on_done`` is called later, with True if the cluster has admitted or refused the NodeId.
         """
-        before = self._state.admitted.get(node_id)
+        before = self.state.admitted.get(node_id)
 
         def on_result(is_decided: bool) -> None:
             try:
-                if self._state.admitted.get(node_id) != before:
+                if self.state.admitted.get(node_id) != before:
                     self._log_joined(node_id)
                 on_done(is_decided)
             finally:
@@ -359,10 +355,10 @@ class Admission(Component):
         Raises:
             FrameError: The invite is valid but cannot be used, and the peer lacks admission or a name without it.
         """
-        if (invite := self._find_invite(self._state, node_id, secret)) is None:
+        if (invite := self._find_invite(self.state, node_id, secret)) is None:
             return False
         try:
-            if (state := self._redeemed(self._state, invite, node_id, name)) is not self._state:
+            if (state := self._redeemed(self.state, invite, node_id, name)) is not self.state:
                 self._save_and_apply(state)
                 self._log_joined(node_id)
             return True
@@ -374,7 +370,7 @@ class Admission(Component):
             return False
 
     def _log_joined(self, node_id: str) -> None:
-        name, scopes = self._state.name_of(node_id), ", ".join(self._state.admitted[node_id].scopes)
+        name, scopes = self.state.name_of(node_id), ", ".join(self.state.admitted[node_id].scopes)
         label = f"{name} ({node_id[:10]})" if name else node_id[:10]
         log.info("%s joins with an invite (scopes: %s)", label, scopes or "the default ones")
 
@@ -382,7 +378,7 @@ class Admission(Component):
         """Record a NodeId's name. If another has that name, this one is admitted in its place, and that one banned."""
         if node_id in self.policy.deny:
             raise ValidationFailed("this NodeId is banned or denied; lift that first")
-        former, own = self.holder_of(name), self._state.name_of(node_id)
+        former, own = self.holder_of(name), self.state.name_of(node_id)
         try:
             if former not in (None, node_id) and own is not None:
                 raise ValueError(f"this NodeId is the device {own!r}; a replacement for {name!r} needs a new key")
@@ -390,7 +386,7 @@ class Admission(Component):
                 raise ValueError(f"no device has the name {name!r}, and this NodeId is not admitted: invite it instead")
             self._check_room(node_id)
             check_node_ids([node_id])
-            state = self._state.assigned(name, node_id)
+            state = self.state.assigned(name, node_id)
             if max(len(state.devices), len(self.rules.deny | bans.banned(state.bans))) > MAX_ENTRIES:
                 raise ValueError(f"{MAX_ENTRIES:,} NodeIds are named or banned, which is the limit")
         except ValueError as error:
@@ -404,31 +400,31 @@ class Admission(Component):
         """
         if len(self.policy.deny) >= MAX_ENTRIES and node_id not in self.policy.deny:
             raise ExecutionFailed(f"{MAX_ENTRIES} NodeIds are banned, which is the limit")
-        decided = bans.set_banned(self._state.bans, node_id, True)
-        if decided == self._state.bans:
+        decided = bans.set_banned(self.state.bans, node_id, True)
+        if decided == self.state.bans:
             return False
         try:
-            self._apply_or_roll_back(replace(self._state, bans=decided))
+            self._apply_or_roll_back(replace(self.state, bans=decided))
         except ValueError:
             raise ValidationFailed(f"{node_id} is not a NodeId: its digits are not a valid public key") from None
-        self._save(self._state)
+        self._save(self.state)
         return True
 
     def unban(self, node_id: str) -> bool:
         """Lift the ban of a NodeId, and return False if it was not banned."""
         if node_id in self.rules.deny:
             raise ValidationFailed("this NodeId is denied by the hub's config (admission.deny); remove it there")
-        decided = bans.set_banned(self._state.bans, node_id, False)
-        if decided == self._state.bans:
+        decided = bans.set_banned(self.state.bans, node_id, False)
+        if decided == self.state.bans:
             return False
-        self._save_and_apply(replace(self._state, bans=bans.trimmed(decided, MAX_ENTRIES)))
+        self._save_and_apply(replace(self.state, bans=bans.trimmed(decided, MAX_ENTRIES)))
         return True
 
     def _save_and_apply(self, state: AdmissionState) -> None:
         """Save new admissions, bans and invites to disk, and then apply them. In this order, a hub that is killed in
         between has not acted on a change that it then forgets."""
         self._save(state)
-        before, had_invites, self._state = self._state, self.has_usable_invites, state
+        before, had_invites, self.state = self.state, self.has_usable_invites, state
         if (state.admitted, state.devices, state.bans) != (before.admitted, before.devices, before.bans):
             self._apply()
             return
@@ -440,11 +436,11 @@ class Admission(Component):
     def _apply_or_roll_back(self, state: AdmissionState) -> None:
         """Apply new admissions, bans and invites without saving them. Raise ValueError and keep the old ones if a
         NodeId is not a valid key."""
-        before, self._state = self._state, state
+        before, self.state = self.state, state
         try:
             self._apply()
         except ValueError:
-            self._state = before
+            self.state = before
             self._apply()
             raise
 
@@ -461,7 +457,7 @@ class Admission(Component):
     # Applying a change.
 
     def _build_policy(self, rules: Policy) -> Policy:
-        state = self._state
+        state = self.state
         invited_admins = (node_id for node_id, one in state.admitted.items() if ADMIN in one.scopes)
         hub_admins = (node_id for hub, node_id in self._hub_admins.items() if hub not in rules.deny)
         return replace(
@@ -501,7 +497,7 @@ class Admission(Component):
         """Return the names of the scopes (permission sets) of each NodeId: those from the config plus those from its
         invite."""
         nodes = dict(rules.nodes)
-        for node_id, one in self._state.admitted.items():
+        for node_id, one in self.state.admitted.items():
             invited = (scope for scope in one.scopes if scope != ADMIN)  # the policy adds that scope itself
             nodes[node_id] = tuple(dict.fromkeys((*nodes.get(node_id, ()), *invited)))
         return nodes
@@ -510,7 +506,7 @@ class Admission(Component):
         """Set a timer for the expiry of the last invite, after which unknown NodeIds may no longer connect to present
         one. Return False if no unexpired invite exists."""
         self._expiry_alarm.cancel()
-        left = max((invite.expires for invite in self._state.invites), default=0.0) - self._clock.time()
+        left = max((invite.expires for invite in self.state.invites), default=0.0) - self._clock.time()
         if left > 0:
             self._expiry_alarm.set(self._clock.monotonic() + left)
         return left > 0
@@ -549,7 +545,7 @@ class Admission(Component):
         """
         if self._sorted_lists is None:
             self._sorted_lists = sorted(self.policy.allow | self.policy.admins), sorted(self.policy.deny)
-        (admitted, banned), state = self._sorted_lists, self._state
+        (admitted, banned), state = self._sorted_lists, self.state
         live = state.usable_invites(self._clock.time())
         invites = {f"{one.expires:020.6f} {number:04}": one for number, one in enumerate(live)}
 

@@ -6,14 +6,13 @@ forwarding   the queue of events, and the head timers, that the hub sends into a
 repairs      the hub's requests for events that it lacks
 peers        the NodeIds that may gossip, and their addresses
 directory    queries about connections: who can gossip, join or publish
-invitations  the ``topic.swarm`` invitations
 uplink       what the hub knows of its uplink's bandwidth, and of failed moves to gossip
-metrics      the Prometheus counters of all swarms
-context      the services that all swarms share
-membership   one swarm's members and generations
+context      the services and counters that all swarms share
+membership   one swarm's members, invitations and generations
 feed         what the hub sends into one swarm, and the members' progress
 ordering     the ordering and repair of one topic's incoming events
 swarm        one swarm's lifecycle and incoming events
+metrics      the Prometheus metrics of all swarms
 linked       the events that cross the links between hubs
 members      connection, subscription and access changes, applied to all swarms
 unshared     the reports between hubs of topics without a swarm

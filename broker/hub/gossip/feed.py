@@ -80,7 +80,7 @@ class SwarmFeed:
     @property
     def undelivered(self) -> int:
         """The bytes of a burst that the hub is forwarding into the gossip swarm and that not all members have confirmed
-        yet."""
+        yet. A draining hub waits for them."""
         if self._membership.overlay.mode != "hub" or not self.busy:
             return 0
         return self.queue.size + WINDOW_BYTES - self._membership.progress.capacity

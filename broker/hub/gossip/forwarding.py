@@ -51,26 +51,23 @@ class _Run:
 
 
 class ForwardQueue:
-    """A bounded queue of the events that the hub forwards into one topic's gossip swarm. ``left_out`` counts those
-    discarded."""
+    """A bounded queue of the events that the hub forwards into one topic's gossip swarm.
+
+    ``size`` is their total size in bytes, and ``left_out`` counts those discarded.
+    """
 
     def __init__(self) -> None:
         self._runs: deque[_Run] = deque()
-        self._waiting = self._bytes = 0
+        self._waiting = self.size = 0
         self.left_out = 0
 
     def __len__(self) -> int:
         return self._waiting
 
-    @property
-    def size(self) -> int:
-        """The total size of the queued events, in bytes."""
-        return self._bytes
-
     def clear(self) -> None:
         """Discard all events that wait to be forwarded into the gossip swarm."""
         self._runs.clear()
-        self._waiting = self._bytes = 0
+        self._waiting = self.size = 0
 
     def add(self, key: Key, seq: int, frame: bytes) -> None:
         """Queue an event, and discard the oldest ones if the queue overflows."""
@@ -82,15 +79,15 @@ class ForwardQueue:
         run.frames.append(frame)
         run.size += len(frame)
         self._waiting += 1
-        self._bytes += len(frame)
-        while self._waiting > MAX_WAITING_EVENTS or self._bytes > MAX_WAITING_BYTES:
+        self.size += len(frame)
+        while self._waiting > MAX_WAITING_EVENTS or self.size > MAX_WAITING_BYTES:
             self.left_out += self._pop_oldest()
 
     def _pop_oldest(self) -> int:
         """Remove the oldest group of consecutive events from the queue, and return how many events it had."""
         run = self._runs.popleft()
         self._waiting -= len(run.frames)
-        self._bytes -= run.size
+        self.size -= run.size
         return len(run.frames)
 
     def flush(

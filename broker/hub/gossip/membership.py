@@ -8,13 +8,14 @@ list of allowed publishers, and sends the heartbeats by which spokes know that t
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Any, Final
 
 from broker import _gossip_ext as ext
 from broker.hub.gossip.context import SwarmContext
 from broker.hub.gossip.repairs import Key
 from broker.hub.topics.ordered import ask_to_replay
 from broker.hub.topics.state import TopicState
+from broker.protocol.chunks import split_message
 from broker.protocol.gossip.heartbeat import HeartbeatSchedule
 from broker.protocol.gossip.mode import ModeSelector
 from broker.protocol.gossip.overlay import Action, AllowPeers, Invite, Member, Overlay
@@ -129,7 +130,7 @@ class SwarmMembership:
         for generation in list(self.handles):
             self._leave(generation)
         for peer in self.overlay.members():
-            self._context.invitations.dismiss(self._topic, self.overlay.generation, peer)
+            self._dismiss(peer)
 
     # -- the state machine
 
@@ -139,15 +140,15 @@ class SwarmMembership:
         for effect in overlay.poll(now):
             match effect:
                 case Invite(peer):
-                    context.invitations.send(self._topic, effect)
+                    self._invite(effect)
                     if overlay.awaits_heartbeat(peer):
                         self.heartbeat.on_invitation(now, len(overlay))
-                case AllowPeers():
-                    context.invitations.allow(effect)
+                case AllowPeers(peer, node_ids):
+                    self._directory.peers.allow(peer, node_ids, context.acquaintances(peer))
                 case Action("dismiss", peer):
                     if peer not in overlay:
                         state.gossip_subscribers.discard(peer)
-                    context.invitations.dismiss(self._topic, overlay.generation, peer)
+                    self._dismiss(peer)
                     self._selector.unpin(peer)
                     self.progress.unfollow(peer, now)
                 case Action("stop_stream", peer):
@@ -199,6 +200,38 @@ class SwarmMembership:
         handle = self.handles.pop(generation)
         self._on_leaving(handle)
         handle.leave()
+
+    # -- the ``topic.swarm`` messages
+
+    def _invite(self, invite: Invite) -> None:
+        """Invite a connection to the topic's gossip swarm."""
+        context, generation = self._context, self.overlay.generation
+        version = self._directory.peers.version(invite.peer)
+        detail = {
+            "topic": self._topic,
+            "id": context.cluster.swarm_id(self._topic, generation).hex(),
+            "generation": generation,
+            "bootstrap": [contact for node_id in invite.bootstrap if (contact := self._contact(node_id)) is not None],
+            "hubs": list(context.cluster.hubs),
+            "authors": None if self.publishers is None else list(self.publishers),
+            "max": context.message_bytes,
+            **({"mode": self.overlay.mode, "reserve": invite.reserve} if version > 1 else {}),
+            **({"place": invite.place and vars(invite.place), "patience": invite.patience} if version > 2 else {}),
+        }
+        for frame in split_message("topic.swarm", detail, context.sessions.max_frame_bytes, cut=("bootstrap",)):
+            context.sessions.queue(invite.peer, frame)
+
+    def _contact(self, node_id: str) -> dict[str, Any] | None:
+        if node_id != self._context.node_id:
+            return self._directory.peers.contact(node_id)
+        if (address := self._context.address()) is None:
+            return None
+        return {"id": node_id, "addrs": list(address.addrs), "relays": list(address.relays)}
+
+    def _dismiss(self, peer: int) -> None:
+        """Tell a connection to leave the topic's gossip swarm."""
+        detail = {"topic": self._topic, "id": None, "generation": self.overlay.generation}
+        self._context.sessions.send(peer, "topic.swarm", detail)
 
     # -- members
 

@@ -25,17 +25,12 @@ from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.gossip.throttle import IngressThrottle
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
-from broker.hub.sessions import Sessions
-from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.missing import MissingTopics
-from broker.hub.topics.topics import Topics
 from broker.protocol.codec import Message
 from broker.protocol.gossip.references import Frame
 from broker.protocol.messages import InvitationMessage, LostMessage, PeerList, SignedBatch, SwarmStateMessage
-from broker.protocol.topics.patterns import SubscriptionTable
 from broker.protocol.topics.positions import Origin, parse_origin
 from broker.protocol.wire import CloseCode
-from broker.runtime.clock import Clock
 
 __all__ = ["OpenBatch", "SwarmMessages"]
 
@@ -55,20 +50,16 @@ class SwarmMessages(Component):
 
     def __init__(
         self,
-        sessions: Sessions,
         swarms: SwarmManager,
         throttle: IngressThrottle,
-        topics: Topics,
-        subscriptions: SubscriptionTable,
-        lagging: LaggingSubscribers,
         missing: MissingTopics,
         metrics: HubMetrics,
-        clock: Clock,
         open_batch: OpenBatch,
     ) -> None:
-        self._sessions, self._swarms, self._metrics, self._clock = sessions, swarms, metrics, clock
-        self._throttle, self._open_batch = throttle, open_batch
-        self._topics, self._subscriptions, self._lagging, self._missing = topics, subscriptions, lagging, missing
+        context = swarms.context
+        self._swarms, self._throttle, self._missing, self._metrics = swarms, throttle, missing, metrics
+        self._sessions, self._topics, self._subscriptions = context.sessions, context.topics, context.subscriptions
+        self._lagging, self._clock, self._open_batch = context.lagging, context.clock, open_batch
         self.controls = {
             "topic.swarm": self.on_swarm_state,
             "topic.batch": self.on_batch,

@@ -6,160 +6,104 @@ with the label ``carrier="gossip"``.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Iterable, Iterator
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from broker.hub.gossip.context import SwarmTotals
+from broker.hub.gossip.swarm import TopicSwarm
 from broker.monitoring.exposition import GaugeTable
 from broker.monitoring.extension import DIRECTIONS, labelled_counter
 from broker.monitoring.swarms import BAD_BATCH_REASONS, SWARM_HELP, traffic_families
 
-if TYPE_CHECKING:
-    from broker import _gossip_ext as ext
-    from broker.protocol.gossip.overlay import Overlay
-    from broker.protocol.gossip.pacing import Pacing
-    from broker.protocol.topics.sequence import Sequences
-
-__all__ = ["SwarmTotals"]
-
-GAUGE_COUNTERS: Final = ("neighbours", "queued_events", "kept_bytes", "chunk_bytes")
-"""The keys of a gossip swarm's ``counters()`` that are gauges, not totals, and so are discarded when the
-swarm closes."""
+__all__ = ["swarm_families"]
 
 
-class ScrapedSwarm(Protocol):
-    """The attributes of a ``TopicSwarm`` that a Prometheus scrape reads."""
-
-    @property
-    def handles(self) -> Mapping[int, ext.Swarm]: ...
-    @property
-    def overlay(self) -> Overlay: ...
-    @property
-    def pacing(self) -> Pacing: ...
-    @property
-    def sequences(self) -> Sequences[Any]: ...
-    @property
-    def left_out(self) -> int: ...
-
-
-class SwarmTotals:
-    """One hub's gossip counters, including the final counts of swarms that it has left."""
-
-    def __init__(self) -> None:
-        self.repairs_asked = self.repairs_served = self.repairs_merged = self.left_out = self.contradicted = 0
-        self.left_behind = 0
-        """Number of times that publishers stopped waiting for a slow gossip swarm member, because it had delayed them
-        for the maximum time allowed."""
-        self.demoted = 0
-        """Number of gossip swarm members that were moved to stream delivery because they lagged."""
-        self.failed_moves = 0
-        """Topics that were moved back to stream delivery because gossip did not help."""
-        self.mismatched = 0
-        """Number of events that the hub dropped because they did not match the hash that a signed gossip message had
-        announced for them."""
-        self.switches = {"gossip": 0, "stream": 0}
-        self.joins = {"hub": 0, "member": 0}
-        """Number of gossip swarm joins, by who joined: this hub or a member. A member that has joined no longer
-        receives the topic by stream."""
-        self._closed_totals: dict[str, int] = {}
-
-    def add(self, counters: Mapping[str, int]) -> None:
-        """Add the final counters of a gossip swarm that the hub is leaving, so that the totals never decrease."""
-        for name, count in counters.items():
-            if name not in GAUGE_COUNTERS:
-                self._closed_totals[name] = self._closed_totals.get(name, 0) + count
-
-    def _sum_counters(self, swarms: Iterable[ScrapedSwarm]) -> dict[str, int]:
-        sums = dict(self._closed_totals)
-        for swarm in swarms:
-            for handle in swarm.handles.values():
-                for name, count in handle.counters().items():
-                    sums[name] = sums.get(name, 0) + count
-        return sums
-
-    def families(self, swarms: Iterable[ScrapedSwarm]) -> Iterator[Metric]:
-        """Yield the hub's gossip metrics for a Prometheus scrape, given its current swarms."""
-        swarms = list(swarms)
-        sums = self._sum_counters(swarms)
-        standby = sum(swarm.overlay.mode == "standby" for swarm in swarms)
-        yield GaugeMetricFamily(
-            "broker_swarms", "Topics that the hub currently delivers by gossip.", value=len(swarms) - standby
-        )
-        yield GaugeMetricFamily(
-            "broker_swarms_standby", "Gossip swarms that are idle but stay connected, ready for a burst.", value=standby
-        )
-        yield CounterMetricFamily(
-            "broker_swarm_demotions",
-            "Swarm members that were moved to stream delivery because they lagged.",
-            value=self.demoted,
-        )
-        yield CounterMetricFamily(
-            "broker_carrier_failed_moves",
-            "Times that a topic was moved back to stream delivery because gossip did not help.",
-            value=self.failed_moves,
-        )
-        yield labelled_counter(
-            "swarm_chunks",
-            "Valid gossip chunks of large events, by direction (in, out).",
-            "direction",
-            {direction: sums.get(f"chunks_{direction}", 0) for direction in DIRECTIONS},
-        )
-        yield CounterMetricFamily(
-            "broker_swarm_chunks_dropped",
-            "Gossip chunks that were dropped because their event stayed incomplete, did not fit into the buffer or "
-            "did not match its hash.",
-            value=sums.get("chunks_dropped", 0),
-        )
-        yield CounterMetricFamily(
-            "broker_swarm_unsent",
-            "Gossip messages that were dropped because a neighbour's send queue was full.",
-            value=sums.get("unsent", 0),
-        )
-        yield GaugeMetricFamily(
-            "broker_swarm_members",
-            "Connections that are members of a gossip swarm, counted once per topic.",
-            value=sum(len(swarm.overlay) for swarm in swarms),
-        )
-        yield GaugeMetricFamily("broker_swarm_neighbours", SWARM_HELP["neighbours"], value=sums.get("neighbours", 0))
-        yield from traffic_families(sums)
-        bad = {**{reason: sums.get(reason, 0) for reason in BAD_BATCH_REASONS}, "contradicts": self.contradicted}
-        yield labelled_counter("swarm_bad_batches", SWARM_HELP["bad_batches"], "reason", bad)
-        yield CounterMetricFamily(
-            "broker_swarm_mismatched",
-            "Events that were rejected because their hash differs from the one that a gossip batch had announced.",
-            value=self.mismatched,
-        )
-        yield CounterMetricFamily("broker_swarm_lagged", SWARM_HELP["lagged"], value=sums.get("lagged", 0))
-        yield CounterMetricFamily(
-            "broker_swarm_left_out",
-            "Events that were not sent by gossip because its queue was full. Subscribers get them through repair.",
-            value=self.left_out + sum(swarm.left_out for swarm in swarms),
-        )
-        yield CounterMetricFamily(
-            "broker_swarm_left_behind",
-            "Times that a slow swarm member used up its backpressure budget, so that the publisher stopped waiting "
-            "for it.",
-            value=self.left_behind + sum(swarm.pacing.left_behind for swarm in swarms),
-        )
-        repairs = {"asked": self.repairs_asked, "served": self.repairs_served, "merged": self.repairs_merged}
-        yield labelled_counter("swarm_repairs", SWARM_HELP["repairs"], "direction", repairs)
-        yield labelled_counter(
-            "swarm_joins",
-            "Gossip swarm joins, counted once per topic and swarm generation, by who joined (hub, member).",
-            "by",
-            self.joins,
-        )
-        yield labelled_counter(
-            "carrier_switches",
-            "Times that a topic changed its delivery mode, by the new mode (gossip, stream).",
-            "to",
-            self.switches,
-        )
-        yield _verdict_family(swarms)
+def swarm_families(totals: SwarmTotals, swarms: Iterable[TopicSwarm]) -> Iterator[Metric]:
+    """Yield the hub's gossip metrics for a Prometheus scrape, given its current swarms."""
+    swarms = list(swarms)
+    sums = dict(totals.closed)
+    for swarm in swarms:
+        for handle in swarm.handles.values():
+            for name, count in handle.counters().items():
+                sums[name] = sums.get(name, 0) + count
+    standby = sum(swarm.overlay.mode == "standby" for swarm in swarms)
+    yield GaugeMetricFamily(
+        "broker_swarms", "Topics that the hub currently delivers by gossip.", value=len(swarms) - standby
+    )
+    yield GaugeMetricFamily(
+        "broker_swarms_standby", "Gossip swarms that are idle but stay connected, ready for a burst.", value=standby
+    )
+    yield CounterMetricFamily(
+        "broker_swarm_demotions",
+        "Swarm members that were moved to stream delivery because they lagged.",
+        value=totals.demoted,
+    )
+    yield CounterMetricFamily(
+        "broker_carrier_failed_moves",
+        "Times that a topic was moved back to stream delivery because gossip did not help.",
+        value=totals.failed_moves,
+    )
+    yield labelled_counter(
+        "swarm_chunks",
+        "Valid gossip chunks of large events, by direction (in, out).",
+        "direction",
+        {direction: sums.get(f"chunks_{direction}", 0) for direction in DIRECTIONS},
+    )
+    yield CounterMetricFamily(
+        "broker_swarm_chunks_dropped",
+        "Gossip chunks that were dropped because their event stayed incomplete, did not fit into the buffer or "
+        "did not match its hash.",
+        value=sums.get("chunks_dropped", 0),
+    )
+    yield CounterMetricFamily(
+        "broker_swarm_unsent",
+        "Gossip messages that were dropped because a neighbour's send queue was full.",
+        value=sums.get("unsent", 0),
+    )
+    yield GaugeMetricFamily(
+        "broker_swarm_members",
+        "Connections that are members of a gossip swarm, counted once per topic.",
+        value=sum(len(swarm.overlay) for swarm in swarms),
+    )
+    yield GaugeMetricFamily("broker_swarm_neighbours", SWARM_HELP["neighbours"], value=sums.get("neighbours", 0))
+    yield from traffic_families(sums)
+    bad = {**{reason: sums.get(reason, 0) for reason in BAD_BATCH_REASONS}, "contradicts": totals.contradicted}
+    yield labelled_counter("swarm_bad_batches", SWARM_HELP["bad_batches"], "reason", bad)
+    yield CounterMetricFamily(
+        "broker_swarm_mismatched",
+        "Events that were rejected because their hash differs from the one that a gossip batch had announced.",
+        value=totals.mismatched,
+    )
+    yield CounterMetricFamily("broker_swarm_lagged", SWARM_HELP["lagged"], value=sums.get("lagged", 0))
+    yield CounterMetricFamily(
+        "broker_swarm_left_out",
+        "Events that were not sent by gossip because its queue was full. Subscribers get them through repair.",
+        value=totals.left_out + sum(swarm.feed.queue.left_out for swarm in swarms),
+    )
+    yield CounterMetricFamily(
+        "broker_swarm_left_behind",
+        "Times that a slow swarm member used up its backpressure budget, so that the publisher stopped waiting for it.",
+        value=totals.left_behind + sum(swarm.pacing.left_behind for swarm in swarms),
+    )
+    repairs = {"asked": totals.repairs_asked, "served": totals.repairs_served, "merged": totals.repairs_merged}
+    yield labelled_counter("swarm_repairs", SWARM_HELP["repairs"], "direction", repairs)
+    yield labelled_counter(
+        "swarm_joins",
+        "Gossip swarm joins, counted once per topic and swarm generation, by who joined (hub, member).",
+        "by",
+        totals.joins,
+    )
+    yield labelled_counter(
+        "carrier_switches",
+        "Times that a topic changed its delivery mode, by the new mode (gossip, stream).",
+        "to",
+        totals.switches,
+    )
+    yield _verdict_family(swarms)
 
 
-def _verdict_family(swarms: Iterable[ScrapedSwarm]) -> Metric:
+def _verdict_family(swarms: Iterable[TopicSwarm]) -> Metric:
     """Build the Prometheus gauge that counts the publishers on gossip topics, once per topic and epoch, by how
     completely the hub received their events."""
     counts = dict.fromkeys(("complete", "repaired", "lost", "missing", "unknown"), 0)

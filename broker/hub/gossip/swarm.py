@@ -119,22 +119,6 @@ class TopicSwarm(OrderedIngress):
         return self.membership.overlay
 
     @property
-    def publishers(self) -> dict[str, None] | None:
-        """The NodeIds that may publish in the gossip swarm, or None if every member may."""
-        return self.membership.publishers
-
-    @property
-    def undelivered(self) -> int:
-        """The bytes of a burst that the hub is forwarding into the gossip swarm and that not all members have confirmed
-        yet. A draining hub waits for them."""
-        return self.feed.undelivered
-
-    @property
-    def left_out(self) -> int:
-        """The number of events that were not forwarded into the gossip swarm because its queue was full."""
-        return self.feed.queue.left_out
-
-    @property
     def capacity(self) -> int:
         """The number of further bytes that fit into the queue of events for the gossip swarm."""
         unsent = 0 if self._unsent_from is None else self.state.ring.bytes_from(self._unsent_from)
@@ -391,7 +375,7 @@ class TopicSwarm(OrderedIngress):
     def is_under_way(self, key: Key, first: int, last: int) -> bool:
         # A request that ends earlier comes from a member that has later events, and so has really missed these.
         seqs = self._foretold.get(key, range(0))
-        return self.state.swarm_first or (first in seqs and last >= seqs[-1] and self.undelivered > 0)
+        return self.state.swarm_first or (first in seqs and last >= seqs[-1] and self.feed.undelivered > 0)
 
     def on_gossiped_head(self, publisher: str, epoch: str, seq: int) -> None:
         """Record that a publisher's events up to ``seq`` have been sent into the swarm."""

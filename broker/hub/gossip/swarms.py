@@ -25,13 +25,11 @@ from broker.hub.access.admission import Admission
 from broker.hub.access.limits import NodeLimits
 from broker.hub.cluster_state import Cluster, Route
 from broker.hub.component import Component, Scheduler, earliest
-from broker.hub.gossip.context import SwarmContext
+from broker.hub.gossip.context import SwarmContext, SwarmTotals
 from broker.hub.gossip.directory import GossipDirectory
-from broker.hub.gossip.invitations import Invitations
 from broker.hub.gossip.linked import LinkedTopic, LinkedTopics
 from broker.hub.gossip.members import SwarmMembers
 from broker.hub.gossip.membership import too_many_publishers
-from broker.hub.gossip.metrics import SwarmTotals
 from broker.hub.gossip.ordering import OrderedIngress
 from broker.hub.gossip.peers import GossipPeers
 from broker.hub.gossip.swarm import TopicSwarm
@@ -120,19 +118,13 @@ class SwarmManager(Component, TopicListener):
         peers = GossipPeers(transport, endpoint, cluster.hubs, sessions.queue, max_frame_bytes=sessions.max_frame_bytes)
         self.directory = GossipDirectory(peers, sessions, admission, cluster, clock.monotonic())
         self.uplink = HubUplink(config.topics.uplink_bytes, transport, self.directory, endpoint.addrs)
-        invitations = Invitations(
-            self.by_topic,
-            sessions,
-            self.directory,
-            cluster,
-            node_id=endpoint.node_id,
-            address=self.address,
-            message_bytes=self.message_bytes,
-        )
-        self._context = SwarmContext(
+        self.context = SwarmContext(
             endpoint=endpoint,
             node_id=endpoint.node_id,
             heartbeat_epoch=rng.randbytes(8).hex(),
+            address=self.address,
+            message_bytes=self.message_bytes,
+            acquaintances=self._acquaintances,
             sessions=sessions,
             topics=topics,
             subscriptions=subscriptions,
@@ -140,7 +132,6 @@ class SwarmManager(Component, TopicListener):
             store=store,
             cluster=cluster,
             directory=self.directory,
-            invitations=invitations,
             uplink=self.uplink,
             totals=self.totals,
             clock=clock,
@@ -148,7 +139,7 @@ class SwarmManager(Component, TopicListener):
             make_sequences=make_sequences,
         )
         self.members = SwarmMembers(
-            self._context,
+            self.context,
             self.by_topic,
             admission,
             message_bytes=self.message_bytes if self.enabled else None,
@@ -156,9 +147,9 @@ class SwarmManager(Component, TopicListener):
             schedule_flush=self.schedule_flush,
             wake_at=self.wake_at,
         )
-        self.linked = LinkedTopics(self._context, scheduler)
+        self.linked = LinkedTopics(self.context, scheduler)
         self.forward_to_hubs = self.linked.forward
-        self.unshared = UnsharedTopics(sessions, missing, self.linked, scheduler, clock, self.on_hub_left)
+        self.unshared = UnsharedTopics(self.context, missing, self.linked, scheduler, self.on_hub_left)
         self._budget = StreamBudget(uplink_bytes=config.topics.uplink_bytes, deliveries=config.topics.cpu_deliveries)
         self._by_id: dict[int, TopicSwarm] = {}
         self._touched: dict[TopicSwarm, None] = {}
@@ -190,6 +181,9 @@ class SwarmManager(Component, TopicListener):
         # A spoke uses only the first few, so the home relay, where the hub is reachable, comes first.
         relays = dict.fromkeys(map(relay_url, (*endpoint.relay_urls(), *self._relays)))
         return GossipAddress(addrs=tuple(self._addrs()), relays=tuple(relays), max=self.message_bytes)
+
+    def _acquaintances(self, peer: int) -> Iterator[str]:
+        return (one for swarm in self.by_topic.values() for one in swarm.overlay.acquaintances(peer))
 
     # -- which topics have a swarm
 
@@ -281,7 +275,7 @@ class SwarmManager(Component, TopicListener):
             selector.share_with_hub(None)
         elif not standby:
             selector.start_gossip()
-        swarm = self.by_topic[state.topic] = TopicSwarm(self._context, self, state, selector, publishers)
+        swarm = self.by_topic[state.topic] = TopicSwarm(self.context, self, state, selector, publishers)
         swarm.begin(self._clock.monotonic())
         self.touch_swarm(swarm)
         self.wake_at(self._clock.monotonic())
@@ -348,7 +342,7 @@ class SwarmManager(Component, TopicListener):
         """Forget a gossip swarm that has closed, and add its counters to the hub's totals."""
         del self.by_topic[swarm.topic]
         self._touched.pop(swarm, None)
-        self.totals.left_out += swarm.left_out
+        self.totals.left_out += swarm.feed.queue.left_out
         self.totals.left_behind += swarm.pacing.left_behind
 
     def _evaluate_modes(self, now: float) -> None:
@@ -407,7 +401,7 @@ class SwarmManager(Component, TopicListener):
         """Yield each topic that uses gossip or could move to it, with the object that chooses its delivery mode and
         with its current traffic."""
         enough = len(self.directory.peers.sessions) >= MIN_SUBSCRIBERS
-        match = self._context.subscriptions.match
+        match = self.context.subscriptions.match
         if not (self.by_topic or (enough and any(len(match(topic)) >= MIN_SUBSCRIBERS for topic in rates))):
             return  # none can move, and weighing a thousand busy topics would hold up their events
         for topic, events in rates.items():
@@ -447,7 +441,7 @@ class SwarmManager(Component, TopicListener):
     def restore_ingress(self, state: TopicState) -> None:
         """Give a topic whose swarm no longer carries its events the handler that it has without one."""
         if self._crosses_by_link(state):
-            LinkedTopic(self._context, self.linked, state).install()
+            LinkedTopic(self.context, self.linked, state).install()
         else:
             self.topics.set_ingress(state, None)
 
@@ -512,7 +506,7 @@ class SwarmManager(Component, TopicListener):
             topic_swarm.membership.on_neighbours_changed()
             for session in self._sessions.by_node.get(node_id, {}).values():
                 if up and session.is_hub:  # gossip will not bring that hub the earlier events
-                    self._context.lagging.send_heads(topic_swarm.state, session.peer)
+                    self.context.lagging.send_heads(topic_swarm.state, session.peer)
 
     def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, frames: list[Frame]) -> None:
         topic_swarm = self._by_id.get(swarm)

@@ -27,12 +27,10 @@ from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
-from broker.hub.sessions import Sessions
 from broker.hub.store import StoredRun
-from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.resends import has_left
 from broker.hub.topics.state import IngressHandler, TopicState
-from broker.hub.topics.topics import TopicListener, Topics
+from broker.hub.topics.topics import TopicListener
 from broker.protocol.gossip.mode import MIN_SUBSCRIBERS
 from broker.protocol.gossip.uplink import (
     FAST_STREAM_RATE,
@@ -42,7 +40,6 @@ from broker.protocol.gossip.uplink import (
     UplinkEstimator,
 )
 from broker.protocol.topics.positions import Origin
-from broker.runtime.clock import Clock
 from broker.transport import Transport
 
 __all__ = ["IngressThrottle"]
@@ -122,19 +119,11 @@ class IngressThrottle(Component, IngressHandler, TopicListener):
     publisher is in `waiting`.
     """
 
-    def __init__(
-        self,
-        transport: Transport,
-        sessions: Sessions,
-        swarms: SwarmManager,
-        topics: Topics,
-        lagging: LaggingSubscribers,
-        metrics: HubMetrics,
-        scheduler: Scheduler,
-        clock: Clock,
-    ) -> None:
-        self._transport, self._sessions, self._swarms, self._topics = transport, sessions, swarms, topics
-        self._lagging, self._metrics, self._scheduler, self._clock = lagging, metrics, scheduler, clock
+    def __init__(self, swarms: SwarmManager, transport: Transport, metrics: HubMetrics, scheduler: Scheduler) -> None:
+        context = swarms.context
+        self._swarms, self._transport, self._metrics, self._scheduler = swarms, transport, metrics, scheduler
+        self._sessions, self._topics, self._lagging = context.sessions, context.topics, context.lagging
+        self._clock = context.clock
         self._backlogs: dict[str, _Backlog] = {}
         self.waiting: dict[str, _Waiting] = {}
         """The publishers that have throttled events on a stored topic."""

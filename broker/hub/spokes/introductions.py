@@ -62,15 +62,6 @@ _INPUT_SCHEMA: Final = {
 }
 
 
-class _IntroductionRefused(Exception):
-    """Raised when the hub refuses a spoke's request for a direct connection to another spoke. ``reason`` is the metric
-    label, and ``error`` is sent to the caller."""
-
-    def __init__(self, reason: str, error: CallError) -> None:
-        super().__init__(str(error))
-        self.reason, self.error = reason, error
-
-
 @dataclass(slots=True)
 class _PendingIntroduction:
     """A spoke's request for a direct connection, which the hub has passed to the callee and which waits for
@@ -127,22 +118,27 @@ class Introductions(Component):
     # Introductions.
 
     def _introduce(self, input: Any, caller: str) -> Future[Any]:
-        try:
-            spoke, addresses = _parse_input(input)
-            return self._ask_callee(caller, self._find_callee(spoke, caller), addresses)
-        except _IntroductionRefused as refusal:
-            self._metrics.record_grant_refusal(refusal.reason)
-            raise refusal.error from None
+        spoke, addresses = self._parse_input(input)
+        return self._ask_callee(caller, self._find_callee(spoke, caller), addresses)
 
     def introduce_for_shortcut(self, caller: Session, callee: Session, request: ShortcutRequest) -> Future[Any]:
         """Ask the callee to accept an automatic direct connection from the caller. Return a future for what the caller
         needs to connect: the callee's addresses and a signed permission to call it."""
-        try:
-            _, addresses = _parse_input({"spoke": callee.node_id, "addrs": request.addrs, "relays": request.relays})
-            return self._ask_callee(caller.node_id, callee, addresses, shortcut=True)
-        except _IntroductionRefused as refusal:
-            self._metrics.record_grant_refusal(refusal.reason)
-            raise refusal.error from None
+        _, addresses = self._parse_input({"spoke": callee.node_id, "addrs": request.addrs, "relays": request.relays})
+        return self._ask_callee(caller.node_id, callee, addresses, shortcut=True)
+
+    def _count_refusal(self, reason: str, error: CallError) -> CallError:
+        """Count a refused request under the metric label ``reason``, and return the error for its caller."""
+        self._metrics.record_grant_refusal(reason)
+        return error
+
+    def _parse_input(self, input: Any) -> tuple[str, PeerAddresses]:
+        spoke = input.get("spoke") if isinstance(input, dict) else None
+        addresses = parse_addresses(input.get("addrs"), input.get("relays")) if isinstance(input, dict) else None
+        if not isinstance(spoke, str) or not spoke or addresses is None:
+            reason = "spoke must be a name or a NodeId; addrs and relays must be lists of strings"
+            raise self._count_refusal("malformed", ValidationFailed(reason))
+        return (spoke.lower() if len(spoke) == 64 else spoke), addresses
 
     def _find_callee(self, spoke: str, caller: str) -> Session:
         here = [one for one in self._sessions.values() if one.registered and not one.is_hub and not one.closing]
@@ -155,16 +151,16 @@ class Introductions(Component):
         if len({one.node_id for one in found}) > 1:
             ids = ", ".join(sorted({one.node_id[:10] for one in found})[:5])
             reason = f"several spokes are called {spoke[:80]!r} ({ids}, ...): name one by its NodeId"
-            raise _IntroductionRefused("ambiguous", ValidationFailed(reason))
+            raise self._count_refusal("ambiguous", ValidationFailed(reason))
         if not found:
             reason = f"no spoke {spoke[:80]!r} is connected to this hub"
-            raise _IntroductionRefused("not_here", ExecutionFailed(reason, retryable=True))
+            raise self._count_refusal("not_here", ExecutionFailed(reason, retryable=True))
         callee = found[-1]
         if callee.node_id == caller:
-            raise _IntroductionRefused("itself", ValidationFailed("a spoke cannot connect directly to itself"))
+            raise self._count_refusal("itself", ValidationFailed("a spoke cannot connect directly to itself"))
         if DIRECT not in callee.registration.capabilities:
             reason = f"{callee.name} does not accept direct connections; calls to it go through the hub"
-            raise _IntroductionRefused("takes_none", AccessDenied(reason))
+            raise self._count_refusal("takes_none", AccessDenied(reason))
         return callee
 
     def _ask_callee(self, caller: str, callee: Session, addresses: PeerAddresses, **more: bool) -> Future[Any]:
@@ -172,10 +168,10 @@ class Introductions(Component):
         allowed = self._allowed_operations(session, callee)
         if not allowed:
             reason = f"{callee.name} offers nothing that this NodeId may call"
-            raise _IntroductionRefused("access", AccessDenied(reason))
+            raise self._count_refusal("access", AccessDenied(reason))
         if len(self._pending) >= MAX_PENDING:
             reason = f"{MAX_PENDING} introductions are pending, which is the limit"
-            raise _IntroductionRefused("limit", ExecutionFailed(reason, retryable=True))
+            raise self._count_refusal("limit", ExecutionFailed(reason, retryable=True))
         renewal = (caller, callee.node_id) in self._grants
         grant = self._issue_grant(session, callee, allowed)
         ref = self._rng.randbytes(8).hex()
@@ -198,7 +194,7 @@ class Introductions(Component):
             self._grants = {key: pair for key, pair in self._grants.items() if pair.expires_at > now}
         if len(self._grants) >= MAX_GRANTS:
             reason = f"{MAX_GRANTS} grants for direct calls are active, which is the limit"
-            raise _IntroductionRefused("limit", ExecutionFailed(reason, retryable=True))
+            raise self._count_refusal("limit", ExecutionFailed(reason, retryable=True))
         self._grants[session.node_id, callee.node_id] = _IssuedGrant(
             allowed, frozenset(session.permissions.scopes), now + GRANT_SECONDS
         )
@@ -342,13 +338,3 @@ class Introductions(Component):
             else:
                 admitted.add(other)
         session.introduced = frozenset(admitted)
-
-
-def _parse_input(input: Any) -> tuple[str, PeerAddresses]:
-    spoke = input.get("spoke") if isinstance(input, dict) else None
-    addresses = parse_addresses(input.get("addrs"), input.get("relays")) if isinstance(input, dict) else None
-    if not isinstance(spoke, str) or not spoke or addresses is None:
-        raise _IntroductionRefused(
-            "malformed", ValidationFailed("spoke must be a name or a NodeId; addrs and relays must be lists of strings")
-        )
-    return (spoke.lower() if len(spoke) == 64 else spoke), addresses

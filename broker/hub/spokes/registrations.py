@@ -21,6 +21,7 @@ from broker.hub.session import Session
 from broker.hub.sessions import MAX_ERROR_CHARS, Sessions
 from broker.hub.spokes.dialling import Dialler
 from broker.hub.store.topic_store import TopicStore
+from broker.protocol import wire
 from broker.protocol.access.admissions import is_name
 from broker.protocol.calls.caller import CALL_TARGET
 from broker.protocol.calls.remote import CLUSTER_CALLS
@@ -43,27 +44,7 @@ from broker.protocol.shortcuts import SHORTCUT
 from broker.protocol.ticket import is_host
 from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS
 from broker.protocol.topics.publication import ACK_LISTS
-from broker.protocol.wire import (
-    BEGIN,
-    CALL_HEADERS,
-    CLUSTER_CAPABILITY,
-    DEVICE_NAMES,
-    DIRECT,
-    GOSSIP,
-    GROUP_POLICY,
-    GROUPS_CAPABILITY,
-    LEAVING,
-    LINKED_TOPICS,
-    MANAGED_GOSSIP,
-    PROTOCOL_VERSION,
-    QUERIES,
-    REMOVED,
-    SHARED_PRESENCE,
-    SINCE_TIME,
-    STORING,
-    SYNC,
-    CloseCode,
-)
+from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
 from broker.transport import Transport
 
@@ -77,32 +58,32 @@ CAPABILITIES = (
     "topic.ack",
     ACK_LISTS,
     "topic.repair",
-    SYNC,
-    BEGIN,
+    wire.SYNC,
+    wire.BEGIN,
     "call.credit",
     "call.all",
-    CALL_HEADERS,
+    wire.CALL_HEADERS,
     CALL_TARGET,
-    DIRECT,
+    wire.DIRECT,
     SHORTCUT,
-    GROUP_POLICY,
-    GROUPS_CAPABILITY,
+    wire.GROUP_POLICY,
+    wire.GROUPS_CAPABILITY,
     LOG_CAPABILITY,
-    SINCE_TIME,
-    REMOVED,
+    wire.SINCE_TIME,
+    wire.REMOVED,
     REPORTS,
     COVERAGE,
-    LEAVING,
+    wire.LEAVING,
 )
-GOSSIP_CAPABILITIES = (GOSSIP, MANAGED_GOSSIP)
+GOSSIP_CAPABILITIES = (wire.GOSSIP, wire.MANAGED_GOSSIP)
 CLUSTER_CAPABILITIES = (
-    CLUSTER_CAPABILITY,
+    wire.CLUSTER_CAPABILITY,
     CLUSTER_CALLS,
     HISTORY,
-    QUERIES,
-    SHARED_PRESENCE,
-    LINKED_TOPICS,
-    DEVICE_NAMES,
+    wire.QUERIES,
+    wire.SHARED_PRESENCE,
+    wire.LINKED_TOPICS,
+    wire.DEVICE_NAMES,
 )
 
 
@@ -218,11 +199,11 @@ class Registrations(Component):
         home = self._endpoint.relay_urls()
         others = [url for url in self._relays if url not in map(relay_url, home)]
         shared_log = self._store.capability
-        for_hubs = *CLUSTER_CAPABILITIES, *((shared_log, STORING) if shared_log else ())
+        for_hubs = *CLUSTER_CAPABILITIES, *((shared_log, wire.STORING) if shared_log else ())
         registration = Registration(
             operations=self._calls.operations_of(HUB),
             name=self._name,
-            protocol=PROTOCOL_VERSION,
+            protocol=wire.PROTOCOL_VERSION,
             capabilities=(*CAPABILITIES, *(GOSSIP_CAPABILITIES if self._swarms.enabled else ()), *for_hubs),
             max_frame_bytes=self._sessions.max_frame_bytes,
             max_block=self._max_block,

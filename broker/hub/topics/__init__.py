@@ -12,11 +12,9 @@ compact_positions  finds where the sequences continue that saved positions leave
 watermarks     tells subscribers where sequences begin and how far they are up to date
 writer         hands new events to the store, and applies its results to the rings
 requests       subscribe requests that wait for the store
-start_times    finds the start of a subscription with a time as its since
 missing        topics whose events at other hubs do not reach this one
-replies        looks up where a subscriber starts, and tells it
+replies        looks up where a subscriber starts, also at a time, and tells it
 metrics        the gauges that are read from the table of topics
-replays        the history that subscribers asked to have replayed
 resends        events that a reconnected publisher is sending again
 reservations   backpressure on behalf of subscribers whose connection broke
 topics         the component that opens and evicts topics, and manages subscriptions

@@ -9,8 +9,9 @@ protocol/topics/ring.py decides which events may be overwritten while a subscrib
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final
 
 from broker import _gossip_ext as ext
 from broker.hub.metrics.metrics import HubMetrics
@@ -18,10 +19,9 @@ from broker.hub.sessions import Sessions
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.omissions import Omissions
 from broker.hub.topics.registry import TopicRegistry
-from broker.hub.topics.replays import Replays
 from broker.hub.topics.state import RangeResult, ReadBatch, TopicState, begin_frame, head_frames, lost_frame
 from broker.protocol.messages import SyncMessage
-from broker.protocol.topics.cursor import ReadResult
+from broker.protocol.topics.cursor import ReadResult, RingSequence
 from broker.protocol.topics.patterns import SubscriptionTable
 from broker.protocol.topics.positions import SequenceStart
 from broker.runtime.clock import Clock
@@ -51,9 +51,54 @@ REPAIR_CACHE_TTL = 0.6
 same events ask within 0.5 s of each other (``REPAIR_DELAY_RANGE`` in spoke/gossip/swarms.py). An expired reply is
 dropped with the next batch."""
 
+MAX_REMEMBERED: Final = 100_000
+"""Maximum number of replays and their sequences that a hub remembers, over all subscribers and topics: about 25 MB.
+
+The oldest replays are forgotten first. Missing history is reported at the start of a replay, so they rarely matter.
+"""
+
 Span = tuple[str, str, int, int]
 """A publisher, its epoch, and the first and last of a range of its sequence numbers."""
 _RepairReply = tuple[RangeResult, list[bytes]]
+_Newest = Mapping[tuple[str, str], int]
+
+
+class Replays:
+    """The newest sequence number of each (publisher, epoch) at the start of each replay, by connection and topic.
+
+    A subscriber with ``since="start"`` asks for whichever of those events the hub still has, so the metrics do not
+    count the others as lost. No delivery or verdict depends on this record.
+    """
+
+    def __init__(self) -> None:
+        self._replays: OrderedDict[tuple[int, str], _Newest] = OrderedDict()
+        self._topics: dict[int, set[str]] = {}
+        self._size = 0
+
+    def add(self, peer: int, topic: str, sequences: Iterable[RingSequence]) -> None:
+        """Record that a connection starts to replay a topic that has these sequences."""
+        self._forget(peer, topic)
+        newest = {(one.publisher, one.epoch): one.newest for one in sequences}
+        self._size += 1 + len(newest)
+        while self._size > MAX_REMEMBERED and self._replays:
+            self._forget(*next(iter(self._replays)))
+        self._replays[peer, topic] = newest
+        self._topics.setdefault(peer, set()).add(topic)
+
+    def newest(self, peer: int, topic: str) -> _Newest:
+        """Return how far each sequence went when a connection last replayed a topic; nothing if that is not known."""
+        return self._replays.get((peer, topic), {})
+
+    def remove(self, peer: int) -> None:
+        """Forget the replays of a connection that has closed."""
+        for topic in list(self._topics.get(peer, ())):
+            self._forget(peer, topic)
+        self._topics.pop(peer, None)
+
+    def _forget(self, peer: int, topic: str) -> None:
+        if (newest := self._replays.pop((peer, topic), None)) is not None:
+            self._size -= 1 + len(newest)
+            self._topics[peer].remove(topic)
 
 
 class LaggingSubscribers:

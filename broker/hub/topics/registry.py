@@ -232,10 +232,8 @@ class TopicRegistry:
         is_protected = is_awaited and stored.policy.until_acked
         if stored.name.startswith(PRESENCE_PREFIX):
             return _Rank(is_protected, is_recent=True, has_subscribers=has_subscribers)
-        has_rule, is_unconsumed = (
-            self._policies.has_own_rule(stored.name),
-            not self._consumption.is_consumed(stored.name),
-        )
+        has_rule = self._policies.has_own_rule(stored.name)
+        is_unconsumed = not self._consumption.is_consumed(stored.name)
         return _Rank(
             is_protected, is_awaited, has_rule, is_unconsumed, True, stored.next - stored.first, has_subscribers
         )

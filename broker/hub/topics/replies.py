@@ -1,29 +1,57 @@
-"""Prepares and sends the reply to a subscribe request, which tells the subscriber where it starts."""
+"""Prepares and sends the reply to a subscribe request, which tells the subscriber where it starts.
+
+If the request's ``since`` is a time, the hub finds that start, and whether it still has all later events. A stored
+event has the time of its commit. For the others, the hub notes when each batch of input arrived. In doubt a
+subscription starts early, and its history is unknown.
+
+A reply is *abridged*, so that its size does not depend on the publishers that have departed; omissions.py names them
+later. It omits a topic's sequences only if the subscriber can resume from its watermark alone, wants nothing from
+before that, and has no other source of the topic's events: no swarm, and no second subscription on its connection.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from operator import itemgetter
+from typing import Final
 
+from broker.hub.history.losses import Losses
+from broker.hub.history.seek import TimeStart, seek_time
+from broker.hub.sessions import Sessions
+from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
-from broker.hub.topics.abridger import Abridger, with_unnamed
 from broker.hub.topics.backlog import Backlog
 from broker.hub.topics.compact_positions import Continuations, find_continuations
 from broker.hub.topics.missing import MissingTopics
+from broker.hub.topics.omissions import Omission, StartRow
 from broker.hub.topics.ordered import reply_before_replay
 from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.requests import SubscribeRequest
-from broker.hub.topics.start_times import StartTimes
 from broker.hub.topics.state import TopicState, head_frames
-from broker.hub.topics.watermarks import StartPosition, Watermarks
+from broker.hub.topics.watermarks import Listed, StartPosition, Watermarks
 from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import encode
+from broker.protocol.topics.cursor import RingSequence
+from broker.protocol.topics.positions import SequenceStart
 from broker.protocol.topics.times import StartTime
+from broker.runtime.clock import Clock
 
 __all__ = ["Replies"]
 
+MAX_BATCHES: Final = 16_384
+"""Number of batches of input whose times the hub remembers. At the limit it forgets every second one of the older half,
+so a start further back is less precise."""
+MAX_LISTED_DEPARTED: Final = 64
+"""The most sequences of departed publishers that a reply lists. A subscriber that knows a sequence has exact losses and
+no duplicates, whatever happens to the store."""
+
 
 class Replies:
-    """Looks up where subscribers start, and tells them. ``chunk_bytes`` limits each chunk of a reply."""
+    """Looks up where subscribers start, and tells them.
+
+    ``arrivals`` is the source of the rings' arrival numbers, and ``chunk_bytes`` limits each chunk of a reply.
+    """
 
     def __init__(
         self,
@@ -31,19 +59,24 @@ class Replies:
         store: TopicStore,
         lagging: Backlog,
         watermarks: Watermarks,
-        start_times: StartTimes,
+        losses: Losses,
         missing: MissingTopics,
-        abridger: Abridger,
+        sessions: Sessions,
+        arrivals: Iterator[int],
+        clock: Clock,
         chunk_bytes: int,
     ) -> None:
         self._registry, self._store, self._lagging, self._watermarks = registry, store, lagging, watermarks
-        self._start_times, self._missing, self._chunk_bytes = start_times, missing, chunk_bytes
-        self._abridger = abridger
+        self._losses, self._missing, self._sessions = losses, missing, sessions
+        self._arrivals, self._clock, self._chunk_bytes = arrivals, clock, chunk_bytes
+        self.max_listed = MAX_LISTED_DEPARTED
+        self._batches: list[tuple[float, int, int]] = []
+        """Monotonic times, each with an arrival number and a watermark that precede all later events."""
 
     def look_up(self, request: SubscribeRequest, done: Callable[[], None]) -> None:
         """Read from the store what the reply to a subscribe request needs, if anything, and call ``done``."""
         if isinstance(request.since, StartTime):
-            self._start_times.look_up(request, request.since, done)
+            self._look_up_time(request, request.since, done)
         elif watermark := self._watermarks.compact_watermark(request.since):
 
             def found(continuations: Continuations) -> None:
@@ -76,7 +109,7 @@ class Replies:
                 )
                 lagging.send_now(peer, frames)
             return starts
-        listed = self._abridger.abridge(request, starts)
+        listed = self._abridge(request, starts)
         if gap := self._missing.reason(request.patterns) or request.gap:  # sent as the first chunk of the reply
             lagging.queue_reply(peer, [encode("topic.begin", {"gap": gap, "tag": tag or "", "more": True})])
         if is_time:
@@ -85,19 +118,150 @@ class Replies:
             ]
             detail = {"at": at, "tag": tag or "", "more": True}
             lagging.queue_reply(peer, split_message("topic.begin", detail, self._chunk_bytes, cut=("at",), first=MORE))
-        self._watermarks.queue_subscribe_reply(
-            peer,
-            [] if is_time else states,
-            None if is_time else since,
-            tag,
-            resubscribe=request.resubscribe,
-            patterns=request.patterns,
-            refused=request.refused,
-            continuations=request.continuations,
-            listed=listed,
-        )
+        self._watermarks.queue_subscribe_reply(request, [] if is_time else states, None if is_time else since, listed)
         if request.resubscribe and any(peer in lagging.ordered.match(state.topic) for state in states):
             reply_before_replay(lagging, peer, starts)
         if request.continuations:
-            return {state: with_unnamed(state, start, request.continuations) for state, start in starts.items()}
+            return {state: _with_unnamed(state, start, request.continuations) for state, start in starts.items()}
         return starts
+
+    # Starts at a time.
+
+    def note_time(self, now: float) -> None:
+        """Record that all events so far have arrived by the monotonic time ``now``."""
+        batches = self._batches
+        batches.append((now, next(self._arrivals), self._watermarks.number))
+        if len(batches) >= MAX_BATCHES:
+            del batches[1 : MAX_BATCHES // 2 : 2]
+
+    def _look_up_time(self, request: SubscribeRequest, since: StartTime, done: Callable[[], None]) -> None:
+        """Fill in a request's ``found`` and ``gap``, and call ``done``. A time in the future means now."""
+        now = self._store.now.date()
+        time = min(since.resolve(now), now)
+        at = bisect_left(self._batches, self._clock.monotonic() - (now - time), key=itemgetter(0))
+        _, arrival, watermark = self._batches[at - 1] if at else (0.0, 0, 0)
+
+        def get_topics() -> dict[StoredTopic, Iterable[RingSequence]]:
+            states = self._registry.matching(request.patterns)
+            return {state.stored: state.ring.sequences.all() for state in states if state.stored}
+
+        def finish(starts: dict[StoredTopic, TimeStart]) -> None:
+            for state in self._registry.matching(request.patterns):
+                start = starts.get(state.stored) if state.stored else None
+                if start is None or start.index >= state.ring.first_index:  # the ring's times are more exact
+                    start = _in_ring(state, arrival, start)
+                request.found[state.topic] = start.index, _ranges(state, start)
+                if start.is_cut:
+                    request.gap = "removed"
+                elif state.ring.sequences.newest_evicted_index >= start.index:
+                    request.gap = request.gap or "forgot"
+            forgot = self._losses.since_watermark(watermark, request.patterns)
+            request.gap = request.gap or forgot or self._losses.at_other_hubs(request.patterns)
+            done()
+
+        seek_time(self._store, get_topics, time, finish)
+
+    # Abridged replies.
+
+    def _abridge(self, request: SubscribeRequest, starts: Mapping[TopicState, StartPosition]) -> Listed:
+        """Queue the ``topic.starts`` that must precede the reply to a request, if any. Return the sequences to list,
+        for each topic on which there may be others."""
+        if not request.supports_starts:
+            return {}
+        peer, omissions = request.peer, self._lagging.omissions
+        from_watermark = request.since is None or request.continuations is not None
+        may_omit = from_watermark and self._watermarks.can_cover and not request.overtakes
+        may_begin = may_omit and not self._lagging.owes_old_events(peer)
+        listed: Listed = {}
+        added: dict[TopicState, Omission] = {}
+        for state, start in starts.items():
+            is_plain = start.since is None and state.durable and state.ingress.is_direct
+            omission = Omission(request.subscription, state.ring.next_index if start.after is None else start.after)
+            if (earlier := omissions.get(state, peer)) is None:
+                if may_begin and is_plain and not state.streams_to(peer):
+                    listed[state] = self._present(state, omission.before)
+                    if len(listed[state]) < len(state.ring.sequences):
+                        added[state] = omission
+            elif may_omit and is_plain and earlier.subscription == request.subscription:
+                listed[state] = self._present(state, omission.before)
+                omissions.add(state, peer, min(earlier, omission))
+            else:
+                omissions.name_all(state, [peer])
+        omitted = sum(len(state.ring.sequences) - len(listed[state]) for state in added)
+        rows: list[StartRow] = []
+        if request.resubscribe and request.continuations:
+            rows = _continued(request, request.continuations, starts, listed)
+        elif omitted <= self.max_listed:
+            return {state: sequences for state, sequences in listed.items() if state not in added}
+        for state, omission in added.items():
+            omissions.add(state, peer, omission)
+        self._lagging.queue_reply(peer, omissions.frames(request.subscription, rows))
+        return listed
+
+    def _present(self, state: TopicState, index: int) -> list[RingSequence]:
+        """Return a topic's sequences that have a connected publisher, announced events, or events from the topic index
+        ``index`` on."""
+        table = state.ring.sequences
+        for key in [key for key in table.active if state.publishers.get(key) not in self._sessions]:
+            table.deactivate(key)
+        announced = filter(None, (table.get(*key) for key in state.announced))
+        return list(dict.fromkeys([*table.recent(index), *announced]))
+
+
+def _in_ring(state: TopicState, arrival: int, stored: TimeStart | None) -> TimeStart:
+    """Return a topic's start in its ring, given an arrival number before which all events are too old, and its start in
+    the store if it is stored."""
+    ring = state.ring
+    index = ring.index_of_arrival(arrival)
+    if stored and stored.index >= index:
+        return stored
+    if state.stored and not stored:  # stored since the look-up began, so the store may have what the ring lacks
+        first = state.stored.first
+        if index == ring.first_index > first:
+            return TimeStart(first, {}, first > 0)
+    first_seqs = {
+        (one.publisher, one.epoch): max(ring.first_seq_from(one, index), ring.oldest_seq(one))
+        for one in ring.sequences.all()
+        if one.newest_index >= index
+    }
+    return TimeStart(index, first_seqs, index == ring.first_index > 0)
+
+
+def _ranges(state: TopicState, start: TimeStart) -> list[SequenceStart]:
+    """Return the range of numbers that the subscriber should expect of each of a topic's sequences."""
+    sequences, rows = state.ring.sequences, []
+    for row in state.beginnings(None):
+        if (one := sequences.get(row.publisher, row.epoch)) and one.newest_index >= start.index:
+            row = row._replace(first=start.first_seqs.get(row[:2], one.first))
+        rows.append(row)
+    return rows
+
+
+def _continued(
+    request: SubscribeRequest, found: Continuations, starts: Mapping[TopicState, StartPosition], listed: Listed
+) -> list[StartRow]:
+    """Return the starts for an abridged subscription that resubscribes: of the sequences that are not omitted, those
+    that have events before its watermark. The reply itself has only the changed ones, and cannot confirm a start."""
+    rows, unsure = list[StartRow](), set(found.unsure)
+    for state, start in starts.items():
+        after = start.after or 0
+        for one in listed[state] if state in listed else state.ring.sequences.all() if state.durable else ():
+            if one.newest_index >= after or not request.settle:
+                key = state.topic, one.publisher, one.epoch
+                if key not in unsure and (first := found.first(state.topic, one, after)) > one.first:
+                    rows.append((*key, first))
+    return rows
+
+
+def _with_unnamed(state: TopicState, start: StartPosition, found: Continuations) -> StartPosition:
+    """Return a start whose positions, if it has any, also name the publishers for which its watermark stands. They
+    would otherwise be sent again from their beginning."""
+    if not (isinstance(start.since, Mapping) and state.stored):
+        return start
+    positions, unfinished = dict[str, tuple[str, int]](), set[str]()
+    for one in state.ring.sequences.all():
+        if one.publisher not in unfinished:
+            positions[one.publisher] = one.epoch, (received := found.first(state.topic, one, start.after or 0) - 1)
+            if received < one.newest:
+                unfinished.add(one.publisher)
+    return start._replace(since={**positions, **start.since})

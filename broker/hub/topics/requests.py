@@ -21,7 +21,7 @@ closed, and the spoke reconnects and subscribes again."""
 
 @dataclass(slots=True, kw_only=True)
 class SubscribeRequest:
-    """A subscribe request whose patterns have been added, and that has not been answered yet.
+    """A subscribe request that has not been answered yet.
 
     Attributes:
         tag: Echoed in the reply.
@@ -29,8 +29,9 @@ class SubscribeRequest:
         supports_starts: The subscriber understands ``topic.starts``, so the reply may omit departed publishers.
         overtakes: The request is answered before earlier ones of its connection.
         resubscribe: The subscriber already knows the sequences that existed at its watermark.
-        settle: The subscription has started on this connection, and only wants the reply.
-        refused: The request had further patterns, which were refused.
+        settle: The subscription has started on this connection, and only wants the reply. Its streams already carry
+            all its events, so they are not rewound.
+        refused: The request had further patterns, which were invalid, or refused by access control or a limit.
         found: By topic, the start that a look-up has found: its topic index, and the sequences' ranges from there on.
         continuations: Where sequences continue, if the subscriber's positions leave some out.
         gap: The reason code of unknown history, if a look-up has found some.

@@ -13,16 +13,15 @@ Older spokes send their position in each sequence instead, and topics.py answers
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from broker.hub.cluster_state import Cluster
 from broker.hub.history.losses import Losses
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.topic_store import TopicStore
-from broker.hub.topics.compact_positions import Continuations
 from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.registry import TopicRegistry
+from broker.hub.topics.requests import SubscribeRequest
 from broker.hub.topics.state import TopicState
 from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import encode
@@ -53,6 +52,9 @@ resume position (watermark). If more have changed, those subscribers keep their 
 MAX_PENDING_TAGS: Final = 1_000
 """Maximum number of one subscriber's requests, identified by tag, that wait for a notification that it has caught up.
 The oldest is dropped, since the spoke no longer waits for it."""
+
+
+Listed = dict[TopicState, list[RingSequence]]
 
 
 class StartPosition(NamedTuple):
@@ -193,17 +195,7 @@ class Watermarks:
         )
 
     def queue_subscribe_reply(
-        self,
-        peer: int,
-        states: Sequence[TopicState],
-        since: Any,
-        tag: str | None,
-        *,
-        resubscribe: bool,
-        patterns: Sequence[str],
-        refused: bool,
-        continuations: Continuations | None = None,
-        listed: Mapping[TopicState, Sequence[RingSequence]] = MappingProxyType({}),
+        self, request: SubscribeRequest, states: Sequence[TopicState], since: Any, listed: Listed
     ) -> None:
         """Queue the reply to a subscribe request (``topic.begin``).
 
@@ -211,12 +203,11 @@ class Watermarks:
         subscriber may have missed events that the hub no longer knows of.
 
         Args:
-            resubscribe: Whether the subscriber already knows the publishers that existed at the point from which it
-                resumes.
-            refused: Whether some of its patterns were refused.
-            continuations: Where sequences continue after the subscriber's watermark, if that was looked up.
+            since: The start on ``states``, which replaces that of the request.
             listed: For the topics of which the reply omits sequences, the other ones.
         """
+        peer, tag, patterns = request.peer, request.tag, request.patterns
+        resubscribe, continuations = request.resubscribe, request.continuations
         is_stored = not self._cluster.shares_store or all(all_durable(self._store.rules, one) for one in patterns)
         number, known = self.advance(), self.watermark_of(since, is_stored=is_stored)
         last_sent = self._lagging.last_watermarks.setdefault(peer, number)
@@ -242,7 +233,7 @@ class Watermarks:
         if unlisted:  # until it has those events, the subscriber must resume from where it does now
             detail |= {"mark": [self._losses.incarnation, known], "unlisted": True, "gap": "unlisted"}
             checked = [state for state in checked if not unlisted.get(state)]
-        if refused:  # the hub.error travels in another lane, and may arrive later
+        if request.refused:  # the hub.error travels in another lane, and may arrive later
             detail["gap"] = "refused"
         elif since is not None and (gap := self._gap(known, patterns, checked, fresh=not isinstance(since, Mapping))):
             detail["gap"] = gap

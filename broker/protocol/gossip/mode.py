@@ -80,18 +80,6 @@ class ModeSelector:
     ``setting`` is the configured mode, ``gossip`` is the current decision, and ``switches`` counts its changes.
     """
 
-    __slots__ = (
-        "_budget",
-        "_cheap_since",
-        "_configured_budget",
-        "_pins",
-        "_requested",
-        "_sharing_hubs",
-        "gossip",
-        "setting",
-        "switches",
-    )
-
     def __init__(self, setting: DeliverySetting, budget: StreamBudget) -> None:
         self.setting: DeliverySetting = setting
         self._budget = self._configured_budget = budget

@@ -22,6 +22,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import deque
+from operator import itemgetter
 from typing import Final
 
 from broker.protocol.topics.patterns import Peer
@@ -139,18 +140,6 @@ class _PacedSequence:
         late_reports: How many of those showed a queueing delay above `MAX_QUEUE_DELAY`.
     """
 
-    __slots__ = (
-        "ack_times",
-        "blocked_since",
-        "late_reports",
-        "max_lead",
-        "members",
-        "newest",
-        "reports",
-        "slowest_count",
-        "slowest_seq",
-    )
-
     def __init__(self) -> None:
         self.members: dict[Peer, _PacedMember] = {}
         self.slowest_seq: int | None = None
@@ -218,7 +207,7 @@ class _PacedSequence:
         The limit shrinks if the reports show long queues, and otherwise grows if it is blocking the publisher. It
         changes after as many reports as there are members.
         """
-        index = bisect_left(self.ack_times, member.seq, key=_acked)
+        index = bisect_left(self.ack_times, member.seq, key=itemgetter(0))
         if index == len(self.ack_times):  # the hub does not have this event yet
             return
         delay = now - self.ack_times[index][1]
@@ -332,15 +321,6 @@ class Pacing:
         self._sequences[key] = sequence  # most recently reported last
         return sequence.on_report(peer, seq, max_block, now) and key in self._blocked
 
-    def member_positions(self, key: Key) -> dict[Peer, int]:
-        """Return the newest sequence number that each gossip swarm member has reported for one publisher.
-
-        Members that were so slow that the publisher no longer waits for them are left out.
-        """
-        if (sequence := self._sequences.get(key)) is None:
-            return {}
-        return {peer: member.seq for peer, member in sequence.members.items() if not member.left_behind}
-
     def forget(self, key: Key) -> None:
         """Discard what the gossip swarm's members have reported about a publisher's events, because that publisher has
         reconnected.
@@ -379,7 +359,3 @@ class Pacing:
         blocked = list(self._blocked)
         self._blocked = {key for key in blocked if key in self._sequences}
         return blocked
-
-
-def _acked(ack_time: tuple[int, float]) -> int:
-    return ack_time[0]

@@ -78,17 +78,6 @@ class UplinkEstimator:
     """Estimates how fast the hub can send one topic to its subscribers, and detects that its outgoing link is
     saturated. Byte counts are per subscriber."""
 
-    __slots__ = (
-        "_behind_since",
-        "_paced_at",
-        "_queued_bytes",
-        "_sampled",
-        "_tokens",
-        "_updated_at",
-        "busy_since",
-        "ring_index",
-    )
-
     def __init__(self) -> None:
         self._sampled: dict[int, _SampledConnection] = {}
         self._updated_at = self._behind_since = -math.inf

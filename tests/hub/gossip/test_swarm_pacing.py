@@ -7,6 +7,7 @@ import pytest
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.protocol.gossip.pacing import MAX_WINDOW, MIN_LEAD
 from tests.hub.gossip.rig import EPOCH, GossipPeer, a_gossip_peer, gossip_peers
+from tests.protocol.gossip.rig import member_positions
 from tests.rig import MetricValues, a_hub, until
 
 FAR = MIN_LEAD + 2
@@ -41,7 +42,7 @@ async def test_a_publisher_waits_for_the_slowest_member_and_goes_on_with_it() ->
         await until(lambda: may_send(x) == 100 + swarm.pacing.size)
         says(y, x, 60)
         says(z, x, 20)
-        await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 2)
+        await until(lambda: len(member_positions(swarm.pacing, (x.node_id, EPOCH))) == 2)
         await publishes(x, swarm, 1_000)
         await until(lambda: may_send(x) == 20 + MIN_LEAD)
         says(z, x, 1_000)
@@ -64,7 +65,7 @@ async def test_a_publisher_does_not_wait_for_ever(how: str) -> None:
         await publishes(x, swarm, 100)
         says(y, x, 10_000)
         says(z, x, 1)
-        await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 2)
+        await until(lambda: len(member_positions(swarm.pacing, (x.node_id, EPOCH))) == 2)
         await publishes(x, swarm, FAR)
         await until(lambda: may_send(x) == FAR)
         if how == "it is gone":
@@ -90,7 +91,7 @@ async def test_a_reconnected_publisher_does_not_wait_for_stale_member_positions(
         await y.until_joined(hub)
         await publishes(x, swarm, 100)
         says(y, x, 1)
-        await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 1)
+        await until(lambda: len(member_positions(swarm.pacing, (x.node_id, EPOCH))) == 1)
         await publishes(x, swarm, FAR)
         await until(lambda: may_send(x) == FAR)
         x.send("topic.head", {"topic": "a", "epoch": EPOCH, "seq": FAR, "acked": FAR, "gossip": FAR})
@@ -109,7 +110,7 @@ async def test_a_publisher_that_fills_a_restarted_hub_does_not_wait_for_members_
         await y.until_joined(hub)
         await publishes(x, swarm, 100)
         says(y, x, last + FAR)
-        await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 1)
+        await until(lambda: len(member_positions(swarm.pacing, (x.node_id, EPOCH))) == 1)
         await publishes(x, swarm, last)
         await until(lambda: may_send(x) == last + swarm.pacing.size)
 
@@ -128,12 +129,12 @@ async def test_a_false_position_does_not_keep_other_members_left_behind() -> Non
         await publishes(x, swarm, 100)
         says(y, x, 2**40)
         says(z, x, 1)
-        await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 2)
+        await until(lambda: len(member_positions(swarm.pacing, (x.node_id, EPOCH))) == 2)
         await publishes(x, swarm, FAR)
-        await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 1)
+        await until(lambda: len(member_positions(swarm.pacing, (x.node_id, EPOCH))) == 1)
         await publishes(x, swarm, 100 + MAX_WINDOW)
         says(z, x, 100 + MAX_WINDOW)
-        await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 2)
+        await until(lambda: len(member_positions(swarm.pacing, (x.node_id, EPOCH))) == 2)
 
 
 async def test_non_blocking_members_and_non_subscribers_delay_no_publisher() -> None:
@@ -154,7 +155,7 @@ async def test_non_blocking_members_and_non_subscribers_delay_no_publisher() -> 
             member.send("topic.head", {"topic": "b", "author": x.node_id, "epoch": EPOCH, "seq": 1})
         await publishes(x, swarm, FAR)
         await until(lambda: may_send(x) == FAR + swarm.pacing.size)
-        assert swarm.pacing.member_positions((x.node_id, EPOCH)) == {}
+        assert member_positions(swarm.pacing, (x.node_id, EPOCH)) == {}
 
 
 async def test_a_publisher_that_reports_its_own_events_has_not_come_back_and_is_not_waited_for() -> None:
@@ -163,6 +164,6 @@ async def test_a_publisher_that_reports_its_own_events_has_not_come_back_and_is_
         await publishes(x, swarm, 100)
         says(x, x, 600)
         says(x, y, 1)
-        await until(lambda: swarm.pacing.member_positions((y.node_id, EPOCH)))
+        await until(lambda: member_positions(swarm.pacing, (y.node_id, EPOCH)))
         assert not swarm.state.announced
-        assert not swarm.pacing.member_positions((x.node_id, EPOCH))
+        assert not member_positions(swarm.pacing, (x.node_id, EPOCH))

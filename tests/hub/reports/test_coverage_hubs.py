@@ -11,7 +11,7 @@ import pytest
 
 from broker import _gossip_ext as ext
 from broker import connect
-from broker.hub.topics import abridger
+from broker.hub.topics import replies
 from tests.hub.cluster.test_cluster import two_hubs
 from tests.hub.reports.rig import TOPIC, counts, devices, missing, reaches  # noqa: F401 - devices is a fixture
 from tests.rig import a_hub, until
@@ -28,7 +28,7 @@ async def publish(hub, **options):
 
 @pytest.mark.parametrize("carrier", ["stream", "gossip"])
 async def test_devices_die_close_and_return(devices, carrier, tmp_path, monkeypatch):
-    monkeypatch.setattr(abridger, "MAX_LISTED_DEPARTED", 0)  # a new subscriber is not told of the publishers
+    monkeypatch.setattr(replies, "MAX_LISTED_DEPARTED", 0)  # a new subscriber is not told of the publishers
     async with a_hub(data=tmp_path) as hub:
         await devices.start(hub, "stays", "closes", "replays", "skips", carrier=carrier)
         await devices.start(hub, "keyless", has_key=False, carrier=carrier)

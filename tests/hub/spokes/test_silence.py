@@ -15,6 +15,7 @@ from tests.groups.test_consumer_groups import idle, publish, row, stage, working
 from tests.groups.test_restarts import stored
 from tests.hub.gossip.rig import EPOCH, a_gossip_peer, gossip_peers
 from tests.hub.gossip.test_swarm_pacing import FAR, may_send, publishes, says
+from tests.protocol.gossip.rig import member_positions
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, conn_of, details, not_reading, serving, take, until
 
 SECONDS = {Liveness.SILENT: 3.0, Liveness.ABSENT: 6.0}
@@ -332,7 +333,7 @@ async def test_a_gossip_publisher_does_not_wait_for_an_absent_member(become):
         await publishes(x, swarm, 100)
         says(y, x, 10_000)
         says(z, x, 1)
-        await until(lambda: len(swarm.pacing.member_positions((x.node_id, EPOCH))) == 2)
+        await until(lambda: len(member_positions(swarm.pacing, (x.node_id, EPOCH))) == 2)
         await publishes(x, swarm, FAR)
         await until(lambda: may_send(x) == FAR)
         await become(hub, "z", ABSENT)

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from broker import connect
-from broker.hub.topics import abridger
+from broker.hub.topics import replies
 from broker.protocol.wire import STARTS
 from broker.spoke import runtime
 from tests.groups.test_store_loss import replace_store
@@ -58,7 +58,7 @@ async def test_only_connected_publishers_are_listed(tmp_path):
 
 @pytest.mark.parametrize("case", ["few", "not durable", "earlier release"])
 async def test_departed_publishers_are_listed(tmp_path, monkeypatch, case):
-    topics = TOPICS[: abridger.MAX_LISTED_DEPARTED] if case == "few" else TOPICS
+    topics = TOPICS[: replies.MAX_LISTED_DEPARTED] if case == "few" else TOPICS
     if case == "earlier release":
         monkeypatch.setattr(runtime, "CAPABILITIES", tuple(one for one in runtime.CAPABILITIES if one != STARTS))
     async with a_hub(data=tmp_path, topics={"retention": {"t.*": False} if case == "not durable" else {}}) as hub:

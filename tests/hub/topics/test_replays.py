@@ -1,6 +1,6 @@
 """The hub's record of replays stays bounded, however many subscribers replay however many sequences."""
 
-from broker.hub.topics.replays import MAX_REMEMBERED, Replays
+from broker.hub.topics.lagging import MAX_REMEMBERED, Replays
 from broker.protocol.topics.cursor import RingSequence
 
 SEQUENCES = [RingSequence(f"publisher{number}", "epoch", 1) for number in range(MAX_REMEMBERED // 10 - 1)]

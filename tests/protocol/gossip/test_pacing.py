@@ -22,7 +22,7 @@ from broker.protocol.gossip.pacing import (
     Key,
     Pacing,
 )
-from tests.protocol.gossip.rig import paced_sequence
+from tests.protocol.gossip.rig import member_positions, paced_sequence
 
 KEY: Key = ("author", "epoch")
 MAX_BLOCK = 2.0
@@ -159,7 +159,7 @@ def test_a_reconnected_publisher_does_not_wait_for_stale_member_positions() -> N
     assert one.check(CHECK_INTERVAL) == [KEY]
     assert one.next_due() is None
     one.on_report(KEY, ord("a"), ROOM - 1, MAX_BLOCK, CHECK_INTERVAL)
-    assert one.member_positions(KEY) == {ord("a"): ROOM - 1}
+    assert member_positions(one, KEY) == {ord("a"): ROOM - 1}
 
 
 def test_an_overrun_reduces_the_publishers_lead() -> None:
@@ -288,7 +288,7 @@ def test_members_that_stall_together_block_a_publisher_no_longer_than_one() -> N
         now += CHECK_INTERVAL
         one.check(now)
     assert one.left_behind == 20
-    assert list(one.member_positions(KEY)) == [quick]
+    assert list(member_positions(one, KEY)) == [quick]
 
 
 @given(Steps)
@@ -312,7 +312,7 @@ def test_the_slowest_member_is_tracked_and_every_blocked_publisher_is_checked(
                 for _ in range(number):
                     now += CHECK_INTERVAL
                     one.check(now)
-        room, followed = one.window(KEY, acked, now), one.member_positions(KEY)
+        room, followed = one.window(KEY, acked, now), member_positions(one, KEY)
         assert set(followed.items()) <= set(said.items())
         expected = min(followed.values(), default=acked) + one.max_lead(KEY) - acked
         assert room == max(0, min(one.size, expected))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker.protocol.gossip.pacing import REPORT_EVENTS
+from tests.protocol.gossip.rig import member_positions
 from tests.rig import TIMEOUT, until
 from tests.spoke.gossip.rig import TOPIC, outbox_of, publish, reading, resume_receiving, stop_receiving, swarm_of
 
@@ -47,7 +48,7 @@ async def test_a_member_that_hangs_is_waited_for_and_then_left_behind_and_gets_a
         await publish(author, range(1_000))
         await reader.expect(range(1_000))
         pacing = hub.router.swarms.by_topic[TOPIC].pacing
-        await until(lambda: bool(pacing.member_positions((author.node_id, outbox_of(author).publication.epoch))))
+        await until(lambda: bool(member_positions(pacing, (author.node_id, outbox_of(author).publication.epoch))))
         stop_receiving(one)
         await publish(author, range(1_000, 8_000))
         await author.flush(2 * TIMEOUT)

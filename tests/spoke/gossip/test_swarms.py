@@ -495,7 +495,7 @@ async def test_a_large_event_overtakes_nothing_when_its_publisher_has_missed_the
     async with swarm_of(1) as (hub, (author,)), spokes(hub.ticket, "late", options=NO_GOSSIP) as (late,):
         await publish(author, ["first"])
         await author.flush(TIMEOUT)
-        monkeypatch.setattr("broker.hub.gossip.invitations.Invitations.dismiss", lambda *_: None)
+        monkeypatch.setattr("broker.hub.gossip.membership.SwarmMembership._dismiss", lambda *_: None)
         hub.router.swarms.by_topic[TOPIC].close()
         await publish(author, values)
         await author.flush(TIMEOUT)
