@@ -9,7 +9,6 @@ import asyncio
 import logging
 import math
 import os
-import time
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
@@ -1441,7 +1440,7 @@ class Spoke:
         if self._owner.is_foreign():
             return deferred.hand_over(topic, detail, partial(self._publish, topic, carrier, id, extra_meta), timeout)
         if deferred.queue:
-            return self._publish_after_deferred(partial(self._publish, topic, carrier, id, extra_meta, detail), timeout)
+            return deferred.publish_in_order(partial(self._publish, topic, carrier, id, extra_meta), detail, timeout)
         return self._publish(topic, carrier, id, extra_meta, detail, timeout)
 
     async def _submit_and_confirm(
@@ -1485,12 +1484,6 @@ class Spoke:
             return published
 
         return await self._owner.run(on_own_loop)
-
-    async def _publish_after_deferred(
-        self, publish: Callable[[float | None], Awaitable[Published]], timeout: float | None
-    ) -> Published:
-        await self._runtime.deferred.wait(timeout)
-        return await publish(timeout)
 
     async def _publish(
         self,
@@ -1584,11 +1577,11 @@ class _Connection(AsyncContextDecorator):
     async def _open(self) -> Spoke:
         spoke, ticket, timeout = self._create(), default_ticket(self._ticket), self._timeout
         try:
-            begun = time.monotonic()
+            begun = monotonic()
             if file := TicketFile.from_argument(ticket):
                 await file.wait(timeout)
             spoke.start(ticket)
-            left = timeout and max(timeout - (time.monotonic() - begun), 0.1)
+            left = timeout and max(timeout - (monotonic() - begun), 0.1)
             await spoke.wait_connected(StepTimeout(left or 0) if isinstance(timeout, StepTimeout) else left)
         except BaseException as error:
             await self._close(spoke, error)

@@ -21,7 +21,7 @@ from broker.protocol.codec import FrameReader, decode, encode, encode_again
 from broker.protocol.registration import Operation, Registration
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics import patterns, positions
-from broker.protocol.topics.patterns import PatternRefCounts, check_pattern, check_topic, is_reserved, matches
+from broker.protocol.topics.patterns import check_pattern, check_topic, is_reserved, matches
 from broker.protocol.wire import CloseCode
 from tests.ext.test_batches import AUTHOR, EPOCH, MAX_SEQ, signed, u
 from tests.fuzz import machines
@@ -198,17 +198,11 @@ def _topic(script: Script) -> str:
 
 
 def subscriptions(data: bytes) -> None:
-    """Compare the subscription trie and the reference counts of patterns with simple models."""
+    """Compare the subscription trie with a simple model."""
     script = Script(data)
     topic = _topic(script)
     steps = [(script.flag(), script.number(1, 4), _pattern(script)) for _ in range(min(40, len(data) // 4))]
     body(test_patterns.test_the_trie_finds_what_matches)(steps, topic)
-    references, model = PatternRefCounts(), dict[str, int]()
-    for add, _, pattern in steps:
-        count = model.get(pattern, 0)
-        assert (references.add if add else references.remove)(pattern) == (count == (0 if add else 1))
-        model[pattern] = count + 1 if add else max(count - 1, 0)
-    assert sorted(references.patterns()) == sorted(pattern for pattern, count in model.items() if count)
 
 
 def access(data: bytes) -> None:

@@ -61,7 +61,8 @@ def test_a_publisher_does_not_wait_for_events_that_the_hub_gave_up() -> None:
 def test_a_new_sequence_starts_at_one_even_when_the_queue_is_full() -> None:
     """A gossip batch overtook the stream and found a full queue. The sequence started there: a false ``complete``."""
     sequences: Sequences[str] = Sequences()
-    sequences.on_overflow("t", "publisher", "epoch", 11, 0.0, new=True)
+    sequences.expect_starts()
+    sequences.on_overflow("t", "publisher", "epoch", 11, 0.0)
     verdict = sequences.verdict("t", "publisher", "epoch")
     assert verdict is not None
     assert (verdict.start, verdict.missing) == (1, ((1, 11),))

@@ -134,15 +134,13 @@ class Departures:
         number of older entries evicted."""
         return self._add(node_id, patterns, Departure(name, at, math.inf, visit))
 
-    def offline(self, now: float, only: str | None = None) -> Iterator[tuple[str, Departure, list[str]]]:
-        """Yield the NodeId, the record of the disconnect and the subscription patterns of each subscriber remembered as
-        having disconnected, or ``only`` of one."""
-        for node_id in self._by_node if only is None else (only,):
-            patterns: dict[Departure, list[str]] = {}
-            for pattern, departure in self._by_node.get(node_id, {}).items():
-                if departure.expires > now + UNSUBSCRIBE_GRACE:
-                    patterns.setdefault(departure, []).append(pattern)
-            yield from ((node_id, departure, group) for departure, group in patterns.items())
+    def offline(self, node_id: str, now: float) -> dict[Departure, list[str]]:
+        """Return the patterns with which a NodeId is remembered as having disconnected, by the disconnect's record."""
+        patterns: dict[Departure, list[str]] = {}
+        for pattern, departure in self._by_node.get(node_id, {}).items():
+            if departure.expires > now + UNSUBSCRIBE_GRACE:
+                patterns.setdefault(departure, []).append(pattern)
+        return patterns
 
     def of_topic(self, topic: str, now: float) -> dict[str, Departure]:
         """Return, by NodeId, the most recently ended subscription of each former subscriber of a topic."""

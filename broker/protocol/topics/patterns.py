@@ -1,4 +1,4 @@
-"""Topic names and subscription patterns: validation, matching, and the tables of who is subscribed to what.
+"""Topic names and subscription patterns: validation, matching, and the table of who is subscribed to what.
 
 Rules:
 1. A topic is 1 to 16 tokens of ``[A-Za-z0-9_-]`` joined by dots, at most 255 bytes in all.
@@ -12,11 +12,12 @@ Rules:
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from typing import Final, Literal, get_args
 
 from broker.errors import TopicError
+from broker.protocol.topics.trie import TopicTrie
 from broker.protocol.wire import HUB_TOPIC_PREFIXES, RESERVED_PREFIXES
 
 __all__ = [
@@ -25,7 +26,6 @@ __all__ = [
     "MAX_STARS",
     "MAX_TOKENS",
     "MAX_TOPIC_BYTES",
-    "PatternRefCounts",
     "Peer",
     "Policy",
     "SubscribeOptions",
@@ -51,8 +51,6 @@ Without this limit, one spoke's patterns of ``a`` and ``*`` cost the hub 20 ms f
 """
 MAX_PATTERNS_PER_PEER: Final = 10_000
 """The maximum number of patterns that one connection may subscribe to: about 2 MB of trie at usual name lengths."""
-MAX_REFERENCES: Final = 100_000
-"""The maximum number of distinct patterns that one spoke may use at a time: ten times what a hub accepts."""
 MAX_BLOCK_SECONDS: Final = 60.0
 """The most seconds for which a slow subscriber may ask to delay publishers (its ``max_block``). That time is taken from
 every publisher of the topic."""
@@ -90,9 +88,8 @@ def check_pattern(pattern: object) -> None:
     """Raise :class:`TopicError` unless ``pattern`` may be subscribed to."""
     pattern = _check_size(pattern, "pattern", "BAD_PATTERN")
     tokens = pattern.split(".")
-    for token in tokens[:-1]:
-        if token == ">":
-            raise TopicError(f"'>' in pattern {pattern!r} must be the last token", code="BAD_PATTERN")
+    if ">" in tokens[:-1]:
+        raise TopicError(f"'>' in pattern {pattern!r} must be the last token", code="BAD_PATTERN")
     for token in tokens:
         if token not in ("*", ">"):
             _check_token(token, pattern, "pattern", "BAD_PATTERN")
@@ -180,32 +177,17 @@ class SubscribeOptions:
         return self if mine >= theirs else other
 
 
-@dataclass(slots=True)
-class _TrieNode:
-    """One token in the subscription trie.
-
-    ``exact`` holds the subscribers whose pattern ends here, and ``tail`` those whose pattern continues with ``>``.
-    """
-
-    children: dict[str, _TrieNode] = field(default_factory=dict)
-    exact: dict[Peer, SubscribeOptions] = field(default_factory=dict)
-    tail: dict[Peer, SubscribeOptions] = field(default_factory=dict)
-
-    def is_empty(self) -> bool:
-        return not (self.children or self.exact or self.tail)
-
-
 class SubscriptionTable:
-    """The hub's table of which peer is subscribed to which patterns, stored as a trie of tokens.
+    """The hub's table of which peer is subscribed to which patterns.
 
     ``on_pattern_changed`` is called when a pattern gains its first subscriber (True) or loses its last (False).
     """
 
     def __init__(self, on_pattern_changed: Callable[[str, bool], None] = lambda pattern, is_subscribed: None) -> None:
-        self._root = _TrieNode()
+        self._trie = TopicTrie()
         self._patterns: dict[Peer, dict[str, SubscribeOptions]] = {}
-        self._counts: dict[str, int] = {}
-        self._cache: dict[str, Mapping[Peer, SubscribeOptions]] = {}
+        self._subscribers: dict[str, dict[Peer, SubscribeOptions]] = {}
+        self._cache: dict[str, dict[Peer, SubscribeOptions]] = {}
         self.on_pattern_changed = on_pattern_changed
 
     def __len__(self) -> int:
@@ -226,16 +208,12 @@ class SubscriptionTable:
                 code="LIMIT",
             )
         peer_patterns[pattern] = options
-        self._counts[pattern] = self._counts.get(pattern, 0) + new
-        if new and self._counts[pattern] == 1:
-            self.on_pattern_changed(pattern, True)
-        tokens = pattern.split(".")
-        has_tail = tokens[-1] == ">"
-        node = self._root
-        for token in tokens[:-1] if has_tail else tokens:
-            node = node.children.setdefault(token, _TrieNode())
-        (node.tail if has_tail else node.exact)[peer] = options
+        if is_first := pattern not in self._subscribers:
+            self._trie.add(pattern)
+        self._subscribers.setdefault(pattern, {})[peer] = options
         self._cache.clear()
+        if is_first:
+            self.on_pattern_changed(pattern, True)
         return new
 
     def remove(self, peer: Peer, pattern: str) -> bool:
@@ -245,27 +223,13 @@ class SubscriptionTable:
             return False
         if not peer_patterns:
             del self._patterns[peer]
-        self._counts[pattern] -= 1
-        if not self._counts[pattern]:
-            del self._counts[pattern]
-            self.on_pattern_changed(pattern, False)
-        self._prune(peer, pattern)
+        del self._subscribers[pattern][peer]
         self._cache.clear()
+        if not self._subscribers[pattern]:
+            del self._subscribers[pattern]
+            self._trie.remove(pattern)
+            self.on_pattern_changed(pattern, False)
         return True
-
-    def _prune(self, peer: Peer, pattern: str) -> None:
-        """Remove a subscription from the trie, together with the nodes that become empty."""
-        tokens = pattern.split(".")
-        has_tail = tokens[-1] == ">"
-        path = [self._root]
-        steps = tokens[:-1] if has_tail else tokens
-        for token in steps:
-            path.append(path[-1].children[token])
-        del (path[-1].tail if has_tail else path[-1].exact)[peer]
-        for parent, token, child in zip(path[-2::-1], reversed(steps), path[:0:-1], strict=True):
-            if not child.is_empty():
-                break
-            del parent.children[token]
 
     def remove_peer(self, peer: Peer) -> list[str]:
         """Remove all subscriptions of a peer, and return their patterns."""
@@ -286,13 +250,17 @@ class SubscriptionTable:
 
     def rows(self) -> list[tuple[str, int]]:
         """Return each pattern with its number of subscribers, sorted by pattern."""
-        return sorted(self._counts.items())
+        return sorted((pattern, len(peers)) for pattern, peers in self._subscribers.items())
 
     def match(self, topic: str) -> Mapping[Peer, SubscribeOptions]:
         """Return the subscribers of ``topic`` with their options. The mapping is cached, so do not modify it."""
         found = self._cache.get(topic)
         if found is None:
-            found = self._collect(topic)
+            found = {}
+            for subscribers in self._matching(topic):
+                for peer, options in subscribers.items():
+                    known = found.get(peer)
+                    found[peer] = options if known is None else known.stricter(options)
             if len(self._cache) >= MAX_CACHED_MATCHES:
                 self._cache.clear()
             self._cache[topic] = found
@@ -304,71 +272,17 @@ class SubscriptionTable:
         if (cached := self._cache.get(topic)) is not None:
             return cached.get(peer)
         found = None
-        for subscribers in _walk(self._root, topic.split(".")):
+        for subscribers in self._matching(topic):
             if (options := subscribers.get(peer)) is not None:
                 found = options if found is None else found.stricter(options)
         return found
 
     def count_matching(self, peer: Peer, topic: str) -> int:
         """Return how many of a peer's patterns match ``topic``."""
-        return sum(peer in subscribers for subscribers in _walk(self._root, topic.split(".")))
+        return sum(peer in subscribers for subscribers in self._matching(topic))
 
-    def _collect(self, topic: str) -> dict[Peer, SubscribeOptions]:
-        found: dict[Peer, SubscribeOptions] = {}
-        for subscribers in _walk(self._root, topic.split(".")):
-            for peer, options in subscribers.items():
-                known = found.get(peer)
-                found[peer] = options if known is None else known.stricter(options)
-        return found
-
-
-def _walk(root: _TrieNode, tokens: list[str]) -> Iterator[dict[Peer, SubscribeOptions]]:
-    """Yield the subscribers of each pattern in the trie that matches the topic with these ``tokens``."""
-    level = [root]
-    if tokens[0] == "hub" and tokens[1:]:
-        level, tokens = [root.children.get("hub", _TrieNode())], tokens[1:]
-    for token in tokens:
-        below: list[_TrieNode] = []
-        for node in level:
-            if node.tail:
-                yield node.tail
-            if (exact := node.children.get(token)) is not None:
-                below.append(exact)
-            if (star := node.children.get("*")) is not None:
-                below.append(star)
-        level = below
-    for node in level:
-        yield node.exact
-
-
-class PatternRefCounts:
-    """Counts a spoke's subscriptions per pattern, so that the spoke unsubscribes at the hub only when the last one
-    ends."""
-
-    def __init__(self) -> None:
-        self._counts: dict[str, int] = {}
-
-    def add(self, pattern: str) -> bool:
-        """Count one more subscription to a pattern, and return whether it is the first."""
-        check_pattern(pattern)
-        count = self._counts.get(pattern, 0)
-        if not count and len(self._counts) >= MAX_REFERENCES:
-            raise TopicError(
-                f"cannot subscribe to {pattern!r}: a spoke may use at most {MAX_REFERENCES} patterns at a time",
-                code="LIMIT",
-            )
-        self._counts[pattern] = count + 1
-        return not count
-
-    def remove(self, pattern: str) -> bool:
-        """Count one subscription less, and return whether it was the last. An unused pattern returns False."""
-        count = self._counts.get(pattern, 0)
-        if count > 1:
-            self._counts[pattern] = count - 1
-        elif count:
-            del self._counts[pattern]
-        return count == 1
-
-    def patterns(self) -> list[str]:
-        """Return the patterns that at least one of the spoke's subscriptions uses."""
-        return list(self._counts)
+    def _matching(self, topic: str) -> Iterable[dict[Peer, SubscribeOptions]]:
+        """Return the subscribers of each pattern that matches ``topic``."""
+        if topic.startswith("hub.") and not topic.startswith(HUB_TOPIC_PREFIXES):  # a report may name anything
+            return ()
+        return map(self._subscribers.__getitem__, self._trie.patterns_matching(topic))

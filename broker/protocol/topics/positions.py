@@ -7,7 +7,7 @@ sequence.py acts on them at the subscriber, and ring.py at the hub.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, cast
 
 from broker.errors import FrameError
 from broker.protocol.topics.cursor import RingSequence
@@ -112,14 +112,8 @@ def _is_id(value: object) -> bool:
 def parse_since(value: Any) -> Since:
     """Validate and return the ``since`` field (where to start) of a ``__subscribe`` message. Raises FrameError if it is
     malformed."""
-    if value is None:
-        return None
-    if value == "start":
-        return "start"
-    if value == "last":
-        return "last"
-    if type(value) is int and 0 <= value <= MAX_SEQ:
-        return value
+    if value in (None, "start", "last") or (type(value) is int and 0 <= value <= MAX_SEQ):
+        return cast(Since, value)
     if time := StartTime.from_wire(value):
         return time
     if isinstance(value, dict):

@@ -84,20 +84,20 @@ class Publication:
     """A publisher's buffer for one topic in one epoch. It assigns sequence numbers, and keeps events for resending."""
 
     __slots__ = (
-        "_acked",
-        "_first",
         "_frames",
         "_limits",
         "_max_event_bytes",
         "_orders",
-        "_retained_bytes",
         "_sizes",
-        "_unacked_bytes",
+        "acked",
         "epoch",
+        "first",
         "gossiped_offline",
         "next_seq",
         "publisher",
+        "retained_bytes",
         "topic",
+        "unacked_bytes",
     )
 
     def __init__(self, topic: str, publisher: str, epoch: str, limits: PublicationLimits | None = None) -> None:
@@ -117,48 +117,32 @@ class Publication:
         Without them each acknowledgement would walk past all retained frames, which took a quarter of the publisher's
         time in a flood.
         """
-        self._first = 1
-        self._acked = 0
-        self._unacked_bytes = 0
-        self._retained_bytes = 0
+        self.first = 1
+        """The oldest sequence number that is still in the publisher's send buffer."""
+        self.acked = 0
+        self.unacked_bytes = 0
+        self.retained_bytes = 0
 
     @property
     def unacked(self) -> int:
-        return self.next_seq - 1 - self._acked
-
-    @property
-    def unacked_bytes(self) -> int:
-        return self._unacked_bytes
+        return self.next_seq - 1 - self.acked
 
     @property
     def retained(self) -> int:
         """The number of events that the hub has acknowledged and that the publisher still keeps for resending."""
-        return max(0, self._acked + 1 - self._first)
-
-    @property
-    def retained_bytes(self) -> int:
-        return self._retained_bytes
-
-    @property
-    def acked(self) -> int:
-        return self._acked
-
-    @property
-    def first(self) -> int:
-        """The oldest sequence number that is still in the publisher's send buffer."""
-        return self._first
+        return max(0, self.acked + 1 - self.first)
 
     @property
     def full(self) -> bool:
         """Whether the send buffer is full, so that `publish` must wait for the hub's acknowledgement or for the gossip
         swarm to take more."""
         limits = self._limits
-        if self.next_seq - self._acked <= limits.unacked_events and self._unacked_bytes < limits.unacked_bytes:
+        if self.next_seq - self.acked <= limits.unacked_events and self.unacked_bytes < limits.unacked_bytes:
             return False
-        settled = max(self._acked, self._first - 1, self.gossiped_offline or 0)
-        can_evict = self.gossiped_offline is not None and self._first <= settled
+        settled = max(self.acked, self.first - 1, self.gossiped_offline or 0)
+        can_evict = self.gossiped_offline is not None and self.first <= settled
         return self.next_seq - 1 - settled >= limits.unacked_events or (
-            self._unacked_bytes >= limits.unacked_bytes and not can_evict
+            self.unacked_bytes >= limits.unacked_bytes and not can_evict
         )
 
     def publish(
@@ -167,7 +151,6 @@ class Publication:
         ts_ms: int | None = None,
         id: str | None = None,
         *,
-        traceparent: str | None = None,
         extra_meta: dict[str, Any] | None = None,
         order: int = 0,
     ) -> bytes:
@@ -187,18 +170,21 @@ class Publication:
             meta["id"] = id
         if ts_ms is not None:
             meta["ts"] = ts_ms
-        if traceparent is not None:
-            meta["traceparent"] = traceparent
         if extra_meta:
             meta |= extra_meta
         frame = encode(self.topic, detail, meta)
         size = len(frame)
-        if size > self._max_event_bytes:
-            raise self._too_large(size)
+        if size > (limit := self._max_event_bytes):
+            raise EventTooLarge(
+                f"topic {self.topic!r}: an event of {size} bytes, the limit is {limit}. "
+                "Send a reference to the data, or split it.",
+                size=size,
+                limit=limit,
+            )
         self._frames.append(frame)
         self._orders.append(order)
         self._sizes.append(size)
-        self._unacked_bytes += size
+        self.unacked_bytes += size
         self.next_seq = seq + 1
         if self.gossiped_offline is not None:
             self._evict_gossiped()
@@ -210,27 +196,18 @@ class Publication:
 
         The buffer shrinks to the limits for retained events. The remaining events are sent to the hub when it is back.
         """
-        limits, settled = self._limits, max(self._acked, self.gossiped_offline or 0)
-        while self._first <= settled and (
+        limits, settled = self._limits, max(self.acked, self.gossiped_offline or 0)
+        while self.first <= settled and (
             len(self._frames) > limits.retained_events
-            or self._retained_bytes + self._unacked_bytes > limits.retained_bytes
+            or self.retained_bytes + self.unacked_bytes > limits.retained_bytes
         ):
             size = len(self._frames.popleft())
             self._orders.popleft()
-            if self._first > self._acked:
-                self._unacked_bytes -= self._sizes.popleft()
+            if self.first > self.acked:
+                self.unacked_bytes -= self._sizes.popleft()
             else:
-                self._retained_bytes -= size
-            self._first += 1
-
-    def _too_large(self, size: int) -> EventTooLarge:
-        limit = self._max_event_bytes
-        return EventTooLarge(
-            f"topic {self.topic!r}: an event of {size} bytes, the limit is {limit}. "
-            "Send a reference to the data, or split it.",
-            size=size,
-            limit=limit,
-        )
+                self.retained_bytes -= size
+            self.first += 1
 
     def set_max_event_bytes(self, max_event_bytes: int) -> list[tuple[int, int]]:
         """Apply the size limit of a newly connected hub, discarding the buffered events that exceed it.
@@ -245,41 +222,39 @@ class Publication:
             if (size := len(frame)) <= max_event_bytes:
                 continue
             self._frames[at] = DISCARDED
-            if self._first + at > self._acked:
-                discarded.append((self._first + at, size))
+            if self.first + at > self.acked:
+                discarded.append((self.first + at, size))
                 self._sizes[at - len(self._frames)] = 0
-                self._unacked_bytes -= size
+                self.unacked_bytes -= size
             else:
-                self._retained_bytes -= size
+                self.retained_bytes -= size
         self._skip_discarded()
         return discarded
 
     def _skip_discarded(self) -> None:
         """Count the oldest unacknowledged events as acknowledged if they were discarded as too large, since the hub
         will never receive them."""
-        while self._first <= self._acked + 1 < self.next_seq and (
-            self._frames[self._acked + 1 - self._first] is DISCARDED
-        ):
+        while self.first <= self.acked + 1 < self.next_seq and (self._frames[self.acked + 1 - self.first] is DISCARDED):
             self._sizes.popleft()
-            self._acked += 1
+            self.acked += 1
 
     def ack(self, seq: int) -> int:
         """Record that the hub has all events up to ``seq``, and return how many that newly acknowledges.
 
         A number that is outdated or was never assigned is ignored.
         """
-        if not self._acked < seq < self.next_seq:
+        if not self.acked < seq < self.next_seq:
             return 0
-        settled = seq - self._acked
+        settled = seq - self.acked
         left = self.next_seq - 1 - seq
         if left:
             size = sum(starmap(self._sizes.popleft, repeat((), len(self._sizes) - left)))
         else:
-            size = self._unacked_bytes
+            size = self.unacked_bytes
             self._sizes.clear()
-        self._acked = seq
-        self._unacked_bytes -= size
-        self._retained_bytes += size
+        self.acked = seq
+        self.unacked_bytes -= size
+        self.retained_bytes += size
         self._skip_discarded()
         self.trim(self._limits.retained_bytes)
         return settled
@@ -288,12 +263,12 @@ class Publication:
         """Drop the oldest acknowledged events from the publisher's buffer until at most ``max_bytes`` of them are
         retained."""
         limits = self._limits
-        while self._first <= self._acked and (
-            self._acked + 1 - self._first > limits.retained_events or self._retained_bytes > max_bytes
+        while self.first <= self.acked and (
+            self.acked + 1 - self.first > limits.retained_events or self.retained_bytes > max_bytes
         ):
-            self._retained_bytes -= len(self._frames.popleft())
+            self.retained_bytes -= len(self._frames.popleft())
             self._orders.popleft()
-            self._first += 1
+            self.first += 1
 
     def resume(self, acked_seq: int) -> ResumeResult:
         """Return the events to send again to a newly connected hub that has those up to ``acked_seq`` (0 for none).
@@ -303,14 +278,14 @@ class Publication:
         if acked_seq >= self.next_seq:
             return ResumeResult([], self.next_seq, None)
         self.ack(acked_seq)
-        first = max(acked_seq + 1, self._first)
+        first = max(acked_seq + 1, self.first)
         gone = (acked_seq + 1, first - 1) if first > acked_seq + 1 else None
-        frames = [frame for frame in islice(self._frames, first - self._first, None) if frame is not DISCARDED]
+        frames = [frame for frame in islice(self._frames, first - self.first, None) if frame is not DISCARDED]
         return ResumeResult(frames, first, gone)
 
     def orders_from(self, first: int) -> list[int]:
         """Return the ``order`` of each buffered event from sequence number ``first`` on, except the discarded ones."""
-        count = max(0, self.next_seq - max(first, self._first))
+        count = max(0, self.next_seq - max(first, self.first))
         newest_first = islice(zip(reversed(self._orders), reversed(self._frames), strict=True), count)
         return [order for order, frame in newest_first if frame is not DISCARDED][::-1]
 
@@ -321,7 +296,7 @@ class Publication:
         ``max_bytes`` limits the result to the oldest events that fit, but to no less than one.
         """
         runs: list[tuple[int, list[bytes]]] = []
-        first, last = max(first, self._first), min(last, self.next_seq - 1)
+        first, last = max(first, self.first), min(last, self.next_seq - 1)
         left, end = max_bytes, 0
         for seq, frame in enumerate(self._slice(first, last), first):
             if frame is DISCARDED:
@@ -345,8 +320,8 @@ class Publication:
         """
         if first > last:
             return []
-        if first - self._first <= self.next_seq - first:
-            return list(islice(self._frames, first - self._first, last + 1 - self._first))
+        if first - self.first <= self.next_seq - first:
+            return list(islice(self._frames, first - self.first, last + 1 - self.first))
         newest = list(islice(reversed(self._frames), self.next_seq - first))
         newest.reverse()
         return newest[: last + 1 - first]
@@ -357,6 +332,6 @@ class Publication:
 
         If the newest events were discarded, the field ``last`` holds the newest one that was not.
         """
-        head = {"topic": self.topic, "epoch": self.epoch, "seq": self.next_seq - 1, "first": self._first}
+        head = {"topic": self.topic, "epoch": self.epoch, "seq": self.next_seq - 1, "first": self.first}
         discarded = sum(1 for _ in takewhile(lambda frame: frame is DISCARDED, reversed(self._frames)))
         return head | {"last": self.next_seq - 1 - discarded} if discarded else head

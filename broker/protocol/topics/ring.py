@@ -154,20 +154,16 @@ class Ring:
     def append(self, publisher: str, epoch: str, seq: int, frame: bytes) -> AppendOutcome:
         """Add one event of a publisher to the topic's ring buffer, unless it is a duplicate."""
         sequence = self.sequences.active.get((publisher, epoch)) or self.sequences.admit(publisher, epoch, seq)
+        if not sequence.dirty:  # also for a duplicate, whose publisher has missed the acknowledgement
+            sequence.dirty = True
+            self._dirty.append(sequence)
         if seq <= sequence.newest:
-            # The publisher sent it again, so it has missed the acknowledgement. Send that again.
-            if not sequence.dirty:
-                sequence.dirty = True
-                self._dirty.append(sequence)
             return AppendOutcome.DUPLICATE
         sequence.newest = seq
         sequence.indexes.append(self.next_index)
         self._entries.append(sequence, seq, frame, next(self._arrivals))
         self.next_index += 1
         self.bytes += len(frame)
-        if not sequence.dirty:
-            sequence.dirty = True
-            self._dirty.append(sequence)
         if self.next_index - self.first_index > self._capacity_events or self.bytes > self._capacity_bytes:
             self._evict_to_capacity()
         return AppendOutcome.ACCEPTED

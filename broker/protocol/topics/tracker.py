@@ -16,6 +16,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Callable
+from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 __all__ = [
@@ -72,6 +73,10 @@ asked.
 """
 
 Range = tuple[int, int]
+
+_gap_start: Final = attrgetter("first")
+_first: Final = itemgetter(0)
+_last: Final = itemgetter(1)
 
 
 class ReorderBudget:
@@ -442,9 +447,8 @@ class Tracker:
         for gap in self.gaps:
             if gap.due == IN_TRANSIT:
                 continue
-            gap.requests, gap.due, gap.early = (
-                (0, due, False) if reconnected else (gap.requests, max(gap.due, due), False)
-            )
+            gap.requests, gap.due = (0, due) if reconnected else (gap.requests, max(gap.due, due))
+            gap.early = False
 
     def missing(self) -> tuple[Range, ...]:
         """Return the inclusive ranges of the sequence numbers that are known to exist and have neither arrived nor been
@@ -505,18 +509,6 @@ class Tracker:
             gap, at = min((gap, at) for at, gap in enumerate(gaps))
             lost[at : at + 2] = [(lost[at][0], lost[at + 1][1])]
             self.merged += gap - 1
-
-
-def _gap_start(gap: Gap) -> int:
-    return gap.first
-
-
-def _first(span: Range) -> int:
-    return span[0]
-
-
-def _last(span: Range) -> int:
-    return span[1]
 
 
 def covers(ranges: list[Range], seq: int) -> bool:

@@ -11,8 +11,8 @@ from broker.protocol.wire import HUB_TOPIC_PREFIXES
 
 __all__ = ["TopicTrie"]
 
-_END: Final = ""
-"""The key under which a trie node stores the name that ends there. It cannot clash, because no token is empty."""
+_END: Final = "."
+"""The key under which a trie node stores the name that ends there. It cannot clash, because no token has a dot."""
 
 
 class TopicTrie:
@@ -58,10 +58,18 @@ class TopicTrie:
 
     def patterns_matching(self, topic: str) -> list[str]:
         """Return the stored patterns that match ``topic``."""
-        level, found = [self._root(topic)], list[str]()
-        for token in topic.split("."):
-            found += [node[">"][_END] for node in level if ">" in node]
-            level = [node[key] for node in level for key in (token, "*") if key in node]
+        found: list[str] = []
+        level = [self._root(topic)]
+        for token in topic.split("."):  # without comprehensions, which would double the time of this walk
+            below = []
+            for node in level:
+                if ">" in node:
+                    found.append(node[">"][_END])
+                if token in node:
+                    below.append(node[token])
+                if "*" in node:
+                    below.append(node["*"])
+            level = below
         return found + [node[_END] for node in level if _END in node]
 
 

@@ -13,7 +13,7 @@ from broker.events import Event
 from broker.protocol.log.messages import LOG_CAPABILITY, LogBatch, LogClose, LogCredit, LogOpen
 from broker.protocol.log.progress import LogProgress
 from broker.protocol.messages import MAX_PATTERNS_PER_MESSAGE
-from broker.protocol.topics.sequence import Summary
+from broker.protocol.topics.verdict import Summary
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.link.link import Link
 from broker.spoke.topics.foreign_subscription import Foreign

@@ -13,6 +13,7 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -71,10 +72,7 @@ class DeferredEvents(Component):
         """Publish an event from another thread: run ``send`` on the spoke's event loop if that responds, and otherwise
         queue the event for later."""
 
-        async def in_order() -> Published:
-            await self.wait(timeout)
-            return await send(detail, timeout)
-
+        in_order = partial(self.publish_in_order, send, detail, timeout)
         remember_publishing_task()
         if self._bytes >= MAX_DEFERRED_BYTES:
             return await self._owner.run_anywhere(in_order, may_wait=False)
@@ -83,6 +81,11 @@ class DeferredEvents(Component):
                 return await self._owner.run_anywhere(in_order, may_wait=False, start_timeout=DEFER_AFTER)
         self._add(topic, detail, send)
         return Published("", 0)
+
+    async def publish_in_order(self, send: PublishFunction, detail: Any, timeout: float | None) -> Published:
+        """Publish an event with ``send``, after those that other threads have queued."""
+        await self.wait(timeout)
+        return await send(detail, timeout)
 
     def _add(self, topic: str, detail: Any, send: PublishFunction) -> None:
         check_topic(topic)

@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from broker.events import Event
-from broker.protocol.topics.sequence import Summary, Verdict
+from broker.protocol.topics.verdict import Summary, Verdict
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.topics.readable import ONE_READER, Readable
 from broker.spoke.topics.subscription import Subscription

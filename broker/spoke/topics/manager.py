@@ -1,14 +1,15 @@
 """Manages all subscriptions of a spoke: subscribes at the hub, routes arriving events, and requests missed events
 again.
 
-Patterns are reference-counted, so the spoke unsubscribes from one only when its last subscription ends.
+The spoke unsubscribes from a pattern only when its last subscription ends.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from itertools import groupby
 from operator import itemgetter
@@ -32,7 +33,7 @@ from broker.protocol.reports.sizes import parts_bytes
 from broker.protocol.topics.handshake import CONFIRMED, HubWatermark
 from broker.protocol.topics.interleaved import MAX_INTERLEAVED_BYTES, decode_interleaved
 from broker.protocol.topics.order import GossipRun
-from broker.protocol.topics.patterns import PatternRefCounts, matches
+from broker.protocol.topics.patterns import check_pattern, matches
 from broker.protocol.topics.positions import Origin, SequenceStart
 from broker.protocol.topics.sequence import MAX_REPAIR_REQUESTS, Repair
 from broker.protocol.topics.times import NO_TIMES, StartTime
@@ -51,6 +52,8 @@ MAX_PATTERNS_PER_MESSAGE = 1_000
 """The most topic patterns in one subscribe request, chosen so that it fits in a frame together with the offsets to
 resume from."""
 
+MAX_USED_PATTERNS = 100_000
+"""The maximum number of distinct patterns that one spoke may use at a time: ten times what a hub accepts."""
 STRICTNESS: tuple[Policy, ...] = ("disconnect", "drop_oldest", "block")
 
 ASSUMED_MAX_BLOCK = 2.0
@@ -119,13 +122,14 @@ class SubscriptionManager(Component):
         queues are full."""
         self._with_gaps: dict[Subscription, None] = {}
         """The subscriptions that may have missing events, and so may need to request them again."""
-        self._references = PatternRefCounts()
         self._routes: dict[str, list[Subscription]] = {}
         self._datagram_routes: dict[str, list[Subscription]] = {}
         self._to_wake: dict[Subscription, None] = {}
         self._alarm = Alarm(clock, self._on_repair_timer)
-        self._connected = self._hub_reports_starts = self._hub_has_last_values = self._hub_syncs = False
-        self._hub_has_times = False
+        self._connected = self._hub_reports_starts = False
+        """The latter is True if the hub tells a subscription at which sequence numbers it starts (``topic.begin``),
+        which old hubs do not."""
+        self._capabilities: Container[str] = ()
         self._sync_deadline: float | None = None
         """The deadline for the hub's reply to a ``topic.sync`` request, or None if no reply is awaited.
 
@@ -169,15 +173,15 @@ class SubscriptionManager(Component):
     def begin(self, subscription: Subscription) -> None:
         if subscription in self._all:
             raise RuntimeError("this subscription has already been started; call subscribe() again for another one")
-        taken: list[str] = []
-        try:
-            for pattern in subscription.patterns:
-                self._references.add(pattern)
-                taken.append(pattern)
-        except TopicError:
-            for pattern in taken:
-                self._references.remove(pattern)
-            raise
+        in_use = len(self._by_pattern)
+        for pattern in subscription.patterns:
+            check_pattern(pattern)
+            in_use += pattern not in self._by_pattern
+            if in_use > MAX_USED_PATTERNS:
+                raise TopicError(
+                    f"cannot subscribe to {pattern!r}: a spoke may use at most {MAX_USED_PATTERNS} patterns at a time",
+                    code="LIMIT",
+                )
         if subscription.since is not None:
             self._replay_for_order(subscription)
         self._count += 1
@@ -211,7 +215,7 @@ class SubscriptionManager(Component):
                 self._patterns.remove(pattern)
         for topic in subscription.patterns if subscription.gossip else ():
             self._withdraw(topic)  # before the unsubscribe: a later message would make the hub admit the spoke again
-        last = [pattern for pattern in subscription.patterns if self._references.remove(pattern)]
+        last = [pattern for pattern in subscription.patterns if pattern not in self._by_pattern]
         self._paused.difference_update(last)
         if last and self._connected:
             self._send("__unsubscribe", {"topics": last})
@@ -296,12 +300,8 @@ class SubscriptionManager(Component):
     def verdict_counts(self) -> dict[str, int]:
         """Count the event sequences (topic, publisher, epoch) of all subscriptions by delivery status: ``complete``,
         ``lost``, ``pending`` and so on."""
-        found: dict[str, int] = {}
-        for subscription in list(self._all):  # a copy, because a scrape may run in another thread
-            for verdict in subscription.verdicts:
-                status = verdict.status.partition("(")[0]
-                found[status] = found.get(status, 0) + 1
-        return found
+        subscriptions = list(self._all)  # a copy, because a scrape may run in another thread
+        return dict(Counter(verdict.status.partition("(")[0] for one in subscriptions for verdict in one.verdicts))
 
     def loss_counts(self) -> dict[str, int]:
         """Return the numbers of events that all subscriptions, past and present, have ``lost`` and ``dropped``."""
@@ -313,21 +313,12 @@ class SubscriptionManager(Component):
     # Notifications from the link and the swarms.
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        self.frame_bytes = hub.max_frame_bytes
-        self._hub_has_last_values = GROUPS_CAPABILITY in hub.registration.capabilities
-        self._hub_has_times = SINCE_TIME in hub.registration.capabilities
-        self._hub_syncs = SYNC in hub.registration.capabilities
+        """Send every subscription to a newly connected hub. Each resumes after the events that it has received."""
+        self._connected, self._hub, self.frame_bytes = True, hub.node_id, hub.max_frame_bytes
+        self._capabilities = hub.registration.capabilities
+        self._hub_reports_starts = BEGIN in self._capabilities
         self._max_event_bytes = hub.max_event_bytes or math.inf
         self._hub_max_block = ASSUMED_MAX_BLOCK if hub.registration.max_block is None else hub.registration.max_block
-        self.resubscribe_all(hub.node_id, begins=BEGIN in hub.registration.capabilities)
-
-    def resubscribe_all(self, hub: str = "", *, begins: bool = False) -> None:
-        """Send every subscription to a newly connected hub. Each resumes after the events that it has already received.
-
-        ``hub`` is the hub's NodeId. ``begins`` is True if that hub tells a subscription at which sequence numbers it
-        starts (``topic.begin``), which old hubs do not.
-        """
-        self._connected, self._hub, self._hub_reports_starts = True, hub, begins
         self._paused.clear()
         self._requests.clear()
         self._listed_so_far.clear()
@@ -387,15 +378,8 @@ class SubscriptionManager(Component):
                     return count
             self.observer.on_events((topic, publisher, epoch), events, size, now)
             for subscription in route:
-                subscription.receive(
-                    topic,
-                    publisher,
-                    epoch,
-                    seq,
-                    events if subscription is route[0] else copy_events(events),
-                    now,
-                    size,
-                )
+                own = events if subscription is route[0] else copy_events(events)
+                subscription.receive(topic, publisher, epoch, seq, own, now, size)
         count = len(events)
         self.received += count
         return count
@@ -437,7 +421,6 @@ class SubscriptionManager(Component):
         epoch: str,
         seq: int,
         events: Sequence[Event],
-        now: float | None = None,
         *,
         size: int = 0,
         previous: Origin | None = None,
@@ -448,7 +431,7 @@ class SubscriptionManager(Component):
         A subscription that the hub has not yet told where to start only notes that the events exist. ``size`` is the
         bytes that they would take if the hub had sent them, and ``previous`` the event before them in the hub's order.
         """
-        now = self.clock.monotonic() if now is None else now
+        now = self.clock.monotonic()
         self.received += len(events)
         self.observer.on_events((topic, publisher, epoch), events, size, now, gossip=True)
         for subscription in (route := self.matching(topic)):
@@ -629,15 +612,13 @@ class SubscriptionManager(Component):
         subscription.handshake.on_legacy_hub()
         # A subscription from now on that has seen no publisher yet is due everything that was sent meanwhile.
         positions = subscription.known(self.frame_bytes // 2) if had_start else {}
-        self._subscribe(
-            subscription, {"since": positions or subscription.since if had_start else subscription.since}, patterns
-        )
+        self._subscribe(subscription, {"since": positions or subscription.since}, patterns)
 
     def _unsupported_start(self, subscription: Subscription) -> str | None:
         """Return an error message if the hub cannot start a subscription at its ``since``."""
-        if subscription.since == "last" and not self._hub_has_last_values:
+        if subscription.since == "last" and GROUPS_CAPABILITY not in self._capabilities:
             return "this hub keeps no last values; upgrade it to use since='last'"
-        return NO_TIMES if isinstance(subscription.since, StartTime) and not self._hub_has_times else None
+        return NO_TIMES if isinstance(subscription.since, StartTime) and SINCE_TIME not in self._capabilities else None
 
     def _send_request(self, subscription: Subscription, type: str, detail: dict[str, Any]) -> None:
         """Send the hub a request for a subscription, with a tag that identifies the reply, and record it as unanswered
@@ -725,7 +706,7 @@ class SubscriptionManager(Component):
         if self._sync_deadline is not None:
             if now >= self._sync_deadline:
                 self._request_repairs()
-        elif not (self._connected and self._hub_syncs):
+        elif not (self._connected and SYNC in self._capabilities):
             self._request_repairs()
         elif self._is_repair_due(now):
             self._sync_deadline = now + SYNC_TIMEOUT

@@ -31,8 +31,9 @@ from broker.protocol.topics.order import GossipOrder, GossipRun
 from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS
 from broker.protocol.topics.positions import Positions, SequenceStart
 from broker.protocol.topics.retention import all_durable
-from broker.protocol.topics.sequence import Repair, Sequences, Summary, Verdict
+from broker.protocol.topics.sequence import Sequences
 from broker.protocol.topics.times import StartTime, unix_time_warning
+from broker.protocol.topics.verdict import Repair, Summary, Verdict
 from broker.runtime.clock import Clock
 from broker.spoke.topics.loss_log import LossLog
 from broker.spoke.topics.readable import Policy, Readable

@@ -129,7 +129,7 @@ def test_an_evicted_subscriber_leaves_a_trace_that_is_no_older(ended):
     with patch("broker.protocol.reports.departures.MAX_PATTERNS", 2):
         for node_id, pattern, at in ended:
             departures.restore(node_id, "", [pattern], at)
-    assert sum(len(patterns) for *_, patterns in departures.offline(10)) <= 3 + 2
+    assert sum(len(patterns) for one in departures for patterns in departures.offline(one, 10).values()) <= 3 + 2
     for node_id, pattern, at in ended:
         for listed in (departures.of_topic(topic, 10) for topic in topics if matches(pattern, topic)):
             assert any(one in listed and listed[one].at >= at for one in (node_id, FORGOTTEN))

@@ -16,9 +16,10 @@ from typing import Any
 import orjson
 
 from broker.protocol.topics.patterns import Policy, SubscribeOptions
+from broker.protocol.topics.positions import Origin, Since, parse_origin, parse_since
 from broker.protocol.topics.publication import Publication, PublicationLimits
 from broker.protocol.topics.ring import AppendOutcome, Disconnect, Ring, RingSince
-from broker.protocol.topics.sequence import Origin, Sequences, Since, parse_origin, parse_since
+from broker.protocol.topics.sequence import Sequences
 
 STEPS = 160
 TOPICS = ("s", "t")

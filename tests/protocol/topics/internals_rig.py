@@ -17,8 +17,8 @@ def buffered_bytes(reader: FrameReader) -> bytearray:
     return reader._buffer
 
 
-def root_node(table: SubscriptionTable) -> Any:
-    return table._root
+def is_empty(table: SubscriptionTable) -> bool:
+    return not table._subscribers and table._trie._roots == ({}, {})
 
 
 def match_cache(table: SubscriptionTable) -> dict[str, Any]:

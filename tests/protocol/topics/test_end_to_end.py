@@ -5,7 +5,8 @@ from __future__ import annotations
 
 import pytest
 
-from broker.protocol.topics.sequence import Origin, Verdict
+from broker.protocol.topics.positions import Origin
+from broker.protocol.topics.verdict import Verdict
 from tests.protocol.topics.end_to_end_rig import Sim, Subscriber
 
 SEEDS = 200

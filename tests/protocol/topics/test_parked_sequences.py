@@ -56,8 +56,8 @@ def test_a_sequence_that_is_tracked_again_keeps_its_gap() -> None:
 def test_a_forgotten_sequence_with_a_gap_counts_once() -> None:
     seqs: Sequences[int] = Sequences(limits=SequenceLimits(trackers=1, parked=1))
     for number in range(4):
-        seqs.on_event(T, f"b{number}", E, 1, 1, now=float(number), new=True)
-        seqs.on_event(T, f"b{number}", E, 3, 3, now=float(number), new=True)
+        seqs.on_event(T, f"b{number}", E, 1, 1, now=float(number))
+        seqs.on_event(T, f"b{number}", E, 3, 3, now=float(number))
     assert seqs.summary().forgotten == 3
 
 

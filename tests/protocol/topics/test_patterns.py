@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from broker.errors import TopicError
 from broker.protocol.topics import patterns as routing
 from broker.protocol.topics.patterns import (
-    PatternRefCounts,
     Policy,
     SubscribeOptions,
     SubscriptionTable,
@@ -22,7 +21,7 @@ from broker.protocol.topics.patterns import (
     matches,
 )
 from broker.protocol.topics.trie import TopicTrie
-from tests.protocol.topics.internals_rig import match_cache, root_node, trie_roots
+from tests.protocol.topics.internals_rig import is_empty, match_cache, trie_roots
 
 OPTIONS = SubscribeOptions()
 DEEP = ".".join("abcdefghijklmnop")
@@ -119,7 +118,7 @@ def test_the_trie_finds_what_matches(steps: list[tuple[bool, int, str]], topic: 
     for peer in range(1, 5):
         assert sorted(table.remove_peer(peer)) == sorted(pattern for one, pattern in model if one == peer)
     assert table.match(topic) == {}
-    assert root_node(table).is_empty()
+    assert is_empty(table)
 
 
 @pytest.mark.slow
@@ -206,15 +205,9 @@ def test_options_out_of_bounds(options: dict[str, object]) -> None:
         SubscribeOptions(**options)  # type: ignore[arg-type]
 
 
-def test_references_subscribe_with_the_first_and_leave_with_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    references = PatternRefCounts()
-    assert [references.add("a") for _ in range(3)] == [True, False, False]
-    assert [references.remove("a") for _ in range(4)] == [False, False, True, False]
-    references.add("b.>")
-    assert references.patterns() == ["b.>"]
-    monkeypatch.setattr(routing, "MAX_REFERENCES", 1)
-    assert not references.add("b.>")
-    with pytest.raises(TopicError):
-        references.add("c")
-    with pytest.raises(TopicError):
-        references.add("c..d")
+@pytest.mark.parametrize(("topic", "count"), [("hub.other", 0), ("a.", 2), ("a..b", 1), ("", 1)])
+def test_an_invalid_topic_in_a_report_is_matched_without_an_error(topic: str, count: int) -> None:
+    table = SubscriptionTable()
+    for pattern in (">", "a", "a.*"):
+        table.add(1, pattern, OPTIONS)
+    assert table.count_matching(1, topic) == count

@@ -32,7 +32,7 @@ def test_an_event_on_the_wire() -> None:
         "detail": {"n": 1},
         "meta": {"author": A, "epoch": E, "seq": 1},
     }
-    second = orjson.loads(pub.publish(None, 7, "x", traceparent="00-1-2-01"))
+    second = orjson.loads(pub.publish(None, 7, "x", extra_meta={"traceparent": "00-1-2-01"}))
     assert second["meta"] == {"author": A, "epoch": E, "seq": 2, "id": "x", "ts": 7, "traceparent": "00-1-2-01"}
     assert pub.next_seq == 3
     assert pub.head() == {"topic": "orders.created", "epoch": E, "seq": 2, "first": 1}

@@ -14,7 +14,9 @@ REPAIR_DELAY = 0.2
 
 
 def one(*, patience: dict[str, float] | None = None) -> Sequences[int]:
-    return Sequences(repair_delays={T: REPAIR_DELAY} if patience is None else patience)
+    seqs: Sequences[int] = Sequences(repair_delays={T: REPAIR_DELAY} if patience is None else patience)
+    seqs.expect_starts()
+    return seqs
 
 
 def verdict(seqs: Sequences[int]) -> Verdict:
@@ -23,8 +25,8 @@ def verdict(seqs: Sequences[int]) -> Verdict:
     return found
 
 
-def feed(seqs: Sequences[int], *numbers: int, now: float = 0.0, new: bool = True) -> list[int]:
-    return [out for seq in numbers for out in seqs.on_event(T, A, E, seq, seq, now, new=new)]
+def feed(seqs: Sequences[int], *numbers: int, now: float = 0.0) -> list[int]:
+    return [out for seq in numbers for out in seqs.on_event(T, A, E, seq, seq, now)]
 
 
 def test_a_gap_is_requested_after_the_repair_delay_and_on_a_stream_immediately() -> None:
@@ -79,11 +81,11 @@ def test_events_missed_while_disconnected_count_as_repaired_without_a_request() 
 def test_a_new_publisher_starts_at_one_and_not_at_the_first_event_seen() -> None:
     """Its first batch was lost in transit. Starting at the first event seen would give a false ``complete``."""
     seqs = one()
-    assert seqs.on_run(T, A, E, 5, [5, 6], 0.0, new=True) == []
+    assert seqs.on_run(T, A, E, 5, [5, 6], 0.0) == []
     assert verdict(seqs).status == "pending"
     assert verdict(seqs).missing == ((1, 4),)
-    known = one()
-    assert known.on_run(T, A, E, 5, [5, 6], 0.0, new=False) == [5, 6]
+    known: Sequences[int] = Sequences(repair_delays={T: REPAIR_DELAY})
+    assert known.on_run(T, A, E, 5, [5, 6], 0.0) == [5, 6]
     assert verdict(known).start == 5
 
 
@@ -100,7 +102,7 @@ def test_a_swarm_head_opens_a_gap_from_one_or_from_the_baseline() -> None:
     seqs = one()
     seqs.on_swarm_head(T, A, E, 3, 0.0)
     assert verdict(seqs).missing == ((1, 3),)
-    other = one()
+    other: Sequences[int] = Sequences(repair_delays={T: REPAIR_DELAY})
     other.on_head(T, A, E, 2, 0.0, baseline=True)
     other.on_swarm_head(T, A, E, 3, 0.0)
     assert verdict(other).missing == ((3, 3),)
@@ -115,7 +117,7 @@ def test_events_are_delivered_in_order_whatever_their_arrival_order(
     seqs, out = one(), list[int]()
     batches = [list(range(seq, min(seq + size, 13))) for seq in (*order, *again)]
     for batch in batches:
-        out += seqs.on_run(T, A, E, batch[0], batch, 0.0, new=True)
+        out += seqs.on_run(T, A, E, batch[0], batch, 0.0)
         found = verdict(seqs)
         assert (found.status == "complete") == (not found.missing)
         assert out == list(range(1, len(out) + 1))
@@ -135,7 +137,7 @@ def test_every_known_number_is_delivered_or_missing(data: st.DataObject) -> None
             case "run":
                 count = data.draw(st.integers(1, 4))
                 numbers = list(range(first, first + count))
-                out.update(seqs.on_run(T, A, E, first, numbers, now, new=True))
+                out.update(seqs.on_run(T, A, E, first, numbers, now))
                 known = max(known, numbers[-1])
             case "head":
                 seqs.on_swarm_head(T, A, E, first, now)

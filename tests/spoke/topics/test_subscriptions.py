@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from broker import Spoke
-from broker.errors import FrameError
+from broker.errors import FrameError, TopicError
 from broker.events import Event
 from broker.protocol.topics.positions import WATERMARKS_KEY
 from broker.protocol.topics.sequence import MAX_TRACKERS
@@ -53,11 +53,11 @@ async def test_a_gap_before_the_confirmed_start_is_dropped() -> None:
 
 
 async def test_an_unconfirmed_start_is_unknown_rather_than_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    hub = FakeHub()
+    hub = FakeHub(clock=(clock := ManualClock()))
     subscription = hub.subscribe()
-    hub.manager.on_gossip(T, A, E, 7, events(7, 7), 0.0)
-    for now in range(60):
-        subscription.wanted(float(now))
+    hub.manager.on_gossip(T, A, E, 7, events(7, 7))
+    for seconds in range(60):
+        subscription.wanted(clock.monotonic() + seconds)
     assert await read(subscription) == [7]
     assert (subscription.verdict, subscription.verdicts[0].lost, subscription.verdicts[0].start) == ("unknown", (), 7)
 
@@ -269,3 +269,23 @@ async def test_settling_a_subscription_that_was_never_entered_says_what_to_write
     async with a_hub() as hub, spokes(hub.ticket, "reader") as (reader,):
         assert await reader.subscribe(T, carrier=carrier).settle(timeout=0) == "pending"
     assert "has not been started: write `async with" in caplog.text
+
+
+async def test_a_pattern_is_unsubscribed_with_its_last_subscription() -> None:
+    hub = FakeHub()
+    first, second = hub.subscribe("a", "b"), hub.subscribe("a")
+    for subscription in (first, first, second):
+        hub.manager.end(subscription)
+    assert [detail["topics"] for type, detail in hub.received if type == "__unsubscribe"] == [["b"], ["a"]]
+
+
+async def test_a_subscription_with_an_invalid_or_one_pattern_too_many_takes_none(monkeypatch) -> None:
+    monkeypatch.setattr("broker.spoke.topics.manager.MAX_USED_PATTERNS", 2)
+    hub = FakeHub()
+    hub.subscribe("a")
+    with pytest.raises(TopicError, match="'c': a spoke may use at most 2 patterns"):
+        hub.subscribe("a", "b", "c")
+    with pytest.raises(TopicError, match="empty token"):
+        hub.subscribe("b", "c..d")
+    hub.subscribe("a", "d")
+    hub.subscribe("d")
