@@ -29,7 +29,7 @@ class Rule:
 
     Attributes:
         name: The alert's name. Like the severity, it never changes after a release.
-        severity: ``page`` if somebody must act now, otherwise ``warn``.
+        severity: ``page`` if somebody must act now, otherwise the default, ``warn``.
         condition: An expression over one process, or a function that returns PromQL for a selector.
         wait: Seconds for which the condition must hold before the alert fires.
         summary: One line that names the subject. It has these fields:
@@ -42,7 +42,7 @@ class Rule:
     """
 
     name: str
-    severity: Severity
+    severity: Severity = "warn"
     condition: Expression | Callable[[str], str]
     wait: int = 0
     summary: str

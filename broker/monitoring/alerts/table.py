@@ -102,7 +102,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="PeerHubUnreachable",
-        severity="warn",
         condition=Metric("broker_cluster_peer_up") < 1,
         wait=120,
         summary="{hub} cannot reach its peer {peer}",
@@ -122,7 +121,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="PeerHubLost",
-        severity="warn",
         condition=Increase(Metric("broker_cluster_departures_total", ("reason",), only={"reason": "lost"})) > 0,
         summary=f"{{hub}} lost {{value:peer hub}} {RECENTLY}",
         runbook="""
@@ -137,7 +135,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="HubWithoutLease",
-        severity="warn",
         condition=Metric("broker_cluster_lease_held") < 1,
         wait=30,
         summary="{hub} cannot renew its membership in Redis",
@@ -153,7 +150,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="SpokeDown",
-        severity="warn",
         condition=targets.spokes_down,
         wait=20,
         summary="spoke {instance} of job {job} cannot be scraped",
@@ -166,7 +162,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="SpokesGone",
-        severity="warn",
         condition=targets.spokes_gone,
         wait=20,
         summary="spoke {instance} of job {job} disappeared and was not replaced",
@@ -177,7 +172,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="SpokeWithoutHub",
-        severity="warn",
         condition=targets.without_hub,
         wait=20,
         summary="spoke {instance} of job {job} is not connected to a hub",
@@ -192,7 +186,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="ProcessRestarts",
-        severity="warn",
         condition=lambda selector: targets.restarts(selector, "spoke", "relay"),
         summary=f"{{instance}} of job {{job}} restarted {{value:time}} in {in_words(targets.RESTART_WINDOW)}",
         runbook=f"""
@@ -201,7 +194,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="ConnectionChurn",
-        severity="warn",
         condition=(_disconnects > MAX_DISCONNECTS) & (_disconnects > _spokes * MAX_DISCONNECTS_EACH)
         | (_reconnects > MAX_DISCONNECTS),
         wait=60,
@@ -249,7 +241,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="SpokesStayOnRelay",
-        severity="warn",
         condition=_relayed / _spokes > MAX_RELAYED_SHARE,
         wait=120,
         summary="{value:percent} of the spokes of {hub} have no direct path",
@@ -268,7 +259,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="RelayRefuses",
-        severity="warn",
         condition=Increase(Metric("broker_relay_server_refused_total")) > MAX_REFUSAL_RATE * WINDOW,
         wait=30,
         summary=f"relay {{instance}} refused {{value:connection}} {RECENTLY}",
@@ -279,7 +269,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="ConnectionsRefused",
-        severity="warn",
         condition=Increase(Metric("broker_refused_total")) > MAX_REFUSAL_RATE * WINDOW,
         wait=30,
         summary=f"{{hub}} refused {{value:connection}} {RECENTLY}: {{reason}}",
@@ -296,7 +285,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="AccessDenied",
-        severity="warn",
         condition=(Increase(_denied) | _denied_by_old_hub) > 0,
         summary=f"{{hub}} denied {{value:request}}{{action: to }} {RECENTLY}",
         runbook="""
@@ -310,7 +298,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="ProtocolErrors",
-        severity="warn",
         condition=Increase(Metric("broker_protocol_errors_total", skip={"code": ("access_denied",)})) > 0,
         summary="a peer of {hub} violated the protocol: {code}",
         runbook="""
@@ -326,7 +313,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="CertificateExpiring",
-        severity="warn",
         condition=(Metric("broker_certificate_expiry_timestamp_seconds") - TIME) / 86_400 < CERTIFICATE_DAYS,
         summary="the TLS certificate of {instance} has {value:day} left",
         runbook=f"""
@@ -340,7 +326,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="ConfigReloadFailed",
-        severity="warn",
         condition=Metric("broker_config_last_reload_successful") < 1,
         summary="{instance} could not reload its config",
         runbook="""
@@ -354,7 +339,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="LoopLag",
-        severity="warn",
         # A stall is a single sample however long it is, so the share of late timers alone would miss it.
         condition=(_lag > MAX_SECONDS_LOST) & (_late > 0.5) | _lag & (_late > 1.5) & (_late / _timers > MAX_LATE_SHARE),
         wait=30,
@@ -372,7 +356,6 @@ _PROCESS_RULES: Final = (
     ),
     Rule(
         name="HubMemory",
-        severity="warn",
         condition=(_memory > _memory_limit * MAX_MEMORY_SHARE) | (_memory > MAX_MEMORY_BYTES).unless(_memory_limit),
         wait=30,
         summary="{hub} uses {value:bytes} of memory",
@@ -468,7 +451,6 @@ _TRAFFIC_RULES: Final = (
     ),
     Rule(
         name="BroadcastIncomplete",
-        severity="warn",
         condition=_incomplete_broadcasts,
         wait=60,
         summary="the newest event of topic {topic} has not reached {value:subscriber}",
@@ -494,7 +476,6 @@ _TRAFFIC_RULES: Final = (
     ),
     Rule(
         name="VerdictPending",
-        severity="warn",
         condition=Metric("broker_observer_sequences", ("verdict",), only={"verdict": "pending"}) > 0,
         wait=30,
         summary="observer {instance} is missing events",
@@ -508,7 +489,6 @@ _TRAFFIC_RULES: Final = (
     ),
     Rule(
         name="SlowConsumer",
-        severity="warn",
         condition=Metric("broker_slow_consumers") > 0,
         wait=30,
         summary="{hub} has {value:lagging subscriber}",
@@ -526,7 +506,6 @@ _TRAFFIC_RULES: Final = (
     ),
     Rule(
         name="DeliveriesDropped",
-        severity="warn",
         condition=_count("broker_events_dropped_total", "carrier") > 0,
         summary=f"{{hub}} dropped {{value:event}} of topic {{topic}} for slow subscribers {RECENTLY}",
         runbook="""
@@ -542,7 +521,6 @@ _TRAFFIC_RULES: Final = (
     ),
     Rule(
         name="SubscribersMissEvents",
-        severity="warn",
         condition=(_reported_missing > 0) | (_missing > 0),
         summary=f"subscribers at {{instance}} dropped or lost {{value:event}}{{topic: of topic }} {RECENTLY}",
         runbook="""
@@ -564,7 +542,6 @@ _TRAFFIC_RULES: Final = (
     ),
     Rule(
         name="HandlersFailing",
-        severity="warn",
         condition=(_raised_lately > MAX_FAILURES) & (_raised > 0),
         summary=f"{{kind}} handlers of spoke {{instance}} failed {{value:time}} in {in_words(FAILURE_WINDOW)}",
         runbook=f"""
@@ -577,7 +554,6 @@ _TRAFFIC_RULES: Final = (
     ),
     Rule(
         name="TopicsNotShared",
-        severity="warn",
         condition=Metric("broker_topics_unshared") + Metric("broker_hubs_unshared") > 0,
         wait=90,
         summary="events from other hubs do not reach {hub}: {reason}",
@@ -595,7 +571,6 @@ _TRAFFIC_RULES: Final = (
     ),
     Rule(
         name="GossipIneffective",
-        severity="warn",
         # Without `reason`, which can alternate and would restart the wait.
         condition=Metric("broker_gossip_ineffective", ("reason",)) > 0,
         wait=120,
@@ -645,7 +620,6 @@ _TRAFFIC_RULES: Final = (
     ),
     Rule(
         name="CallsSlow",
-        severity="warn",
         condition=(_slow > MAX_FAILURES) & (_slow / _timed > MAX_SLOW_SHARE),
         wait=60,
         summary=f"{{value:call}} to {{operation}} through {{hub}} took over {SLOW_CALL_SECONDS:g} s {RECENTLY}",
@@ -700,7 +674,6 @@ _STORAGE_RULES: Final = (
     ),
     Rule(
         name="StoreSlow",
-        severity="warn",
         condition=(Metric("broker_store_commit_age_seconds") > SLOW_COMMIT_SECONDS)
         | ((_commits - _quick_commits) / _commits > MAX_SLOW_COMMIT_SHARE),
         summary=f"store commits of {{hub}} take over {SLOW_COMMIT_SECONDS:g} s",
@@ -718,7 +691,6 @@ _STORAGE_RULES: Final = (
     ),
     Rule(
         name="StoreFull",
-        severity="warn",
         condition=Increase(Metric("broker_store_removed_total", ("why",), only={"why": "room"})) > 0,
         summary=f"{{hub}} evicted {{value:stored event}} early {RECENTLY}",
         runbook="""
@@ -733,7 +705,6 @@ _STORAGE_RULES: Final = (
     ),
     Rule(
         name="RedisReplicaBehind",
-        severity="warn",
         condition=Increase(Metric("broker_store_tail_dropped_total")) > 0,
         summary=f"{{hub}} dropped {{value:commit}} that a Redis replica may lack {RECENTLY}",
         runbook="""
@@ -747,7 +718,6 @@ _STORAGE_RULES: Final = (
     ),
     Rule(
         name="PublishersBlocked",
-        severity="warn",
         condition=Metric("broker_store_blocked_publishers") > 0,
         wait=60,
         summary="{value:publisher} must wait for the store of {hub}",
@@ -769,7 +739,6 @@ _STORAGE_RULES: Final = (
     ),
     Rule(
         name="ClockJumped",
-        severity="warn",
         condition=Metric("broker_store_clock_jumped") > 0,
         summary="the clock of {hub} has jumped",
         runbook="""
@@ -807,7 +776,6 @@ _STORAGE_RULES: Final = (
     ),
     Rule(
         name="NameHistoryUnknown",
-        severity="warn",
         condition=Metric("broker_name_unknown") > 0,
         summary="consumer group {name} may have missed events",
         runbook="""
@@ -840,7 +808,6 @@ _STORAGE_RULES: Final = (
     ),
     Rule(
         name="NameBacklog",
-        severity="warn",
         # Hubs of 0.3.0 and earlier have only the second metric.
         condition=((Metric("broker_name_due_seconds") | Metric("broker_name_oldest_seconds")) > MAX_BACKLOG_SECONDS)
         & (_members > 0)
@@ -860,7 +827,6 @@ _STORAGE_RULES: Final = (
     ),
     Rule(
         name="NameUnattended",
-        severity="warn",
         condition=(_waiting > 0) & (_members < 1),
         wait=300,
         summary="consumer group {name} has no member and {value:waiting event}",
@@ -876,7 +842,6 @@ _STORAGE_RULES: Final = (
     ),
     Rule(
         name="DeadLetters",
-        severity="warn",
         condition=(Metric("broker_name_dead_unhandled") > 0) | (Increase(Metric("broker_name_dead_total")) > 0),
         summary="consumer group {name} has {value:dead letter}",
         runbook=f"""

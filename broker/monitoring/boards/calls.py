@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker.monitoring.boards.panel import Board, Panel
-from broker.monitoring.boards.queries import quantile, rate, sum_rate
+from broker.monitoring.boards.queries import quantile, rate, rate_by, sum_rate
 
 __all__ = ["CALLS"]
 
@@ -19,13 +19,7 @@ CALLS: Final = Board(
     variables={"operation": "broker_calls_total"},
     rows={
         "Rates": [
-            Panel(
-                title="Calls by code",
-                unit="cps",
-                width=12,
-                stacked=True,
-                queries={"{{code}}": sum_rate(FINISHED, "code")},
-            ),
+            Panel(title="Calls by code", unit="cps", width=12, stacked=True, queries=rate_by(FINISHED, "code")),
             Panel(
                 title="Calls by operation",
                 unit="cps",
@@ -52,18 +46,14 @@ CALLS: Final = Board(
             ),
         ],
         "Calls in flight, stray responses and limits": [
-            Panel(title="In flight", unit="none", queries={"{{instance}}": "broker_calls_in_flight"}),
+            Panel(title="In flight", queries={"{{instance}}": "broker_calls_in_flight"}),
             Panel(
                 title="Stray responses",
                 unit="cps",
                 queries={"{{instance}}": rate("broker_stray_answers_total")},
                 text="Responses to calls that had already ended, were unknown or were assigned to another spoke.",
             ),
-            Panel(
-                title="Limits reached",
-                unit="cps",
-                queries={"{{limit}}": sum_rate("broker_limited_total", "limit")},
-            ),
+            Panel(title="Limits reached", unit="cps", queries=rate_by("broker_limited_total", "limit")),
         ],
     },
 )

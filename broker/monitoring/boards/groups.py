@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from broker.monitoring.boards.panel import Board, Panel
-from broker.monitoring.boards.queries import quantile, rate, sum_rate
+from broker.monitoring.boards.queries import quantile, rate, rate_by, sum_rate
 
 __all__ = ["GROUPS"]
 
-NO_GROUPS: Final = "there is no consumer group"
 GROUP: Final = '{name=~"$name"}'
+
+_group_panel = partial(Panel, empty="there is no consumer group")
 
 
 def _gauge(suffix: str, combine: str = "sum") -> str:
@@ -28,50 +30,43 @@ GROUPS: Final = Board(
     variables={"name": "broker_name_members"},
     rows={
         "Backlog": [
-            Panel(
+            _group_panel(
                 title="Waiting by group",
-                unit="none",
                 queries={"{{name}}": _gauge("waiting")},
                 text="Events that are not yet assigned to a member (consumer lag).",
-                empty=NO_GROUPS,
             ),
-            Panel(
+            _group_panel(
                 title="Oldest event by group",
                 unit="s",
                 warn=300,
                 queries={"{{name}}": _gauge("oldest_seconds", "max"), "{{name}} due": _gauge("due_seconds", "max")},
                 text="The age of the oldest unacknowledged event. due leaves out the delays of postponed events.",
-                empty=NO_GROUPS,
             ),
-            Panel(
+            _group_panel(
                 title="Retention time used",
                 unit="percentunit",
                 warn=0.5,
                 queries={"{{name}}": _gauge("aged_ratio", "max")},
                 text="The age of the oldest unacknowledged event as a share of its topic's retention time."
                 " At 100% the event is removed.",
-                empty=NO_GROUPS,
             ),
         ],
         "Work": [
-            Panel(
+            _group_panel(
                 title="Group throughput",
                 unit="cps",
                 queries={"{{name}} delivered": _rate("delivered"), "{{name}} acknowledged": _rate("acknowledged")},
                 text="An event counts as delivered again at each retry.",
-                empty=NO_GROUPS,
             ),
-            Panel(
+            _group_panel(
                 title="Members and events in progress",
-                unit="none",
                 queries={
                     "{{name}} members": _gauge("members"),
                     "{{name}} in progress": _gauge("out"),
                     "{{name}} awaiting retry": _gauge("failed"),
                 },
-                empty=NO_GROUPS,
             ),
-            Panel(
+            _group_panel(
                 title="Retries, dead letters and losses",
                 unit="cps",
                 queries={
@@ -80,25 +75,20 @@ GROUPS: Final = Board(
                     "{{name}} lost": _rate("lost"),
                 },
                 text="Lost events were removed, expired or damaged before the group acknowledged them.",
-                empty=NO_GROUPS,
             ),
-            Panel(
+            _group_panel(
                 title="Unhandled dead letters",
-                unit="none",
                 width=12,
                 warn=1,
                 queries={"{{name}}": _gauge("dead_unhandled")},
                 text="Stored dead letters that no consumer group has acknowledged.",
-                empty=NO_GROUPS,
             ),
-            Panel(
+            _group_panel(
                 title="Groups with unknown history",
-                unit="none",
                 width=12,
                 bad=1,
                 queries={"{{name}}": _gauge("unknown", "max")},
                 text="1 if the hub cannot tell whether the group has missed events.",
-                empty=NO_GROUPS,
             ),
         ],
         "Store": [
@@ -128,7 +118,7 @@ GROUPS: Final = Board(
             Panel(
                 title="Removed from the store",
                 unit="cps",
-                queries={"{{why}}": sum_rate("broker_store_removed_total", "why")},
+                queries=rate_by("broker_store_removed_total", "why"),
                 text="age and size: the topic's retention policy. expired: the event's ttl. room: evicted because the"
                 " whole store was full. purged: deleted by an administrator.",
             ),

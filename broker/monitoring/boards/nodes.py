@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from broker.monitoring.boards.panel import Board, Panel
-from broker.monitoring.boards.queries import quantile, rate, sum_rate
+from broker.monitoring.boards.queries import quantile, rate, rate_by, sum_by, sum_rate
 from broker.monitoring.site import only_ours
 
 __all__ = ["NODES"]
 
-NO_RELAY: Final = "no hub uses a relay"
-NO_RELAY_SERVER: Final = "no relay is scraped"
 NO_SPOKES: Final = "no spoke is scraped"
 HUB_ROUND_TRIPS: Final = only_ours('broker_quic_rtt_seconds_bucket{alpn="alkhub/1"}', role="hub")
+
+_probe_panel = partial(Panel, profile="nat", empty="no hub uses a relay")
+_relay_panel = partial(Panel, profile="nat", empty="no relay is scraped")
 
 NODES: Final = Board(
     name="nodes",
@@ -26,23 +28,18 @@ NODES: Final = Board(
                 title="Bytes by transport",
                 width=12,
                 unit="Bps",
-                queries={
-                    "{{transport}} {{direction}}": sum_rate("broker_transport_bytes_total", "transport, direction")
-                },
+                queries=rate_by("broker_transport_bytes_total", "transport", "direction"),
                 text="What hubs received (in) and sent (out). For iroh, all QUIC packets, including gossip.",
             ),
             Panel(
                 title="Frames by transport",
                 width=12,
                 unit="cps",
-                queries={
-                    "{{transport}} {{direction}}": sum_rate("broker_transport_frames_total", "transport, direction")
-                },
+                queries=rate_by("broker_transport_frames_total", "transport", "direction"),
             ),
             Panel(
                 title="Cluster members",
                 width=12,
-                unit="none",
                 queries={
                     "{{instance}} connected": 'broker_cluster_members{state="connected"}',
                     "{{instance}} missing": 'sum by (instance) (broker_cluster_members{state!="connected"})',
@@ -53,14 +50,12 @@ NODES: Final = Board(
             Panel(
                 title="Departed hubs",
                 width=6,
-                unit="none",
                 queries={"{{reason}}": "max by (reason) (round(increase(broker_cluster_departures_total[5m])))"},
                 text="Hubs that left a cluster on Redis in the last 5 minutes, in order (stopped) or not (lost).",
             ),
             Panel(
                 title="Lease in Redis",
                 width=6,
-                unit="none",
                 minimum=1,
                 queries={"{{instance}}": "broker_cluster_lease_held"},
                 text="1 while the hub renews its membership, and 0 while it cannot reach Redis or the cluster is full.",
@@ -70,7 +65,6 @@ NODES: Final = Board(
             Panel(
                 title="Peer hubs",
                 width=12,
-                unit="none",
                 queries={"{{instance}} to {{peer}}": "broker_cluster_peer_up"},
                 text="1 if the hub is connected to this other hub of its cluster, otherwise 0.",
                 empty="no hub is part of a cluster",
@@ -78,7 +72,6 @@ NODES: Final = Board(
             ),
             Panel(
                 title="Topics missing from other hubs",
-                unit="none",
                 width=12,
                 bad=1,
                 queries={"{{instance}} {{reason}}": "broker_topics_unshared"},
@@ -88,14 +81,12 @@ NODES: Final = Board(
         "Paths": [
             Panel(
                 title="Spokes by path",
-                unit="none",
                 width=6,
                 stacked=True,
-                queries={"{{transport}} {{path}}": "sum by (transport, path) (broker_spokes_connected)"},
+                queries=sum_by("broker_spokes_connected", "transport", "path"),
             ),
             Panel(
                 title="Silent spokes",
-                unit="none",
                 width=6,
                 queries={"{{instance}}": "broker_spokes_silent"},
                 text="Spokes that count as connected but have sent nothing for 3 s: they are in an outage, or dead.",
@@ -104,23 +95,20 @@ NODES: Final = Board(
                 title="Direct bytes",
                 unit="Bps",
                 width=6,
-                queries={"{{job}} {{direction}}": sum_rate("broker_direct_bytes_total", "job, direction")},
+                queries=rate_by("broker_direct_bytes_total", "job", "direction"),
             ),
             Panel(
                 title="Relay bytes",
                 unit="Bps",
                 width=6,
-                queries={"{{job}} {{direction}}": sum_rate("broker_relay_bytes_total", "job, direction")},
+                queries=rate_by("broker_relay_bytes_total", "job", "direction"),
             ),
         ],
         "Relays and NAT": [
             Panel(
                 title="Paths of each hub's spokes",
-                unit="none",
                 stacked=True,
-                queries={
-                    "{{instance}} {{path}}": "sum by (instance, path) (broker_spokes_connected)",
-                },
+                queries=sum_by("broker_spokes_connected", "instance", "path"),
                 text="Behind NAT, every connection starts through a relay. A spoke stays on the relay if it is behind"
                 " symmetric NAT or cannot use UDP.",
             ),
@@ -142,22 +130,17 @@ NODES: Final = Board(
                     "{{job}} failed connects": sum_rate("broker_relay_connects_failed_total", "job"),
                 },
             ),
-            Panel(
+            _probe_panel(
                 title="Hubs reachable by relay",
-                unit="none",
-                profile="nat",
-                empty=NO_RELAY,
                 queries={
                     "{{instance}} {{relay}}": "broker_relay_reachable",
                     "{{instance}} home {{relay}}": "broker_relay_home",
                 },
                 text="1 if the hub's probe to itself arrived through the relay. No value if that is unknown.",
             ),
-            Panel(
+            _probe_panel(
                 title="Probes",
                 unit="cps",
-                profile="nat",
-                empty=NO_RELAY,
                 queries={
                     "{{instance}} {{outcome}}": sum_rate("broker_relay_probes_total", "instance, outcome"),
                     "{{instance}} moves": rate("broker_relay_moves_total"),
@@ -165,40 +148,29 @@ NODES: Final = Board(
                     "{{instance}} rebuilds": rate("broker_relay_rebuilds_total"),
                 },
             ),
-            Panel(
+            _probe_panel(
                 title="Probe duration",
                 unit="s",
-                profile="nat",
-                empty=NO_RELAY,
                 warn=1,
                 bad=2,
                 queries={"{{instance}}": "broker_relay_probe_seconds"},
                 text="The time from the hub through its relay back to the hub. A probe times out after 2 s.",
             ),
-            Panel(
+            _relay_panel(
                 title="Relay clients",
-                unit="none",
-                profile="nat",
-                empty=NO_RELAY_SERVER,
                 queries={
                     "{{instance}} NodeIds": "broker_relay_server_clients",
                     "{{instance}} connections": "broker_relay_server_connections",
                 },
             ),
-            Panel(
+            _relay_panel(
                 title="Relay throughput",
                 unit="Bps",
-                profile="nat",
-                empty=NO_RELAY_SERVER,
-                queries={
-                    "{{instance}} {{direction}}": sum_rate("broker_relay_server_bytes_total", "instance, direction")
-                },
+                queries=rate_by("broker_relay_server_bytes_total", "instance", "direction"),
             ),
-            Panel(
+            _relay_panel(
                 title="Accepted, refused, dropped",
                 unit="cps",
-                profile="nat",
-                empty=NO_RELAY_SERVER,
                 warn=0.2,
                 queries={
                     "accepted": sum_rate("broker_relay_server_accepted_total"),
@@ -234,7 +206,6 @@ NODES: Final = Board(
             ),
             Panel(
                 title="Retransmissions and congestion events",
-                unit="none",
                 queries={
                     "{{job}} bytes/s": sum_rate("broker_quic_lost_bytes_total", "job"),
                     "{{job}} congestion events/s": sum_rate("broker_quic_congestion_events_total", "job"),
@@ -242,18 +213,15 @@ NODES: Final = Board(
             ),
             Panel(
                 title="Connections",
-                unit="none",
                 stacked=True,
-                queries={
-                    "{{job}} {{alpn}} {{path}}": "sum by (job, alpn, path) (broker_quic_connections)",
-                },
+                queries=sum_by("broker_quic_connections", "job", "alpn", "path"),
                 text="Open QUIC connections. Each is counted at both of its ends.",
             ),
             Panel(
                 title="Dropped by the kernel",
                 unit="cps",
                 bad=0.001,
-                queries={"{{job}}": sum_rate("broker_udp_receive_drops_total", "job")},
+                queries=rate_by("broker_udp_receive_drops_total", "job"),
                 text="Datagrams that were dropped because the UDP socket's receive buffer was full.",
             ),
             Panel(
@@ -266,7 +234,6 @@ NODES: Final = Board(
         "Connections": [
             Panel(
                 title="Spokes connected to a hub",
-                unit="none",
                 queries={
                     "connected": "sum(broker_spoke_connected)",
                     "known": "count(up and on (job, instance) last_over_time(broker_spoke_connected[1h]))",
@@ -282,17 +249,12 @@ NODES: Final = Board(
                     "{{instance}} disconnects": sum_rate("broker_disconnects_total", "instance"),
                 },
             ),
-            Panel(
-                title="Refused",
-                unit="cps",
-                warn=0.2,
-                queries={"{{reason}}": sum_rate("broker_refused_total", "reason")},
-            ),
+            Panel(title="Refused", unit="cps", warn=0.2, queries=rate_by("broker_refused_total", "reason")),
             Panel(
                 title="Access denied",
                 unit="cps",
                 width=12,
-                queries={"{{action}}": sum_rate("broker_access_denied_total", "action")},
+                queries=rate_by("broker_access_denied_total", "action"),
                 text="Requests that the access rules refused. The hub's log names the peer.",
             ),
             Panel(
@@ -308,7 +270,7 @@ NODES: Final = Board(
                 title="Handler errors",
                 unit="cps",
                 width=12,
-                queries={"{{job}} {{kind}}": sum_rate("broker_spoke_handler_errors_total", "job, kind")},
+                queries=rate_by("broker_spoke_handler_errors_total", "job", "kind"),
                 text="Exceptions that the application's handlers raised.",
                 empty=NO_SPOKES,
             ),
@@ -354,18 +316,13 @@ NODES: Final = Board(
             ),
             Panel(
                 title="Items per event loop wake-up",
-                unit="none",
                 queries={
                     "{{job}}, mean": sum_rate("broker_border_batch_items_sum", "job")
                     + f" / ({sum_rate('broker_border_batch_items_count', 'job')} > 0)"
                 },
                 text="The mean size of the batches that the Rust extension passes to Python. It grows under load.",
             ),
-            Panel(
-                title="Protocol errors",
-                unit="cps",
-                queries={"{{code}}": sum_rate("broker_protocol_errors_total", "code")},
-            ),
+            Panel(title="Protocol errors", unit="cps", queries=rate_by("broker_protocol_errors_total", "code")),
         ],
     },
 )

@@ -6,13 +6,13 @@ from functools import partial
 from typing import Any, Final
 
 from broker.monitoring.boards.panel import Board, Panel
-from broker.monitoring.boards.queries import TOPIC, down, or_zero, quantile, rate, sum_rate, total
+from broker.monitoring.boards.queries import TOPIC, down, or_zero, quantile, rate, rate_by, sum_rate, total
 from broker.monitoring.boards.topics import DELIVERED, GOSSIP_BYTES, LATENCY, NO_REPORTS, PUBLISHED, SWARM_BYTES
 from broker.monitoring.site import MARKERS, firing_alerts, only_ours
 
 __all__ = ["OVERVIEW"]
 
-_stat = partial(Panel, kind="stat", unit="none", width=4)
+_stat = partial(Panel, kind="stat", width=4)
 
 ORIGINATED: Final = f"broker_events_originated_total{TOPIC}"
 DELIVERIES: Final = f"broker_events_delivered_total{TOPIC}"
@@ -46,7 +46,7 @@ def _column(title: str, query: str, unit: str = "locale", **colours: Any) -> Pan
 
 def _table(*columns: Panel, width: int, **more: Any) -> Panel:
     queries = {one.title: one.queries[one.title] for one in columns}
-    return Panel(kind="table", unit="none", width=width, queries=queries, columns=columns, **more)
+    return Panel(kind="table", width=width, queries=queries, columns=columns, **more)
 
 
 def _covered(statuses: str) -> str:
@@ -214,7 +214,7 @@ OVERVIEW: Final = Board(
                 unit="cps",
                 width=12,
                 stacked=True,
-                queries={"{{instance}} {{carrier}}": sum_rate(ORIGINATED, "instance, carrier")},
+                queries=rate_by(ORIGINATED, "instance", "carrier"),
                 text=PUBLISHED,
             ),
             Panel(
@@ -222,14 +222,13 @@ OVERVIEW: Final = Board(
                 unit="cps",
                 width=12,
                 stacked=True,
-                queries={"{{instance}} {{carrier}}": sum_rate(DELIVERIES, "instance, carrier")},
+                queries=rate_by(DELIVERIES, "instance", "carrier"),
                 text=DELIVERED,
             ),
         ],
         "Lag": [
             Panel(
                 title="Slow consumers",
-                unit="none",
                 warn=1,
                 queries={"{{instance}}": "broker_slow_consumers"},
                 text="Lagging subscribers, which a hub serves from its buffer instead of live.",

@@ -17,7 +17,7 @@ class Panel:
     """One graph, single value or table on a dashboard, or one column of a table.
 
     Attributes:
-        unit: A Grafana unit, such as ``Bps``.
+        unit: A Grafana unit, such as ``Bps``. The default is a plain number.
         queries: The PromQL expression for each legend. Rendering limits every metric in it to the chosen installation.
         width: Columns, out of COLUMNS.
         warn: The value from which the panel is orange.
@@ -33,7 +33,7 @@ class Panel:
     """
 
     title: str
-    unit: str
+    unit: str = "none"
     queries: dict[str, str]
     kind: Literal["series", "stat", "table"] = "series"
     width: int = 8

@@ -7,7 +7,7 @@ from typing import Final
 
 from broker.monitoring.site import GROUP_LABELS, MARKERS, Role, down_targets, select
 
-__all__ = ["HUBS", "TOPIC", "down", "limit", "or_zero", "quantile", "rate", "sum_rate", "total"]
+__all__ = ["HUBS", "TOPIC", "down", "limit", "or_zero", "quantile", "rate", "rate_by", "sum_by", "sum_rate", "total"]
 
 HUBS: Final = f"count({MARKERS['hub']})"
 """The number of hubs whose last scrape succeeded. It has no value if there is none."""
@@ -30,6 +30,17 @@ def rate(counter: str) -> str:
 def sum_rate(counter: str, by: str = "") -> str:
     """Return the sum of a counter's rates, for each value of the labels ``by``."""
     return f"sum by ({by}) ({rate(counter)})" if by else f"sum({rate(counter)})"
+
+
+def sum_by(expression: str, *labels: str) -> dict[str, str]:
+    """Return a panel's query that sums an expression by ``labels``, under a legend that shows their values."""
+    legend = " ".join("{{" + label + "}}" for label in labels)
+    return {legend: f"sum by ({', '.join(labels)}) ({expression})"}
+
+
+def rate_by(counter: str, *labels: str) -> dict[str, str]:
+    """Return a panel's query that sums a counter's rates, as `sum_by` does."""
+    return sum_by(rate(counter), *labels)
 
 
 def total(counter: str, stored_by: str = "") -> str:

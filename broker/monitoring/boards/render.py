@@ -117,20 +117,13 @@ def _annotations(matchers: str) -> Iterator[Json]:
     start = "process_start_time_seconds"
     started = only_ours(f"{start} > time() - {2 * ANNOTATION_STEP}")
     marked = f"({start} == {start} offset {ANNOTATION_STEP}s)"
-    common = {"datasource": SOURCE, "enable": True}
-    yield {
-        **common,
-        "name": "restarts",
-        "iconColor": "purple",
-        "expr": limit(f"{started} unless {marked}", matchers),
-    }
-    yield {
-        **common,
-        "name": "chaos",
-        "iconColor": "red",
-        "hide": True,  # hides the switch, not the marks
-        "expr": limit(f"max_over_time(broker_chaos_active[{ANNOTATION_STEP}s]) == 1", matchers),
-    }
+
+    def mark(name: str, colour: str, query: str) -> Json:
+        return {"datasource": SOURCE, "enable": True, "name": name, "iconColor": colour, "expr": limit(query, matchers)}
+
+    yield mark("restarts", "purple", f"{started} unless {marked}")
+    chaos = mark("chaos", "red", f"max_over_time(broker_chaos_active[{ANNOTATION_STEP}s]) == 1")
+    yield chaos | {"hide": True}  # hides the switch, not the marks
 
 
 def _panels(board: Board, matchers: str) -> Iterator[Json]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker.monitoring.boards.panel import Board, Panel
-from broker.monitoring.boards.queries import TOPIC, quantile, rate, sum_rate
+from broker.monitoring.boards.queries import TOPIC, quantile, rate, rate_by, sum_by, sum_rate
 from broker.monitoring.site import only_ours
 
 __all__ = ["TOPICS"]
@@ -56,7 +56,7 @@ TOPICS: Final = Board(
             Panel(
                 title="Duplicates dropped",
                 unit="cps",
-                queries={"{{carrier}}": sum_rate(f"broker_events_duplicates_total{TOPIC}", "carrier")},
+                queries=rate_by(f"broker_events_duplicates_total{TOPIC}", "carrier"),
             ),
             Panel(
                 title="Bytes published by topic",
@@ -68,19 +68,17 @@ TOPICS: Final = Board(
             ),
             Panel(
                 title="Topics without a label",
-                unit="none",
                 queries={"{{instance}}": "broker_topics_unlabelled"},
                 text="Topics that are counted together under the topic other. metrics.topic_labels sets the limit.",
             ),
-            Panel(title="Events buffered", unit="none", width=12, queries={"{{instance}}": "broker_ring_events"}),
+            Panel(title="Events buffered", width=12, queries={"{{instance}}": "broker_ring_events"}),
             Panel(title="Bytes buffered", unit="bytes", width=12, queries={"{{instance}}": "broker_ring_bytes"}),
         ],
         "Subscribers": [
             Panel(
                 title="Subscribers by carrier",
-                unit="none",
                 stacked=True,
-                queries={"{{carrier}}": 'sum by (carrier) (broker_topic_subscribers{topic=~"$topic"})'},
+                queries=sum_by(f"broker_topic_subscribers{TOPIC}", "carrier"),
                 text="Counted once per topic. gossip means that the hub sends the subscriber nothing by stream.",
             ),
             Panel(
@@ -94,7 +92,7 @@ TOPICS: Final = Board(
                 title="Bytes received by subscribers",
                 unit="Bps",
                 stacked=True,
-                queries={"{{carrier}}": sum_rate(f"broker_subscriber_received_bytes_total{TOPIC}", "carrier")},
+                queries=rate_by(f"broker_subscriber_received_bytes_total{TOPIC}", "carrier"),
             ),
             Panel(
                 title="Gossip savings",
@@ -116,27 +114,16 @@ TOPICS: Final = Board(
             ),
         ],
         "Gossip": [
-            Panel(
-                title="Topics by gossip", unit="none", queries={"{{instance}}": only_ours("broker_swarms", role="hub")}
-            ),
+            Panel(title="Topics by gossip", queries={"{{instance}}": only_ours("broker_swarms", role="hub")}),
             Panel(
                 title="Members and neighbours",
-                unit="none",
                 queries={
                     "{{instance}} members": "broker_swarm_members",
                     "{{instance}} neighbours": only_ours("broker_swarm_neighbours", role="hub"),
                 },
             ),
-            Panel(
-                title="Carrier switches",
-                unit="none",
-                queries={"to {{to}}": "sum by (to) (broker_carrier_switches_total)"},
-            ),
-            Panel(
-                title="Batches",
-                unit="cps",
-                queries={"{{direction}}": sum_rate("broker_swarm_batches_total", "direction")},
-            ),
+            Panel(title="Carrier switches", queries={"to {{to}}": "sum by (to) (broker_carrier_switches_total)"}),
+            Panel(title="Batches", unit="cps", queries=rate_by("broker_swarm_batches_total", "direction")),
             Panel(
                 title="Gossip bytes",
                 unit="Bps",
@@ -151,14 +138,10 @@ TOPICS: Final = Board(
                 title="Bad batches",
                 unit="cps",
                 bad=0.1,
-                queries={"{{reason}}": sum_rate("broker_swarm_bad_batches_total", "reason")},
+                queries=rate_by("broker_swarm_bad_batches_total", "reason"),
                 text="Rejected gossip batches. stale is harmless: the same batch arrived by two routes.",
             ),
-            Panel(
-                title="Repairs",
-                unit="cps",
-                queries={"{{direction}}": sum_rate("broker_swarm_repairs_total", "direction")},
-            ),
+            Panel(title="Repairs", unit="cps", queries=rate_by("broker_swarm_repairs_total", "direction")),
             Panel(
                 title="Gossip overload",
                 text="overrun: a process read gossip too slowly. left out: events that did not fit into the gossip"
@@ -193,12 +176,7 @@ TOPICS: Final = Board(
                     "dials failed": sum_rate("broker_gossip_dials_failed_total"),
                 },
             ),
-            Panel(
-                title="The hubs' own verdicts",
-                unit="none",
-                stacked=True,
-                queries={"{{verdict}}": "sum by (verdict) (broker_swarm_sequences)"},
-            ),
+            Panel(title="The hubs' own verdicts", stacked=True, queries=sum_by("broker_swarm_sequences", "verdict")),
         ],
     },
 )
