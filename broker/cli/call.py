@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from typing import Annotated, Any, cast
 
@@ -30,8 +30,6 @@ __all__ = ["call"]
 
 ROLL_CALL_TIMEOUT = 1.0
 CALL_TIMEOUT = 30.0
-
-Headers = dict[str, str] | None
 
 
 @client_command
@@ -81,9 +79,11 @@ def call(
     value = read_json(input, "INPUT")
     if all:
         return run(_roll_call(common, ticket, operation, value, headers, timeout or ROLL_CALL_TIMEOUT))
+    options: dict[str, Any] = {"headers": headers, "to": to}
     if stream:
-        return run(_stream(common, ticket, operation, value, headers, timeout, to))
-    return run(_call(common, ticket, operation, value, headers, timeout or CALL_TIMEOUT, to))
+        return run(_stream(common, ticket, lambda spoke: spoke.stream(operation, value, timeout=timeout, **options)))
+    seconds = timeout or CALL_TIMEOUT
+    return run(_call(common, ticket, lambda spoke: spoke.call(operation, value, timeout=seconds, **options)))
 
 
 @asynccontextmanager
@@ -98,9 +98,7 @@ async def _connect_for_call(common: ClientOptions, ticket: str) -> AsyncIterator
             ) from None
 
 
-async def _call(
-    common: ClientOptions, ticket: str, operation: str, value: Any, headers: Headers, seconds: float, to: str | None
-) -> int:
+async def _call(common: ClientOptions, ticket: str, request: Callable[[Spoke], Awaitable[Any]]) -> int:
     writer = LineWriter()
     # If the ticket file does not exist yet, the provider is probably starting with the hub, so wait for it too.
     provider_wait = common.connect_timeout if is_ticket_pending(ticket) else 0.0
@@ -108,7 +106,7 @@ async def _call(
         until = time.monotonic() + provider_wait
         while True:
             try:
-                output = await spoke.call(operation, value, timeout=seconds, headers=headers, to=to)
+                output = await request(spoke)
             except OperationNotFound:
                 if time.monotonic() >= until:
                     raise
@@ -118,23 +116,13 @@ async def _call(
                 return 0
 
 
-async def _stream(
-    common: ClientOptions,
-    ticket: str,
-    operation: str,
-    value: Any,
-    headers: Headers,
-    seconds: float | None,
-    to: str | None,
-) -> int:
+async def _stream(common: ClientOptions, ticket: str, request: Callable[[Spoke], AsyncIterator[Any]]) -> int:
     writer = LineWriter()
     async with (
         writer.watch_reader(),
         _connect_for_call(common, ticket) as spoke,
         # Closing the generator cancels the call if this command ends first.
-        aclosing(
-            cast("AsyncGenerator[Any]", spoke.stream(operation, value, timeout=seconds, headers=headers, to=to))
-        ) as items,
+        aclosing(cast("AsyncGenerator[Any]", request(spoke))) as items,
     ):
         async for item in items:
             await _show(common, writer, item)
@@ -151,7 +139,7 @@ async def _show(common: ClientOptions, writer: LineWriter, value: Any) -> None:
 
 
 async def _roll_call(
-    common: ClientOptions, ticket: str, operation: str, value: Any, headers: Headers, seconds: float
+    common: ClientOptions, ticket: str, operation: str, value: Any, headers: dict[str, str] | None, seconds: float
 ) -> int:
     writer = LineWriter()
     async with _connect_for_call(common, ticket) as spoke:

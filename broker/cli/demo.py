@@ -10,13 +10,12 @@ The output is live tables on a terminal, lines of text in a pipe, or lines of JS
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import statistics
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
-from itertools import count
+from itertools import count, cycle
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 import typer
@@ -42,7 +41,6 @@ __all__ = ["demo"]
 
 INTERVAL = 1.0
 """Seconds between the events of each demo spoke. The viewer makes a call twice as often."""
-OPERATIONS = tuple(READINGS)
 HTTP = "127.0.0.1:9464"
 
 TOPIC: Final = "fleet.config"
@@ -100,7 +98,7 @@ async def _demo(count: int, seconds: float | None, http: str | None, json: bool)
         viewer = await stack.enter_async_context(connect(hub.ticket, name="viewer"))
         viewing = await stack.enter_async_context(in_background(_run_viewer(hub, viewer, view)))
         stopped = await wait_for_either(viewing, stop, seconds)
-        with contextlib.suppress(asyncio.CancelledError):  # a second signal does not prevent the summary
+        with suppress(asyncio.CancelledError):  # a second signal does not prevent the summary
             await cancel_and_wait(viewing)  # nothing is shown after it
         await view.end()
     return exit_status(stopped)
@@ -153,16 +151,13 @@ async def _run_viewer(hub: Hub, viewer: Spoke, view: View) -> None:
 
 
 async def _call_in_turn(viewer: Spoke, view: View) -> None:
-    turn = 0
-    while True:
-        operation = OPERATIONS[turn % len(OPERATIONS)]
+    for operation in cycle(READINGS):
         began = time.perf_counter()
         try:
             output: Any = await viewer.call(operation, timeout=5.0)
         except CallError as error:
             output = error
         await view.on_call(operation, time.perf_counter() - began, output)
-        turn += 1
         await asyncio.sleep(INTERVAL / 2)
 
 

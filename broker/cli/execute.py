@@ -168,16 +168,11 @@ class Command:
 def offer_commands(spoke: Spoke, once: list[str], streams: list[str]) -> None:
     """Offer the commands of ``--exec`` (``once``) and ``--exec-stream`` (``streams``) as operations of a spoke."""
     for text in once:
-        command = Command.parse(text, "--exec")
-        _offer(spoke, command, "mutation")
+        one = Command.parse(text, "--exec")
+        spoke.offer(one.operation, one.handle_call, kind="mutation", description=f"runs {one.program}")
     for text in streams:
-        command = Command.parse(text, "--exec-stream")
-        _offer(spoke, command, "subscription")
-
-
-def _offer(spoke: Spoke, command: Command, kind: Any) -> None:
-    handler = command.handle_stream if kind == "subscription" else command.handle_call
-    spoke.offer(command.operation, handler, kind=kind, description=f"runs {command.program}")
+        one = Command.parse(text, "--exec-stream")
+        spoke.offer(one.operation, one.handle_stream, kind="subscription", description=f"runs {one.program}")
 
 
 @contextlib.contextmanager

@@ -371,7 +371,10 @@ def _parse_variable(text: str, annotation: Any) -> Any:
         return _parse_boolean(text)
     for kind, noun in ((int, "a whole number"), (float, "a number")):
         if kind in kinds:
-            return _parse_number(kind, text, noun)
+            try:
+                return kind(text)
+            except ValueError:
+                raise ValueError(f"{text!r} is not {noun}") from None
     return text
 
 
@@ -404,13 +407,6 @@ def _parse_boolean(text: str) -> bool:
     if lowered in ("0", "false", "no", "off", ""):
         return False
     raise ValueError(f"{text!r} is neither true nor false")
-
-
-def _parse_number(kind: Callable[[str], Any], text: str, noun: str) -> Any:
-    try:
-        return kind(text)
-    except ValueError:
-        raise ValueError(f"{text!r} is not {noun}") from None
 
 
 def _config_error(

@@ -7,7 +7,6 @@ runs in a daemon thread, as the lookups of resolver.py do.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import secrets
 import threading
 from functools import partial
@@ -16,6 +15,7 @@ from typing import Final
 
 from broker import _gossip_ext as ext
 from broker.discovery.relays import all_on_loopback
+from broker.discovery.resolver import finish_from_thread
 from broker.protocol.member_list import MAX_LIST_BYTES, NONCE_BYTES, list_path, read_list
 from broker.protocol.text import escape_unprintable
 from broker.protocol.ticket import Ticket
@@ -51,14 +51,8 @@ async def fetch_members(url: str, key: str, ca: Path | str | None) -> list[Ticke
     loop, nonce = asyncio.get_running_loop(), secrets.token_hex(NONCE_BYTES)
     result: asyncio.Future[bytes | str] = loop.create_future()
 
-    def finish(outcome: bytes | str) -> None:
-        if not result.done():
-            result.set_result(outcome)
-
     def run() -> None:
-        outcome = _get(f"{url}{list_path(key)}?nonce={nonce}", ca)
-        with contextlib.suppress(RuntimeError):  # the event loop has closed
-            loop.call_soon_threadsafe(finish, outcome)
+        finish_from_thread(result, _get(f"{url}{list_path(key)}?nonce={nonce}", ca))
 
     try:
         threading.Thread(target=run, name="broker-member-list", daemon=True).start()

@@ -11,9 +11,11 @@ import contextlib
 import os
 import socket
 import threading
-from typing import Final
+from typing import Final, TypeVar
 
-__all__ = ["MAX_LOOKUPS", "RESOLVE_TIMEOUT", "ResolveError", "last_answer", "resolve"]
+__all__ = ["MAX_LOOKUPS", "RESOLVE_TIMEOUT", "ResolveError", "finish_from_thread", "last_answer", "resolve"]
+
+T = TypeVar("T")
 
 RESOLVE_TIMEOUT: Final = 5.0
 """Seconds for which a caller waits for one host name by default."""
@@ -70,8 +72,7 @@ class _Lookups:
                     del self.answers[next(iter(self.answers))]
                 self.answers[host] = outcome
         for future in waiting:
-            with contextlib.suppress(RuntimeError):  # its event loop has closed
-                future.get_loop().call_soon_threadsafe(_finish, future, outcome)
+            finish_from_thread(future, outcome)
 
 
 _lookups = _Lookups()
@@ -112,6 +113,12 @@ def _look_up(host: str) -> _Outcome:
     return addresses[:MAX_ANSWER] or "it has no address that can be dialled"
 
 
-def _finish(future: asyncio.Future[_Outcome], outcome: _Outcome) -> None:
-    if not future.done():
-        future.set_result(outcome)
+def finish_from_thread(future: asyncio.Future[T], outcome: T) -> None:
+    """Give a future its result from another thread, unless it is cancelled or its event loop has closed."""
+
+    def finish() -> None:
+        if not future.done():
+            future.set_result(outcome)
+
+    with contextlib.suppress(RuntimeError):
+        future.get_loop().call_soon_threadsafe(finish)

@@ -29,7 +29,6 @@ __all__ = [
     "batch_family",
     "empty_endpoint_families",
     "endpoint_families",
-    "extension_families",
     "labelled_counter",
     "runtime_families",
     "socket_counts",
@@ -107,15 +106,6 @@ RUNTIME_TOTALS: Final = {
     "busy_seconds": "Time that the tokio runtime spent running networking tasks.",
     "parks": "Times that the tokio runtime became idle.",
 }
-
-
-def extension_families(
-    counters: Mapping[str, int], overview: ext.Overview | None, datagrams_refused: Mapping[str, int] | None = None
-) -> Iterator[Metric]:
-    """Yield the network metrics of a process that has one endpoint. The arguments are as for `endpoint_families`."""
-    yield from endpoint_families(counters, overview, datagrams_refused)
-    if overview is not None:
-        yield from runtime_families()
 
 
 def endpoint_families(

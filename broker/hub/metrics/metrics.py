@@ -21,7 +21,7 @@ from prometheus_client.registry import Collector
 from broker.hub.metrics.topics import TopicCounters, TopicTotals, topic_families
 from broker.monitoring.calls import CallStats
 from broker.monitoring.exposition import OTHER, CounterTable, Histogram
-from broker.monitoring.extension import DIRECTIONS, batch_family, extension_families
+from broker.monitoring.extension import DIRECTIONS, batch_family, endpoint_families, runtime_families
 from broker.monitoring.labels import LabelTable
 from broker.monitoring.process import LAG_BUCKETS, process_families
 from broker.protocol.access.policy import Action
@@ -325,7 +325,9 @@ class HubMetrics(Collector):
             value=gauges.dropped_commits,
         )
         yield from _transport_families(gauges)
-        yield from extension_families(gauges.endpoint, gauges.overview, gauges.datagrams_refused)
+        yield from endpoint_families(gauges.endpoint, gauges.overview, gauges.datagrams_refused)
+        if gauges.overview is not None:
+            yield from runtime_families()
         yield batch_family(self._batches)
 
     def _connection_families(self, gauges: HubGauges) -> Iterator[Metric]:
