@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Callable
 from types import FrameType
@@ -18,9 +19,11 @@ def functions_in(call: Callable[[], Any]) -> int:
         nonlocal count
         count += event == "call" and "/broker/" in frame.f_code.co_filename
 
+    gc.disable()  # a collection would run the finalizers of what earlier tests have left
     sys.setprofile(on_profile_event)
     try:
         call()
     finally:
         sys.setprofile(None)
+        gc.enable()
     return count
