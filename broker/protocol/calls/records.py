@@ -62,7 +62,7 @@ class CallPeer(Provider):
     link, and ``number`` is its peer id at that hub. Each of its legs is also among those of the link.
     """
 
-    __slots__ = ("calls", "is_link", "link", "live", "number", "peer")
+    __slots__ = ("calls", "is_link", "link", "live", "number", "outgoing_legs", "peer")
 
     def __init__(self, peer: Peer, node_id: str, name: str | None):
         super().__init__(node_id, name)
@@ -71,6 +71,7 @@ class CallPeer(Provider):
         self.is_link = False
         self.link: CallPeer | None = None
         self.number = 0
+        self.outgoing_legs = 0
         self.calls: dict[str, RoutedCall] = {}
         self.legs: dict[str, Leg] = {}
 
@@ -133,6 +134,7 @@ class RoutedCall:
         del self.legs[leg.id], leg.spoke.legs[leg.id]
         if leg.spoke.link is not None:
             del leg.spoke.link.legs[leg.id]
+        self.caller.outgoing_legs -= 1
 
 
 class Leg:

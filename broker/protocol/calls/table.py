@@ -190,7 +190,7 @@ class CallTable:
         A scatter-gather call has one for each provider.
         """
         spoke = self._peers.get(peer)
-        return sum(len(call.legs) for call in spoke.calls.values()) if spoke else 0
+        return spoke.outgoing_legs if spoke else 0
 
     def has_call(self, peer: Peer, request_id: str) -> bool:
         """Return whether this peer has a call in flight under ``request_id``."""
@@ -620,6 +620,7 @@ class CallTable:
         """Record a request to one provider, address ``request`` to it, and return the message to send."""
         self._legs_made += 1
         self.legs += 1
+        call.caller.outgoing_legs += 1
         id = request["requestId"] = f"{self._prefix}{self._legs_made}"
         leg = call.legs[id] = spoke.legs[id] = Leg(id, call, spoke, window)
         if spoke.link is not None:
@@ -761,6 +762,7 @@ class CallTable:
             if leg.spoke.link is not None:
                 del leg.spoke.link.legs[leg.id]
             self.legs -= 1
+            caller.outgoing_legs -= 1
             answerer = leg.spoke.peer if call.missing is None else None
         effects.append(
             CallEnded(call.operation, call.kind, code, now - call.started, caller.peer, answerer, request_id)
