@@ -19,6 +19,7 @@ from typing import Final
 
 from broker.hub.history.seek import SeekTarget, seek
 from broker.hub.store import BLOCK_BYTES, BLOCK_OFFSETS, LogPage, PlainPage
+from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.lagging import MAX_READ_BYTES, LaggingSubscribers
 from broker.hub.topics.state import TopicState, lost_frame
@@ -159,10 +160,15 @@ class Replay:
 
     def _read_page(self, then: Callable[[], None]) -> None:
         store, offsets, members, count = self._store, self._offsets, self._reading, len(self._reading)
-        unread = [(at, topic) for topic, (state, _) in members.items() if (at := offsets[state]) <= topic.last_offset]
-        start = min(map(itemgetter(0), unread), default=store.head)
-        horizon = start - start % BLOCK_OFFSETS + LOOKAHEAD_OFFSETS
-        limit = min((offset - offset % BLOCK_OFFSETS for offset, _ in unread if offset >= horizon), default=store.head)
+        unread = {topic: at for topic, (state, _) in members.items() if (at := offsets[state]) <= topic.last_offset}
+        start = min(unread.values(), default=store.head)
+        horizon, limit = start - start % BLOCK_OFFSETS + LOOKAHEAD_OFFSETS, store.head
+        topics: list[StoredTopic] = []
+        for topic, offset in unread.items():
+            if offset < horizon:
+                topics.append(topic)
+            else:
+                limit = min(limit, offset - offset % BLOCK_OFFSETS)
 
         def found(page: LogPage) -> None:
             if page.end > limit or len(members) < count:
@@ -183,7 +189,6 @@ class Replay:
             then()
 
         size = PAGE_BYTES if count < MANY_TOPICS else 2 * PAGE_BYTES
-        topics = [topic for offset, topic in unread if offset < horizon]
         if self._expects_plain and topics:
             names = {topic.name for topic in topics}
             store.query(lambda reader: reader.read_plain(names, start, limit, size), found_plain)

@@ -70,7 +70,10 @@ class TopicTrie:
                 if "*" in node:
                     below.append(node["*"])
             level = below
-        return found + [node[_END] for node in level if _END in node]
+        for node in level:
+            if _END in node:
+                found.append(node[_END])  # noqa: PERF401
+        return found
 
 
 def _names(node: dict[str, Any]) -> list[str]:
