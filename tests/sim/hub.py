@@ -275,6 +275,8 @@ class SimHub(Process):
             return f"{self.name}: has not noticed that the connections {ended} ended"
         if router.store.waiting_bytes:
             return f"{self.name}: {router.store.waiting_bytes} bytes wait for its store"
+        if router.store.failure:  # a page of the log may be waiting for it
+            return f"{self.name}: a failed commit waits for its retry"
         for topic, state in router.topics.by_name.items():
             if state.ring.lagging_count or state.pending or state.unacked:
                 return f"{self.name}: {topic} has {state.ring.lagging_count} lagging, {state.unacked} unacknowledged"
