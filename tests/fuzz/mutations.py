@@ -23,7 +23,7 @@ FAULTS: Final[dict[tuple[str, str], tuple[object, str, Any]]] = {
     ("batches", "other-events"): (positions, "parse_origin", lambda _meta: None),
     ("details", "no-request-id"): (calls, "request_id_of", lambda detail, _type: str(detail["requestId"])),
     ("offers", "never-balanced"): (balancing, "MAX_SCANNED", 1),
-    ("calls", "late-children"): (calls.CallTable, "_remember_aborted", lambda _table, _id: None),
+    ("calls", "late-children"): (calls, "MAX_REMEMBERED_ABORTS", 0),
     ("calls", "unbounded"): (calls.CallLimits, "check_capacity", lambda *_: None),
     ("streams", "no-credit"): (OutgoingCalls, "on_consumed", lambda *_: []),
     ("resumption", "items-not-counted"): (
@@ -38,7 +38,7 @@ FAULTS: Final[dict[tuple[str, str], tuple[object, str, Any]]] = {
             results.calls[request_id], min(n + 1, len(results.calls[request_id].frames))
         ),
     ),
-    ("subscriptions", "left-in-the-trie"): (patterns.SubscriptionTable, "_prune", lambda *_: None),
+    ("subscriptions", "left-in-the-trie"): (patterns.TopicTrie, "remove", lambda *_: None),
     ("ring", "pauses-forgotten"): (ring.Ring, "pause", lambda *_: None),
     ("sequence", "losses-forgotten"): (tracker, "add_range", lambda *_: None),
     ("access", "all-match"): (patterns, "matches", lambda _one, _pattern: True),

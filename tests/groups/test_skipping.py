@@ -6,7 +6,7 @@ import time
 import pytest
 
 from broker.errors import TopicError
-from broker.protocol.groups import records
+from broker.protocol.groups import group as consumer_group
 from tests.groups.test_consumer_groups import handle, publish, stage
 from tests.groups.test_store_loss import command
 from tests.rig import TIMEOUT, details, take
@@ -87,8 +87,8 @@ async def test_events_are_not_matched_against_unrelated_groups(tmp_path, monkeyp
             async with admin.subscribe("jobs.*", "jobs.>", group=group):
                 pass
         await admin.call("hub.name", {"name": "twin", "forget": True})
-        matched, matches = [], records.matches
-        monkeypatch.setattr(records, "matches", lambda pattern, topic: matched.append(topic) or matches(pattern, topic))
+        matched, matches = [], consumer_group.matches
+        monkeypatch.setattr(consumer_group, "matches", lambda one, topic: matched.append(topic) or matches(one, topic))
         await publish(admin, ["unrelated"], "logs.a")
         await publish(admin, ["job"], "jobs.a")
         assert "logs.a" not in matched
