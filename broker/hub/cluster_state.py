@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
-from enum import Enum, auto
 from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -28,16 +27,7 @@ from broker.protocol.wire import HUB_TOPIC_PREFIXES
 from broker.runtime.files import write_atomically
 from broker.runtime.identity import check_node_ids, load_or_create, save
 
-__all__ = [
-    "CLUSTER_IS_FULL",
-    "MAX_ADMINS",
-    "MAX_HUBS",
-    "MAX_OVERRIDES",
-    "Cluster",
-    "Route",
-    "can_be_dialled",
-    "parse_address",
-]
+__all__ = ["CLUSTER_IS_FULL", "MAX_ADMINS", "MAX_HUBS", "MAX_OVERRIDES", "Cluster", "can_be_dialled", "parse_address"]
 
 log = logging.getLogger("broker.hub")
 
@@ -53,17 +43,6 @@ MAX_ADMINS: Final = 1_000
 MAX_OVERRIDES: Final = 100_000
 """Maximum number of per-topic generations (counters from which gossip swarm ids derive) that a hub accepts from another
 hub."""
-
-
-class Route(Enum):
-    """How a topic's events reach the other hubs."""
-
-    NONE = auto()
-    """They do not: the hub is alone, or each hub writes the topic for itself."""
-    LINK = auto()
-    """Over the links between hubs, or by gossip, and each hub orders them (gossip/linked.py)."""
-    LOG = auto()
-    """Through the shared log, which orders them. The links only make that quick (cluster/forwarding.py)."""
 
 
 class HubAdmin(NamedTuple):
@@ -185,11 +164,13 @@ class Cluster:
         """Whether all hubs of the cluster, however many, write to one shared log."""
         return self.shares_store and not self.has_outsiders
 
-    def route(self, topic: str, *, is_stored: bool) -> Route:
-        """Return how a topic's events reach the other hubs."""
-        if is_stored and self.has_one_log:
-            return Route.LOG
-        return Route.LINK if self.has_other_hubs and not topic.startswith(HUB_TOPIC_PREFIXES) else Route.NONE
+    def crosses_by_link(self, topic: str, *, is_stored: bool) -> bool:
+        """Return whether other hubs need a topic's events, and no shared log has them.
+
+        Such events cross the links or a swarm, and each hub orders them (gossip/linked.py). A shared log orders its
+        own, and the links only make their delivery quick (cluster/forwarding.py).
+        """
+        return self.has_other_hubs and not ((is_stored and self.has_one_log) or topic.startswith(HUB_TOPIC_PREFIXES))
 
     def has_room_for(self, node_id: str) -> bool:
         """Return whether a hub is in the cluster already, or can be added."""

@@ -1,4 +1,4 @@
-"""What is known about a dial that has not succeeded: its findings, what follows from them, and their wording.
+"""The findings of a dial that has not succeeded, the decisions that follow from them, and their wording.
 
 The extension (gossip_ext/src/endpoint/findings.rs), the resolver and the search for a cluster's hubs each contribute
 findings. Failover, readiness and advice depend only on their facts. `describe` writes the sentence last::
@@ -121,7 +121,7 @@ def findings_of(message: str) -> Sequence[DialFinding]:
 
 
 class RefusalReason(NamedTuple):
-    """What a hub's reason for refusing a spoke is about."""
+    """The causes that a hub names in its reason for refusing a spoke."""
 
     is_about_origin: bool
     is_about_invite: bool

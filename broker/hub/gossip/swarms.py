@@ -23,7 +23,7 @@ from broker.config.values import relay_url
 from broker.errors import TopicError
 from broker.hub.access.admission import Admission
 from broker.hub.access.limits import NodeLimits
-from broker.hub.cluster_state import Cluster, Route
+from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component, Scheduler, earliest
 from broker.hub.gossip.context import SwarmContext, SwarmTotals
 from broker.hub.gossip.directory import GossipDirectory
@@ -227,7 +227,7 @@ class SwarmManager(Component, TopicListener):
         return state.ingress if state is not None and isinstance(state.ingress, OrderedIngress) else None
 
     def _crosses_by_link(self, state: TopicState) -> bool:
-        return self.cluster.route(state.topic, is_stored=state.stored is not None) is Route.LINK
+        return self.cluster.crosses_by_link(state.topic, is_stored=state.stored is not None)
 
     def on_topic_closed(self, state: TopicState) -> None:
         if (swarm := self.by_topic.get(state.topic)) is not None:

@@ -74,7 +74,7 @@ Marks = Mapping[str, tuple[str, int]]
 
 
 class Loss(NamedTuple):
-    """What a reader has missed: a number of events, and the code for why there may be more, or an empty string."""
+    """The number of events that a log reader has missed, and the code for why there may be more, if any."""
 
     events: int = 0
     unknown_reason: str = ""

@@ -43,7 +43,7 @@ class HandlerFunction:
         self.is_async = inspect.iscoroutinefunction(self.inner) or inspect.isasyncgenfunction(self.inner)
         self.is_generator = inspect.isasyncgenfunction(self.inner) or inspect.isgeneratorfunction(self.inner)
         self.loop_object = None if self.is_async or quick else _find_loop_object(self.inner)
-        """What keeps an operation's plain function in the event loop although it is not ``quick``, or None."""
+        """The object that keeps a plain function in the event loop although it is not ``quick``, or None."""
         self.in_thread = not (self.is_async or quick or self.loop_object)
         self.runs_inline = never_waits(function) or not (self.is_async or self.in_thread or self.is_generator)
         """Whether the handler can be called directly when its request arrives, without an asyncio task."""
