@@ -1,6 +1,8 @@
 """Runnable copies of released versions, for tests that mix them with the current code.
 
-    subprocess.run([sys.executable, "-m", "broker", "--help"], env=os.environ | environment("c1526ad"))
+    @pytest.mark.parametrize("commit", peers(since("76e1512")))
+    def test_help(commit):
+        subprocess.run([sys.executable, "-m", "broker", "--help"], env=os.environ | environment(commit), check=True)
 
 The first use of a release on a machine compiles its extension, which can take minutes: mark such a test `system` and
 give it a long timeout. Tests get a development build. `python -m tests.releases [COMMIT ...]` makes release builds, for
@@ -14,12 +16,15 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-__all__ = ["RELEASES", "before", "environment", "extract", "since"]
+import pytest
 
-RELEASES: Final = ("c1526ad", "b985b8f", "76e1512")
+__all__ = ["RELEASES", "before", "environment", "extract", "peers", "since"]
+
+RELEASES: Final = ("c1526ad", "b985b8f", "76e1512", "c40fe2a")
 """The released commits, oldest first."""
 ROOT: Final = Path(__file__).resolve().parent.parent
 EXTENSION: Final = "broker/_gossip_ext.abi3.so"
@@ -33,6 +38,15 @@ def before(commit: str) -> tuple[str, ...]:
 def since(commit: str) -> tuple[str, ...]:
     """Return this release and the later ones."""
     return RELEASES[RELEASES.index(commit) :]
+
+
+def peers(commits: Iterable[str] = RELEASES) -> list[object]:
+    """Return the parameters of a test that runs these releases.
+
+    All but the newest of RELEASES are marked `extended`, so that CI builds only one. A test of a single release takes
+    its commit from here too.
+    """
+    return [pytest.param(commit, marks=() if commit == RELEASES[-1] else pytest.mark.extended) for commit in commits]
 
 
 def environment(commit: str, profile: str = "quick") -> dict[str, str]:

@@ -21,7 +21,7 @@ from tests.rig import a_hub, serving, spokes, until
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]  # the first run on a machine builds the release
 
 
-@pytest.mark.parametrize("commit", releases.before("76e1512"))
+@pytest.mark.parametrize("commit", releases.peers(releases.before("76e1512")))
 async def test_a_released_hub_gets_no_calls_and_is_missing_from_roll_calls(commit, tmp_path):
     release = await asyncio.to_thread(releases.environment, commit)
     async with (
@@ -41,7 +41,7 @@ async def test_a_released_hub_gets_no_calls_and_is_missing_from_roll_calls(commi
                 await caller.call("t.far", {"text": "x"})
 
 
-@pytest.mark.parametrize("commit", releases.since("76e1512"))
+@pytest.mark.parametrize("commit", releases.peers(releases.since("76e1512")))
 async def test_calls_cross_to_and_from_a_released_hub(commit, tmp_path):
     release = await asyncio.to_thread(releases.environment, commit)
     async with (
@@ -58,8 +58,9 @@ async def test_calls_cross_to_and_from_a_released_hub(commit, tmp_path):
             assert not roll.missing
 
 
-async def test_a_call_to_one_spoke_crosses_to_0_3_0_but_does_not_start_there(tmp_path):
-    release = await asyncio.to_thread(releases.environment, "76e1512")
+@pytest.mark.parametrize("commit", releases.peers(releases.since("76e1512")))
+async def test_a_call_to_one_spoke_crosses_to_a_released_hub_and_starts_there_since_0_4_0(commit, tmp_path):
+    release = await asyncio.to_thread(releases.environment, commit)
     async with (
         a_hub() as hub,
         kiosk(only(hub), "near") as near,
@@ -71,14 +72,19 @@ async def test_a_call_to_one_spoke_crosses_to_0_3_0_but_does_not_start_there(tmp
         await knows(hub, "who", providers=3)
         for spoke in (near, k1, k2):
             await assert_reaches(caller, spoke)
-        with pytest.raises(ExecutionFailed, match="upgrade"):
-            await k1.call("who", to="k2")
+        if commit in releases.before("c40fe2a"):
+            with pytest.raises(ExecutionFailed, match="upgrade"):
+                await k1.call("who", to="k2")
+        else:
+            for spoke in (k2, near):
+                await assert_reaches(k1, spoke)
         await k2.close()
         await becomes("unknown", caller, "k2")
 
 
-async def test_a_spoke_of_0_3_0_is_called_by_name():
-    release = await asyncio.to_thread(releases.environment, "76e1512")
+@pytest.mark.parametrize("commit", releases.peers(releases.since("76e1512")))
+async def test_a_released_spoke_is_called_by_name(commit):
+    release = await asyncio.to_thread(releases.environment, commit)
     async with a_hub() as hub, kiosk(hub.ticket, "caller") as caller:
         command = ["-m", "broker", "serve", hub.ticket, "--name", "k1", "--exec", "who=echo 1"]
         process = await asyncio.create_subprocess_exec(sys.executable, *command, env=os.environ | release)

@@ -15,7 +15,7 @@ from tests.rig import TIMEOUT, a_hub, details, take, until
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]  # the first run on a machine builds the release
 
 
-@pytest.mark.parametrize("commit", releases.RELEASES)
+@pytest.mark.parametrize("commit", releases.peers())
 async def test_events_cross_in_both_directions(commit, tmp_path):
     release = await asyncio.to_thread(releases.environment, commit)
     async with a_hub() as hub:

@@ -1,4 +1,4 @@
-"""A released hub cannot answer queries, so listings, kicks and receipts name it."""
+"""A hub older than 0.3.0 cannot answer queries, so listings, kicks and receipts name it."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from tests.rig import MetricValues, a_hub, until
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]  # the first run on a machine builds the release
 
 
-async def test_a_released_hub_is_named_as_unanswered(tmp_path):
-    old = await asyncio.to_thread(releases.environment, "b985b8f")
+@pytest.mark.parametrize("commit", releases.peers(["b985b8f"]))
+async def test_a_released_hub_is_named_as_unanswered(commit, tmp_path):
+    old = await asyncio.to_thread(releases.environment, commit)
     async with a_hub(data=tmp_path / "new", name="new") as hub, admin_of(hub, tmp_path) as admin:
         with ProcessLauncher(tmp_path) as processes:
             joining = "--name", "old", "--data", str(tmp_path / "old"), "--join", invite_ticket(hub, "realm").encode()

@@ -21,7 +21,7 @@ async def first_row(program):
     return program.rows()[0]
 
 
-@pytest.mark.parametrize("commit", releases.RELEASES)
+@pytest.mark.parametrize("commit", releases.peers())
 async def test_a_released_hub(commit, tmp_path):
     old = await asyncio.to_thread(releases.environment, commit)
     with ProcessLauncher(tmp_path) as processes:
@@ -40,7 +40,7 @@ async def test_a_released_hub(commit, tmp_path):
                     assert (await take(events, 1))[0].headers == {**HEADERS, "trace": "none"}
 
 
-@pytest.mark.parametrize("commit", releases.RELEASES)
+@pytest.mark.parametrize("commit", releases.peers())
 async def test_a_released_provider_and_subscriber(commit, tmp_path):
     old = await asyncio.to_thread(releases.environment, commit)
     async with a_hub() as hub, spokes(hub.ticket, "new") as (spoke,):

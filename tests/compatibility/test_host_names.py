@@ -22,7 +22,7 @@ print(len(AddressBook(Path(sys.argv[1]))))
 """
 
 
-@pytest.mark.parametrize("commit", releases.before("76e1512"))
+@pytest.mark.parametrize("commit", releases.peers(releases.before("76e1512")))
 def test_a_release_ignores_host_names(commit, tmp_path, dead_port):
     old = releases.environment(commit)
     with socket.socket(type=socket.SOCK_DGRAM) as free:

@@ -1,4 +1,4 @@
-"""A hub reloads its access rules while spokes of the latest release are connected."""
+"""A hub reloads its access rules while released spokes are connected."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ def access(**changed):
     return {"scopes": {"all": ALL, "old": ALL | changed}, "nodes": {NODE: ["all"]}, "default": ["old"]}
 
 
-async def test_released_spokes_lose_and_regain_only_what_a_reload_changes(tmp_path):
-    old = await asyncio.to_thread(releases.environment, "b985b8f")
+@pytest.mark.parametrize("commit", releases.peers(releases.since("b985b8f")))
+async def test_released_spokes_lose_and_regain_only_what_a_reload_changes(commit, tmp_path):
+    old = await asyncio.to_thread(releases.environment, commit)
     async with a_hub(access=access()) as hub, spoke(hub, SECRET) as new:
         for topic in ("kept", "revoked"):
             await new.publish(topic, 1, confirm=True)

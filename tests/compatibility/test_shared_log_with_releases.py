@@ -24,7 +24,7 @@ def url(tmp_path_factory):
         yield server.url
 
 
-@pytest.mark.parametrize("commit", releases.since("76e1512"))
+@pytest.mark.parametrize("commit", releases.peers(releases.since("76e1512")))
 async def test_both_hubs_append_and_each_resumes_the_positions_of_the_other(commit, url, tmp_path):
     release = await asyncio.to_thread(releases.environment, commit)
     async with (

@@ -128,11 +128,12 @@ async def test_a_forgotten_subscriber_leaves_the_receipts_at_every_hub_and_for_g
 
 
 @pytest.mark.timeout(1800)  # the first use of a release compiles it
-async def test_a_hub_of_an_earlier_release_prevents_uses_and_damages_no_name(hubs, server, start, tmp_path):
+@pytest.mark.parametrize("commit", releases.peers(["76e1512"]))
+async def test_a_hub_of_an_earlier_release_prevents_uses_and_damages_no_name(commit, hubs, server, start, tmp_path):
     new, (key, _) = await hubs.start(**CONFIG), identity()
     invite = await fleet_invite([new], 3)
     assert await enrol(new, invite, "k1", key)
-    env = await asyncio.to_thread(releases.environment, "76e1512")
+    env = await asyncio.to_thread(releases.environment, commit)
     old = start("hub", "--http", "off", "--json", BROKER_STORE_ENGINE=server.url, BROKER_CLUSTER_SECRET=SECRET, **env)
     old.ready = await asyncio.to_thread(old.row)
     old.node_id = Ticket.decode(old.ticket).node_id

@@ -4,6 +4,7 @@
 import asyncio
 import signal
 from contextlib import AsyncExitStack
+from pathlib import Path
 
 import pytest
 
@@ -16,8 +17,9 @@ from tests.rig import TIMEOUT, details, take
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1800)]  # the first use of a release compiles it
 
 
-async def test_two_hubs_are_stopped_once_and_keep_all_events_groups_and_positions(hubs, server):
-    old = releases.environment("b985b8f")
+@pytest.mark.parametrize("commit", releases.peers(["b985b8f"]))
+async def test_two_hubs_are_stopped_once_and_keep_all_events_groups_and_positions(commit, hubs, server):
+    old = releases.environment(commit)
     a = await hubs.start("a", **old)
     b = await hubs.start("b", joins=a, **old)
     async with at(a) as spoke, spoke.subscribe("jobs.*", group="w") as work, spoke.subscribe("jobs.*") as live:
@@ -56,11 +58,14 @@ async def test_two_hubs_are_stopped_once_and_keep_all_events_groups_and_position
         assert await asyncio.to_thread(hubs.begin(name, **old).end) != 0
 
 
-async def test_hubs_with_a_shared_log_are_replaced_one_at_a_time(start, server, unused_tcp_port_factory):
-    cluster, old = Hubs(start, server, [unused_tcp_port_factory() for _ in range(3)]), releases.environment("76e1512")
+@pytest.mark.parametrize("commit", releases.peers(releases.since("76e1512")))
+async def test_hubs_with_a_shared_log_are_replaced_one_at_a_time(commit, start, server, unused_tcp_port_factory):
+    cluster, old = Hubs(start, server, [unused_tcp_port_factory() for _ in range(3)]), releases.environment(commit)
     ticket = (await cluster.add(**old)).ticket
     await cluster.add(**old)
-    assert not server.client.hexists("broker:log:head", "time"), "the hubs are not of the earlier release"
+    for hub in cluster.running:
+        loaded = await asyncio.to_thread(Path(f"/proc/{hub.process.pid}/maps").read_text)
+        assert old["PYTHONPATH"] in loaded, "the hub has not loaded the extension of the release"
     async with AsyncExitStack() as stack:
         await (load := Load(ticket, stack)).start()
         for is_mixed in True, False:

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(1_800)]  # the first use o
 
 
 @pytest.mark.parametrize("old", ["relay", "hub", "spoke"])
-@pytest.mark.parametrize("commit", releases.since("b985b8f"))
+@pytest.mark.parametrize("commit", releases.peers(releases.since("b985b8f")))
 def test_listed_node_ids_are_admitted(commit: str, old: str, rig: RelayRig, tmp_path: Path) -> None:
     env = {"relay": {}, "hub": {}, "spoke": {}} | {old: releases.environment(commit)}
     hub_key, spoke_key = tmp_path / "hub.key", tmp_path / "spoke.key"

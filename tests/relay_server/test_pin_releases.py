@@ -14,7 +14,7 @@ from tests.cli.processes import TIMEOUT, Running, broker
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1_800)]  # the first use of a release compiles it
 
 
-@pytest.mark.parametrize("release", releases.RELEASES)
+@pytest.mark.parametrize("release", releases.peers())
 def test_a_released_spoke_connects_directly_or_through_the_relay(release: str, tmp_path: Path) -> None:
     released = releases.environment(release)
     start_relay = ("relay", "--data", tmp_path, "--open", "--bind", "127.0.0.1:0", "--http", "off", "--json")

@@ -23,8 +23,10 @@ SAVED = 'broker_swarm_compression_saved_bytes_total{direction="out"}'
 
 
 @pytest.mark.timeout(1200)  # the first run on a machine builds the release
-async def test_a_slow_a_late_a_killed_and_an_older_member_get_every_byte(tmp_path):
-    release = await asyncio.to_thread(releases.environment, "76e1512")
+@pytest.mark.parametrize("commit", releases.peers(releases.since("76e1512")))
+async def test_a_slow_a_late_a_killed_and_an_older_member_get_every_byte(commit, tmp_path):
+    release = await asyncio.to_thread(releases.environment, commit)
+    is_0_3 = commit in releases.before("c40fe2a")  # which has neither receive_file nor compression
     slow, late, killed, older, *healthy = hosts = spoke_hosts(14)
 
     def start(*hosts, env=None):
@@ -47,8 +49,9 @@ async def test_a_slow_a_late_a_killed_and_an_older_member_get_every_byte(tmp_pat
         await lab.start_hub("--data", "data", config="[topics]\nuplink_bytes = 3750000\n")
         start(slow, *healthy)
         victim, old = start(killed), start(older, env=release)
-        await until_metric(lab, 'broker_calls_total{code="OK",operation="hub.files"}', len(hosts) - 2)
-        await until(lambda: "subscribed" in lab.read_log("receivers"))
+        await until_metric(lab, 'broker_calls_total{code="OK",operation="hub.files"}', len(hosts) - 1 - is_0_3)
+        if is_0_3:
+            await until(lambda: "subscribed" in lab.read_log("receivers"))
         meter = lab.wan.meter()
         sending = asyncio.create_task(send(len(hosts) - 1))
 
@@ -63,13 +66,18 @@ async def test_a_slow_a_late_a_killed_and_an_older_member_get_every_byte(tmp_pat
         start(late)
         await until(lambda: have_it([late, older]), 90)
         assert have_it(hosts)
-        assert await asyncio.to_thread(old.wait, 30) == 0, lab.read_log("receivers")
         assert (tmp_path / address(killed)).stat().st_ino == os.fstat(part.fileno()).st_ino
         assert sorted(meter(HUB).bytes_to[host] for host in healthy)[len(healthy) // 2] < SIZE
-        assert (await lab.metrics(SAVED))[SAVED] == 0
+        saved = (await lab.metrics(SAVED))[SAVED]
+        if is_0_3:
+            assert saved == 0
+            assert await asyncio.to_thread(old.wait, 30) == 0, lab.read_log("receivers")
+            hosts = set(hosts) - {older}
+        else:
+            assert saved > SIZE / 10
 
         lab.wan.configure(slow, down_mbit=100)
         (tmp_path / "firmware").write_bytes(os.urandom(SIZE))
         assert (await lab.run_broker("send", "@ticket", TOPIC, "firmware", timeout=90)).returncode == 0
-        await until(lambda: have_it(set(hosts) - {older}), 90)
-        assert (await lab.metrics(SAVED))[SAVED] > SIZE / 10
+        await until(lambda: have_it(hosts), 90)
+        assert (await lab.metrics(SAVED))[SAVED] > saved + SIZE / 10

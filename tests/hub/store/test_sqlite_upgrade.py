@@ -170,11 +170,12 @@ def test_the_store_command_leaves_a_file_of_format_1_as_it_is(tmp_path, capsys):
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
-def test_the_release_refuses_an_upgraded_file(path, runs):
+@pytest.mark.parametrize("commit", releases.peers(["b985b8f"]))
+def test_the_release_refuses_an_upgraded_file(commit, path, runs):
     assert upgraded_runs(path) == runs
     before = path.read_bytes()
     command = [sys.executable, "-m", "broker", "hub", "--open", "--http", "off", "--data", path.parent]
-    done = subprocess.run(command, env=os.environ | releases.environment("b985b8f"), capture_output=True, text=True)
+    done = subprocess.run(command, env=os.environ | releases.environment(commit), capture_output=True, text=True)
     assert done.returncode
     assert "its format is 2, and this version reads up to 1" in " ".join(done.stderr.split())
     assert path.read_bytes() == before
