@@ -156,7 +156,7 @@ class LaggingSubscribers:
 
         Such subscribers may delay publishers only for a limited time, so these topics must be checked.
         """
-        self.behind: dict[int, set[TopicState]] = {}
+        self.behind: dict[int, dict[TopicState, None]] = {}
         """By connection, the topics on which it still has events to read."""
         self.progressed: dict[TopicState, None] = {}
         """The topics on which a slow subscriber has read on or left, so that publishers who were waiting for it may be
@@ -420,7 +420,7 @@ class LaggingSubscribers:
         """Register a subscriber as lagging on a topic. The caller has already set its read position in the topic's ring
         buffer."""
         state.lagging.setdefault(peer, None)
-        self.behind.setdefault(peer, set()).add(state)
+        self.behind.setdefault(peer, {})[state] = None
         self.topics[state] = None
 
     def remove(self, state: TopicState, peer: int) -> None:
@@ -444,7 +444,7 @@ class LaggingSubscribers:
 
     def _clear_behind(self, state: TopicState, peer: int) -> None:
         if (states := self.behind.get(peer)) is not None:
-            states.discard(state)
+            states.pop(state, None)
             if not states:
                 del self.behind[peer]
 
@@ -659,10 +659,9 @@ class LaggingSubscribers:
         self.replies.pop(peer, None)
         self.replays.remove(peer)
         self.omissions.on_disconnected(peer)
-        for state in list(self.topics):
-            if peer in state.lagging:
-                self.leave(state, peer)
-                self.progressed[state] = None
+        for state in list(self.behind.get(peer, ())):
+            self.leave(state, peer)
+            self.progressed[state] = None
 
     @property
     def count(self) -> int:

@@ -21,7 +21,7 @@ MAX_EVICTION_CANDIDATES: Final = 64
 """Maximum number of topics, least recently active first, that one eviction searches for a topic without subscribers."""
 
 MAX_INDEXED_PATTERNS: Final = 16
-"""Maximum number of patterns that `TopicRegistry.matching` looks up one by one, instead of scanning all topics."""
+"""Maximum number of patterns with ``*`` that `TopicRegistry.matching` looks up, instead of scanning all topics."""
 
 RESERVE_DIVISOR: Final = 10
 """``max_topics`` divided by this is the number of other topics that always fit beside those with ``until_acked``."""
@@ -97,9 +97,9 @@ class TopicRegistry:
     def matching(self, patterns: Sequence[str]) -> list[TopicState]:
         """Return the topics that match any of the given valid patterns.
 
-        Each pattern could match every topic, so a long list of patterns is handled in one pass over the topics."""
-        if len(patterns) <= MAX_INDEXED_PATTERNS:
-            names = [name for pattern in patterns for name in self._trie.topics_matching(pattern)]
+        Each pattern with ``*`` could visit every topic, so many of those are handled in one pass over the topics."""
+        if sum("*" in pattern for pattern in patterns) <= MAX_INDEXED_PATTERNS:
+            names = [name for pattern in dict.fromkeys(patterns) for name in self._trie.topics_matching(pattern)]
             return [self.by_name[name] for name in dict.fromkeys(names)]
         pattern_trie = TopicTrie()
         for pattern in set(patterns):

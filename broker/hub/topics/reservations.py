@@ -11,7 +11,7 @@ from collections.abc import Callable
 from itertools import count
 from typing import NamedTuple
 
-from broker.hub.component import Component, Scheduler
+from broker.hub.component import Component, Scheduler, earliest
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.lagging import LaggingSubscribers
@@ -62,6 +62,8 @@ class Reservations(Component):
         """The source of ids for the positions held for disconnected subscribers. They are negative, so that they never
         equal a connection id."""
         self._expected_until = 0.0
+        self._due: float | None = None
+        """The time before which no reservation ends."""
 
     def __len__(self) -> int:
         return len(self._reservations)
@@ -85,7 +87,7 @@ class Reservations(Component):
         may delay them. Disconnecting does not renew that time.
         """
         topics: dict[str, float] = {}
-        for state in self._registry.by_name.values() if self._subscriptions.patterns(peer) else ():
+        for state in self._registry.matching(self._subscriptions.patterns(peer)):
             options = self._subscriptions.options_of(peer, state.topic)
             if peer in state.gossip_subscribers:
                 continue  # it still receives the topic from the other members of the swarm
@@ -104,6 +106,7 @@ class Reservations(Component):
         self._scheduler.schedule_flush(self)
         id = next(self._ids)
         self._reservations[id] = reservation
+        self._due = earliest(self._due, reservation.until)
         for topic, budget in reservation.topics.items():
             ring, options = self._registry.by_name[topic].ring, SubscribeOptions(max_block=budget)
             # Reserve from the ring's oldest event: whatever was in flight was lost with the connection.
@@ -132,6 +135,7 @@ class Reservations(Component):
         self._flush_topics()
         for id in [id for id, reservation in self._reservations.items() if reservation.until <= now]:
             self._release(id)
+        self._due = min((reservation.until for reservation in self._reservations.values()), default=None)
 
     def flush(self, now: float) -> float | None:
-        return min(reservation.until for reservation in self._reservations.values()) if self._reservations else None
+        return self._due
