@@ -7,6 +7,7 @@ for events that it has.
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import chain
 from operator import attrgetter
 
@@ -26,6 +27,13 @@ Members = dict[StoredTopic, tuple[TopicState, Cursor]]
 """The topics of a store read, each with its state and the subscriber's cursor in its ring."""
 
 
+def _first_wanted(members: Members, topic: StoredTopic, run: StoredRun) -> int:
+    state, cursor = members[topic]
+    sequence = state.ring.sequences.get(run.publisher, run.epoch)
+    received = cursor.skip.get(sequence, 0) if sequence else 0
+    return run.start + received + 1 - run.first
+
+
 class StoredFrames:
     """Builds one subscriber's frames from one store read. Pass the result to ``cursor``, and then call `finish`."""
 
@@ -36,13 +44,8 @@ class StoredFrames:
             unread[topic] = cursor.index
             if cursor.skip:
                 skips.add(topic)
-        self.cursor = LogCursor(unread, store.now(), store.max_frame_bytes, skips, self._first_wanted)
-
-    def _first_wanted(self, topic: StoredTopic, run: StoredRun) -> int:
-        state, cursor = self._members[topic]
-        sequence = state.ring.sequences.get(run.publisher, run.epoch)
-        received = cursor.skip.get(sequence, 0) if sequence else 0
-        return run.start + received + 1 - run.first
+        # A bound method would make a reference cycle, which keeps the page until the garbage collector runs.
+        self.cursor = LogCursor(unread, store.now(), store.max_frame_bytes, skips, partial(_first_wanted, members))
 
     def finish(self) -> tuple[list[bytes], dict[TopicState, int]]:
         """Move the subscriber on, and count what it has lost. Return its frames, and the number of each topic's events.

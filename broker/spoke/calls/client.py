@@ -199,6 +199,7 @@ class CallClient(Component):
                 parent.children.pop(request_id, None)
             if route is not None:
                 self._end_direct_call(request_id, future)
+            del future  # or an error, its traceback and this frame form a reference cycle
 
     async def stream(
         self,
@@ -288,6 +289,7 @@ class CallClient(Component):
                 parent.children.pop(request_id, None)
             if route is not None:
                 self._end_direct_call(request_id)
+            del stream  # as in `call`
 
     async def round_trip(self, route: DirectRoute | None = None) -> None:
         """Send a probe request to the hub, or over the direct connection ``route``, and wait for its reply or for the

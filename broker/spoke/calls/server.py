@@ -411,6 +411,10 @@ class CallServer(Component):
             if self._tasks.get(call.request_id) is running.task:
                 del self._tasks[call.request_id]
             self._credit.pop(call.request_id, None)
+            # The task keeps its context and its traceback, so either would form a reference cycle with `running`.
+            if _current.get() is running:
+                _current.set(None)
+            del running
             for listener in self._listeners:
                 listener(call.operation, code, self._clock.monotonic() - began)
 

@@ -117,6 +117,8 @@ class EventHandler:
         except Exception as error:
             add_thread_note(error, THREAD_NOTE)
             raise
+        finally:
+            del awaited  # or an error, its traceback and this frame form a reference cycle
         if not inspect.isawaitable(result):
             return result
         self._in_thread = not self._may_adapt

@@ -107,6 +107,7 @@ async def in_thread(function: Callable[[], Any]) -> Any:
     finally:
         if result in threads.waiting:
             threads.withdraw(result)
+        del result  # or an error, its traceback and this frame form a reference cycle
 
 
 def in_own_thread(function: Callable[[], Any]) -> asyncio.Future[Any]:

@@ -6,6 +6,7 @@ protocol/log/progress.py keeps their position and their credit.
 from __future__ import annotations
 
 import itertools
+from functools import partial
 from typing import Any, Final
 
 from broker.errors import AccessDenied, BrokerError, Closed, TopicError
@@ -28,6 +29,10 @@ DEFAULT_WINDOW: Final = 8 * 1024 * 1024
 """The bytes of unread events at which the hub stops sending, unless ``SpokeOptions.subscription_bytes`` is set."""
 
 
+def _summary(progress: LogProgress[Event]) -> Summary:
+    return Summary(0, progress.received, 0, 0, 0, progress.lost, progress.waiting, 0)
+
+
 @Subscription.register
 class LogSubscription(Readable):
     """A subscription with ``carrier="log"``, which is read like any `Subscription`::
@@ -47,14 +52,13 @@ class LogSubscription(Readable):
     ) -> None:
         super().__init__(patterns, owner)
         self.since, self.progress = since, LogProgress(since, max_bytes or DEFAULT_WINDOW, Event)
-        self._loss_log = LossLog(self.patterns, lambda: self.summary, drops_by_choice=False)
+        self._loss_log = LossLog(self.patterns, partial(_summary, self.progress), drops_by_choice=False)
         self._failure = ""
         """The text of the error with which the hub has ended the subscription."""
 
     @property
     def summary(self) -> Summary:
-        progress = self.progress
-        return Summary(0, progress.received, 0, 0, 0, progress.lost, progress.waiting, 0)
+        return _summary(self.progress)
 
     def _status(self) -> str:
         if self.progress.unknown_reason:  # never hidden by `pending`, because positions() has passed it already

@@ -8,7 +8,7 @@ event, and only the first exists for gossip and WebSocket.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from operator import attrgetter
 from typing import Final, TypeVar
@@ -103,16 +103,17 @@ def extended_by_progress(
     seconds = timeout if (when := limit.when()) is None else when - start
     timer: asyncio.TimerHandle
 
-    def poll(backlog: _Backlog | None) -> None:
+    # It is passed to itself, because a closure that names itself is a reference cycle.
+    def poll(again: Callable[..., None], backlog: _Backlog | None) -> None:
         nonlocal timer
         if limit.expired():
             return
         # Most waits end before the first poll, and so never pay for a look at every topic.
         backlog = backlog or _Backlog(link, boxes, start, seconds, closing=closing)
         limit.reschedule(backlog.poll(loop.time()))
-        timer = loop.call_later(POLL_INTERVAL, poll, backlog)
+        timer = loop.call_later(POLL_INTERVAL, again, again, backlog)
 
-    timer = loop.call_later(POLL_INTERVAL, poll, None)
+    timer = loop.call_later(POLL_INTERVAL, poll, poll, None)
     try:
         yield
     finally:
