@@ -106,30 +106,32 @@ def _restore_logging() -> Generator[None]:
     logging.captureWarnings(False)
 
 
-FIRST_FOLDERS = ("tests/redis", "tests/nat", "tests/wan", "tests/testbed", "tests/faults", "tests/browser")
-"""The folders whose system tests take longest, and so start first."""
+SERIAL_FOLDERS = ("tests/wan", "tests/nat", "tests/testbed", "tests/lab")
+"""The folders whose system tests run one at a time, and therefore start first.
+
+They need much processor time in real time, or inspect all containers or network namespaces on the machine, or remove
+those that another test left behind.
+"""
 
 
-class ByFolder(LoadScopeScheduling):
-    """An xdist scheduler that runs the tests of one folder sequentially.
-
-    Some tests inspect all containers or network namespaces on the machine, or remove those that another test left
-    behind.
-    """
+class ByFile(LoadScopeScheduling):
+    """An xdist scheduler that gives a worker one file, or one of `SERIAL_FOLDERS`, at a time."""
 
     def _split_scope(self, nodeid: str) -> str:
-        return nodeid.partition("::")[0].rpartition("/")[0]
+        file = nodeid.partition("::")[0]
+        folder = file.rpartition("/")[0]
+        return folder if folder in SERIAL_FOLDERS else file
 
     def _assign_work_unit(self, node: Any) -> None:
-        if first := [folder for folder in FIRST_FOLDERS if folder in self.workqueue]:
+        if first := [folder for folder in SERIAL_FOLDERS if folder in self.workqueue]:
             self.workqueue.move_to_end(first[0], last=False)
         super()._assign_work_unit(node)
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFolder | None:
-    """Use ByFolder for ``--dist loadscope``, which `make test-system` passes."""
-    return ByFolder(config, log) if config.getoption("dist") == "loadscope" else None
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFile | None:
+    """Use ByFile for ``--dist loadscope``, which `make test-system` passes."""
+    return ByFile(config, log) if config.getoption("dist") == "loadscope" else None
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -144,7 +144,8 @@ def fresh_wheel() -> Iterator[None]:
 
 
 def remove_images(*tags: str) -> None:
-    subprocess.run(["docker", "image", "rm", *tags], capture_output=True, check=False)
+    """Remove images, but leave the layers below them in Docker's cache, so that the next build installs no package."""
+    subprocess.run(["docker", "image", "rm", "--no-prune", *tags], capture_output=True, check=False)
 
 
 @functools.cache
