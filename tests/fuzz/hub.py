@@ -115,7 +115,7 @@ class HubDriver:
         self.script, self.clock = script, ManualClock()
         config = script.one(self.CONFIGS)
         self.endpoint, self.peers = FakeEndpoint(), self.PEERS(script)
-        self.router = router_on(self.endpoint, config, self.clock)
+        self.router = router_on(self.endpoint, config, self.clock, _shared_metrics())
         self.checker = self.CHECKER(config, self.endpoint, self.peers)
         self.last = 0
 
@@ -258,20 +258,22 @@ class HubDriver:
         assert not any(len(group) for group in self.endpoint.groups)
 
 
-@cache
 def _metrics() -> HubMetrics:
-    """Return one metrics object for all inputs, because creating it takes longer than running a script."""
     return HubMetrics("fuzz", topic_labels=2, operation_labels=2, gauges=cast("Any", HubGauges))
 
 
-def router_on(endpoint: Any, config: HubConfig, clock: ManualClock, **options: Any) -> HubRouter:
+_shared_metrics = cache(_metrics)
+"""Returns one metrics object for all inputs, because creating it takes longer than running a script."""
+
+
+def router_on(endpoint: Any, config: HubConfig, clock: ManualClock, metrics: Any = None, **options: Any) -> HubRouter:
     """Build a complete hub router on a fake endpoint, with a fixed random seed."""
     rng = Random(0)
     return HubRouter(
         config,
         endpoint,
         endpoint,
-        _metrics(),
+        metrics or _metrics(),
         Cluster.load(None, endpoint.node_id, rng),
         clock=clock,
         rng=rng,
