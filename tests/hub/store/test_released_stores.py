@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from broker import connect, keys
+from broker import connect
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.patterns import matches
 from tests import releases
-from tests.hub.store.write_fixtures import ADMIN, ANN, HUB, READER, REALM
+from tests.hub.store.write_fixtures import ADMIN, ANN, CENTURY, READER, save_keys
 from tests.redis.servers import RedisServer
 from tests.rig import TIMEOUT, a_hub, take
 
@@ -54,15 +54,18 @@ def engine(fixture, tmp_path):
         yield server.url
 
 
-@pytest.fixture
-async def start_hub(fixture, engine, tmp_path):
-    data = shutil.copytree(fixture / "data", tmp_path / "data")
-    for name, secret in (("hub", HUB), ("admin", ADMIN), ("realm", REALM)):
-        keys.save(data / f"{name}.key", secret)
+async def copy_data(fixture, data):
+    shutil.copytree(fixture / "data", data)
     async with a_hub() as probe:  # the saved port may be in use
         (address,) = Ticket.decode(probe.ticket).addrs
     state = json.loads((data / "state.json").read_text()) | {"port": int(address.rpartition(":")[2])}
     (data / "state.json").write_text(json.dumps(state))
+
+
+@pytest.fixture
+async def start_hub(fixture, engine, tmp_path):
+    await copy_data(fixture, data := tmp_path / "data")
+    save_keys(data)
     return lambda: a_hub(data=data, store={"engine": engine}, topics=NO_AGE_LIMIT)
 
 
@@ -133,16 +136,15 @@ async def test_the_log_has_its_order_and_its_positions_resume_with_exactly_the_r
 
 
 @since_0_3
-async def test_receipts_list_the_saved_subscribers(start_hub, tmp_path):
-    file = tmp_path / "data/subscribers.json"
-    roster = json.loads(file.read_text())
-    for saved in roster["subscribers"]:  # receipts leave out those that have been offline for a day
-        saved["offline_since"] = saved["offline_since"] and time.time() - 3600
-    file.write_text(json.dumps(roster))
+async def test_receipts_list_the_saved_subscribers(start_hub, fixture):
+    saved = json.loads((fixture / "data/subscribers.json").read_text())["subscribers"]
+    left_at = next(one["offline_since"] for one in saved if one["name"] == "reader")
+    away = max(time.time() - left_at, 0)
     async with start_hub() as hub, connect(hub.ticket, secret=ANN, timeout=TIMEOUT) as publisher:
-        for topic, hours in (("state.door", {"reader": 1, "device": 0}), ("readings", {"reader": 1})):
-            receipts = await publisher.receipts(topic, await publisher.publish(topic, confirm=True), timeout=0)
-            assert {one.name: round(one.offline_for / 3600) for one in receipts.missing} == hours
+        for topic, seconds in (("state.door", {"reader": away, "device": 0}), ("readings", {"reader": away})):
+            event = await publisher.publish(topic, confirm=True)
+            receipts = await publisher.receipts(topic, event, timeout=0, max_offline=CENTURY)
+            assert {one.name: one.offline_for for one in receipts.missing} == pytest.approx(seconds, abs=60)
             assert receipts.partial is None
 
 

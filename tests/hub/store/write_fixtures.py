@@ -1,22 +1,27 @@
-"""Writes the stores that test_released_stores.py opens. Run it once for a release, with that release's code:
+"""Writes the stores that test_released_*.py open. Run it once for a release, with that release's code:
 
-    env $(python -m tests.releases 76e1512) python tests/hub/store/write_fixtures.py tests/hub/store/written_by_76e1512
+    env $(python -m tests.releases c40fe2a) python tests/hub/store/write_fixtures.py tests/hub/store/written_by_c40fe2a
 
 Never rewrite an existing fixture: it stands for what users have on disk. For each engine the output has the hub's data
 directory, `expected.json` (what was published, acknowledged and read, with saved positions) and for Redis `dump.rdb`.
-Key files are left out: each key is one byte, 32 times. The scenario needs 0.3.0 or later; an earlier form of this file
-wrote the fixtures of b985b8f.
+`fleet/` has the same for a closed hub with named devices and a file, and the directory of a device with half that file.
+Key files are left out: each key is one byte, 32 times. The scenarios need 0.4.0 or later; earlier forms of this file
+wrote the older fixtures.
 """
 
 import asyncio
+import hashlib
 import json
 import shutil
 import sys
 import tempfile
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
+from unittest import mock
 
 from broker import Hub, HubConfig, connect, keys
+from broker import _gossip_ext as ext
+from broker.hub.cluster.secret import ClusterSecret
 from tests.redis.servers import DURABLE, RedisServer
 
 HUB, ADMIN, REALM, ANN, BOB, READER, DEVICE = (bytes([number]) * 32 for number in range(1, 8))
@@ -24,6 +29,11 @@ DEAD, FAILED_ONCE = (2, 5), 3
 """Events of the group "billing", by number."""
 INTERLEAVED = ("axis.x", "axis.y")
 """Topics whose events alternate within a commit, so that the offsets in their rows are not consecutive."""
+
+KIOSK, REPLACED, SPARE = (bytes([number]) * 32 for number in range(8, 11))
+FLEET_ADMIN = ClusterSecret(REALM).admin_key()
+FILE_TOPIC, FIRMWARE = "fleet.firmware", hashlib.shake_128(b"firmware").digest(80_000)
+CENTURY = 100 * 365 * 86_400
 
 
 class Scenario:
@@ -102,28 +112,87 @@ class Scenario:
         }
 
 
-async def write(out, engine):
-    data = out / "data"
-    data.mkdir(parents=True)
-    for name, secret in (("hub", HUB), ("admin", ADMIN), ("realm", REALM)):
+def save_keys(data, admin=ADMIN):
+    data.mkdir(parents=True, exist_ok=True)
+    for name, secret in (("hub", HUB), ("admin", admin), ("realm", REALM)):
         keys.save(data / f"{name}.key", secret)
+
+
+async def write_events(out, engine):
+    save_keys(data := out / "data")
     config = {"open": True, "http": "", "data": data, "store": {"engine": engine}, "groups": {"max_attempts": 2}}
     async with asyncio.timeout(60), AsyncExitStack() as outliving, Hub(HubConfig.model_validate(config)) as hub:
         expected = await Scenario(hub.ticket).run()
         # subscribers.json gets the reader, which has left, and a device that is connected when the hub stops.
         device = await outliving.enter_async_context(connect(hub.ticket, name="device", secret=DEVICE))
         await (await outliving.enter_async_context(device.subscribe("state.*"))).settle()
+    return expected
+
+
+def prepare_fleet_hub(data, engine):
+    """Return the config of a fleet's hub. On Redis it has no data directory, so that only Redis has the names."""
+    kiosk = {"publish": ["sales.{name}"], "subscribe": ["fleet.*"], "offer": ["who"]}
+    config = {"open": False, "http": "", "store": {"engine": engine}, "access": {"scopes": {"kiosk": kiosk}}}
+    if engine != "sqlite":
+        return config | {"cluster": {"secret": REALM.hex()}}
+    save_keys(data, FLEET_ADMIN)
+    return config | {"data": data}
+
+
+def stop_halfway(done, size):
+    if done >= size / 2:
+        raise InterruptedError
+
+
+@mock.patch("broker.hub.access.admission.MAX_TTL", CENTURY)  # the invites must not expire
+@mock.patch("broker.spoke.files.receiving.PIECES_PER_WRITE", 0)  # a small file would be written in one step
+async def write_fleet(out, engine):
+    (out / "device").mkdir(parents=True)
+    config = HubConfig.model_validate(prepare_fleet_hub(out / "data", engine))
+    async with (
+        asyncio.timeout(60),
+        AsyncExitStack() as outliving,
+        Hub(config) as hub,
+        connect(hub.ticket, secret=FLEET_ADMIN) as admin,
+    ):
+        terms = {"uses": 3, "scopes": ["kiosk"], "ttl": CENTURY}
+        invite, withdrawn = [await admin.call("hub.invite", terms) for _ in range(2)]
+        await admin.call("hub.withdraw", {"id": withdrawn["id"]})
+        async with connect(invite["ticket"], name="kiosk-2", secret=REPLACED):
+            pass
+        await admin.call("hub.assign", {"name": "kiosk-2", "node_id": ext.node_id(SPARE)})
+
+        (source := out / "firmware").write_bytes(FIRMWARE)
+        await admin.send_file(FILE_TOPIC, source)
+        source.unlink()
+        async with connect(invite["ticket"], name="kiosk-1", secret=KIOSK) as kiosk:
+            with suppress(InterruptedError):
+                await kiosk.receive_file(FILE_TOPIC, out / "device/firmware", progress=stop_halfway)
+
+        # The hub saves the coverage of a broadcast whose subscribers are connected when it stops.
+        event = await admin.publish("fleet.config", confirm=True)
+        for secret in (KIOSK, SPARE):
+            kiosk = await outliving.enter_async_context(connect(hub.ticket, secret=secret))
+            await anext(await outliving.enter_async_context(kiosk.subscribe("fleet.config", since="last")))
+        assert await admin.receipts("fleet.config", event, timeout=30)
+        return {"invite": invite["secret"], "withdrawn": withdrawn["secret"], "sender": admin.node_id}
+
+
+def write(scenario, out, engine):
+    expected = asyncio.run(scenario(out, engine))
     (out / "expected.json").write_text(json.dumps(expected) + "\n")
-    for path in (*data.glob("*.key"), data / "lock"):
+    for path in (*out.glob("data/*.key"), *out.glob("data/lock")):
         path.unlink()
 
 
-def main(out):
-    asyncio.run(write(out / "sqlite", "sqlite"))
-    with tempfile.TemporaryDirectory() as scratch, RedisServer(Path(scratch), *DURABLE) as server:
-        asyncio.run(write(out / "redis", server.url))
-        server.client.save()
-        shutil.copy(server.folder / "dump.rdb", out / "redis")
+def main(root):
+    root.mkdir()  # fails if the release already has fixtures
+    for scenario, out in ((write_events, root), (write_fleet, root / "fleet")):
+        write(scenario, out / "sqlite", "sqlite")
+        with tempfile.TemporaryDirectory() as scratch, RedisServer(Path(scratch), *DURABLE) as server:
+            write(scenario, out / "redis", server.url)
+            server.client.save()
+            shutil.copy(server.folder / "dump.rdb", out / "redis")
 
 
 if __name__ == "__main__":

@@ -1,0 +1,84 @@
+"""The current code uses the device names, invites, files and coverage that a release stored. See write_fixtures.py."""
+
+# ruff: noqa: F811 - fixtures of other files
+import shutil
+from dataclasses import replace
+
+import pytest
+
+from broker import connect
+from broker.errors import AccessDenied, Refused
+from broker.protocol.ticket import Ticket
+from tests import releases
+from tests.hub.store.test_released_stores import NO_AGE_LIMIT, copy_data, engine, expected, written_by  # noqa: F401
+from tests.hub.store.write_fixtures import FILE_TOPIC, FIRMWARE, FLEET_ADMIN, KIOSK, REPLACED, SPARE, prepare_fleet_hub
+from tests.rig import TIMEOUT, MetricValues, a_hub, serving, until
+
+pytestmark = pytest.mark.parametrize("release", releases.since("c40fe2a"))
+
+PIECES = 4
+"""The number of events in which the file is stored."""
+
+
+@pytest.fixture(params=["sqlite", pytest.param("redis", marks=pytest.mark.system)])
+def fixture(request, release):
+    return written_by(release) / "fleet" / request.param
+
+
+@pytest.fixture
+async def hub(fixture, engine, tmp_path):
+    if engine == "sqlite":
+        await copy_data(fixture, tmp_path / "data")
+    async with a_hub(**prepare_fleet_hub(tmp_path / "data", engine), topics=NO_AGE_LIMIT) as hub:
+        yield hub
+
+
+async def enrol(hub, invite, name, secret=None):
+    invited = replace(Ticket.decode(hub.ticket), secret=invite)
+    async with connect(invited, name=name, secret=secret, timeout=TIMEOUT) as device:
+        await device.publish(f"sales.{name}", confirm=True)
+
+
+async def test_devices_have_their_recorded_names(hub):
+    async def who():
+        return device.node_id
+
+    async with connect(hub.ticket, secret=FLEET_ADMIN, timeout=TIMEOUT) as admin:
+        for secret, name, other in ((KIOSK, "kiosk-1", "kiosk-2"), (SPARE, "kiosk-2", "kiosk-1")):
+            async with serving(hub.ticket, "any label", secret=secret, who=who) as device:
+                assert await admin.call("who", to=name) == device.node_id
+                await device.publish(f"sales.{name}", confirm=True)
+                with pytest.raises(AccessDenied):
+                    await device.publish(f"sales.{other}", confirm=True)
+
+
+async def test_the_last_use_of_the_invite_goes_to_a_new_device_with_a_free_name(hub, expected):
+    with pytest.raises(Refused, match="taken"):
+        await enrol(hub, expected["invite"], "kiosk-1")
+    with pytest.raises(Refused):
+        await enrol(hub, expected["invite"], "kiosk-3", REPLACED)
+    with pytest.raises(Refused):
+        await enrol(hub, expected["withdrawn"], "kiosk-3")
+    await enrol(hub, expected["invite"], "kiosk-3")
+    with pytest.raises(Refused):
+        await enrol(hub, expected["invite"], "kiosk-4")
+
+
+async def test_the_stored_file_is_received(hub, expected, tmp_path):
+    async with connect(hub.ticket, secret=SPARE, timeout=TIMEOUT) as device:
+        received = await device.receive_file(FILE_TOPIC, tmp_path / "firmware", timeout=TIMEOUT)
+    assert ((tmp_path / "firmware").read_bytes(), received.author) == (FIRMWARE, expected["sender"])
+    assert MetricValues(hub)("events_delivered_total") == PIECES
+
+
+async def test_a_half_received_file_resumes_with_only_the_rest(hub, fixture, tmp_path):
+    directory = shutil.copytree(fixture / "device", tmp_path / "device")
+    async with connect(hub.ticket, secret=KIOSK, timeout=TIMEOUT) as device:
+        await device.receive_file(FILE_TOPIC, directory / "firmware", timeout=TIMEOUT)
+    assert MetricValues(hub)("events_delivered_total") == PIECES / 2
+    assert {path.name: path.read_bytes() for path in directory.iterdir()} == {"firmware": FIRMWARE}
+
+
+@pytest.mark.slow
+async def test_coverage_knows_that_the_offline_devices_have_the_broadcast(hub):
+    await until(lambda: MetricValues(hub)("coverage_subscribers", topic="fleet.config", status="received") == 2)
