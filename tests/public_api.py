@@ -12,6 +12,7 @@ tell whether a lazy name still imports. A changed value or default is not a brea
 from __future__ import annotations
 
 import builtins
+import gc
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -164,7 +165,7 @@ def main() -> int:
     for commit in RELEASES:
         with tempfile.TemporaryDirectory() as directory:
             try:
-                extract(commit, Path(directory))
+                extract(commit, Path(directory), "broker")
             except LookupError as error:
                 sys.exit(str(error))
             released = load(Path(directory))
@@ -175,4 +176,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    gc.set_threshold(500_000)  # with the default, collections take over a third of the time
     sys.exit(main())

@@ -71,9 +71,9 @@ def environment(commit: str, profile: str = "quick") -> dict[str, str]:
     return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
 
 
-def extract(commit: str, directory: Path) -> None:
-    """Write the files of a commit into a directory. Raises LookupError if this clone does not have the commit."""
-    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True)
+def extract(commit: str, directory: Path, *paths: str) -> None:
+    """Write a commit's files, or only these paths, into a directory. Raises LookupError if this clone lacks it."""
+    archive = subprocess.run(["git", "archive", commit, *paths], cwd=ROOT, capture_output=True)
     if archive.returncode:
         raise LookupError(
             f"cannot read the release {commit}: {archive.stderr.decode().strip()}\n"
