@@ -81,6 +81,7 @@ CAPABILITIES: Final = (
     LEAVING,
     STORING,
 )
+GOSSIP_CAPABILITIES: Final = (GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP, COMPRESSED_GOSSIP)
 INVITE_BYTES: Final = 512
 """Bytes of the ``hub.register`` message that are reserved for an invite's secret."""
 MAX_REASONS: Final = 5
@@ -349,7 +350,7 @@ class SpokeRuntime:
     def registration(self, *, offering: bool = True) -> dict[str, Any]:
         link, options = self.link, self.link.options
         offers = list(self._offers.values()) if offering and (self.offers_again or not self._draining) else []
-        chosen = dict.fromkeys((GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP, COMPRESSED_GOSSIP), options.gossip)
+        chosen = dict.fromkeys(GOSSIP_CAPABILITIES, options.gossip)
         chosen |= {DIRECT: options.introduced, KEYLESS: self._is_keyless()}
         gossip, endpoint = None, link.endpoint
         addrs = () if endpoint is None else tuple(endpoint.addrs())[:MAX_ADDRS]

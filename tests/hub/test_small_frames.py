@@ -27,10 +27,10 @@ IDS_PER_FRAME = 4 * KIB // 67
 
 
 @pytest.mark.slow
-async def test_a_hundred_gossip_peers_learn_of_each_other() -> None:
+async def test_a_hundred_legacy_gossip_peers_learn_of_each_other() -> None:
     """Each peer list is 6.7 KB. The peers receive it, and their later acknowledgements too."""
     async with a_hub(**SMALL) as hub, AsyncExitStack() as stack:
-        peers = [await stack.enter_async_context(a_gossip_peer(hub, str(number))) for number in range(MANY)]
+        peers = [await stack.enter_async_context(a_gossip_peer(hub, str(n), version=1)) for n in range(MANY)]
         for peer in peers:
             peer.request_peer_list()
         everybody = {peer.node_id for peer in peers} | {hub.node_id}

@@ -1,4 +1,4 @@
-"""A hub with many distant ``gossip/3`` subscribers, without a network and on a manual clock (tests/fuzz/endpoint.py).
+"""A hub with many distant gossip subscribers, without a network and on a manual clock (tests/fuzz/endpoint.py).
 
 The subscribers do only what a test tells them to."""
 
@@ -12,7 +12,7 @@ import orjson
 from broker.config import HubConfig
 from broker.hub.gossip.swarms import STANDBY_SUBSCRIBERS
 from broker.protocol.codec import encode
-from broker.protocol.wire import ASSIGNED_GOSSIP, GOSSIP, MANAGED_GOSSIP
+from broker.spoke.runtime import GOSSIP_CAPABILITIES
 from tests.clock import ManualClock
 from tests.fuzz.endpoint import FakeEndpoint, FakeSwarm
 from tests.fuzz.hub import router_on
@@ -37,7 +37,7 @@ class Fleet:
         self.router = router_on(self.endpoint, HubConfig(open=True, http="", **tables), self.clock)
         self.newest: dict[tuple[int, str], int] = {}
         for conn in MEMBERS:
-            self.connect(conn, GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP)
+            self.connect(conn, *GOSSIP_CAPABILITIES)
             self.subscribe(conn)
         self.connect(PUBLISHER)
 

@@ -1,30 +1,48 @@
-"""Helpers for the hub's gossip tests, chiefly a raw peer that uses the extension directly and records what
-it receives."""
+"""Helpers for the hub's gossip tests, chiefly a raw peer that joins swarms and records what it receives."""
 
 from __future__ import annotations
 
 import base64
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from random import Random
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import orjson
+import pytest
 
-from broker import Hub
+from broker import Hub, SpokeOptions
 from broker import _gossip_ext as ext
 from broker.config import GossipConfig
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.topics.lagging import LaggingSubscribers
-from broker.protocol.gossip.references import Frame
+from broker.protocol.gossip import overlay, progress
+from broker.protocol.gossip.membership import GossipRequested
+from broker.protocol.registration import Registration
+from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import attach
+from broker.spoke.component import ConnectedHub
+from broker.spoke.gossip.swarms import SpokeSwarms
+from broker.spoke.runtime import GOSSIP_CAPABILITIES
 from tests.rig import Peer, until
 
 EPOCH = "0123456789abcdef"
 MESSAGE_BYTES = GossipConfig().message_bytes
+CURRENT = sum(one.startswith("gossip/") for one in GOSSIP_CAPABILITIES)
+"""The N of the highest capability ``gossip/N`` that a spoke has."""
+
+every_version = pytest.mark.parametrize("version", range(1, CURRENT + 1))
 
 EventId = tuple[str, str, int]
 """An event's publisher, epoch and sequence number."""
+
+
+def capabilities_of(version: int) -> tuple[str, ...]:
+    """Return the gossip capabilities of a spoke with this protocol version."""
+    return GOSSIP_CAPABILITIES if version == CURRENT else tuple(f"gossip/{n + 1}" for n in range(version))
 
 
 def event(author: str, seq: int, detail: Any = None, *, topic: str = "a", epoch: str = EPOCH) -> bytes:
@@ -39,13 +57,18 @@ def streamed_details(peer: Peer, topic: str = "a") -> list[Any]:
 
 
 class GossipPeer(Peer):
-    """A raw peer that can gossip. With ``follows`` it accepts invitations, and with ``says`` it reports having joined.
+    """A raw peer that takes part in swarms through a spoke's own `SpokeSwarms`. The test publishes and repairs for it.
 
-    A ``managed`` peer has ``gossip/2`` and reports its progress; any other behaves like a legacy spoke.
+    Args:
+        version: The gossip protocol that it speaks.
+        says: Whether it tells the hub that it has joined; see `report`.
+        reports: Whether it tells the hub which events it has received; see `tolerate_lag`.
     """
 
-    def __init__(self, *, follows: bool = True, says: bool = True, managed: bool = False, **options: Any) -> None:
-        self.swarms: dict[str, ext.Swarm] = {}
+    def __init__(self, *, version: int = CURRENT, says: bool = True, reports: bool = True, **options: Any) -> None:
+        self.version, self._says, self.reports = version, says, reports
+        self.follows = True
+        """Whether it obeys invitations and dismissals."""
         self.invitations: dict[str, dict[str, Any]] = {}
         """The last ``topic.swarm`` of each topic."""
         self.events: list[EventId] = []
@@ -53,9 +76,26 @@ class GossipPeer(Peer):
         self.heads: list[EventId] = []
         self.peers: set[str] = set()
         """The NodeIds on the hub's peer list."""
-        self._follows, self._says, self._managed = follows, says, managed
-        self._old: list[ext.Swarm] = []
+        self._states: dict[str, dict[str, Any]] = {}
         super().__init__(accept=True, gossip_message_bytes=MESSAGE_BYTES, **options)
+        self._link = SimpleNamespace(
+            endpoint=self.endpoint,
+            node_id=self.node_id,
+            options=SpokeOptions(),
+            clock=SystemClock(),
+            rng=Random(0),
+            up=False,
+            control=self._control,
+            stats=lambda: None,
+        )
+        subscriptions = SimpleNamespace(
+            repair_delays={},
+            wants=lambda topic: False,
+            matching=lambda topic: (),
+            on_swarm_head=lambda *head: None,
+            switch_to_stream=lambda topic: self.subscribe(topic, since={topic: self.positions(topic)}),
+        )
+        self._member = SpokeSwarms(self._link, subscriptions, lambda: SimpleNamespace(update_route=lambda topic: None))
         self._detach()
         self._detach = attach(self.endpoint, self, self)
 
@@ -63,15 +103,30 @@ class GossipPeer(Peer):
     def node_id(self) -> str:
         return self.endpoint.node_id
 
+    @property
+    def swarms(self) -> dict[str, ext.Swarm]:
+        """The newest swarm of each topic."""
+        return {topic: swarm for topic, entry in self._member._topics.items() for swarm in entry.swarms.values()}
+
     async def hello(
         self, ticket: str, *, name: str = "raw", operations: tuple[str, ...] = (), kind: str = "query"
     ) -> None:
+        self.ended = self.conn = None
         await self.dial(ticket)
         place = {"addrs": self.endpoint.addrs(), "relays": [], "max": MESSAGE_BYTES}
-        capabilities = ["gossip/1", "gossip/2"] if self._managed else ["gossip/1"]
+        capabilities = capabilities_of(self.version)
         detail = {"name": name, "operations": [], "protocol": 1, "capabilities": capabilities, "gossip": place}
         self.send("hub.register", detail)
         await self.receive("hub.register")
+
+    def close(self) -> None:
+        self._member.close()
+        self._detach()
+        self.endpoint.close(0.5)  # a dial of a neighbour that has closed would use up any timeout
+
+    def request_swarm(self, topic: str = "a") -> None:
+        """Ask for gossip delivery of a topic, until the hub dismisses this peer."""
+        self._member._step(self._member._get_or_create(topic), GossipRequested())
 
     def request_peer_list(self) -> None:
         """Make the hub send its peer list, as it does with a connection's first swarm."""
@@ -88,30 +143,6 @@ class GossipPeer(Peer):
         """Publish events into the swarm."""
         frames = [event(self.node_id, seq, topic=topic, epoch=epoch) for seq in range(first, last + 1)]
         return self.swarms[topic].publish(epoch, first, frames)
-
-    def follow(self, detail: dict[str, Any]) -> None:
-        """Act on a ``topic.swarm`` message: join the swarm that it names, or leave."""
-        topic = detail["topic"]
-        before = self.invitations.get(topic, {})
-        self.invitations[topic] = detail
-        if detail["id"] is None:
-            if (swarm := self.swarms.pop(topic, None)) is not None:
-                swarm.leave()
-            self.send("topic.swarm", self._state(topic, joined=False))
-            self.subscribe(topic, since={topic: self.positions(topic)})
-            return
-        for place in detail["bootstrap"]:
-            self.endpoint.learn(place["id"], place["addrs"], place["relays"])
-        ids = [place["id"] for place in detail["bootstrap"]]
-        if before.get("id") == detail["id"] and topic in self.swarms:
-            self.swarms[topic].join_peers(ids)
-            self.swarms[topic].allow(hubs=detail["hubs"], authors=detail["authors"])
-            return
-        if topic in self.swarms:
-            self._old.append(self.swarms[topic])
-        self.swarms[topic] = self.endpoint.join(
-            topic, bytes.fromhex(detail["id"]), ids, hubs=detail["hubs"], authors=detail["authors"]
-        )
 
     def positions(self, topic: str) -> dict[str, tuple[str, int]]:
         """Return each publisher's epoch and the end of the gapless run that starts at the first event received."""
@@ -130,18 +161,26 @@ class GossipPeer(Peer):
             found[author] = (epoch, last)
         return found
 
-    def _state(self, topic: str, *, joined: bool) -> dict[str, Any]:
-        neighbours = len(self.swarms[topic].neighbours()) if topic in self.swarms else 0
-        generation = self.invitations[topic]["generation"]
-        said = {"topic": topic, "generation": generation, "joined": joined, "neighbours": neighbours}
-        return said | {"linked": True} if self._managed and joined else said
+    def report(self, *, joined: bool, **fields: Any) -> None:
+        """Repeat the last report about topic "a" with other fields. The value of ``joined`` also limits later ones."""
+        self._says = joined
+        self.send("topic.swarm", self._states["a"] | {"joined": joined, **fields})
 
-    def send_joined(self, topic: str) -> None:
-        self.send("topic.swarm", self._state(topic, joined=True))
+    def has_joined(self, topic: str = "a") -> bool:
+        """Return whether the swarm of the last invitation reaches this peer, whatever it has told the hub."""
+        return topic in self.invitations and self._member.ids(topic) == (self.invitations[topic]["id"],)
+
+    def _control(self, type: str, detail: dict[str, Any]) -> None:
+        if type == "topic.swarm":
+            self._states[detail["topic"]] = detail
+            detail = detail | {"joined": detail["joined"] and self._says}
+        if self._link.up and (self.reports or type != "topic.head"):
+            self.send(type, detail)
 
     async def until_joined(self, hub: Hub, topic: str = "a") -> None:
-        """Wait until the hub has stopped this peer's stream."""
-        await until(lambda: out_of_stream(hub, self, topic))
+        """Wait until the hub has stopped this peer's stream. That is done early, so events in flight may be missed."""
+        with patch.object(overlay, "STREAM_OVERLAP", 0.0):
+            await until(lambda: out_of_stream(hub, self, topic))
 
     def answer(self, topic: str, author: str, epoch: str, first: int, last: int) -> None:
         """Send the hub the cached signed batches of a range, as a response to a repair request."""
@@ -152,35 +191,41 @@ class GossipPeer(Peer):
 
     def frames(self, conn: int, frames: list[bytes]) -> None:
         for message in map(orjson.loads, frames):
+            detail = message["detail"]
             match message["type"]:
+                case "hub.register" if not self._link.up:
+                    self._link.up = True
+                    shared = tuple(one for one in detail["capabilities"] if one in capabilities_of(self.version))
+                    self._member.on_hub_connected(ConnectedHub("hub", Registration(capabilities=shared), 1 << 20))
                 case "hub.peers":
-                    detail = message["detail"]
-                    self.endpoint.admit_peers(detail["add"], detail["remove"], full=detail["full"])
+                    self._member.on_peers(detail)
                     self.peers = (set() if detail["full"] else self.peers) | set(detail["add"])
                     self.peers -= set(detail["remove"])
-                case "topic.swarm" if self._follows:
-                    self.follow(message["detail"])
+                case "topic.swarm":
+                    self.invitations[detail["topic"]] = detail
+                    if self.follows:
+                        self._member.on_invitation(detail)
             self.received.append(message)
 
-    def neighbour(self, swarm: int, node_id: str, up: bool) -> None:
-        for topic, one in self.swarms.items():
-            if one.id == swarm and up:
-                if self._says:
-                    self.send_joined(topic)
-                for old in [old for old in self._old if old.topic == topic]:
-                    self._old.remove(old)
-                    old.leave()
+    def closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
+        super().closed(conn, code, reason, remote)
+        self._link.up = False
+        self._member.on_hub_disconnected()
 
-    def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, frames: list[Frame]) -> None:
-        self.events += [(author, epoch, seq) for seq in range(first_seq, first_seq + len(frames))]
-        for topic, one in self.swarms.items():
-            if self._managed and one.id == swarm:
-                self.send("topic.head", {"topic": topic, "author": author, "epoch": epoch, "seq": self.events[-1][2]})
+    def neighbour(self, swarm: int, node_id: str, up: bool) -> None:
+        self._member.neighbour(swarm, node_id, up)
+
+    def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, batch: Any) -> None:
+        count = batch[0] if isinstance(batch, tuple) else len(batch)
+        self.events += [(author, epoch, seq) for seq in range(first_seq, first_seq + count)]
+        self._member.gossiped(swarm, author, epoch, first_seq, batch)
 
     def headed(self, swarm: int, author: str, epoch: str, seq: int) -> None:
         self.heads.append((author, epoch, seq))
+        self._member.headed(swarm, author, epoch, seq)
 
-    def lagged(self, swarm: int) -> None: ...
+    def lagged(self, swarm: int) -> None:
+        self._member.lagged(swarm)
 
     def swarm_drained(self, swarm: int) -> None: ...
 
@@ -206,7 +251,7 @@ async def gossip_peers(
         for peer in peers:
             peer.subscribe(topic)
             if want:
-                peer.send("topic.swarm", {"topic": topic, "generation": 0, "joined": False, "want": True})
+                peer.request_swarm(topic)
         if waits:
             for peer in peers:
                 await peer.until_joined(hub, topic)
@@ -221,6 +266,12 @@ def out_of_stream(hub: Hub, peer: GossipPeer, topic: str = "a") -> bool:
 
 
 # -- access to the hub's internals
+
+
+def tolerate_lag(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep members that report no progress in their places. The hub would move them to streams within seconds."""
+    for name in ("LATE_DELAY", "MAX_LAG", "MAX_SILENCE"):
+        monkeypatch.setattr(progress, name, 3_600.0)
 
 
 def event_rates_after_one_second(swarms: SwarmManager) -> dict[str, float]:

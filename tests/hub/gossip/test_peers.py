@@ -9,7 +9,7 @@ import pytest
 from broker.hub.gossip.peers import DISCONNECT_GRACE
 from broker.protocol import wire
 from tests.hub.gossip.fleet import Fleet, node
-from tests.hub.gossip.rig import GossipPeer, a_gossip_peer, gossip_peers
+from tests.hub.gossip.rig import GossipPeer, a_gossip_peer, every_version, gossip_peers
 from tests.rig import a_hub, until
 
 GOSSIP: dict[str, Any] = {"topics": {"carrier": "gossip"}}
@@ -26,40 +26,50 @@ def lists(peer: GossipPeer) -> list[dict[str, Any]]:
     return [message["detail"] for message in peer.received if message["type"] == "hub.peers"]
 
 
-async def test_a_spoke_without_a_swarm_is_sent_no_peer_list() -> None:
+@every_version
+async def test_a_spoke_without_a_swarm_is_sent_no_peer_list(version: int) -> None:
     async with (
         a_hub(**GOSSIP) as hub,
-        a_gossip_peer(hub, "idle") as idle,
-        gossip_peers(hub, "x", "y", want=True) as (x, y),
+        a_gossip_peer(hub, "idle", version=version) as idle,
+        gossip_peers(hub, "x", "y", want=True, version=version) as (x, y),
     ):
-        await until(lambda: x.peers >= {y.node_id, idle.node_id})  # additions have been told
+        await until(lambda: y.node_id in x.peers)
+        assert (idle.node_id in x.peers) == (version == 1), "only a legacy spoke is told of peers outside its swarms"
         await answered(idle)
         assert not lists(idle)
 
 
-async def test_the_peer_list_precedes_the_first_invitation_and_changes_follow() -> None:
-    async with a_hub(**GOSSIP) as hub, a_gossip_peer(hub, "x") as x, gossip_peers(hub, "y", want=True) as (y,):
+@every_version
+async def test_the_peer_list_precedes_the_first_invitation_and_changes_follow(version: int) -> None:
+    async with (
+        a_hub(**GOSSIP) as hub,
+        a_gossip_peer(hub, "x", version=version) as x,
+        gossip_peers(hub, "y", want=True, version=version) as (y,),
+    ):
         x.subscribe("a")
         await x.until_joined(hub)
         kinds = [message["type"] for message in x.received]
         assert kinds.index("hub.peers") < kinds.index("topic.swarm")
         (first, *_) = lists(x)
         assert first["full"]
-        assert {*first["add"]} == {hub.node_id, x.node_id, y.node_id}
-        async with a_gossip_peer(hub, "z") as z:
+        assert {*first["add"]} == {hub.node_id, y.node_id, *([x.node_id] if version == 1 else [])}
+        async with a_gossip_peer(hub, "z", version=version) as z:
+            if version > 1:
+                z.subscribe("a")
             await until(lambda: z.node_id in x.peers)
             hub.router.kick(z.node_id, "enough")
             await until(lambda: z.node_id not in x.peers)
         assert [one["full"] for one in lists(x)] == [True] + [False] * (len(lists(x)) - 1)
 
 
-async def test_a_spoke_that_claims_a_swarm_gets_the_peer_list_even_if_there_is_none() -> None:
+@every_version
+async def test_a_spoke_that_claims_a_swarm_gets_the_peer_list_even_if_there_is_none(version: int) -> None:
     """The spoke's list is from an earlier connection, and may contain a NodeId that has been banned since."""
-    async with a_hub(topics={"carrier": "stream"}) as hub, a_gossip_peer(hub, "x") as x:
+    async with a_hub(topics={"carrier": "stream"}) as hub, a_gossip_peer(hub, "x", version=version) as x:
         x.send("topic.swarm", {"topic": "a", "generation": 1, "joined": True, "neighbours": 1})
         await x.receive("hub.error", code="NO_SWARM")
         (told,) = lists(x)
-        assert told == {"add": [hub.node_id, x.node_id], "remove": [], "full": True}
+        assert told == {"add": [hub.node_id, *([x.node_id] if version == 1 else [])], "remove": [], "full": True}
         x.request_peer_list()
         await answered(x)
         assert len(lists(x)) == 1, "once a connection"

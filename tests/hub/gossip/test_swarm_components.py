@@ -296,11 +296,10 @@ async def test_an_overrun_report_shrinks_the_window() -> None:
     async with a_hub(topics={"carrier": "gossip"}) as hub, gossip_peers(hub, "x", want=True) as (x,):
         swarm = hub.router.swarms.by_topic["a"]
         before = swarm.pacing.size
-        said = {"topic": "a", "generation": swarm.overlay.generation, "joined": True, "neighbours": 1}
-        x.send("topic.swarm", said)
+        x.report(joined=True)
         await old_answers(x)
         assert swarm.pacing.size == before
-        x.send("topic.swarm", {**said, "lagged": True})
+        x.lagged(x.swarms["a"].id)
         await until(lambda: swarm.pacing.size == before // 2)
         assert out_of_stream(hub, x)
 

@@ -6,12 +6,17 @@ import pytest
 
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.protocol.gossip.pacing import MAX_WINDOW, MIN_LEAD
-from tests.hub.gossip.rig import EPOCH, GossipPeer, a_gossip_peer, gossip_peers
+from tests.hub.gossip.rig import EPOCH, GossipPeer, a_gossip_peer, every_version, gossip_peers, tolerate_lag
 from tests.protocol.gossip.rig import member_positions
 from tests.rig import MetricValues, a_hub, until
 
 FAR = MIN_LEAD + 2
 """More events than a publisher may lead a member that has received one."""
+
+
+@pytest.fixture(autouse=True)
+def _tolerate_lag(monkeypatch: pytest.MonkeyPatch) -> None:
+    tolerate_lag(monkeypatch)
 
 
 def says(member: GossipPeer, author: GossipPeer, seq: int) -> None:
@@ -32,10 +37,11 @@ async def publishes(author: GossipPeer, swarm: TopicSwarm, last: int) -> None:
     await until(lambda: swarm.state.ring.newest(author.node_id, EPOCH) == last)
 
 
-async def test_a_publisher_waits_for_the_slowest_member_and_goes_on_with_it() -> None:
+@every_version
+async def test_a_publisher_waits_for_the_slowest_member_and_goes_on_with_it(version: int) -> None:
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
-        gossip_peers(hub, "x", "y", "z", want=True) as (x, y, z),
+        gossip_peers(hub, "x", "y", "z", want=True, reports=False, version=version) as (x, y, z),
     ):
         swarm = hub.router.swarms.by_topic["a"]
         await publishes(x, swarm, 100)
@@ -56,8 +62,8 @@ async def test_a_publisher_waits_for_the_slowest_member_and_goes_on_with_it() ->
 async def test_a_publisher_does_not_wait_for_ever(how: str) -> None:
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
-        gossip_peers(hub, "x", "y", want=True) as (x, y),
-        a_gossip_peer(hub, "z") as z,
+        gossip_peers(hub, "x", "y", want=True, reports=False) as (x, y),
+        a_gossip_peer(hub, "z", reports=False) as z,
     ):
         swarm = hub.router.swarms.by_topic["a"]
         z.send("__subscribe", {"topics": ["a"], "patience": 0.5 if how == "its budget is spent" else 60.0})
@@ -71,7 +77,7 @@ async def test_a_publisher_does_not_wait_for_ever(how: str) -> None:
         if how == "it is gone":
             z.close()
         elif how == "it goes back to the stream":
-            z.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "neighbours": 0})
+            z.report(joined=False)
         await until(lambda: may_send(x) == FAR + swarm.pacing.size)
         left_behind = float(how == "its budget is spent")
         assert MetricValues(hub)("swarm_left_behind_total") == left_behind
@@ -83,8 +89,8 @@ async def test_a_reconnected_publisher_does_not_wait_for_stale_member_positions(
     """The publisher continued in the swarm meanwhile, and the members' reports of that were not used for pacing."""
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
-        gossip_peers(hub, "x", want=True) as (x,),
-        a_gossip_peer(hub, "y") as y,
+        gossip_peers(hub, "x", want=True, reports=False) as (x,),
+        a_gossip_peer(hub, "y", reports=False) as y,
     ):
         swarm = hub.router.swarms.by_topic["a"]
         y.send("__subscribe", {"topics": ["a"], "patience": 60.0})
@@ -102,8 +108,8 @@ async def test_a_publisher_that_fills_a_restarted_hub_does_not_wait_for_members_
     """The members report only once, when the hub has almost none of the events."""
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
-        gossip_peers(hub, "x", want=True) as (x,),
-        a_gossip_peer(hub, "y") as y,
+        gossip_peers(hub, "x", want=True, reports=False) as (x,),
+        a_gossip_peer(hub, "y", reports=False) as y,
     ):
         swarm, last = hub.router.swarms.by_topic["a"], 100 + MAX_WINDOW + FAR
         y.send("__subscribe", {"topics": ["a"], "patience": 60.0})
@@ -120,8 +126,8 @@ async def test_a_false_position_does_not_keep_other_members_left_behind() -> Non
     """A member that was left behind is waited for again once it is near the newest event that really exists."""
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
-        gossip_peers(hub, "x", "y", want=True) as (x, y),
-        a_gossip_peer(hub, "z") as z,
+        gossip_peers(hub, "x", "y", want=True, reports=False) as (x, y),
+        a_gossip_peer(hub, "z", reports=False) as z,
     ):
         swarm = hub.router.swarms.by_topic["a"]
         z.send("__subscribe", {"topics": ["a"], "patience": 0.5})
@@ -140,13 +146,13 @@ async def test_a_false_position_does_not_keep_other_members_left_behind() -> Non
 async def test_non_blocking_members_and_non_subscribers_delay_no_publisher() -> None:
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
-        gossip_peers(hub, "x", want=True) as (x,),
-        a_gossip_peer(hub, "y") as y,
-        a_gossip_peer(hub, "z") as z,
+        gossip_peers(hub, "x", want=True, reports=False) as (x,),
+        a_gossip_peer(hub, "y", reports=False) as y,
+        a_gossip_peer(hub, "z", reports=False) as z,
     ):
         swarm = hub.router.swarms.by_topic["a"]
         y.send("__subscribe", {"topics": ["a"], "policy": "drop_oldest"})
-        z.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+        z.request_swarm()
         await y.until_joined(hub)
         await until(lambda: len(swarm.overlay.joined()) == 3)
         await publishes(x, swarm, 100)
@@ -159,7 +165,10 @@ async def test_non_blocking_members_and_non_subscribers_delay_no_publisher() -> 
 
 
 async def test_a_publisher_that_reports_its_own_events_has_not_come_back_and_is_not_waited_for() -> None:
-    async with a_hub(topics={"carrier": "gossip"}) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
+    async with (
+        a_hub(topics={"carrier": "gossip"}) as hub,
+        gossip_peers(hub, "x", "y", want=True, reports=False) as (x, y),
+    ):
         swarm = hub.router.swarms.by_topic["a"]
         await publishes(x, swarm, 100)
         says(x, x, 600)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AsyncExitStack
 from typing import Any
 
 import orjson
@@ -14,9 +15,11 @@ from broker.protocol.gossip import mode as carrier
 from broker.protocol.gossip.references import Frame
 from broker.spoke.gossip.swarms import REPAIR_DELAY_RANGE
 from tests.hub.gossip.rig import (
+    CURRENT,
     EPOCH,
     a_gossip_peer,
     event,
+    every_version,
     gossip_peers,
     out_of_stream,
     repair_cache,
@@ -33,10 +36,36 @@ async def begin(peer: Peer, topic: str = "a") -> None:
     await peer.receive("topic.ack", topic=topic)
 
 
-async def test_a_member_gets_no_stream_copy_and_receives_from_stream_publishers() -> None:
+async def test_members_link_as_assigned_and_confirm_an_event_that_arrives_in_compressed_chunks() -> None:
+    async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket) as old, gossip_peers(hub, *"vwxyz", want=True) as members:
+        swarm = hub.router.swarms.by_topic["a"]
+        parents = {one: swarm.overlay.places[one.node_id].parent.id for one in members}
+        assert {*parents.values()} > {hub.node_id}
+        await until(lambda: all(parents[one] in one.swarms["a"].neighbours() for one in members))
+        old.send("a", "x" * 40_000)
+        await until(lambda: all(one.events for one in members) and swarm.membership.progress.idle)
+        for one in members:
+            assert one.invitations["a"]["patience"] == 0
+            assert one.swarms["a"].counters()["chunks_in"]
+            assert one.swarms["a"].counters()["compression_saved_bytes_in"]
+            assert out_of_stream(hub, one)
+
+
+async def test_members_of_all_versions_receive_each_others_events() -> None:
+    async with a_hub(**GOSSIP) as hub, AsyncExitStack() as stack:
+        members = []
+        for version in range(1, CURRENT + 1):
+            members += await stack.enter_async_context(gossip_peers(hub, f"v{version}", want=True, version=version))
+        for one in members:
+            one.gossip("a", 1, 1)
+        await until(lambda: all(len(one.events) == len(members) - 1 for one in members))
+
+
+@every_version
+async def test_a_member_gets_no_stream_copy_and_receives_from_stream_publishers(version: int) -> None:
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket, name="old") as old:
         await begin(old)
-        async with gossip_peers(hub, "x", "y") as (x, y):
+        async with gossip_peers(hub, "x", "y", version=version) as (x, y):
             for number in range(1, 4):
                 old.send("a", number)
             await until(lambda: len(x.events) >= 3 and len(y.events) >= 3)
@@ -55,7 +84,7 @@ async def test_a_stream_subscriber_receives_gossiped_events_and_the_publisher_is
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket, name="old") as old:
         old.send("__subscribe", {"topics": [">"]})
         await begin(old)
-        async with gossip_peers(hub, "x", "y") as (x, y):
+        async with gossip_peers(hub, "x", "y", reports=False) as (x, y):
             assert x.gossip("a", 1, 600)
             ack = await x.receive("topic.ack", seq=600)
             assert (ack["epoch"], ack["topic"]) == (EPOCH, "a")
@@ -74,7 +103,7 @@ async def test_a_late_joiner_is_served_from_the_ring_until_it_has_joined() -> No
             late.subscribe("a", since="start")
             for seq in range(51, 400):
                 x.gossip("a", seq, seq)
-            await late.until_joined(hub)
+            await until(lambda: out_of_stream(hub, late))
             x.gossip("a", 400, 420)
             head = await late.receive("topic.head", author=x.node_id, baseline=False)
             assert head["seq"] >= 50
@@ -86,11 +115,12 @@ async def test_a_late_joiner_is_served_from_the_ring_until_it_has_joined() -> No
             assert not missing
 
 
-async def test_a_member_that_leaves_continues_by_stream_from_its_position() -> None:
-    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
+@every_version
+async def test_a_member_that_leaves_continues_by_stream_from_its_position(version: int) -> None:
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True, version=version) as (x, y):
         x.gossip("a", 1, 10)
         await until(lambda: len(y.events) >= 10)
-        y.send("topic.swarm", {"topic": "a", "generation": 1, "joined": False, "want": False})
+        y.report(joined=False)
         y.subscribe("a", since={"a": {x.node_id: [EPOCH, 7]}})
         x.gossip("a", 11, 20)
         await until(lambda: len(streamed_details(y)) >= 13)
@@ -100,12 +130,13 @@ async def test_a_member_that_leaves_continues_by_stream_from_its_position() -> N
 
 
 @pytest.mark.slow
-async def test_a_member_that_loses_the_swarm_returns_to_the_stream_and_gets_all_heads() -> None:
-    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
+@every_version
+async def test_a_member_that_loses_the_swarm_returns_to_the_stream_and_gets_all_heads(version: int) -> None:
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True, version=version) as (x, y):
         x.gossip("a", 1, 10)
         await x.receive("topic.ack", seq=10)
         y.received.clear()
-        y.send("topic.swarm", {"topic": "a", "generation": 1, "joined": False, "want": True})
+        y.report(joined=False, want=True)
         head = await y.receive("topic.head", author=x.node_id)
         assert (head["seq"], head["baseline"]) == (10, False)
         told = await y.receive("topic.swarm", generation=1)
@@ -113,8 +144,13 @@ async def test_a_member_that_loses_the_swarm_returns_to_the_stream_and_gets_all_
         assert told["bootstrap"][1]["addrs"][0] == x.endpoint.addrs()[0]
 
 
-async def test_a_gap_is_requested_from_the_publisher_and_filled_in_order() -> None:
-    async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket) as old, gossip_peers(hub, "x", want=True) as (x,):
+@every_version
+async def test_a_gap_is_requested_from_the_publisher_and_filled_in_order(version: int) -> None:
+    async with (
+        a_hub(**GOSSIP) as hub,
+        a_peer(hub.ticket) as old,
+        gossip_peers(hub, "x", want=True, version=version) as (x,),
+    ):
         old.send("__subscribe", {"topics": ["a"]})
         x.gossip("a", 1, 5)
         await x.receive("topic.ack", seq=5)
@@ -157,9 +193,13 @@ async def test_events_that_the_publisher_no_longer_has_are_reported_as_lost() ->
         assert MetricValues(hub)("swarm_sequences", verdict="lost") == 1
 
 
-async def test_the_hub_sends_heartbeats_in_each_swarm() -> None:
+@every_version
+async def test_the_hub_sends_heartbeats_in_each_swarm(version: int) -> None:
     """Gossip deduplicates messages by content, so heartbeats must differ."""
-    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", want=True) as (x,):
+    async with (
+        a_hub(**GOSSIP) as hub,
+        gossip_peers(hub, "x", want=True, waits=False, says=False, version=version) as (x,),
+    ):
         await until(lambda: len([author for author, _, _ in x.heads if author == hub.node_id]) >= 3)
 
 
@@ -168,12 +208,12 @@ async def test_events_are_not_forwarded_before_any_member_has_joined() -> None:
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket, name="old") as old, a_gossip_peer(hub, "x", says=False) as x:
         await begin(old)
         x.subscribe("a")
-        await until(lambda: "a" in x.swarms and x.swarms["a"].neighbours())
+        await until(x.has_joined)
         for number in range(1, 21):
             old.send("a", number)
         await until(lambda: len(streamed_details(x)) >= 20)
         assert MetricValues(hub)("swarm_events_total", direction="out") == 0
-        x.send_joined("a")
+        x.report(joined=True)
         await x.until_joined(hub)
         old.send("a", 21)
         await until(lambda: bool(x.events))
@@ -181,17 +221,19 @@ async def test_events_are_not_forwarded_before_any_member_has_joined() -> None:
         assert len(streamed_details(x)) == 20, "the stream leaves it out"
 
 
-async def test_the_hub_announces_a_head_on_behalf_of_a_stream_publisher() -> None:
+@pytest.mark.slow
+@every_version
+async def test_the_hub_announces_a_head_on_behalf_of_a_stream_publisher(version: int) -> None:
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket) as old:
         await begin(old)
-        async with gossip_peers(hub, "x") as (x,):
+        async with gossip_peers(hub, "x", reports=False, version=version) as (x,):
             old.send("a", 1)
             await until(lambda: any(author == old.endpoint.node_id and seq == 2 for author, _, seq in x.heads))
 
 
 async def test_a_topic_by_stream_refuses_a_swarm() -> None:
     async with a_hub(topics={"carriers": {"a": "stream", "b.*": "gossip"}}) as hub, a_gossip_peer(hub, "x") as x:
-        x.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+        x.request_swarm()
         error = await x.receive("hub.error", code="NO_SWARM")
         assert error["about"] == "a"
         x.subscribe("a", "b.>")
@@ -211,7 +253,7 @@ async def topics(hub: Any) -> list[dict[str, Any]]:
 
 async def test_with_gossip_disabled_no_spoke_is_invited() -> None:
     async with a_hub(gossip={"enabled": False}) as hub, a_gossip_peer(hub, "x") as x:
-        x.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+        x.request_swarm()
         await x.receive("hub.error", code="NO_SWARM")
         assert not x.peers
 
@@ -232,7 +274,7 @@ async def test_auto_moves_an_expensive_topic_to_gossip_and_back(monkeypatch: pyt
     names = [f"s{number}" for number in range(8)]
     async with a_hub(topics={"cpu_deliveries": 400.0}) as hub, a_peer(hub.ticket, name="old") as old:
         await begin(old)
-        async with gossip_peers(hub, *names, waits=False, managed=True) as members:
+        async with gossip_peers(hub, *names, waits=False) as members:
             sent = 0
 
             def some() -> bool:
@@ -269,9 +311,9 @@ async def test_a_program_that_asks_for_gossip_gets_it_while_it_is_there(monkeypa
     async with a_hub() as hub, a_gossip_peer(hub, "y") as y:
         y.subscribe("a")
         async with a_gossip_peer(hub, "x") as x:
-            x.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+            x.request_swarm()
             await y.until_joined(hub)
-            await until(lambda: "a" in x.swarms and x.swarms["a"].neighbours())
+            await until(x.has_joined)
             x.gossip("a", 1, 3)
             await until(lambda: len(y.events) >= 3)
         await until(lambda: "a" not in hub.router.swarms.by_topic)
@@ -307,8 +349,8 @@ async def test_a_hundred_equal_repair_requests_within_the_jitter_are_looked_up_o
     """Each request arrives in a batch of its own."""
     assert max(REPAIR_DELAY_RANGE) < readers.REPAIR_CACHE_TTL
     async with a_hub(**GOSSIP) as hub, a_gossip_peer(hub, "x") as x:
-        x.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
-        await until(lambda: "a" in x.swarms and x.swarms["a"].neighbours())
+        x.request_swarm()
+        await until(x.has_joined)
         x.gossip("a", 1, 20)
         await x.receive("topic.ack", seq=20)
         table, got, asked = hub.router.lagging, dict[int, list[bytes]](), list[tuple[int, int]]()
@@ -379,13 +421,13 @@ async def test_a_batch_with_an_unreadable_event_is_rejected_entirely() -> None:
         await until(lambda: streamed_details(old) == [1])
 
 
-async def test_peers_learn_of_each_other_and_forget_one_that_stays_disconnected(
+async def test_legacy_peers_learn_of_each_other_and_forget_one_that_stays_disconnected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(peers, "DISCONNECT_GRACE", 0.1)
-    async with a_hub() as hub, a_gossip_peer(hub, "x") as x:
+    async with a_hub() as hub, a_gossip_peer(hub, "x", version=1) as x:
         x.request_peer_list()
-        async with a_gossip_peer(hub, "y") as y:
+        async with a_gossip_peer(hub, "y", version=1) as y:
             y.request_peer_list()
             await until(lambda: y.node_id in x.peers and y.peers == {hub.node_id, x.node_id, y.node_id})
         await until(lambda: y.node_id not in x.peers)

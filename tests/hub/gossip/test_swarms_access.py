@@ -17,11 +17,13 @@ from broker.hub.cluster_state import Cluster
 from broker.hub.gossip import directory, peers
 from broker.protocol.wire import CloseCode
 from tests.hub.gossip.rig import (
+    CURRENT,
     EPOCH,
     GossipPeer,
     a_gossip_peer,
     allow_gossip_again,
     event,
+    every_version,
     gossip_peers,
     out_of_stream,
     streamed_details,
@@ -38,10 +40,14 @@ def scoped(**secrets: bytes) -> dict[str, Any]:
     return {"access": {"scopes": scopes, "nodes": nodes}, **GOSSIP}
 
 
-async def test_a_ban_cuts_the_neighbour_and_gives_the_others_a_new_swarm() -> None:
-    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", "z", want=True) as (x, y, z):
+@every_version
+async def test_a_ban_cuts_the_neighbour_and_gives_the_others_a_new_swarm(version: int) -> None:
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", "z", want=True, version=version) as (x, y, z):
         first = x.invitations["a"]["id"]
-        await until(lambda: z.node_id in x.peers and z.node_id in y.peers)
+        await until(lambda: z.node_id in x.peers | y.peers)
+        x.gossip("a", 1, 1)
+        await until(lambda: y.events and z.events)
+        z.follows = False
         assert hub.router.admission.ban(z.node_id)
         assert (await z.wait_closed())[0] == CloseCode.BANNED
         await until(lambda: z.node_id not in x.peers and z.node_id not in y.peers)
@@ -49,12 +55,12 @@ async def test_a_ban_cuts_the_neighbour_and_gives_the_others_a_new_swarm() -> No
         await until(lambda: x.invitations["a"]["generation"] == y.invitations["a"]["generation"] == 2)
         second = x.invitations["a"]["id"]
         assert second != first
-        assert z.invitations["a"]["id"] == first
-        await until(lambda: all(len(one.swarms["a"].neighbours()) >= 1 for one in (x, y)))
+        assert second not in str(z.received)
+        await until(lambda: x.has_joined() and y.has_joined())
         await until(lambda: len(hub.router.swarms.by_topic["a"].handles) == 1)
-        x.gossip("a", 1, 5)
+        x.gossip("a", 2, 5)
         await until(lambda: len(y.events) >= 5)
-        assert not z.events
+        assert z.events == [(x.node_id, EPOCH, 1)]
         assert streamed_details(y) == []
         assert out_of_stream(hub, x)
         assert out_of_stream(hub, y)
@@ -62,7 +68,10 @@ async def test_a_ban_cuts_the_neighbour_and_gives_the_others_a_new_swarm() -> No
 
 async def test_every_neighbour_of_a_banned_spoke_disconnects_it() -> None:
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", "bad", want=True) as (x, y, bad):
-        await until(lambda: bad.node_id in x.peers & y.peers and bad.swarms["a"].neighbours())
+        await until(
+            lambda: bad.node_id in x.peers & y.peers and {x.node_id, y.node_id} & {*bad.swarms["a"].neighbours()}
+        )
+        x.follows = y.follows = bad.follows = False  # leaving the old swarm would end the links too
         assert hub.router.admission.ban(bad.node_id)
         await until(lambda: bad.node_id not in x.peers | y.peers)
         await until(lambda: not bad.swarms["a"].neighbours())
@@ -87,14 +96,12 @@ async def test_a_ban_accounts_for_the_known_id_of_an_ended_swarm() -> None:
     async with a_hub(topics={"carrier": "auto"}) as hub, gossip_peers(hub, "x", "y", "z", want=True) as (x, y, z):
         known, swarms = x.invitations["a"]["id"], hub.router.swarms
         assert z.invitations["a"]["id"] == known
-        for one in (x, y, z):
-            one.send("topic.swarm", {"topic": "a", "generation": 1, "joined": False, "want": False})
         swarms.disable_gossip(swarms.by_topic["a"], "the test has it end", time.monotonic())
         await until(lambda: "a" not in swarms.by_topic)
         allow_gossip_again(swarms)
         z.send("__unsubscribe", {"topics": ["a"]})
         for one in (x, y):
-            one.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+            one.request_swarm()
         await until(lambda: x.invitations["a"]["id"] == y.invitations["a"]["id"] == known)
         hub.router.admission.ban(z.node_id)
         await until(
@@ -102,40 +109,45 @@ async def test_a_ban_accounts_for_the_known_id_of_an_ended_swarm() -> None:
         )
 
 
-async def test_a_kicked_spoke_is_no_peer_until_it_reconnects() -> None:
-    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
-        await until(lambda: y.node_id in x.peers)
+@every_version
+async def test_a_kicked_spoke_is_no_peer_until_it_reconnects(version: int) -> None:
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True, version=version) as (x, y):
+        await until(lambda: y.node_id in x.peers and y.node_id in x.swarms["a"].neighbours())
+        x.follows = y.follows = False  # a new place would end the link too
         hub.router.kick(y.node_id, "by a test")
         await until(lambda: y.node_id not in x.peers)
         await until(lambda: y.node_id not in x.swarms["a"].neighbours())
-        y.ended = y.conn = None
+        await y.wait_closed()
         await y.hello(hub.ticket, name="y")
         await until(lambda: y.node_id in x.peers)
 
 
-async def test_a_spoke_that_may_not_subscribe_is_not_invited() -> None:
+@every_version
+async def test_a_spoke_that_may_not_subscribe_is_not_invited(version: int) -> None:
     secrets = {scope: ext.generate_secret() for scope in ("r", "w")}
     async with (
         a_hub(**scoped(**secrets)) as hub,
-        a_gossip_peer(hub, "w", secret=secrets["w"]) as writer,
-        gossip_peers(hub, "r", want=True, secret=secrets["r"]) as (reader,),
+        a_gossip_peer(hub, "w", secret=secrets["w"], version=version) as writer,
+        gossip_peers(hub, "r", want=True, secret=secrets["r"], version=version) as (reader,),
     ):
         writer.publish("a", 1)
         await writer.receive("topic.ack", seq=1)
         writer.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
         assert (await writer.receive("hub.error"))["code"] == "ACCESS_DENIED"
-        assert "a" not in writer.invitations
         await until(lambda: reader.invitations["a"]["authors"] == [writer.node_id])
         writer.publish("a", 2, 3)
         await until(lambda: (writer.node_id, EPOCH, 3) in reader.events)
+        assert "a" not in writer.invitations
+        assert version == 1 or writer.node_id not in reader.peers
 
 
-async def test_gossip_from_a_spoke_that_may_not_publish_is_rejected() -> None:
+@every_version
+async def test_gossip_from_a_spoke_that_may_not_publish_is_rejected(version: int) -> None:
     secrets = {scope: ext.generate_secret() for scope in ("r", "rw")}
     async with (
         a_hub(**scoped(**secrets)) as hub,
-        a_gossip_peer(hub, "rw", secret=secrets["rw"]) as author,
-        gossip_peers(hub, "r", want=True, secret=secrets["r"]) as (reader,),
+        a_gossip_peer(hub, "rw", secret=secrets["rw"], version=version) as author,
+        gossip_peers(hub, "r", want=True, secret=secrets["r"], version=version) as (reader,),
     ):
         author.subscribe("a")
         author.publish("a", 1)
@@ -143,43 +155,47 @@ async def test_gossip_from_a_spoke_that_may_not_publish_is_rejected() -> None:
         await until(
             lambda: reader.invitations["a"]["authors"] == [author.node_id] == author.invitations["a"]["authors"]
         )
+        await until(lambda: author.node_id in reader.swarms["a"].neighbours())
         reader.gossip("a", 1, 1)
         await until(lambda: MetricValues(hub)("swarm_bad_batches_total", reason="not_allowed") >= 1)
+        await until(lambda: author.swarms["a"].counters()["not_allowed"])
         author.gossip("a", 2, 3)
-        await until(lambda: len(reader.events) >= 2)
+        await until(lambda: (author.node_id, EPOCH, 3) in reader.events)
+        await author.receive("topic.ack", seq=3)
         assert not [one for one in author.events if one[0] == reader.node_id]
         assert hub.router.topics.by_name["a"].published == 3
 
 
 @pytest.mark.slow
-async def test_the_swarm_outlives_the_hub_and_fills_it_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("version", [1, CURRENT])  # version 2 is made to leave and rejoin, which empties its cache
+async def test_the_swarm_outlives_the_hub_and_fills_it_again(
+    version: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(directory, "RECONNECT_GRACE", 0.5)
     config = {"data": tmp_path, "store": {"engine": "memory"}, **GOSSIP}
-    gone = GossipPeer()
+    gone = GossipPeer(version=version)
     async with a_hub(**config) as hub:
-        x, y = GossipPeer(), GossipPeer()
+        x, y = GossipPeer(version=version, reports=False), GossipPeer(version=version)
         for one, name in ((x, "x"), (y, "y"), (gone, "gone")):
             await one.hello(hub.ticket, name=name)
             one.subscribe("a")
-            one.send("topic.swarm", {"topic": "a", "generation": 0, "joined": False, "want": True})
+            one.request_swarm()
         for one in (x, y, gone):
             await one.until_joined(hub)
         gone.gossip("a", 1, 30)
         await until(lambda: len(x.events) >= 30 and len(y.events) >= 30)
         before = x.invitations["a"]["id"]
     try:
-        await until(lambda: len(x.swarms["a"].neighbours()) >= 1 and x.ended is not None)
+        await until(lambda: x.ended and y.ended and {*x.swarms["a"].neighbours()} - {hub.node_id})
         x.gossip("a", 1, 10)  # while there is no hub
         await until(lambda: (x.node_id, EPOCH, 10) in y.events)
         gone.close()
         async with a_hub(**config) as hub:
             for one, name in ((x, "x"), (y, "y")):
-                one.ended = one.conn = None
+                one.invitations.clear()
                 await one.hello(hub.ticket, name=name)
-                one.send("topic.swarm", {"topic": "a", "generation": 1, "joined": True, "want": False})
+            await until(lambda: x.invitations)
             assert x.invitations["a"]["id"] == before
-            head = {"topic": "a", "author": gone.node_id, "epoch": EPOCH, "seq": 30}
-            y.send("topic.head", head)
             question = await y.receive("topic.repair", author=gone.node_id)
             assert (question["from"], question["to"]) == (1, 30)
             y.answer("a", gone.node_id, EPOCH, 1, 30)

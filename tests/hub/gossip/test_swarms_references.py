@@ -8,7 +8,9 @@ import pytest
 
 from broker import _gossip_ext as ext
 from broker.protocol.wire import CloseCode
-from tests.hub.gossip.rig import EPOCH, GossipPeer, event, gossip_peers, mark_requested, streamed_details
+from tests.ext.chunks import announcement
+from tests.ext.test_batches import AUTHOR
+from tests.hub.gossip.rig import EPOCH, event, every_version, gossip_peers, mark_requested, streamed_details
 from tests.hub.gossip.test_swarms_access import GOSSIP
 from tests.rig import MetricValues, a_hub, until
 from tests.spoke.gossip.rig import TOPIC, inject_frame, link_of, reading, swarm_of, swarms_of
@@ -16,15 +18,14 @@ from tests.spoke.gossip.rig import TOPIC, inject_frame, link_of, reading, swarm_
 LARGE = "x" * 40_000
 
 
-async def named(x: GossipPeer, first: int = 1) -> None:
-    """Gossip an event that is too large for a batch, so that only its reference is sent."""
-    assert x.swarms["a"].publish(EPOCH, first, [event(x.node_id, first, LARGE)])
-
-
 @pytest.mark.slow
 async def test_a_hub_accepts_only_the_event_that_matches_its_reference() -> None:
-    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
-        await named(x)
+    async with (
+        a_hub(**GOSSIP) as hub,
+        gossip_peers(hub, "x", want=True, secret=AUTHOR) as (x,),
+        gossip_peers(hub, "y") as (y,),
+    ):
+        x.swarms["a"].relay(announcement(event(x.node_id, 1, LARGE), topic="a"))  # as if its chunks were lost
         await until(lambda: hub.router.swarms.by_topic["a"].references.known)
         x.send_frames(event(x.node_id, 1, "y" * 40_000), lane=ext.TOPICS)
         complaint = await x.receive("hub.error", code="VALIDATION_ERROR")
@@ -39,11 +40,19 @@ async def test_a_hub_accepts_only_the_event_that_matches_its_reference() -> None
         assert streamed_details(y) == [LARGE], "only the event that matches its reference"
 
 
-async def test_a_spoke_accepts_only_the_event_that_matches_its_reference() -> None:
-    async with swarm_of(1) as (hub, (b,)), gossip_peers(hub, "x", topic=TOPIC, want=True) as (x,), reading(b) as rb:
+@every_version
+async def test_a_spoke_accepts_only_the_event_that_matches_its_reference(version: int) -> None:
+    async with (
+        swarm_of(1) as (hub, (b,)),
+        gossip_peers(hub, "x", topic=TOPIC, want=True, secret=AUTHOR, version=version) as (x,),
+        reading(b) as rb,
+    ):
         await until(lambda: swarms_of(b).neighbours_of(TOPIC))
         right, wrong = (event(x.node_id, 1, one * 40_000, topic=TOPIC) for one in "xy")
-        assert x.swarms[TOPIC].publish(EPOCH, 1, [right])
+        if version == 1:  # it sends no chunks
+            assert x.swarms[TOPIC].publish(EPOCH, 1, [right])
+        else:
+            x.swarms[TOPIC].relay(announcement(right, topic=TOPIC))
         await until(lambda: link_of(b).references.known)
         inject_frame(b, wrong)
         assert b.gossip_counts()["mismatched"] == 1

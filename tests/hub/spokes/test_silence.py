@@ -13,7 +13,7 @@ from broker.errors import ExecutionFailed, ValidationFailed
 from broker.protocol.liveness import Liveness
 from tests.groups.test_consumer_groups import idle, publish, row, stage, working
 from tests.groups.test_restarts import stored
-from tests.hub.gossip.rig import EPOCH, a_gossip_peer, gossip_peers
+from tests.hub.gossip.rig import EPOCH, a_gossip_peer, gossip_peers, tolerate_lag
 from tests.hub.gossip.test_swarm_pacing import FAR, may_send, publishes, says
 from tests.protocol.gossip.rig import member_positions
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, conn_of, details, not_reading, serving, take, until
@@ -321,11 +321,12 @@ async def test_receipts_list_an_absent_subscriber_as_offline(become):
 
 
 @pytest.mark.slow
-async def test_a_gossip_publisher_does_not_wait_for_an_absent_member(become):
+async def test_a_gossip_publisher_does_not_wait_for_an_absent_member(become, monkeypatch):
+    tolerate_lag(monkeypatch)
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
-        gossip_peers(hub, "x", "y", want=True) as (x, y),
-        a_gossip_peer(hub, "z") as z,
+        gossip_peers(hub, "x", "y", want=True, reports=False) as (x, y),
+        a_gossip_peer(hub, "z", reports=False) as z,
     ):
         swarm = hub.router.swarms.by_topic["a"]
         z.send("__subscribe", {"topics": ["a"], "patience": 60.0})
@@ -336,12 +337,13 @@ async def test_a_gossip_publisher_does_not_wait_for_an_absent_member(become):
         await until(lambda: len(member_positions(swarm.pacing, (x.node_id, EPOCH))) == 2)
         await publishes(x, swarm, FAR)
         await until(lambda: may_send(x) == FAR)
+        z.stop_reading()  # or it would report the loss of its parent, and so be back
         await become(hub, "z", ABSENT)
         await until(lambda: may_send(x) > FAR)
-        async with a_gossip_peer(hub, "new") as new:
+        async with a_gossip_peer(hub, "new", reports=False) as new:
             new.subscribe("a")
-            await until(lambda: "a" in new.invitations)
-            assert z.node_id not in [one["id"] for one in new.invitations["a"]["bootstrap"]]
+            named = {one["id"] for one in (await new.receive("topic.swarm"))["bootstrap"]}
+            assert named - {hub.node_id} == {x.node_id, y.node_id}
 
 
 async def test_the_hub_asks_members_for_the_events_of_an_absent_publisher(become):
@@ -349,5 +351,6 @@ async def test_the_hub_asks_members_for_the_events_of_an_absent_publisher(become
         await publishes(x, hub.router.swarms.by_topic["a"], 1)
         await until(lambda: x.gossip("a", 3, 3))
         await x.receive("topic.repair")
+        x.stop_reading()
         await become(hub, "x", ABSENT)
         assert (await y.receive("topic.repair"))["author"] == x.node_id

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -17,6 +19,7 @@ from broker.protocol.gossip.membership import (
     NEIGHBOUR_RESET_PERIOD,
     OVERRUN_REPORT_INTERVAL,
     SILENCE_TIMEOUT,
+    Assign,
     Dismissed,
     Effect,
     GossipRequested,
@@ -36,8 +39,10 @@ from broker.protocol.gossip.membership import (
     SendState,
     SwarmRefused,
 )
+from broker.protocol.messages import Mode, Place
 
 HUB = "hub"
+PLACES = (Place(1, HUB, small=True), Place(1, HUB, ("a",)), Place(2, "a", (), ("b",)))
 
 
 def told(id: str = "x", generation: int = 1, *bootstrap: str) -> Invited:
@@ -281,8 +286,10 @@ def test_heads_come_soon_and_then_rarely() -> None:
 class AgainstAHub(RuleBasedStateMachine):
     """Applies inputs in any order, and compares the state machine with a model of the hub and the extension."""
 
-    @initialize()
-    def begin(self) -> None:
+    @initialize(version=st.sampled_from([3, 3, 2, 1]))
+    def begin(self, version: int) -> None:
+        self.version = version
+        """The N of the highest ``gossip/N`` that the hub speaks."""
         self.machine = Membership(lambda: 0.5)
         self.now = 0.0
         self.up = False
@@ -306,7 +313,7 @@ class AgainstAHub(RuleBasedStateMachine):
                     self.inside.add(id)
                     self.peers[id] = set()
                     self.beats[id] = 0
-                case JoinPeers(id):
+                case JoinPeers(id) | Assign(id):
                     assert id in self.inside
                 case LeaveSwarm(id):
                     self.inside.remove(id)
@@ -317,7 +324,8 @@ class AgainstAHub(RuleBasedStateMachine):
                     assert not subscribed, "it is said before the new subscription"
                     assert not (effect.joined and effect.want)
                     if effect.joined:
-                        heard = (id for id in self.inside if self.beats[id] >= HEARTBEATS_TO_JOIN or id in self.by_word)
+                        needed = 1 if self.version == 3 else HEARTBEATS_TO_JOIN
+                        heard = (id for id in self.inside if self.beats[id] >= needed or id in self.by_word)
                         assert any(self.peers[id] for id in heard)
                     self.hub_says_out = effect.joined
                 case Resubscribe():
@@ -331,10 +339,21 @@ class AgainstAHub(RuleBasedStateMachine):
         if not self.up and self.peers[id] and id in self.heard:
             self.by_word.add(id)
 
-    @rule(id=st.sampled_from("xyz"), generation=st.integers(1, 3))
-    def told(self, id: str, generation: int) -> None:
+    @rule(
+        id=st.sampled_from("xyz"),
+        generation=st.integers(1, 3),
+        mode=st.sampled_from(["gossip", "hub", "standby"]),
+        place=st.sampled_from([*PLACES, None]),
+        reserve=st.sampled_from([False, False, False, True]),
+    )
+    def told(self, id: str, generation: int, mode: Mode, place: Place | None, reserve: bool) -> None:
+        invitation = told(id, generation)
+        if self.version > 1:
+            invitation = replace(invitation, mode=mode, reserve=reserve)
+        if self.version > 2:
+            invitation = replace(invitation, place=None if reserve else place, patience=0.0)
         if self.up:
-            self.apply(self.machine.handle(told(id, generation), self.now))
+            self.apply(self.machine.handle(invitation, self.now))
 
     @rule()
     def leave(self) -> None:
@@ -398,7 +417,7 @@ class AgainstAHub(RuleBasedStateMachine):
         assert len(self.inside) <= 2
         assert set(self.machine.ids) <= self.inside
         assert all(self.peers[id] for id in self.machine.ids)
-        assert self.machine.idle == (not self.inside and not self.machine.wanted)
+        assert self.machine.idle == (not (self.inside or self.machine.wanted or self.machine.in_reserve))
         assert not self.machine.joined or self.inside
 
 

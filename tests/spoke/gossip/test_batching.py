@@ -12,6 +12,7 @@ from typing import Any
 import orjson
 import pytest
 
+from broker.hub.spokes.registrations import CAPABILITIES, GOSSIP_CAPABILITIES
 from broker.protocol.gossip.batching import ACK_SLACK, MAX_DELAY
 from broker.protocol.messages import AckMessage
 from broker.protocol.registration import Registration
@@ -65,7 +66,9 @@ class Author:
         )
         self.publisher = Publisher(link, self.swarm)
         self.publisher.on_hub_connected(
-            ConnectedHub("hub", Registration(operations=(), capabilities=("topic.ack",)), 1 << 20)
+            ConnectedHub(
+                "hub", Registration(operations=(), capabilities=(*CAPABILITIES, *GOSSIP_CAPABILITIES)), 1 << 20
+            )
         )
 
     def _send(self, frames: list[bytes]) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker import Hub
+from broker.protocol.wire import COMPRESSED_GOSSIP
 from broker.spoke import runtime
 from tests.ext.swarms import compressed
 from tests.ext.test_batches import AUTHOR, batch, raw
@@ -34,7 +35,7 @@ async def test_the_hub_compresses_except_while_a_member_lacks_the_capability(mon
         await broadcast()
         before = saved(hub)
         assert b.gossip_counts()["compression_saved_bytes_in"] == before > 0.9 * len(TEXT)
-        monkeypatch.setattr(runtime, "COMPRESSED_GOSSIP", "another/1")
+        monkeypatch.setattr(runtime, "GOSSIP_CAPABILITIES", {*runtime.GOSSIP_CAPABILITIES} - {COMPRESSED_GOSSIP})
         async with spokes(hub.ticket, "old") as (old,):
             async with reading(old):
                 await broadcast()
