@@ -9,7 +9,8 @@ from typing import Any, Final
 
 import orjson
 
-from broker.protocol.wire import GOSSIP
+from broker.config import GossipConfig
+from broker.spoke.runtime import GOSSIP_CAPABILITIES
 from tests.fuzz.script import Script
 
 __all__ = ["EPOCHS", "NODES", "SEQS", "TOPICS", "Peers", "event"]
@@ -98,8 +99,17 @@ TYPES: Final[dict[str, tuple[str, ...]]] = {
     "topic.x": (),
 }
 REQUIRED: Final = {"requestId", "operationId", "topic", "epoch", "seq", "from", "to", "generation", "joined", "data"}
+SWARM_STATE: Final = {
+    "linked": True,
+    "pin": True,
+    "parent": NODES[1],
+    "place": {"number": 1, "parent": NODES[1], "children": NODES[2:], "spares": NODES[:1]},
+    "mode": "standby",
+    "lagged": True,
+}
+"""The optional fields of a member's ``topic.swarm``."""
 GOSSIP_ADDRESSES: Final = (
-    {"addrs": ["127.0.0.1:1"], "relays": [], "max": 4_096},
+    {"addrs": ["127.0.0.1:1"], "relays": [], "max": GossipConfig().message_bytes},
     {"addrs": [], "max": 512},
     {"addrs": ["no address"]},
 )
@@ -135,7 +145,11 @@ class Peers:
                 for id in script.some(OPERATIONS[:4])
             ]
             if script.flag():
-                detail |= {"capabilities": [GOSSIP], "gossip": GOSSIP_ADDRESSES[max(0, script.byte() - 253)]}
+                choice = script.byte()
+                detail["capabilities"] = GOSSIP_CAPABILITIES[: choice % 8 or None]  # mostly all of them
+                detail["gossip"] = GOSSIP_ADDRESSES[max(0, choice - 253)]
+        if type == "topic.swarm":
+            detail |= {name: value for bit, (name, value) in enumerate(SWARM_STATE.items()) if kind >> bit & 1}
         return orjson.dumps({"type": type, "detail": detail if kind < 250 else script.one(ANY)})
 
     def _event(self, node_id: str) -> bytes:

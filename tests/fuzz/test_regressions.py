@@ -9,8 +9,10 @@ import orjson
 import pytest
 
 from broker.protocol.codec import decode
+from broker.protocol.topics.positions import MAX_SEQ
+from broker.spoke.runtime import GOSSIP_CAPABILITIES
 from tests.fuzz.hub import LOW_LIMITS, SMALL_TOPICS, HubDriver
-from tests.fuzz.peers import NODES
+from tests.fuzz.peers import EPOCHS, GOSSIP_ADDRESSES, NODES, event
 from tests.fuzz.script import Script
 
 ANN, BOB = 1, 2
@@ -65,3 +67,15 @@ async def test_topics_evicted_in_their_first_batch_leave_no_bytes_behind(driver:
     states = driver.router.topics.by_name
     assert len(states) == SMALL_TOPICS.max_topics
     assert driver.router.topics.ring_bytes == sum(state.ring.bytes for state in states.values()) > 0
+
+
+async def test_a_topic_with_the_highest_sequence_number_can_get_a_swarm(driver: HubDriver) -> None:
+    """The hub used to disconnect the spoke that asked for the swarm."""
+    driver.send(ANN, event("a.y", 1, NODES[1], EPOCHS[0], MAX_SEQ))
+    registration = {"operations": [], "capabilities": GOSSIP_CAPABILITIES, "gossip": GOSSIP_ADDRESSES[0]}
+    send(driver, BOB, "hub.register", registration)
+    send(driver, BOB, "topic.swarm", {"topic": "a.y", "generation": 0, "joined": False, "want": True})
+    driver.router.batch_done(1)
+    driver.clock.advance(1.0)
+    assert not driver.endpoint.ended
+    assert "topic.swarm" in sent_types(driver, BOB)
