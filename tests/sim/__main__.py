@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import argparse
 import os
+import random
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from itertools import pairwise
 
 from tests.sim.runner import Run
 from tests.sim.scenario import KINDS, Scenario, draw
@@ -18,7 +20,8 @@ from tests.sim.shrink import find_failure, numbers, ranges, shrink
 
 BAR_WIDTH = 30
 MAX_REPORTED = 3
-"""Number of failing seeds that are shrunk and printed. Further failures are only counted."""
+"""Number of failing seeds that are shrunk and printed. Further failures are only listed."""
+SEEDS_OF_A_KIND = min(after - first for first, after in pairwise(KINDS))
 
 
 def outcome(seed: int) -> tuple[int, str | None]:
@@ -61,9 +64,9 @@ def outcomes(seeds: Iterable[int], jobs: int) -> Iterator[tuple[int, str | None]
         yield from pool.map(outcome, seeds, chunksize=20)
 
 
-def of_every_kind(count: int) -> list[int]:
-    """Return ``count`` seeds, taken in turn from the start of each kind of scenario."""
-    return [KINDS[number % len(KINDS)] + number // len(KINDS) for number in range(count)]
+def of_every_kind(count: int, offset: int = 0) -> list[int]:
+    """Return ``count`` seeds, taken in turn from each kind of scenario after its first ``offset``."""
+    return [KINDS[number % len(KINDS)] + (offset + number // len(KINDS)) % SEEDS_OF_A_KIND for number in range(count)]
 
 
 def run_many(seeds: Sequence[int], jobs: int) -> int:
@@ -75,6 +78,8 @@ def run_many(seeds: Sequence[int], jobs: int) -> int:
             failed += 1
             if failed <= MAX_REPORTED:
                 report(seed, failure)
+            else:
+                show_line(f"seed {seed} fails: {failure}")
     return failed
 
 
@@ -121,7 +126,10 @@ def main() -> int:
         os.execv(sys.executable, [sys.executable, "-m", "tests.sim", *sys.argv[1:]])
     parser = argparse.ArgumentParser(prog="python -m tests.sim", description=__doc__, allow_abbrev=False)
     parser.add_argument("--seeds", type=int, default=1_000, help="number of seeds to run (default: 1000)")
-    parser.add_argument("--first", type=int, help="run consecutive seeds from this one (default: seeds of every kind)")
+    start = parser.add_mutually_exclusive_group()
+    start.add_argument("--fresh", action="store_true", help="choose a random --offset, and print it")
+    start.add_argument("--offset", type=int, default=0, help="skip this many seeds of every kind (default: 0)")
+    start.add_argument("--first", type=int, help="run consecutive seeds from this one (default: seeds of every kind)")
     parser.add_argument(
         "--jobs", type=int, default=os.cpu_count() or 1, help="number of processes (default: one per core)"
     )
@@ -131,8 +139,11 @@ def main() -> int:
     options = parser.parse_args()
     if options.seed is not None:
         return run_one(options.seed, options.only, trace=options.trace)
-    first, count = options.first, options.seeds
-    failed = run_many(of_every_kind(count) if first is None else range(first, first + count), options.jobs)
+    first, count, offset = options.first, options.seeds, options.offset
+    if options.fresh:
+        offset = random.randrange(SEEDS_OF_A_KIND)
+        show_line(f"repeat these seeds with: make sim SEEDS={count} ARGS=--offset={offset}")
+    failed = run_many(of_every_kind(count, offset) if first is None else range(first, first + count), options.jobs)
     show_line(f"{count} seeds {'of every kind' if first is None else f'from {first}'}: {failed} failed")
     return 1 if failed else 0
 

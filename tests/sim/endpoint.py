@@ -10,7 +10,7 @@ import orjson
 from broker import _gossip_ext as real
 from broker.protocol.wire import CloseCode
 from tests.sim.gossip import Gossip, SimSwarm, SwarmHandler
-from tests.sim.network import CALLS, TOPICS, Pipe, SimConnection
+from tests.sim.network import CALLS, TOPICS, Pipe, Route, SimConnection
 from tests.sim.world import Process
 
 __all__ = ["SimEndpoint"]
@@ -24,9 +24,10 @@ LOST = b'{"type":"topic.lost"'
 class Stats:
     """The fields of the extension's `ConnectionStats` that hubs and spokes read."""
 
-    path, remote_addr = "none", ""
-
     def __init__(self, pipe: Pipe) -> None:
+        age = pipe.connection.world.now - pipe.connection.opened_at
+        self.remote_addr = pipe.to.endpoint.public_address(age)  # type: ignore[attr-defined]
+        self.path = "direct" if self.remote_addr else "relay"
         self.rtt = 2 * pipe.connection.profile.latency
         self.bytes_sent, self.lost_packets = pipe.sent, pipe.lost
         self.queued_bytes = sum(map(len, pipe.lanes[TOPICS]))
@@ -35,10 +36,12 @@ class Stats:
 class SimEndpoint:
     """Stands in for the extension's `Endpoint`, on top of the simulated network and swarms."""
 
-    def __init__(self, process: Process, node_id: str, gossip: Gossip, *, released: bool = False) -> None:
+    def __init__(
+        self, process: Process, node_id: str, gossip: Gossip, *, reads_chunks: bool = True, route: Route | None = None
+    ) -> None:
         self.process, self.node_id, self.gossip = process, node_id, gossip
-        self.released = released
-        """Whether the endpoint belongs to a released version, which cannot receive events in chunks."""
+        self.reads_chunks, self._route = reads_chunks, route
+        self._port = 7 if route is None else 10_000 + int(node_id, 16)
         self.connections: dict[int, SimConnection] = {}
         self.peers: dict[str, None] = {}
         """NodeIds that may gossip with this endpoint."""
@@ -120,7 +123,13 @@ class SimEndpoint:
         return ended
 
     def addrs(self) -> list[str]:
-        return [f"10.{int(self.node_id[-4:], 16) >> 8}.{int(self.node_id[-2:], 16)}.1:7"]
+        return [f"10.{int(self.node_id[-4:], 16) >> 8}.{int(self.node_id[-2:], 16)}.1:{self._port}"]
+
+    def public_address(self, age: float) -> str:
+        """Return the address that a peer sees on a connection that is ``age`` seconds old, or "" if it is relayed."""
+        if (route := self._route) is None or age < route.relayed_for:
+            return ""
+        return f"198.18.{route.site >> 8}.{route.site & 255}:{self._port + (0 if route.keeps_port else 30_000)}"
 
     def relay_urls(self) -> list[str]:
         return []
@@ -137,7 +146,7 @@ class SimEndpoint:
         """Do nothing: the simulator needs no addresses."""
 
     def gossip_direct_only(self, direct_only: bool) -> None:
-        """Do nothing: all simulated paths are direct."""
+        """Do nothing: all simulated paths between neighbours are direct."""
 
     def admit_peers(
         self, add: Sequence[str], remove: Sequence[str] = (), *, full: bool = False, framed: bool = False

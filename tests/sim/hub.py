@@ -315,6 +315,20 @@ class SimHub(Process):
     def check(self) -> None:
         for state in self.router.topics.by_name.values():
             cast(RecordedRing, state.ring).check()
+        self._count_members()
+
+    def _count_members(self) -> None:
+        """Count the kinds of subscribers that the hub serves by gossip, so that tests can tell what a run reached."""
+        swarms, count = self.router.swarms, self._checker.count
+        for topic, state in self.router.topics.by_name.items():
+            overlay = swarms.by_topic[topic].overlay if topic in swarms.by_topic else None
+            for peer in state.gossip_subscribers:
+                if overlay is not None and (member := overlay._members.get(peer)) is not None:
+                    count(f"members with gossip/{member.version}")
+                    if overlay.shares_site(peer):
+                        count("members that share a site")
+                    else:
+                        count("members alone at a site" if member.site else "members without a site")
 
 
 class RecordedWatermarks(Watermarks):

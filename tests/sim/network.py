@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 
 from tests.sim.world import Failure, World
 
-__all__ = ["CALLS", "TOPICS", "ConnectionEnd", "Network", "NetworkProfile", "Pipe", "SimConnection"]
+__all__ = ["CALLS", "TOPICS", "ConnectionEnd", "Network", "NetworkProfile", "Pipe", "Route", "SimConnection"]
 
 CALLS, TOPICS = 0, 1
 CALLS_CAPACITY = 100_000
@@ -62,6 +62,16 @@ class NetworkProfile:
     message_bytes: int = 4_000
     uplink_rate: float = 0.0
     """Bytes per second that all connections from hubs share, or 0 for no limit. A busy uplink counts a lost packet."""
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """A spoke's direct path to the hubs, through the NAT router of its site."""
+
+    site: int
+    keeps_port: bool = True
+    relayed_for: float = 0.0
+    """Seconds for which a new connection uses a relay instead."""
 
 
 class Batch(NamedTuple):
@@ -210,7 +220,7 @@ class SimConnection:
 
     def __init__(self, net: Network, id: int, spoke: ConnectionEnd, hub: ConnectionEnd) -> None:
         self.net, self.world, self.profile, self.id = net, net.world, net.profile, id
-        self.spoke, self.hub = spoke, hub
+        self.spoke, self.hub, self.opened_at = spoke, hub, net.world.now
         rng = net.world.rng("wire", spoke.name, net.count(spoke.name))
         capacity, burst = net.profile.capacity, net.profile.burst
         self.up, self.down = Pipe(self, hub, rng, capacity, burst), Pipe(self, spoke, rng, capacity, burst)

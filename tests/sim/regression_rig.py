@@ -20,7 +20,7 @@ def play(
     length: float = 6.0,
     max_in_transit: int = 65_536,
 ) -> Run:
-    """Run a scenario with released spokes and then with current ones, and return the second run."""
+    """Run a scenario with ``gossip/1`` spokes and then with current ones, and return the second run."""
     scenario = Scenario(
         seed=seed,
         lossless=lossless,
@@ -31,7 +31,7 @@ def play(
         length=length,
         max_in_transit=max_in_transit,
     )
-    Run(replace(scenario, spokes=tuple(replace(one, released=True) for one in spokes))).run()
+    Run(replace(scenario, spokes=tuple(replace(one, protocol=1) for one in spokes))).run()
     result = Run(scenario)
     result.run()
     return result

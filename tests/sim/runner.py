@@ -25,9 +25,7 @@ from tests.sim.network import Network
 from tests.sim.resume_checker import ResumeChecker
 from tests.sim.scenario import (
     TOPICS,
-    WITH_DISKS,
     WITH_GROUPS,
-    WITH_LAST_VALUES,
     WITH_LOG,
     WITH_RESUMES,
     Action,
@@ -421,9 +419,8 @@ class Run:
         and is asking the hub for its position, which must not reset the count of the others.
         """
         # The events that a killed publisher had announced stay pending for as long as it may return.
-        timeout = SETTLE_TIMEOUT + (
-            RETURN_TIMEOUT if self.log or WITH_LAST_VALUES <= self.scenario.seed < WITH_DISKS else 0.0
-        )
+        killed = any(one.banned or self.incarnations[name] > 1 for name, one in self.spokes.items())
+        timeout = SETTLE_TIMEOUT + (RETURN_TIMEOUT if killed else 0.0)
         until, needed = (
             self.world.now + timeout,
             QUIET_CHECKS_WITH_GOSSIP if self.scenario.hub_spec.gossips else QUIET_CHECKS,

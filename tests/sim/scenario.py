@@ -14,7 +14,7 @@ from typing import Any, Literal
 from broker.protocol.topics.patterns import Policy
 from broker.protocol.topics.publication import ACK_LISTS
 from broker.protocol.wire import REWIND
-from tests.sim.network import NetworkProfile
+from tests.sim.network import NetworkProfile, Route
 
 __all__ = ["Action", "HubSpec", "Scenario", "SpokeSpec", "SubSpec", "draw"]
 
@@ -37,14 +37,26 @@ WITH_LOG = 3_000_000
 """First seed in which keyed events on many topics meet retention and restores (log_workload.py)."""
 BURSTS = ((60, 2_000), (100, 2_000), (20, 10_000))
 """The possible bursts, as number of events and bytes per event."""
-RELEASED_SHARES = (0.0, 0.0, 0.0, 0.3, 0.3, 1.0)
-"""Possible shares of a run's spokes that behave like a released version."""
+OLDER_SHARES = (0.0, 0.0, 0.0, 0.3, 0.3, 1.0)
+"""Possible shares of a run's spokes that may speak an older protocol."""
+CURRENT_PROTOCOL = 3
 WITH_BURSTS = 500_000
 """First seed in which bursts make the delivery mode ``auto`` move a topic to gossip and back, up to `WITH_DISKS`."""
 WITH_LAST_VALUES = 900_000
 """First seed, up to `WITH_DISKS`, in which publishers take turns and all subscriptions start at the last value."""
 KINDS = (0, WITH_BURSTS, WITH_LAST_VALUES, WITH_DISKS, WITH_DEPARTURES, WITH_RESUMES, WITH_GROUPS, WITH_LOG)
 """The first seed of each kind of scenario."""
+LAST_VALUE_SEEDS = tuple(WITH_LAST_VALUES + one for one in (3, 5, 8, 25, 29, 31, 36, 43, 55, 74, 262))
+"""Runs with overflowing queues, pauses, second subscriptions, congested replies and overwritten rings."""
+RARE_SEEDS = {
+    702: "a forgotten publisher restarts before lagging subscribers are told",
+    2346: "events behind a gap came by stream and by gossip",
+    2719: "a spoke that leaves one swarm queries only that topic",
+    3168: "gossip loses the very last event and all its heads",
+}
+FAILING_SEEDS = {900_104: 'retention makes a since="last" subscriber read two publishers out of order'}
+PINNED_SEEDS = {*LAST_VALUE_SEEDS, *RARE_SEEDS, *FAILING_SEEDS}
+"""Seeds that were chosen for what happens in their runs, which `_with_fleet` would change."""
 TICKETS = (("h1",), ("h1", "h2"), ("h2", "h1"))
 
 
@@ -82,8 +94,10 @@ class SpokeSpec:
     pause: float = 0.01
     scopes: tuple[str, ...] = ()
     gossips: bool = False
-    released: bool = False
-    """Whether the spoke behaves like a released version, without ``gossip/2`` and ``topic.sync``."""
+    protocol: int = CURRENT_PROTOCOL
+    """The spoke has the capabilities of a release whose highest ``gossip/N`` is this."""
+    route: Route | None = None
+    """None if the spoke reaches the hubs only through a relay."""
     ticket: tuple[str, ...] = ("h1",)
     """The hubs in the spoke's ticket."""
     capabilities: tuple[str, ...] = ()
@@ -176,6 +190,30 @@ class Scenario:
 
 def draw(seed: int) -> Scenario:
     """Generate the scenario of a seed."""
+    one = _draw_kind(seed)
+    return one if seed in PINNED_SEEDS else _with_fleet(random.Random(f"fleet/{seed}"), one)
+
+
+def _with_fleet(rng: random.Random, one: Scenario) -> Scenario:
+    """Spread a scenario's spokes over sites, choose the protocols of the older ones, and enlarge some swarms."""
+    spokes = list(one.spokes)
+    if WITH_BURSTS <= one.seed < WITH_LAST_VALUES and rng.random() < 0.1:
+        spokes += [replace(rng.choice(one.spokes), name=f"s{n}") for n in range(30, 55)]
+    sites = max(1, len(spokes) // rng.choice((2, 4, 8)))
+    sharing = rng.choice((0.0, 0.5, 0.8, 1.0))
+    older = rng.choice(((1,), (2,), (1, 2), (CURRENT_PROTOCOL,)))
+    for at, spoke in enumerate(spokes):
+        route = Route(
+            site=rng.randrange(sites) if rng.random() < sharing else sites + at,
+            keeps_port=rng.random() < 0.9,
+            relayed_for=rng.choice((0.0, 0.0, 0.0, 0.3, 3.0)),
+        )
+        protocol = spoke.protocol if spoke.protocol == CURRENT_PROTOCOL else rng.choice(older)
+        spokes[at] = replace(spoke, route=route if rng.random() < 0.95 else None, protocol=protocol)
+    return replace(one, spokes=tuple(spokes))
+
+
+def _draw_kind(seed: int) -> Scenario:
     if seed >= WITH_LOG:
         return _draw_log(seed)
     if WITH_LAST_VALUES <= seed < WITH_DISKS:
@@ -190,14 +228,18 @@ def draw(seed: int) -> Scenario:
     rng = random.Random(f"realm/{seed}")
     several = one.hub_spec.gossips and len(one.spokes) < 100 and rng.random() < CLUSTER_SHARE and seed < WITH_GROUPS
     one = _with_second_hub(rng, one) if several else one
-    one = _with_released(random.Random(f"released/{seed}"), one)
+    one = _with_older(random.Random(f"released/{seed}"), one)
     return _with_disks(random.Random(f"disks/{seed}"), one) if seed >= WITH_DISKS else one
 
 
-def _with_released(rng: random.Random, one: Scenario) -> Scenario:
-    """Make none, some or all spokes of a scenario behave like a released version."""
-    share = rng.choice(RELEASED_SHARES)
-    return replace(one, spokes=tuple(replace(it, released=rng.random() < share) for it in one.spokes))
+def _with_older(rng: random.Random, one: Scenario) -> Scenario:
+    """Make none, some or all spokes of a scenario speak an older protocol."""
+    share = rng.choice(OLDER_SHARES)
+    return replace(one, spokes=tuple(replace(it, protocol=_draw_protocol(rng, share)) for it in one.spokes))
+
+
+def _draw_protocol(rng: random.Random, older_share: float) -> int:
+    return 1 if rng.random() < older_share else CURRENT_PROTOCOL
 
 
 def _with_disks(rng: random.Random, one: Scenario) -> Scenario:
@@ -322,7 +364,7 @@ def _draw_bursts(seed: int) -> Scenario:
             name=f"s{n}",
             subs=(SubSpec(patterns=("t",), since=rng.choice(SINCE), bound=rng.choice((10, 1_000, 1_000))),),
             gossips=rng.random() < 0.95,
-            released=rng.random() < 0.05,
+            protocol=_draw_protocol(rng, 0.05),
         )
         for n in range(1, rng.choice((11, 11, 18)))
     ]
@@ -330,7 +372,7 @@ def _draw_bursts(seed: int) -> Scenario:
         SpokeSpec(
             name=f"s{n}",
             gossips=rng.random() < 0.8,
-            released=rng.random() < 0.2,
+            protocol=_draw_protocol(rng, 0.2),
             unacked=rng.choice((10, 4_096, 4_096)),
             retained=10_000 if lossless else rng.choice((0, 5, 10_000)),
         )
@@ -401,7 +443,7 @@ def _draw_last_values(seed: int) -> Scenario:
                 it,
                 subs=tuple(replace(sub, since="last") for sub in it.subs),
                 gossips=it.gossips and (carrier != "gossip" or it.name not in ("s21", "s22") or rng.random() < 0.3),
-                released=False,
+                protocol=CURRENT_PROTOCOL,
             )
             for it in one.spokes
         ),
@@ -465,7 +507,7 @@ def _draw_departures(seed: int) -> Scenario:
     """Generate a scenario of another kind, which begins after its spokes have published and the hub has restarted."""
     rng, delay = random.Random(f"departures/{seed}"), 6.0
     kind = WITH_BURSTS if rng.random() < 0.25 else 0
-    one = _with_disks(rng, draw(seed - WITH_DEPARTURES + kind))
+    one = _with_disks(rng, _draw_kind(seed - WITH_DEPARTURES + kind))
     topics = sorted({it.args[0] for it in one.actions if it.kind == "publish"})
     actions = [Action(1.0, "publish", it.name, (topic, 2, 0)) for it in one.spokes[-4:] for topic in topics]
     actions.append(Action(2.5, "restart", "h1", (0.1,)))

@@ -2,7 +2,7 @@
 
 The parts that need asyncio tasks are mirrored instead. `SimLink` and the connection handling of `SimSpoke` follow
 broker/spoke/link/link.py, and `SimSpoke` notifies its components as broker/spoke/runtime.py does. Calls are in
-calls.py. A released spoke is the current code with the newer capabilities removed from both registrations. Being
+calls.py. An older spoke is the current code with the newer capabilities removed from both registrations. Being
 dialled, invites and the 8 MiB backlog of calls are not simulated.
 """
 
@@ -27,6 +27,7 @@ from broker.protocol.topics.sequence import SequenceLimits
 from broker.protocol.wire import (
     ASSIGNED_GOSSIP,
     BEGIN,
+    COMPRESSED_GOSSIP,
     GOSSIP,
     MANAGED_GOSSIP,
     PENDING,
@@ -59,9 +60,12 @@ BACKOFF_FIRST, BACKOFF_MAX = 0.1, 5.0
 REFUSAL_CODES = (CloseCode.BANNED, CloseCode.NOT_ADMITTED)
 RESPONSE_TYPES = ("call.responded", "call.completed", "call.error")
 REQUEST_TYPES = ("call.requested", "call.aborted", "call.credit")
-GOSSIP_CAPABILITIES = (GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP, ReplayMessage.TYPE)
-UNRELEASED = (ASSIGNED_GOSSIP, MANAGED_GOSSIP, PENDING, ReplayMessage.TYPE, STARTS, SYNC)
-"""Capabilities that released spokes lack."""
+GOSSIP_CAPABILITIES = (GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP, COMPRESSED_GOSSIP, ReplayMessage.TYPE)
+ADDED_WITH = {
+    **dict.fromkeys((MANAGED_GOSSIP, PENDING, STARTS, SYNC), 2),
+    **dict.fromkeys((ASSIGNED_GOSSIP, COMPRESSED_GOSSIP, ReplayMessage.TYPE), 3),
+}
+"""The lowest `SpokeSpec.protocol` that has each capability."""
 RETRY_DELAY = 0.02
 """Seconds after which an application retries a publish that found the buffer full."""
 
@@ -126,7 +130,7 @@ class SimSpoke(Process):
         super().__init__(gossip.world, name, offset=spec.offset + 10.0 * incarnation, rate=spec.rate)
         self.node_id, self.spec, self.checker = node_id, spec, checker
         self._dial, self._known_at_hub, self._max_in_transit = dial, known_at_hub, max_in_transit
-        self.endpoint = SimEndpoint(self, node_id, gossip, released=spec.released)
+        self.endpoint = SimEndpoint(self, node_id, gossip, reads_chunks=spec.protocol > 1, route=spec.route)
         self.link = SimLink(self, self.endpoint, SpokeOptions(gossip=spec.gossips))
         self.banned = False
         self.breaks = 0
@@ -315,7 +319,7 @@ class SimSpoke(Process):
         self.link.control("hub.register", to_detail(registration))
 
     def _supported(self, capabilities: Iterable[str]) -> tuple[str, ...]:
-        return tuple(one for one in capabilities if not (self.spec.released and one in UNRELEASED))
+        return tuple(one for one in capabilities if ADDED_WITH.get(one, 1) <= self.spec.protocol)
 
     def on_frames(self, connection: SimConnection, frames: list[bytes]) -> None:
         if connection is self.link.connection:

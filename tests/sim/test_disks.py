@@ -9,16 +9,16 @@ from tests.sim.test_sim import sim
 
 pytestmark = pytest.mark.slow
 
-SEEDS = 60
-
 
 @pytest.mark.timeout(300)
-def test_every_guarantee_holds_with_disks():
-    assert sim("--first", str(WITH_DISKS), "--seeds", str(SEEDS), "--jobs", "1").endswith(": 0 failed\n")
+@pytest.mark.parametrize(("first", "count"), [(0, 25), pytest.param(25, 35, marks=pytest.mark.extended)])
+def test_every_guarantee_holds_with_disks(first, count):
+    assert sim("--first", str(WITH_DISKS + first), "--seeds", str(count), "--jobs", "1").endswith(": 0 failed\n")
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("bug", STORE_BUGS)
+@pytest.mark.extended
 def test_a_planted_store_bug_is_found(bug, monkeypatch):
     monkeypatch.setattr(*STORE_BUGS[bug])
     scenarios = map(draw, range(WITH_DISKS, WITH_DISKS + 1_000))

@@ -17,11 +17,13 @@ BUGS = {
 
 
 @pytest.mark.timeout(300)
-def test_every_guarantee_holds_with_consumer_groups():
-    assert sim("--first", str(WITH_GROUPS), "--seeds", "30", "--jobs", "1").endswith(": 0 failed\n")
+@pytest.mark.parametrize(("first", "count"), [(0, 25), pytest.param(25, 25, marks=pytest.mark.extended)])
+def test_every_guarantee_holds_with_consumer_groups(first, count):
+    assert sim("--first", str(WITH_GROUPS + first), "--seeds", str(count), "--jobs", "1").endswith(": 0 failed\n")
 
 
 @pytest.mark.parametrize("words", BUGS)
+@pytest.mark.extended
 def test_a_planted_group_bug_is_found(words, monkeypatch):
     monkeypatch.setattr(*BUGS[words])
     assert any(words in str(find_failure(draw(seed))) for seed in range(WITH_GROUPS, WITH_GROUPS + 100))

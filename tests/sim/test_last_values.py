@@ -3,15 +3,16 @@
 import pytest
 
 from tests.sim.runner import run
-from tests.sim.scenario import WITH_LAST_VALUES
+from tests.sim.scenario import LAST_VALUE_SEEDS, WITH_LAST_VALUES
 
 pytestmark = pytest.mark.slow
 
-SEEDS = (3, 5, 8, 25, 29, 31, 36, 43, 55, 74, 262)
-"""Runs with overflowing queues, pauses, second subscriptions, congested replies and overwritten rings."""
+SEEDS = [seed for seed in range(WITH_LAST_VALUES, WITH_LAST_VALUES + 20) if seed not in LAST_VALUE_SEEDS]
 
 
 @pytest.mark.timeout(300)
-def test_subscriptions_from_the_last_value_follow_the_hubs_order():
-    counts = [run(WITH_LAST_VALUES + seed).counts() for seed in SEEDS]
-    assert sum("subscriptions in the hub's order" in one for one in counts) > len(SEEDS) // 2
+@pytest.mark.parametrize(("seeds", "least"), [(LAST_VALUE_SEEDS, 6), (SEEDS, 3)], ids=["pinned", "with sites"])
+def test_subscriptions_from_the_last_value_follow_the_hubs_order(seeds, least):
+    """The order is guaranteed, and so checked, in only about a quarter of the unpinned runs."""
+    counts = [run(seed).counts() for seed in seeds]
+    assert sum("subscriptions in the hub's order" in one for one in counts) >= least

@@ -128,6 +128,7 @@ def test_keys_keep_their_order_and_nothing_is_lost_silently():
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("plant", BUGS)
+@pytest.mark.extended
 def test_a_planted_bug_is_found(plant, monkeypatch):
     plant(monkeypatch)
     check, first = BUGS[plant]

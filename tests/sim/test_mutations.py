@@ -11,7 +11,7 @@ from tests.sim.mutations import MUTATIONS
 from tests.sim.scenario import Action, draw
 from tests.sim.shrink import find_failure, shrink
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 SEEDS = 150
 """Number of suitable seeds within which each bug must be found. Most are found within two."""

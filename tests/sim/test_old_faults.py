@@ -9,7 +9,7 @@ from tests.sim.old_faults import FOUND
 from tests.sim.scenario import Action, HubSpec, Scenario, SpokeSpec, SubSpec, draw
 from tests.sim.shrink import find_failure
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 SEEDS = range(300)
 """Seeds within which each bug must be found. Most are found within twenty."""
@@ -20,11 +20,11 @@ FIRST_SEEDS = {"a_numeric_since_also_applies_to_later_publishers": 69}
 def five_publishers(seed: int, profile: NetworkProfile, hub_spec: HubSpec, *faults: Action) -> Scenario:
     """Return a scenario in which five publishers each send one event at the same time.
 
-    The subscriber is a released version, because a current one reports its progress and is then served by stream.
+    The subscriber speaks ``gossip/1``, because a current one reports its progress and is then served by stream.
     """
     publishers = [SpokeSpec(name=f"s{number}") for number in range(2, 7)]
     subscriber = SpokeSpec(
-        name="s1", subs=(SubSpec(patterns=("t",), max_block=0.0),), gossips=hub_spec.gossips, released=True
+        name="s1", subs=(SubSpec(patterns=("t",), max_block=0.0),), gossips=hub_spec.gossips, protocol=1
     )
     actions = (
         Action(0.5, "publish", "s2", ("t", 1, 0)),

@@ -17,10 +17,11 @@ def test_no_stored_event_is_skipped_or_read_twice():
 
 
 def test_subscriptions_that_are_not_told_of_departed_publishers_get_what_is_due():
-    assert [find_failure(draw(WITH_DEPARTURES + seed)) for seed in range(3)] == [None] * 3
+    assert [find_failure(draw(WITH_DEPARTURES + seed)) for seed in range(20)] == [None] * 20
 
 
 @pytest.mark.parametrize("bug", RESUME_BUGS)
+@pytest.mark.extended
 def test_a_planted_bug_is_found(bug, monkeypatch):
     monkeypatch.setattr(*RESUME_BUGS[bug])
     found = next(filter(None, (find_failure(draw(WITH_RESUMES + seed)) for seed in SEEDS)), "")

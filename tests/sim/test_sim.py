@@ -1,6 +1,6 @@
 """Under any simulated fault, each event is delivered once or reported lost, each call ends once, and verdicts are true.
 
-This runs 400 seeds; `make sim SEEDS=10000` runs more.
+CI runs 25 of these seeds and `make release-check` 400; `make sim SEEDS=10000` runs more.
 """
 
 from __future__ import annotations
@@ -9,18 +9,19 @@ import os
 import subprocess
 import sys
 from collections import Counter
+from itertools import islice
 from pathlib import Path
 
 import pytest
 
+from tests.sim import __main__ as command_line
 from tests.sim import scenario
-from tests.sim.__main__ import of_every_kind
 from tests.sim.runner import run
-from tests.sim.scenario import KINDS, draw
+from tests.sim.scenario import CURRENT_PROTOCOL, KINDS, RARE_SEEDS, draw
 from tests.sim.shrink import find_failure, numbers, ranges
 
 SEEDS = 400
-SEEDS_A_TEST = 100
+EXTENDED_SEEDS = (range(25, 150), range(150, 275), range(275, SEEDS))
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -40,38 +41,60 @@ def sim(*options: str) -> str:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_A_TEST))
+@pytest.mark.parametrize(
+    "seeds", [range(25), *(pytest.param(one, marks=pytest.mark.extended) for one in EXTENDED_SEEDS)], ids=str
+)
 @pytest.mark.slow
-def test_every_guarantee_holds(first: int) -> None:
-    reached = sum((Counter(run(seed).counts()) for seed in range(first, first + SEEDS_A_TEST)), Counter())
+def test_every_guarantee_holds(seeds: range) -> None:
+    reached = sum((Counter(run(seed).counts()) for seed in seeds), Counter())
     # Without repairs, losses or failed calls, the guarantees would hold trivially.
     wanted = {"delivered", "repaired", "lost", "duplicates", "verdicts held"}
     wanted |= {f"calls {end}" for end in ("answered", "finished", "given up", "TIMEOUT", "EXECUTION_ERROR")}
-    wanted |= {"hubs joined", "spokes moved"}
+    wanted |= {"hubs joined", "spokes moved", "members that share a site", f"members with gossip/{CURRENT_PROTOCOL}"}
     wanted |= {f"gossip {what}" for what in ("batches", "heads", "lagged")}
     assert wanted - reached.keys() == set()
 
 
+@pytest.mark.parametrize("protocol", range(1, CURRENT_PROTOCOL))
+@pytest.mark.slow
+def test_every_guarantee_holds_in_swarms_with_older_spokes(protocol: int) -> None:
+    def has_older_subscribers(seed: int) -> bool:
+        one = draw(seed)
+        older = [it for it in one.spokes if it.protocol == protocol and it.gossips and it.subs]
+        return one.hub_spec.carrier == "gossip" and 2 <= len(older) <= 12
+
+    seeds = islice(filter(has_older_subscribers, range(1_000)), 5)
+    assert sum(f"members with gossip/{protocol}" in run(seed).counts() for seed in seeds) >= 3
+
+
+def test_fresh_seeds_differ_and_the_printed_command_repeats_them(monkeypatch, capsys) -> None:
+    def seeds_of(option: str) -> tuple[int, ...]:
+        seeds = []
+        monkeypatch.setattr(command_line, "run_many", lambda given, _jobs: seeds.extend(given))
+        monkeypatch.setattr(sys, "argv", ["sim", option])
+        command_line.main()
+        return tuple(seeds)
+
+    monkeypatch.setenv("PYTHONHASHSEED", "0")  # or the command would replace this process
+    fresh = [seeds_of("--fresh") for _ in range(3)]
+    assert len(set(fresh)) > 1
+    assert seeds_of(capsys.readouterr().out.partition("ARGS=")[2].split()[0]) == fresh[0]
+
+
 def test_the_command_takes_its_seeds_from_every_kind_of_scenario() -> None:
     firsts = [0, *(first for name, first in vars(scenario).items() if name.startswith("WITH_"))]
-    assert sorted(of_every_kind(2 * len(firsts))) == sorted(first + step for first in firsts for step in (0, 1))
+    seeds = command_line.of_every_kind(2 * len(firsts))
+    assert sorted(seeds) == sorted(first + step for first in firsts for step in (0, 1))
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(702, id="a forgotten publisher restarts before lagging subscribers are told"),
-        pytest.param(2346, id="events behind a gap came by stream and by gossip"),
-        pytest.param(2719, id="a spoke that leaves one swarm queries only that topic"),
-        pytest.param(3168, id="gossip loses the very last event and all its heads"),
-    ],
-)
+@pytest.mark.parametrize("seed", RARE_SEEDS, ids=RARE_SEEDS.get)
 @pytest.mark.slow
 def test_seeds_that_reach_rare_states(seed: int) -> None:
     assert find_failure(draw(seed)) is None
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_some_seed_has_a_thousand_spokes() -> None:
     seed = next(seed for seed in range(10_000) if len(draw(seed).spokes) == 1_000)
     result = run(seed)
@@ -81,6 +104,7 @@ def test_some_seed_has_a_thousand_spokes() -> None:
 
 @pytest.mark.timeout(300)
 @pytest.mark.slow
+@pytest.mark.extended
 def test_seeds_replay_exactly_in_another_process() -> None:
     """Memory addresses and unseeded generators differ between processes, so this detects any dependence on them."""
     seeds = [*range(SEEDS + 1, SEEDS + 30), *(first + SEEDS for first in KINDS)]  # which no other test runs
@@ -93,6 +117,7 @@ def test_seeds_replay_exactly_in_another_process() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_a_failing_seed_is_printed_with_its_replay_command(tmp_path: Path) -> None:
     broken = tmp_path / "broken.py"
     broken.write_text(
