@@ -125,11 +125,16 @@ async def test_direct_connections_stay_and_new_relayed_ones_use_the_new_socket(r
 async def test_a_wildcard_endpoint_lists_its_first_port_and_the_new_sockets_public_address(rig: RelayRig) -> None:
     async with rig.relay() as relay:
         with hub_on_relay(rig, relay, bind="0.0.0.0:0") as h:  # the relay sees loopback, which is no interface's here
-            interfaces = {address for address in h.endpoint.addrs() if not address.startswith("127.")}
+
+            def public_address() -> str:
+                return "127.0.0.1:" + sockets(h)[-1].rsplit(":", 1)[1]
+
+            wait_until(lambda: public_address() in h.endpoint.addrs())
+            interfaces = set(h.endpoint.addrs()) - {public_address()}
+            await asyncio.sleep(1)  # the socket pins its public address within 0.25 s, and nothing shows when
             rebuild(h)
-            seen = "127.0.0.1:" + sockets(h)[1].rsplit(":", 1)[1]
-            wait_until(lambda: seen in h.endpoint.addrs())
-            assert set(h.endpoint.addrs()) == interfaces | {seen}
+            wait_until(lambda: public_address() in h.endpoint.addrs())
+            assert set(h.endpoint.addrs()) == interfaces | {public_address()}
             for address in h.endpoint.addrs():
                 with node() as newcomer:
                     newcomer.endpoint.dial(1, h.node_id, [address])

@@ -28,9 +28,38 @@ enum AddressScope {
     Bridge,
 }
 
+/// The addresses of an endpoint's sockets. iroh does not say which are local and which a relay has observed.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Candidates {
+    /// The addresses of the first socket.
+    pub first: Vec<SocketAddr>,
+    /// The addresses of its replacement, if there is one and it is bound to a wildcard address.
+    pub replacement: Option<Vec<SocketAddr>>,
+}
+
+impl Candidates {
+    /// Returns the first socket's local addresses, and the public ones of the socket that talks to the relays. A NAT
+    /// router may have dropped its mapping for a socket that no longer does.
+    fn merged(&self) -> Vec<SocketAddr> {
+        let Some(replacement) = &self.replacement else {
+            return self.first.clone();
+        };
+        let interfaces = address_scopes();
+        // iroh lists the loopback interface only if there is no other.
+        let offline = self.first.iter().all(|at| at.ip().is_loopback());
+        let is_local = |at: &SocketAddr| match at.ip().is_loopback() {
+            true => offline,
+            false => interfaces.contains_key(&at.ip()),
+        };
+        let local = self.first.iter().filter(|at| is_local(at));
+        let public = replacement.iter().filter(|at| !is_local(at));
+        local.chain(public).copied().collect()
+    }
+}
+
 #[derive(Debug, Default)]
 struct Cache {
-    found: Vec<SocketAddr>,
+    found: Candidates,
     shared: Vec<SocketAddr>,
 }
 
@@ -52,13 +81,13 @@ impl OwnAddresses {
     }
 
     /// Returns the addresses to share, given the discovered ones. Interfaces are queried only when those have changed.
-    pub fn shared(&self, found: Vec<SocketAddr>) -> Vec<SocketAddr> {
-        if found.is_empty() {
-            return found; // the endpoint is closed
+    pub fn shared(&self, found: Candidates) -> Vec<SocketAddr> {
+        if found.first.is_empty() {
+            return Vec::new(); // the endpoint is closed
         }
         let mut cache = lock(&self.cache);
         if cache.found != found {
-            cache.shared = self.ordered(&found).take(MAX_ADDRESSES).collect();
+            cache.shared = self.ordered(&found.merged()).take(MAX_ADDRESSES).collect();
             cache.found = found;
         }
         cache.shared.clone()

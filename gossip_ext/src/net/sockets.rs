@@ -3,12 +3,13 @@
 //! The first socket stays open until close, because its port is in tickets and address books. If it has to be replaced
 //! (`endpoint/rebuild.rs`), a second socket takes over the relays and the dialling.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use iroh::metrics::SocketMetrics;
 
+use crate::net::addresses::Candidates;
 use crate::net::drain::Drain;
 use crate::net::router::Router;
 use crate::runtime::lock;
@@ -203,23 +204,16 @@ impl Sockets {
         bound.collect()
     }
 
-    /// Returns the sorted addresses at which the endpoint can be dialled. Local ones always have the first socket's
-    /// port. After a replacement, the public addresses that relays observe are those of the replacement, which alone
-    /// asks them.
-    pub fn addrs(&self) -> Vec<SocketAddr> {
+    /// Returns the addresses at which the endpoint may be dialled.
+    pub fn addrs(&self) -> Candidates {
         let active = self.active();
-        let Some((first, others)) = active.split_first() else {
-            return Vec::new();
-        };
-        let mut found = reachable_addrs(first);
-        let interfaces: Vec<IpAddr> = found.iter().map(SocketAddr::ip).collect();
-        for other in others.iter().filter(|_| is_wildcard(first)) {
-            let learned = reachable_addrs(other);
-            found.extend(learned.iter().filter(|at| !interfaces.contains(&at.ip())));
+        Candidates {
+            first: active.first().map(reachable_addrs).unwrap_or_default(),
+            replacement: active
+                .get(1)
+                .filter(|socket| is_wildcard(socket))
+                .map(reachable_addrs),
         }
-        found.sort_unstable();
-        found.dedup();
-        found
     }
 
     /// Returns the number, the local addresses and the router of each socket.
