@@ -211,8 +211,19 @@ class Sessions(dict[int, Session]):
 
     def deny(self, session: Session, action: Action, name: str) -> None:
         """Send an ``ACCESS_DENIED`` error for an action on a topic, pattern or operation."""
-        self.send_error(session.peer, "ACCESS_DENIED", session.permissions.denial(action, name), name, action)
+        if action == "publish" and name in session.held_denials:
+            session.held_denials[name] = True
+        else:
+            self._send_denial(session, action, name)
         self.record_denial(session, action, name)
+
+    def release_denial(self, session: Session, topic: str) -> None:
+        """Stop holding back the denials of a connection's events on a topic, and send one if it is owed."""
+        if session.held_denials.pop(topic, False):
+            self._send_denial(session, "publish", topic)
+
+    def _send_denial(self, session: Session, action: Action, name: str) -> None:
+        self.send_error(session.peer, "ACCESS_DENIED", session.permissions.denial(action, name), name, action)
 
     def record_denial(self, session: Session, action: Action, name: str) -> None:
         """Count and log that a connection was denied an action on a topic, pattern or operation."""

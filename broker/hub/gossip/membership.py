@@ -387,7 +387,13 @@ class SwarmMembership:
             if not self.overlay.ending:
                 self._disable_gossip(too_many_publishers(directory.max_publishers), now)
         elif self.publishers != before:
+
+            def is_revoked(node_id: str) -> bool:
+                return (before is None or node_id in before) and not directory.may_publish(node_id, self._topic)
+
             self.send_allow_lists(now)
+            self.overlay.stop_publishers(is_revoked, now)
+            self.apply(now)
 
     def send_allow_lists(self, now: float) -> None:
         """Give the Rust extension and all gossip swarm members the current lists of hubs and of allowed publishers."""

@@ -13,6 +13,7 @@ from broker.hub.component import earliest
 from broker.hub.sessions import Sessions
 from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.state import TopicState
+from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.ring import Demoted, Disconnect
 from broker.runtime.clock import Clock
 
@@ -99,15 +100,21 @@ class FanOut:
     def ack(self, state: TopicState, publisher: str, epoch: str, seq: int) -> None:
         """Acknowledge a publisher's events up to ``seq``, by sending ``topic.ack`` to the connection that last
         published under that epoch, if it is known."""
-        peer = state.publishers.get((publisher, epoch))
-        if peer is None:
-            return
+        if (peer := state.publishers.get((publisher, epoch))) is not None:
+            self._send(peer, "topic.ack", self._ack_detail(state, publisher, epoch, seq))
+
+    def ack_now(self, state: TopicState, peer: int, sequence: RingSequence) -> None:
+        """Acknowledge a sequence's events regardless of backpressure and rate limits."""
+        seq = sequence.stored if state.ring.durable else sequence.newest
+        self._sessions.acknowledge(peer, self._ack_detail(state, sequence.publisher, sequence.epoch, seq))
+
+    def _ack_detail(self, state: TopicState, publisher: str, epoch: str, seq: int) -> dict[str, Any]:
         detail = {"topic": state.topic, "epoch": epoch, "seq": seq}
         if not state.ingress.is_direct and (window := state.ingress.window((publisher, epoch), seq)) is not None:
             detail["window"] = window
         if state.durable:
             detail["durable"] = True
-        self._send(peer, "topic.ack", detail)
+        return detail
 
     def check_lagging(self, state: TopicState) -> None:
         """Apply the slow-consumer policies of a topic's lagging subscribers after its ring buffer has changed, and

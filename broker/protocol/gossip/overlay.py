@@ -28,7 +28,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import count, islice
 from typing import Any, Final, Literal, NamedTuple
@@ -482,6 +482,20 @@ class Overlay:
                 self._uninvited[member] = True
             else:
                 self._reinvite(member, now)
+
+    def stop_publishers(self, is_revoked: Callable[[str], bool], now: float) -> None:
+        """Invite out of turn the spokes whose NodeId may no longer publish, so that they stop sending into the swarm.
+
+        One that cannot be invited now is dismissed until it gets a place.
+        """
+        for member in () if self.ending else self._members.values():
+            if not (member.version and is_revoked(member.node_id)):
+                continue
+            if self._has_place(member) or member in self._claims or (self._in_reserve(member) and member.version > 1):
+                self._uninvited.pop(member, None)
+                self._invite(member, now, is_owed=True)
+            else:
+                self._act("dismiss", member)
 
     def ban(self, node_ids: frozenset[str], generation: int, now: float, *, agreed: bool = False) -> None:
         """Shut NodeIds out: move to ``generation`` if one may know the current id, or the cluster has ``agreed``."""

@@ -12,6 +12,7 @@ import pytest
 from broker import Hub, HubConfig, Spoke, Will, connect
 from broker.errors import AccessDenied, CallError, ConfigError, Refused
 from broker.lab.authority import Authority
+from broker.protocol.gossip.overlay import Overlay
 from tests.hub.access.rig import admin_of, closed_hub, identity, introduced_peers
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, details, serving, take, until
 
@@ -78,6 +79,7 @@ async def test_publishing_is_revoked_and_granted_again(carrier, caplog):
     async with pair() as (hub, own, other), other.subscribe("t", since="start") as events:
         await own.publish("t", 1, carrier=carrier)
         await own.flush()
+        assert details(await take(events, 1)) == [1]
         reload(hub, access=access(publish=[]))
         await own.call("hub.topics")  # the hub's earlier messages have arrived
         with pytest.raises(AccessDenied):  # noqa: PT012 - either call may report it
@@ -91,7 +93,97 @@ async def test_publishing_is_revoked_and_granted_again(carrier, caplog):
         reload(hub, access=access())
         await own.publish("t", 3, carrier=carrier)
         await own.flush(TIMEOUT)
-        assert details(await take(events, 2)) == [1, 3]
+        assert details(await take(events, 1)) == [3]
+
+
+async def gossip_then_stall_invitations(hub, own):
+    """Have a spoke publish into the swarm of "t". Then no member's turn of invitations comes, as in a huge swarm."""
+    async with asyncio.timeout(TIMEOUT):
+        while not own.gossip_counts().get("events_out"):
+            await own.publish("t", "allowed", carrier="gossip", confirm=True)
+    overlay = hub.router.swarms.by_topic["t"].overlay
+    await until(lambda: not overlay.invitation_time)
+    overlay._next_turn += 3600  # noqa: SLF001 - fault injection
+
+
+@pytest.mark.parametrize("before", [access(), {}], ids=["listed", "no scopes"])
+@pytest.mark.parametrize("lost", [["publish"], ["publish", "subscribe"]], ids=" and ".join)
+async def test_a_revoked_publisher_stops_gossiping_without_waiting_for_its_turn(before, lost):
+    async with a_hub(access=before) as hub, spoke(hub, SECRET) as own:
+        await gossip_then_stall_invitations(hub, own)
+        reload(hub, access=access(**{action: [] for action in lost}))
+        await own.call("hub.topics")
+        assert own.carrier("t") == "stream"
+        with pytest.raises(AccessDenied, match=r"publish 't'$"):
+            await own.publish("t", "denied", carrier="gossip", confirm=True)
+
+
+@pytest.mark.parametrize("confirm", [True, False])
+async def test_the_refusal_of_an_event_that_had_left_by_gossip_says_so(confirm, monkeypatch):
+    async with pair() as (hub, own, _):
+        await gossip_then_stall_invitations(hub, own)
+        monkeypatch.setattr(hub.router.swarms.by_topic["t"], "on_gossip", lambda *_: 1)  # it has not arrived yet
+        monkeypatch.setattr(hub.router.swarms.by_topic["t"], "on_gossiped_head", lambda *_: None)
+        sent = own.gossip_counts()["events_out"]
+        publishing = asyncio.create_task(own.publish("t", 2, carrier="gossip", confirm=confirm))
+        await until(lambda: own.gossip_counts()["events_out"] > sent)
+        reload(hub, access=access(publish=[]))
+        with pytest.raises(AccessDenied, match="1 event had already left by gossip"):  # noqa: PT012 - either call
+            await publishing
+            await own.flush(TIMEOUT)
+
+
+@pytest.mark.parametrize("granted_again", [False, True])
+async def test_a_denial_waits_until_the_accepted_events_are_stored(granted_again, tmp_path, monkeypatch):
+    async with pair(data=tmp_path) as (hub, own, _):
+        await own.publish("t", "first", confirm=True)
+        with monkeypatch.context() as stalled:
+            stalled.setattr(hub.router.store, "schedule_commit", lambda *_: None)
+            await until(lambda: hub.router.store._due is None)  # noqa: SLF001 - fault injection
+            await own.publish("t", "accepted")
+            await until(lambda: MetricValues(hub)("events_published_total") == 2)
+            reload(hub, access=access(publish=[]))
+            await own.publish("t", "denied")
+            await until(lambda: MetricValues(hub)("access_denied_total") == 1)
+            if granted_again:  # the denial cannot wait any longer, or later events would overtake it
+                reload(hub, access=access())
+                with pytest.raises(AccessDenied):
+                    await own.flush(TIMEOUT)
+                return
+        hub.router.store.schedule_commit()
+        with pytest.raises(AccessDenied, match="1 event of t was not accepted"):
+            await own.flush(TIMEOUT)
+
+
+async def test_a_refused_event_is_not_gossiped_later(monkeypatch):
+    monkeypatch.setattr(Overlay, "stop_publishers", lambda *_: None)  # as a hub of 0.4.0
+    async with pair() as (hub, own, other), other.subscribe("t", carrier="gossip"), own.subscribe("t") as echoed:
+        await gossip_then_stall_invitations(hub, own)
+        reload(hub, access=access(publish=[]))
+        await own.publish("t", "denied", key="k")  # by stream, while there is a hub
+        await until(lambda: MetricValues(hub)("access_denied_total"))
+        await own.call("hub.topics")
+        reload(hub, open=False, admission={"allow": [other.node_id]})
+        await until(lambda: not own.connected)
+        with pytest.raises(AccessDenied):
+            await own.flush(TIMEOUT)
+        reload(hub, open=True, access=access())
+        await until(lambda: own.connected)
+        await own.publish("t", "last", carrier="stream")
+        while (detail := details(await take(echoed, 1))) != ["last"]:
+            assert detail == ["allowed"]
+
+
+async def test_delivered_events_are_acknowledged_before_the_next_is_denied():
+    async with pair(limits={"publish_rate_per_node": 1}) as (hub, own, other), other.subscribe("t") as events:
+        await events.settle(TIMEOUT)
+        for number in range(100):  # the rate limit withholds their acknowledgement
+            await own.publish("t", number)
+        await take(events, 100)
+        reload(hub, access=access(publish=[]))
+        await own.publish("t", "denied")
+        with pytest.raises(AccessDenied, match="1 event of t was not accepted"):
+            await own.flush(TIMEOUT)
 
 
 @pytest.mark.slow

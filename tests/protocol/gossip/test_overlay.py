@@ -118,6 +118,28 @@ def test_each_member_is_invited_once_and_allowed_by_the_few_whom_it_may_dial(cou
     assert swarm.one.next_due() is None
 
 
+@pytest.mark.parametrize("version", [1, 2, 3])
+def test_only_a_revoked_publisher_is_invited_out_of_turn(version):
+    swarm = Swarm(200, mode="gossip", version=version)
+    swarm.invites.clear()
+    swarm.one.invite_all(swarm.now)
+    swarm.one.stop_publishers("199".__eq__, swarm.now)
+    swarm.run()
+    assert [invite.peer for invite in swarm.invites] == [199, *range(INVITATIONS_PER_TURN)]
+
+
+def test_a_revoked_publisher_without_a_place_is_dismissed_until_it_has_one():
+    swarm = Swarm(5, mode="gossip")
+    swarm.one.on_presence(4, swarm.now, present=False)
+    swarm.one.stop_publishers("4".__eq__, swarm.now)
+    swarm.run()
+    assert swarm.dismissed == [4]
+    del swarm.last[4]
+    swarm.one.on_presence(4, swarm.now, present=True)
+    swarm.run(0.1)
+    assert swarm.last[4].place
+
+
 def test_a_shared_line_feeds_nobody_while_others_can():
     swarm = Swarm(join=False)
     for peer in range(24):
