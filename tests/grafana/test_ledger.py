@@ -203,13 +203,14 @@ def figures(shown: Reader, ledger: Workload, hubs: int) -> Iterator[Figure]:
     yield level("Events lost", "", 0)
     yield area("Events published", "", published)
     yield area("Deliveries dropped and lost", "", 0)
+    # On a busy machine, a subscriber can ask for a repair of an event that is still on its way by gossip.
+    repaired = shown.value("Repaired", topic="news") * shown.span
     for topic, count in ledger.published.items():
         received = ledger.received[topic]
         yield level("Published", "", count, topic=topic)
         yield area("Published by topic", topic, count)
         yield area("Bytes published by topic", topic, count * SIZE, count * SIZE * OVERHEAD)
-        # On a busy machine, a subscriber can ask for a repair of an event that is still on its way.
-        most = received + (shown.value("Repaired", topic=topic) * shown.span if topic == "news" else 0)
+        most = received + (repaired if topic == "news" else 0)
         yield level("Delivered", "", received, most, topic=topic)
         yield area("Deliveries", "", received, most, topic=topic)
         yield area("Delivered by topic", topic, received, most)
@@ -231,7 +232,8 @@ def figures(shown: Reader, ledger: Workload, hubs: int) -> Iterator[Figure]:
         yield level(title, "p99", 1e-6, 5 * ledger.slowest, topic="orders|news|web")
 
     # Streams would have cost the hubs every byte of the broadcast. The Rust extension counts what gossip cost them.
-    least, most = EVENTS["news"] * SUBSCRIBERS["news"] * SIZE * 0.9, ledger.received["news"] * SIZE * OVERHEAD
+    least = max(EVENTS["news"] * SUBSCRIBERS["news"] * 0.9 - repaired, 0) * SIZE
+    most = ledger.received["news"] * SIZE * OVERHEAD
     cost = shown.value("Gossip bytes", "out") * shown.span
     yield area("Gossip savings", "sent by hubs", cost / stretch * 0.8 - CONTROL_BYTES, cost)
     yield area("Gossip savings", "delivered by gossip", least, most, topic="news")
@@ -288,8 +290,20 @@ async def test_every_figure_agrees_with_the_ledger(tmp_path: Path, size: int) ->
         await asyncio.to_thread(prometheus.wait_until, f"count(timestamp(broker_connects_total) > {start})", size)
         await ledger.run()
 
-        def disagreements() -> list[Figure]:
-            found = figures(Reader(prometheus, start), ledger, size)
-            return [(name, value, low, high) for name, value, low, high in found if not low <= value <= high]
+        wrong: list[str] = []
 
-        await eventually(disagreements, [])
+        def disagreements() -> list[str]:
+            wrong[:] = (
+                f"{name}: expected {low:g} to {high:g}, seen {value:g}"
+                for name, value, low, high in figures(Reader(prometheus, start), ledger, size)
+                if not low <= value <= high
+            )
+            return wrong
+
+        try:
+            await eventually(disagreements, [])
+        except AssertionError:
+            if not wrong:
+                raise
+    # Inside the block, the proxy's task group would hide this message in an exception group.
+    assert not wrong, "; ".join(wrong)

@@ -68,12 +68,14 @@ async def test_slow_unreachable_and_restarting_members_get_every_event(lab):
     hosts = spoke_hosts(30)
     slow, unreachable, restarting, healthy = hosts[:3], hosts[3:7], hosts[7:11], hosts[11:]
     lab.wan.configure(HUB, up_mbit=10)
-    lab.wan.configure(slow, down_mbit=0.5)
+    lab.wan.configure(slow, delay=0.1)  # so that they become leaves of the tree
     lab.wan.configure(unreachable, firewall=Firewall.SERVERS_ONLY)
     publisher, fleet = await start(lab, hosts, "[topics]\nuplink_bytes = 1250000\n")
 
     first = await publisher.publish(TOPIC, size=600_000)
     await until_metric(lab, 'broker_swarm_joins_total{by="member"}', len(healthy) // 2)
+    await until_carrier(fleet, slow, "gossip")  # only a member can be demoted, and a slow line delays joining
+    lab.wan.configure(slow, down_mbit=0.5)
     meter = lab.wan.meter()
     steady = asyncio.create_task(publisher.publish(TOPIC, count=250, size=4000, rate=30))
     assert await fleet.wait(50, hosts=restarting)
@@ -84,8 +86,9 @@ async def test_slow_unreachable_and_restarting_members_get_every_event(lab):
 
     await assert_all_have(fleet, first.numbers + (await steady).numbers)
     metrics = await lab.metrics("broker_")
-    assert metrics["broker_swarm_demotions_total"] >= 1
-    assert metrics["broker_carrier_failed_moves_total"] == 0
+    demotions, failed_moves = metrics["broker_swarm_demotions_total"], metrics["broker_carrier_failed_moves_total"]
+    assert failed_moves == 0, f"failed moves to gossip: expected 0, seen {failed_moves}"
+    assert demotions >= 1, f"demotions: expected at least 1, seen {demotions}"
     assert statistics.median(meter(HUB).bytes_to[host] for host in healthy) < 1_000_000
     assert meter(PUBLISHER).sent_bytes < 1.3 * 1_000_000
 
@@ -167,7 +170,7 @@ async def test_a_hub_that_drains_finishes_a_burst(lab):
     await assert_all_have(fleet, burst.numbers, timeout=60)
 
 
-@pytest.fixture(scope="module", params=releases.RELEASES)
+@pytest.fixture(scope="module", params=releases.peers())
 def release(request):
     return os.environ | releases.environment(request.param)
 

@@ -109,8 +109,12 @@ async def by_gossip(stage):
     await publish(await stage.spoke(0), "news", range(100), carrier="gossip")
     for events in subscriptions:
         await take(events, 100)
-    stage.record("news", published=100, delivered=300)
-    stage.ledger |= {"subscriber_received_events_total topic=news": 300, "delivery_seconds_count topic=news": 300}
+    received = {"subscriber_received_events_total topic=news": 300, "delivery_seconds_count topic=news": 300}
+    stage.ledger |= received | {"events_originated_total topic=news": 100}
+    seen = await shows(stage.hubs, received)
+    # On a busy machine, a subscriber can ask for a repair of an event that is still on its way.
+    delivered, most = seen["events_delivered_total topic=news"], 300 + seen["events_repaired_total topic=news"]
+    assert 300 <= delivered <= most, f"events_delivered_total topic=news: expected 300 to {most}, seen {delivered}"
 
 
 async def by_datagram(stage):
