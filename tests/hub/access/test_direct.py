@@ -124,7 +124,7 @@ async def test_calls_beyond_the_grant_are_denied_and_a_false_identity_is_overwri
         answer = await grant_of(hub, ann, "sells")
         async with dialled(sells, ann) as peer:
             peer.send("call.requested", {"requestId": "0", "operationId": "shop.get", "input": {"sku": "early"}})
-            assert (await peer.wait_closed())[0] == CloseCode.NOT_ADMITTED or peer.ended is not None
+            assert (await peer.wait_closed())[0] == CloseCode.BAD_MESSAGE
         async with dialled(sells, ann) as peer:
             hello(peer, answer["grant"])
             assert (await peer.receive("hub.register", granted=True))["operations"][0]["id"] == "shop.get"
@@ -391,6 +391,9 @@ async def test_an_introduction_fails_if_the_callee_is_silent_or_disconnects(
         assert MetricValues(hub)("grants_refused_total") == 2
 
 
-def test_a_hub_signs_grants_with_its_own_key() -> None:
-    secret = ext.generate_secret()
-    assert ext.verify(ext.node_id(secret), b"x", ext.sign(secret, b"x"))
+async def test_a_hub_signs_grants_with_its_own_key() -> None:
+    async with a_hub() as hub, serving(hub.ticket, "sells", shop__get=Shop().get):
+        grant = (await grant_of(hub, identity()[0], "sells"))["grant"]
+        signed = b"iroh-broker grant v1\0" + grant["claims"].encode()
+        assert grant["hub"] == hub.node_id
+        assert ext.verify(hub.node_id, signed, bytes.fromhex(grant["signature"]))
