@@ -130,11 +130,11 @@ async def test_a_wildcard_endpoint_lists_its_first_port_and_the_new_sockets_publ
                 return "127.0.0.1:" + sockets(h)[-1].rsplit(":", 1)[1]
 
             wait_until(lambda: public_address() in h.endpoint.addrs())
-            interfaces = set(h.endpoint.addrs()) - {public_address()}
+            before = set(h.endpoint.addrs())
             await asyncio.sleep(1)  # the socket pins its public address within 0.25 s, and nothing shows when
             rebuild(h)
             wait_until(lambda: public_address() in h.endpoint.addrs())
-            assert set(h.endpoint.addrs()) == interfaces | {public_address()}
+            assert set(h.endpoint.addrs()) == before | {public_address()}
             for address in h.endpoint.addrs():
                 with node() as newcomer:
                     newcomer.endpoint.dial(1, h.node_id, [address])

@@ -38,8 +38,8 @@ pub struct Candidates {
 }
 
 impl Candidates {
-    /// Returns the first socket's local addresses, and the public ones of the socket that talks to the relays. A NAT
-    /// router may have dropped its mapping for a socket that no longer does.
+    /// Returns the first socket's addresses, and the replacement's public ones. A NAT router may have dropped its
+    /// mapping for the first socket, but that socket's public address still works where its port is forwarded.
     fn merged(&self) -> Vec<SocketAddr> {
         let Some(replacement) = &self.replacement else {
             return self.first.clone();
@@ -51,9 +51,8 @@ impl Candidates {
             true => offline,
             false => interfaces.contains_key(&at.ip()),
         };
-        let local = self.first.iter().filter(|at| is_local(at));
         let public = replacement.iter().filter(|at| !is_local(at));
-        local.chain(public).copied().collect()
+        self.first.iter().chain(public).copied().collect()
     }
 }
 
