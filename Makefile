@@ -45,7 +45,7 @@ CLIPPY = RUSTC_WORKSPACE_WRAPPER=clippy-driver $(CARGO) rustc $(CARGO_FLAGS) --c
 
 # The simulator replays a seed exactly only with a fixed hash seed.
 PYTEST := PYTHONHASHSEED=0 .venv/bin/python -m pytest
-# What pytest selects by default (pyproject.toml). The targets test, test-slow and lint-text divide it between them.
+# What pytest selects by default (pyproject.toml). The targets test, test-slow, lint-text and release-check divide it.
 DEFAULT_TESTS := not system and not soak and not large and not wasm
 
 # Debian packages that the tests marked `system` and the benchmarks start or call.
@@ -141,23 +141,27 @@ test: test-rust test-python  ## Run the quick tests (ARGS="-k name"; ARGS="-n0 -
 test-rust: setup
 	$(CARGO) test $(CARGO_FLAGS)
 test-python: setup
-	$(PYTEST) -m 'not slow and not lint and $(DEFAULT_TESTS)' -n $(AT_ONCE) --dist worksteal $(ARGS)
+	$(PYTEST) -m 'not slow and not extended and not lint and $(DEFAULT_TESTS)' -n $(AT_ONCE) --dist worksteal $(ARGS)
 
 .PHONY: test-slow
 test-slow: setup  ## Run the tests that take a second or more
-	$(PYTEST) -m 'slow and not lint and $(DEFAULT_TESTS)' -n $(AT_ONCE) --dist worksteal $(ARGS)
+	$(PYTEST) -m 'slow and not extended and not lint and $(DEFAULT_TESTS)' -n $(AT_ONCE) --dist worksteal $(ARGS)
 
 .PHONY: test-system
 test-system: setup system-packages $(DOCS_STAMP) $(WHEELS_STAMP)  ## Run the tests that need Debian packages, Docker, namespaces or a browser
-	$(PYTEST) -m 'system and not alone' -n $(AT_ONCE) --dist loadscope --max-worker-restart 0 $(ARGS)
+	$(PYTEST) -m 'system and not alone and not extended' -n $(AT_ONCE) --dist loadscope --max-worker-restart 0 $(ARGS)
 
 .PHONY: test-alone
 test-alone: setup system-packages  ## Run the system tests that need the processors to themselves, such as the Compose testbed
-	$(PYTEST) -m alone $(ARGS)
+	$(PYTEST) -m 'alone and not extended' $(ARGS)
 
 .PHONY: test-all
 test-all:  ## Run the quick, the slow and the system tests, even if some fail
 	$(MAKE) --jobs=1 --keep-going test test-slow test-system test-alone
+
+.PHONY: release-check
+release-check: setup system-packages more-tools  ## Run what CI leaves out, or some areas of it (ARGS="nat redis", --help)
+	PYTHONHASHSEED=0 .venv/bin/python -m tests.release_check --workers $(AT_ONCE) $(ARGS)
 
 .PHONY: budget
 budget: setup  ## Check the work for each event against benchmarks/budget.json (record a new budget: ARGS=--save)

@@ -22,6 +22,8 @@ from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
 from broker import _gossip_ext as ext
+from broker.runtime.binding import bind_exactly
+from tests.ports import free_port
 
 IN_CI = bool(os.environ.get("CI"))
 
@@ -74,6 +76,18 @@ def dead_port():
 def dead_address(dead_port) -> str:
     """A UDP address that belongs to this test, and at which nothing answers."""
     return f"127.0.0.1:{dead_port('127.0.0.1', socket.SOCK_DGRAM)}"
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _keep_ports_of_hubs() -> Generator[None]:
+    """Give each hub of this process a port that is still free when the hub restarts."""
+
+    def bind(create, addresses, remembered_port):
+        return bind_exactly(create, addresses, remembered_port or free_port())
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("broker.hub.hub.bind_exactly", bind)
+        yield
 
 
 FIXED_LOOPBACK_PORT = re.compile(r"(127\.[\d.]+|\[::1\]):(\d{1,3}|3340|4433)")

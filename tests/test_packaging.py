@@ -15,6 +15,7 @@ import pytest
 
 from scripts.wheels import Repository, address_of, description
 from tests.install.environments import (
+    check_installation,
     install,
     is_oldest_python,
     lowest_versions,
@@ -22,9 +23,7 @@ from tests.install.environments import (
     newest_python,
     pinned_test_tools,
     run_interpreter_tests,
-    run_smoke,
 )
-from tests.redis.servers import DURABLE, RedisServer
 
 ROOT = Path(__file__).resolve().parent.parent
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
@@ -122,7 +121,7 @@ def test_make_wheels_builds_packages_that_pypi_accepts(wheel: Path) -> None:
 @pytest.mark.timeout(BUILD_TIMEOUT)
 def test_the_wheel_works_with_the_lowest_versions_of_its_dependencies(wheel: Path, tmp_path: Path) -> None:
     python = new_venv(tmp_path / "environment")
-    install(python, wheel, *(f"{name}=={version}" for name, version in lowest_versions().items()))
+    install(python, wheel.as_uri(), *(f"{name}=={version}" for name, version in lowest_versions().items()))
     check_installation(python, tmp_path)
 
 
@@ -130,21 +129,13 @@ def test_the_wheel_works_with_the_lowest_versions_of_its_dependencies(wheel: Pat
 @pytest.mark.timeout(BUILD_TIMEOUT)
 def test_the_wheel_works_on_the_newest_python_with_the_newest_dependencies(wheel: Path, tmp_path: Path) -> None:
     python = newest_python(tmp_path / "environment")
-    install(python, wheel, *pinned_test_tools())
+    install(python, wheel.as_uri(), *pinned_test_tools())
     check_installation(python, tmp_path)
     run_interpreter_tests(python, tmp_path / "tests")
 
 
 def test_ci_runs_the_whole_suite_on_the_oldest_python() -> None:
     assert is_oldest_python() or not os.environ.get("CI")
-
-
-def check_installation(python: Path, folder: Path) -> None:
-    with RedisServer(folder / "redis", *DURABLE) as redis:
-        facts = run_smoke(python, folder / "run", redis.url)
-    assert Path(facts["package"]).is_relative_to(folder)
-    assert facts["inline"], "quick operations have fallen back to a task for each call"
-    assert not facts["plain_loop"]
 
 
 @pytest.mark.parametrize("repository", [Repository(REPOSITORY_URL, "abc"), None])

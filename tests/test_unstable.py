@@ -169,7 +169,7 @@ def test_ci_ends_with_its_times_and_the_names_of_unstable_tests(outcomes: Path) 
     run = ci(outcomes.parent, others="true", test=PASSES, test_slow=FAILS_ONCE, test_system=PASSES)
     assert run.returncode == 0, run.stdout
     log, summary = run.stdout.split("=== Summary")
-    assert " s test-system\n" in log
+    assert " CPU s  test-system/test_test_system.py\n" in log
     assert "make test-slow: passed in " in summary
     assert summary.endswith("unstable: test-slow/test_test_slow.py::test_fails_once: AssertionError: the first time\n")
 

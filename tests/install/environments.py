@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from tests.redis.servers import DURABLE, RedisServer
+
 ROOT = Path(__file__).resolve().parents[2]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 EXTRAS = ("otel", "redis")
@@ -68,9 +70,9 @@ def newest_python(folder):
     return folder / "bin/python"
 
 
-def install(python, wheel, *requirements):
-    """Install the wheel with its extras, and the OpenTelemetry SDK."""
-    packages = [f"{wheel}[{','.join(EXTRAS)}]", "opentelemetry-sdk", *requirements]
+def install(python, url, *requirements):
+    """Install the package from the URL of a wheel or a repository, with its extras, and the OpenTelemetry SDK."""
+    packages = [f"iroh-broker[{','.join(EXTRAS)}] @ {url}", "opentelemetry-sdk", *requirements]
     pip = [sys.executable, "-m", "pip", "--python", python]
     subprocess.run([*pip, "install", "--quiet", "--no-compile", *packages], check=True)
 
@@ -94,3 +96,12 @@ def run_smoke(python, folder, *args, **variables):
     assert done.returncode == 0, done.stderr
     assert "Traceback" not in done.stderr, done.stderr
     return json.loads(done.stdout)
+
+
+def check_installation(python, folder):
+    """Run smoke.py with Redis, on the package that is installed in ``folder``."""
+    with RedisServer(folder / "redis", *DURABLE) as redis:
+        facts = run_smoke(python, folder / "run", redis.url)
+    assert Path(facts["package"]).is_relative_to(folder)
+    assert facts["inline"], "quick operations have fallen back to a task for each call"
+    assert not facts["plain_loop"]

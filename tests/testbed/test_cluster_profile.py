@@ -12,7 +12,8 @@ import pytest
 from broker import Spoke, connect
 from grafana.boards import BOARDS, fill
 from tests import rig
-from tests.testbed.testbed import BUILD_TIMEOUT, TIMEOUT, Testbed, built_images, free_port, run, until
+from tests.ports import free_port
+from tests.testbed.testbed import BUILD_TIMEOUT, TIMEOUT, Testbed, built_images, run, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(BUILD_TIMEOUT)]
 

@@ -15,9 +15,10 @@ from broker.errors import Refused
 from broker.hub.cluster.secret import ClusterSecret
 from broker.lab.authority import Authority
 from broker.protocol.url import HubUrl
+from tests.ports import free_port
 from tests.redis.conftest import server  # noqa: F401 - a fixture
 from tests.rig import TIMEOUT, MetricValues, until
-from tests.testbed.testbed import ROOT, free_port
+from tests.testbed.testbed import ROOT
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.testbed.testbed import BUILD_TIMEOUT, ROOT, built_images, current_compose, free_port, run, until
+from tests.ports import free_port
+from tests.testbed.testbed import BUILD_TIMEOUT, ROOT, built_images, current_compose, run, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(BUILD_TIMEOUT)]
 

@@ -15,7 +15,6 @@ import os
 import platform
 import re
 import shutil
-import socket
 import subprocess
 import time
 import urllib.parse
@@ -25,6 +24,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
+
+from tests.ports import free_port
 
 ROOT: Final = Path(__file__).parents[2]
 IMAGES: Final = Path(__file__).with_name("images.sh")
@@ -38,12 +39,6 @@ TIMEOUT: Final = 120.0
 """Seconds for a condition of the whole testbed to come true."""
 FRAMEWORK_FRAME: Final = r'File "\S*/(typer/|threading|asyncio/(base_events|runners))|<frozen runpy>'
 """Matches the stack frames that say nothing about a fault."""
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 def run(*command: str, env: Mapping[str, str] | None = None, timeout: float = BUILD_TIMEOUT) -> str:

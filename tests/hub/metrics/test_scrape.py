@@ -20,8 +20,8 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families
 from broker.cli.spoke_http import spoke_http
 from broker.monitoring.calls import CallStats
 from broker.monitoring.extension import socket_counts
+from tests.ports import free_port
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, serving, spokes, until
-from tests.testbed.testbed import free_port
 
 OPENMETRICS = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5"
 

@@ -16,8 +16,8 @@ from tests.cli.processes import Running
 from tests.hub.cluster.test_cluster import cluster_invite
 from tests.hub.reports.rig import TOPIC, reaches
 from tests.monitoring.alerts import replay
+from tests.ports import free_port
 from tests.rig import TIMEOUT, a_hub
-from tests.testbed.testbed import free_port
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 

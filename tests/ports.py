@@ -1,0 +1,26 @@
+"""Ports that stay free while a test's server is down.
+
+The kernel may give a port of its ephemeral range to any socket of a parallel test, so these lie below that range. Each
+xdist worker has its own share of them.
+"""
+
+import os
+import socket
+from contextlib import suppress
+from itertools import count
+
+FIRST_PORT, SHARES, SHARE = 10_000, 16, 1_400
+
+_worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw-1").removeprefix("gw")) % SHARES
+_turns = count(int.from_bytes(os.urandom(2)))  # so that two runs on one machine seldom meet
+
+
+def free_port():
+    """Return a port that is free for TCP and UDP, and that this process has not returned lately."""
+    for _ in range(SHARE):
+        port = FIRST_PORT + _worker * SHARE + next(_turns) % SHARE
+        with suppress(OSError), socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
+            tcp.bind(("", port))
+            udp.bind(("", port))
+            return port
+    raise OSError(f"all {SHARE} ports of this worker are in use")

@@ -1,0 +1,77 @@
+"""``make release-check`` runs what CI leaves out. ``ARGS`` names areas, or paths under tests/; the default is all areas.
+
+For a path, that means the tests marked `extended`, and then all that are marked `alone`, because those of the testbed
+build on each other. Every area runs, even if an earlier one failed.
+"""
+
+# ruff: noqa: T201
+
+import argparse
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+PATHS = {
+    "broadcast": ["tests/wan"],
+    "nat": ["tests/nat", "tests/relay_server"],
+    "redis": ["tests/redis"],
+    "faults": ["tests/faults", "tests/fuzz", "tests/lab"],
+    "monitoring": ["tests/monitoring", "tests/grafana"],
+    "testbed": ["tests/testbed"],
+    "packages": ["tests/test_packaging.py", "tests/docs", "tests/examples", "tests/benchmarks"],
+    "sim": ["tests/sim"],
+    "install": ["tests/install"],
+}
+PATHS["core"] = ["tests", *(f"--ignore={path}" for paths in PATHS.values() for path in paths)]
+"""The tests of each area, as arguments of pytest. The last area takes what no other has, so that no test is left out."""
+
+TARGETS = {
+    "sim": [["sim", "ARGS=--fresh"]],
+    "wasm": [["test-wasm"]],
+    "arm": [["wheels", "ARGS=--only=arm"], ["test-arm"]],
+}
+"""The further steps of an area, as arguments of make."""
+
+AREAS = list(PATHS | TARGETS)
+
+
+def check(area, workers):
+    """Run an area or a path, and return its outcome."""
+    statuses = []
+    if paths := PATHS.get(area) if area in AREAS else [area]:
+        parallel = "-n", workers, "--dist=loadscope", "--max-worker-restart=0"
+        for options in ("-m", "extended and not alone", *parallel), ("-m", "alone"):
+            command = [sys.executable, "-m", "pytest", "--tb=short", "-p", "tests.timing", *options, *paths]
+            if (status := subprocess.call(command)) != pytest.ExitCode.NO_TESTS_COLLECTED:
+                statuses.append(status)
+    statuses += [subprocess.call(["make", "ARGS=", *target]) for target in TARGETS.get(area, ())]
+    return "failed" if any(statuses) else "passed" if statuses else "found nothing that CI leaves out"
+
+
+def area_or_path(text):
+    if text not in AREAS and not (Path(text).parts[:1] == ("tests",) and Path(text).exists()):
+        raise argparse.ArgumentTypeError(f"{text!r} is neither a path under tests/ nor one of {', '.join(AREAS)}")
+    return text
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="make release-check", description=__doc__)
+    parser.add_argument("areas", nargs="*", type=area_or_path, metavar="AREA", help=", ".join(AREAS))
+    parser.add_argument("--workers", default="4", help="tests that run at once")
+    args = parser.parse_args()
+    os.environ["CI"] = "true"  # a skipped test fails (conftest.py)
+    results = []
+    for area in args.areas or AREAS:
+        print(f"=== {area}", flush=True)
+        started = time.monotonic()
+        results.append((area, check(area, args.workers), time.monotonic() - started))
+    print("=== Summary", *(f"{area}: {outcome} in {seconds:.0f} s" for area, outcome, seconds in results), sep="\n")
+    return any(outcome == "failed" for _, outcome, _ in results)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
