@@ -156,7 +156,7 @@ test-alone: setup system-packages  ## Run the system tests that need the process
 	$(PYTEST) -m 'alone and not extended' $(ARGS)
 
 .PHONY: test-all
-test-all:  ## Run the quick, the slow and the system tests, even if some fail
+test-all:  ## Run the quick, slow and system tests of CI, even if some fail
 	$(MAKE) --jobs=1 --keep-going test test-slow test-system test-alone
 
 .PHONY: release-check

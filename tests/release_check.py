@@ -1,4 +1,4 @@
-"""``make release-check`` runs what CI leaves out. ``ARGS`` names areas, or paths under tests/; the default is all areas.
+"""``make release-check`` runs what CI leaves out. ``ARGS`` names areas or paths under tests/; the default is all.
 
 For a path, that means the tests marked `extended`, and then all that are marked `alone`, because those of the testbed
 build on each other. Every area runs, even if an earlier one failed.
@@ -27,7 +27,7 @@ PATHS = {
     "install": ["tests/install"],
 }
 PATHS["core"] = ["tests", *(f"--ignore={path}" for paths in PATHS.values() for path in paths)]
-"""The tests of each area, as arguments of pytest. The last area takes what no other has, so that no test is left out."""
+"""The tests of each area, as arguments of pytest. The last area takes what no other has, so no test is left out."""
 
 TARGETS = {
     "sim": [["sim", "ARGS=--fresh"]],

@@ -127,6 +127,7 @@ def test_the_wheel_works_with_the_lowest_versions_of_its_dependencies(wheel: Pat
 
 @pytest.mark.system
 @pytest.mark.timeout(BUILD_TIMEOUT)
+@pytest.mark.extended
 def test_the_wheel_works_on_the_newest_python_with_the_newest_dependencies(wheel: Path, tmp_path: Path) -> None:
     python = newest_python(tmp_path / "environment")
     install(python, wheel.as_uri(), *pinned_test_tools())

@@ -46,6 +46,7 @@ def test_only_a_job_may_arrive_twice():
 
 @pytest.mark.system
 @pytest.mark.timeout(300)
+@pytest.mark.extended
 def test_a_leak_and_a_lost_event_fail_the_soak(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(FAULTS)
     environment = os.environ | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}"}

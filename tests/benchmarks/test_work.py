@@ -63,6 +63,7 @@ def work(root, *arguments, **variables):
 
 @pytest.mark.slow
 @pytest.mark.timeout(180)
+@pytest.mark.extended
 def test_counts_are_the_same_elsewhere_and_added_work_fails_the_check(checkout):
     saved = [work(checkout, row, "--save", PYTHONOPTIMIZE="1").stdout for row in ("handler", "import")]
     assert "".join(saved) == work(ROOT, "handler", "import").stdout

@@ -92,6 +92,7 @@ async def send_outbox(fleet, outbox, name):
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
+@pytest.mark.extended
 def test_thirty_kiosks_enrol_and_end_on_the_last_configuration(start, tmp_path):  # noqa: F811
     config = re.search(r"<<'END'\n(.*?\n)END", GUIDE, re.DOTALL)[1]
     assert len(config.splitlines()) <= 10

@@ -29,6 +29,7 @@ class ResourceParser(HTMLParser):
 
 @pytest.mark.system
 @pytest.mark.timeout(300)
+@pytest.mark.extended
 def test_the_site_builds_and_loads_nothing_from_elsewhere(tmp_path: Path) -> None:
     build = [sys.executable, "-m", "sphinx", "--quiet", "--fail-on-warning", "--conf-dir", "docs", ".", str(tmp_path)]
     built = subprocess.run(build, cwd=ROOT, capture_output=True, text=True)

@@ -111,6 +111,7 @@ async def settled(site):
 
 @pytest.mark.system
 @pytest.mark.timeout(240)
+@pytest.mark.extended
 async def test_the_examples_work_and_a_deploy_under_load_loses_no_accepted_order(site):
     hub = await site.hub()
     worker, uvicorn, gunicorn = await asyncio.gather(site.worker(), site.uvicorn(), site.gunicorn())

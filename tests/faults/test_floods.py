@@ -407,6 +407,7 @@ async def test_connections_of_the_hub() -> None:
 
 @pytest.mark.system
 @pytest.mark.timeout(300)
+@pytest.mark.extended
 def test_connections_that_have_sent_nothing() -> None:
     """The 1,030 handshakes run a few at a time, because a busy machine would answer many of them too late."""
     limit, more, concurrency = 1_024, 6, 64

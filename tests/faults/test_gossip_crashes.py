@@ -61,6 +61,7 @@ def wait_for_members(ready: dict[str, object], members: int) -> None:
 
 
 @pytest.mark.parametrize("step", STEPS)
+@pytest.mark.extended
 def test_a_hub_killed_at_a_step_of_a_publish(place: ProcessLauncher, step: str) -> None:
     count = 400
     hub, ready = place.hub("hub", script=("-c", SELF_KILLING_HUB, STEPS[step]))
@@ -103,6 +104,7 @@ def faked(clock: str) -> dict[str, str]:
     return {"LD_PRELOAD": str(library), "FAKETIME": clock, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
 
 
+@pytest.mark.extended
 def test_a_frozen_subscriber_does_not_delay_its_neighbours(place: ProcessLauncher) -> None:
     """The other subscribers do not wait for it, and its own verdict is true after it resumes."""
     count = 12_000
@@ -123,6 +125,7 @@ def test_a_frozen_subscriber_does_not_delay_its_neighbours(place: ProcessLaunche
     sleeper.verdict(publishers, TIMEOUT)
 
 
+@pytest.mark.extended
 def test_a_joiner_in_mid_flood_whose_bootstrap_peers_are_gone(place: ProcessLauncher) -> None:
     count = 4_000
     hub, ready = place.hub("hub")
@@ -183,6 +186,7 @@ asyncio.run(main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3])))
 """
 
 
+@pytest.mark.extended
 def test_two_hundred_topics_at_once(place: ProcessLauncher) -> None:
     topics, each = 200, 20
     _, ready = place.hub("hub")

@@ -33,6 +33,7 @@ def test_every_event_arrives_with_thirty_percent_packet_loss(tmp_path: Path) -> 
         assert metric(ready, "broker_swarm_events_total") >= count / 2, "mostly by gossip"
 
 
+@pytest.mark.extended
 def test_verdicts_are_final_ten_seconds_after_a_partition_of_a_minute(tmp_path: Path) -> None:
     """A publisher keeps publishing on each side. Only one side has the hub."""
     near, far, count = ("hub", "s1", "a1"), ("s2", "s3", "a2"), 1_000
@@ -58,6 +59,7 @@ def test_verdicts_are_final_ten_seconds_after_a_partition_of_a_minute(tmp_path: 
         assert metric(ready, "broker_swarm_events_total") >= count / 2, "mostly by gossip"
 
 
+@pytest.mark.extended
 def test_a_subscriber_cut_off_for_longer_than_the_ring_lasts_reports_its_loss(tmp_path: Path) -> None:
     """The other subscriber loses nothing."""
     count, kept = 6_000, 500

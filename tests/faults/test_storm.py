@@ -15,6 +15,7 @@ SEED = 12
 
 @pytest.mark.system
 @pytest.mark.timeout(300)
+@pytest.mark.extended
 async def test_no_verdict_is_false_in_a_storm(tmp_path: Path) -> None:
     plan = draw(SEED, 60.0)
     findings = check_records(await storm(plan, tmp_path))

@@ -13,7 +13,7 @@ from broker.lab.faults import LabFaults
 from broker.lab.process_lab import ProcessLab, build
 from broker.lab.scenario import Scenario, Step, scenarios
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(400), pytest.mark.extended]
 
 IN_CI = ("kill-hub", "partition-halves", "loss-30", "bad-json", "clock-forward")
 BEHIND_NAT = ("relay-killed",)

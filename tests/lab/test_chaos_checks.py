@@ -25,7 +25,7 @@ from tests.hub.gossip.rig import event
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import a_peer, until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(400), pytest.mark.extended]
 
 NODES = {
     "publisher": ("hub1", 10, "--topic", "lab.broadcast", "--topic", "lab.jobs"),

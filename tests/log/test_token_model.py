@@ -307,6 +307,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
+@pytest.mark.extended
 def test_the_model_notices_a_planted_mistake(mistake, monkeypatch):
     monkeypatch.setattr(*MISTAKES[mistake])
     with pytest.raises(Violation):

@@ -32,6 +32,7 @@ def latest(spoke: Program) -> dict:
     return (spoke.rows() or [{"path": None, "received": 0}])[-1]
 
 
+@pytest.mark.extended
 def test_calls_overtake_a_backlog_in_both_directions_and_a_relay_may_stop_meanwhile(tmp_path: Path) -> None:
     with nat_network(tmp_path) as wan:
         common = f"@{tmp_path / 'hub.ticket'}", wan.authority.file

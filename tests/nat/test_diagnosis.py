@@ -79,6 +79,7 @@ def _findings(program, status):
     return {row["check"]: row for row in reversed(program.rows())}
 
 
+@pytest.mark.extended
 def test_each_cause_is_named_before_the_callers_timeout(wan):
     ticket, server = _ticket(wan), wan.internet.address("server")
     relay = f"the relay {wan.url('relay1')}/"
@@ -101,6 +102,7 @@ def test_each_cause_is_named_before_the_callers_timeout(wan):
     assert no_route.endswith("there is no route to it; is this machine's network up?")
 
 
+@pytest.mark.extended
 def test_the_doctor_says_why_a_path_stays_relayed_and_contacts_only_what_the_ticket_names(wan):
     run_command(*wan.internet.command("near", "nft", "; ".join(WATCH_DESTINATIONS)))
     near, far, office = (wan.spoke(host, "doctor", "--json") for host in ("near", "far", "office"))
@@ -130,6 +132,7 @@ def test_the_doctor_says_why_a_path_stays_relayed_and_contacts_only_what_the_tic
     assert (found["discovery"]["status"], found["hub"]["status"]) == ("ok", "failed")
 
 
+@pytest.mark.extended
 def test_relays_are_reached_through_the_proxy_or_else_directly(wan):
     internet, ticket = wan.internet, replace(_ticket(wan), addrs=())
     server, relay = internet.address("server"), internet.address("relay1")

@@ -106,6 +106,7 @@ def site(tmp_path):
                 program.kill()
 
 
+@pytest.mark.extended
 def test_a_running_hub_changes_its_address_and_deployed_tickets_keep_working(site):
     hub = site.hub("one")
     deployed = site.ticket("one")
@@ -117,6 +118,7 @@ def test_a_running_hub_changes_its_address_and_deployed_tickets_keep_working(sit
     until(lambda: site.ticket("one").addrs == (f"{new}:4433",), START_TIMEOUT, lambda: hub.errors)
 
 
+@pytest.mark.extended
 def test_two_hubs_swap_addresses_while_a_spoke_keeps_running(site):
     hubs = [site.hub("one")]
     invite = site.run(

@@ -72,6 +72,7 @@ def _spaces(prefix: str) -> list[str]:
 
 @pytest.mark.system
 @pytest.mark.timeout(180)
+@pytest.mark.extended
 def test_each_pair_ends_on_the_expected_path(tmp_path: Path) -> None:
     """The path is direct where hole punching works and relayed elsewhere, and no call fails. Tests three of
     nine pairs."""
@@ -97,6 +98,7 @@ def test_each_pair_ends_on_the_expected_path(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("number", "when"), [(signal.SIGINT, "server"), (signal.SIGTERM, "relay"), (signal.SIGKILL, "relay")]
 )
+@pytest.mark.extended
 def test_it_leaves_nothing_when_it_is_interrupted(tmp_path: Path, number: signal.Signals, when: str) -> None:
     """After SIGKILL, the next lab does the cleanup."""
     log = tmp_path / f"logs/{when}.log"

@@ -50,6 +50,7 @@ def test_the_relay_takes_over_when_the_direct_path_is_cut_and_gives_it_back(tmp_
 
 
 @system
+@pytest.mark.extended
 def test_a_router_forgets_its_flows_and_goes_on_from_new_ports(tmp_path: Path) -> None:
     with nat_network(tmp_path) as wan:
         traffic = wan.traffic()
@@ -63,6 +64,8 @@ def test_a_router_forgets_its_flows_and_goes_on_from_new_ports(tmp_path: Path) -
 
 
 @system
+@pytest.mark.extended
+@pytest.mark.alone
 def test_no_call_fails_when_the_routers_forget_their_flows(tmp_path: Path) -> None:
     """A steady caller exceeds its limit of pending calls after 10 s without a response.
 
@@ -78,6 +81,7 @@ def test_no_call_fails_when_the_routers_forget_their_flows(tmp_path: Path) -> No
 
 
 @system
+@pytest.mark.extended
 def test_a_spokes_address_changes(tmp_path: Path) -> None:
     with nat_network(tmp_path) as wan:
         traffic = wan.traffic()
@@ -89,6 +93,7 @@ def test_a_spokes_address_changes(tmp_path: Path) -> None:
 
 
 @system
+@pytest.mark.extended
 def test_the_hubs_own_address_changes_and_then_its_routers(tmp_path: Path) -> None:
     with nat_network(tmp_path) as wan:
         traffic = wan.traffic()
@@ -104,6 +109,7 @@ def test_the_hubs_own_address_changes_and_then_its_routers(tmp_path: Path) -> No
 
 
 @system
+@pytest.mark.extended
 def test_an_established_direct_path_survives_a_relay_outage(tmp_path: Path) -> None:
     with nat_network(tmp_path) as wan:
         traffic = wan.traffic()
@@ -120,6 +126,7 @@ def test_an_established_direct_path_survives_a_relay_outage(tmp_path: Path) -> N
 
 
 @system
+@pytest.mark.extended
 def test_new_direct_paths_survive_a_relay_outage(tmp_path: Path) -> None:
     """A spoke without a direct path would be cut off, because the hub's router drops unsolicited packets."""
     with nat_network(tmp_path) as wan:
@@ -142,6 +149,7 @@ def _paths(wan: NatNetwork) -> set[str]:
 
 @system
 @pytest.mark.parametrize("name", ["relay1", "relay2"])
+@pytest.mark.extended
 def test_one_relay_of_two_is_stopped_for_ever(tmp_path: Path, name: str) -> None:
     """Tries both relays, because all peers use one of them as their home relay. Calls in flight through it fail."""
     with nat_network(tmp_path, hub="symmetric", spokes="symmetric", relays=2) as wan:
@@ -154,6 +162,7 @@ def test_one_relay_of_two_is_stopped_for_ever(tmp_path: Path, name: str) -> None
 
 
 @system
+@pytest.mark.extended
 def test_relayed_spokes_recover_when_the_relay_restarts(tmp_path: Path) -> None:
     """Calls can fail while the relay is down, because there is no other path."""
     with nat_network(tmp_path, hub="symmetric", spokes="symmetric") as wan:
@@ -173,6 +182,7 @@ def assert_a_call_succeeds(wan: NatNetwork) -> None:
 
 
 @system
+@pytest.mark.extended
 def test_a_hub_behind_nat_is_killed_and_started_again(tmp_path: Path) -> None:
     with nat_network(tmp_path) as wan:
         traffic = wan.traffic()

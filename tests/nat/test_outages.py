@@ -68,6 +68,7 @@ def last(spoke: Program) -> dict:
     return json.loads(spoke.out.read_text().rsplit("\n", 2)[-2])
 
 
+@pytest.mark.extended
 def test_an_outage_of_8_s_fails_no_call_and_loses_no_event(wan: NatNetwork) -> None:
     """Each device is caller and provider, publisher, subscriber and group member, and has a will."""
     public, url, hub_ca = start_public_hub(wan)
@@ -152,7 +153,8 @@ def test_calls_avoid_a_dead_device_and_its_will_is_published_before_it_times_out
         assert command.status(START_TIMEOUT) == 0, command.errors
         return command.rows()
 
-    # One program that is already running does the checks, which must all precede the connection's timeout.
+    # One program that is already running does the checks, which must all precede the connection's timeout. The
+    # will follows 6 s of silence, which `silent_for` may understate by a second (RESOLUTION in hub/spokes/silence.py).
     checks = (
         "import json, sys, broker\n"
         "async def main():\n"
@@ -160,7 +162,7 @@ def test_calls_avoid_a_dead_device_and_its_will_is_published_before_it_times_out
         "        print('{}', flush=True)\n"
         "        will = (await anext(wills)).detail\n"
         "        answers = [await app.call('who') for _ in range(2)]\n"
-        "        silent = [row['name'] for row in await app.call('hub.spokes') if row['silent_for'] >= 6]\n"
+        "        silent = [row['name'] for row in await app.call('hub.spokes') if row['silent_for'] >= 5]\n"
         "        print(json.dumps({'will': will, 'answers': answers, 'silent': silent}))\n"
         "broker.run(main())"
     )
@@ -172,6 +174,7 @@ def test_calls_avoid_a_dead_device_and_its_will_is_published_before_it_times_out
     assert watcher.rows()[1] == {"will": "device", "answers": ["office"] * 2, "silent": ["device"]}
 
 
+@pytest.mark.extended
 def test_devices_on_48_kbit_with_800_ms_connect_by_relay_to_a_hub_behind_nat(wan: NatNetwork) -> None:
     calls = []
     for number, nat in enumerate(("port-keeping", "symmetric", "udp-blocked")):

@@ -63,6 +63,7 @@ def stop_hub(wan):
     wan.hub_program.status(START_TIMEOUT)
 
 
+@pytest.mark.extended
 def test_a_hub_is_reached_by_relay_although_another_has_its_private_address(tmp_path):
     with nat_network(tmp_path) as wan:
         ticket, private = ticket_of(wan), wan.internet.address("hub")
@@ -81,6 +82,7 @@ def test_a_hub_is_reached_by_relay_although_another_has_its_private_address(tmp_
         device.wait(connects=2)
 
 
+@pytest.mark.extended
 def test_a_relay_that_is_not_in_the_ticket_leads_to_a_hub_that_has_moved(tmp_path):
     with nat_network(tmp_path) as wan:
         hub = wan.internet.address("hub")
@@ -108,6 +110,7 @@ def test_a_spoke_in_a_long_backoff_dials_when_its_interface_comes_up(tmp_path):
         device.wait(connects=1)
 
 
+@pytest.mark.extended
 def test_a_connection_that_does_not_resume_when_the_network_returns_is_replaced(tmp_path):
     with nat_network(tmp_path) as wan:
         device = Device(wan, ticket_of(wan))

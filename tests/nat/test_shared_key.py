@@ -14,6 +14,7 @@ from tests.nat.rig import nat_network
 pytestmark = [pytest.mark.system, pytest.mark.timeout(180)]  # several processes start one after another
 
 
+@pytest.mark.extended
 def test_a_key_is_refused_while_it_is_in_use_and_free_after_a_power_cut(tmp_path):
     key = tmp_path / "device.key"
     load_or_create(key)

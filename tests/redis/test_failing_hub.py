@@ -195,6 +195,7 @@ async def test_a_spoke_that_came_moved_and_closed_is_offline_after_the_recovery(
             assert not (await take(events, 1))[0].detail["online"]
 
 
+@pytest.mark.extended
 async def test_while_redis_confirms_nothing_nobody_moves_and_no_hub_is_forgotten(pair, server, tmp_path, monkeypatch):
     monkeypatch.undo()  # the idle hub notices later than the busy one
     busy, idle = pair

@@ -190,6 +190,7 @@ def report(title, load, failed, verdicts, pauses):
         pytest.param(10, marks=[pytest.mark.soak, pytest.mark.timeout(1_800)]),
     ],
 )
+@pytest.mark.extended
 async def test_replacing_every_hub_fails_no_call_and_killing_one_loses_no_event(
     rounds, start, server, unused_tcp_port_factory
 ):

@@ -59,6 +59,7 @@ async def test_two_hubs_are_stopped_once_and_keep_all_events_groups_and_position
 
 
 @pytest.mark.parametrize("commit", releases.peers(releases.since("76e1512")))
+@pytest.mark.extended
 async def test_hubs_with_a_shared_log_are_replaced_one_at_a_time(commit, start, server, unused_tcp_port_factory):
     cluster, old = Hubs(start, server, [unused_tcp_port_factory() for _ in range(3)]), releases.environment(commit)
     ticket = (await cluster.add(**old)).ticket

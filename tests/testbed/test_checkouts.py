@@ -15,7 +15,7 @@ import pytest
 from tests import releases
 from tests.testbed.testbed import ROOT, Testbed, built_images, run, until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(1200), pytest.mark.extended]
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from tests import rig
 from tests.ports import free_port
 from tests.testbed.testbed import BUILD_TIMEOUT, TIMEOUT, Testbed, built_images, run, until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(BUILD_TIMEOUT)]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(BUILD_TIMEOUT), pytest.mark.extended]
 
 PROFILE = "--profile", "cluster"
 HUBS = 'job="cluster-hub"'

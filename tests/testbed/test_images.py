@@ -107,6 +107,7 @@ def build():
 
 
 @pytest.mark.timeout(BUILD_TIMEOUT)
+@pytest.mark.extended
 def test_only_a_rust_edit_compiles_rust_again(checkout: Path, build) -> None:
     """The stand-in base image has no Rust, so a script in place of cargo delivers the extension that the tests use."""
     unique = uuid.uuid4().hex  # Docker's cache keeps the intermediate stages of earlier runs of this test
@@ -133,6 +134,7 @@ def test_only_a_rust_edit_compiles_rust_again(checkout: Path, build) -> None:
 
 
 @pytest.mark.timeout(BUILD_TIMEOUT)
+@pytest.mark.extended
 def test_the_newest_wheel_for_this_processor_is_installed(checkout: Path, build) -> None:
     (checkout / "dist").mkdir()
     here = platform.machine()
@@ -149,6 +151,7 @@ def test_the_newest_wheel_for_this_processor_is_installed(checkout: Path, build)
 
 
 @pytest.mark.timeout(BUILD_TIMEOUT)
+@pytest.mark.extended
 def test_pip_installs_into_a_derived_image(tmp_path: Path, build) -> None:
     (tmp_path / "requirements.txt").write_text("humanize\niroh-broker[redis]\n")
     steps = "COPY requirements.txt .\nRUN pip install -r requirements.txt\n"

@@ -7,7 +7,7 @@ import pytest
 
 from tests.testbed.testbed import BUILD_TIMEOUT, Testbed, built_images, run, until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(BUILD_TIMEOUT)]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(BUILD_TIMEOUT), pytest.mark.extended]
 
 FAILING_RESOLVER = """
 import socket

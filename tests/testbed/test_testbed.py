@@ -222,6 +222,7 @@ def test_the_healthy_testbed_fires_no_alert(testbed: Testbed) -> None:
     assert not alerts, f"{alerts}; {testbed.diagnose()}"
 
 
+@pytest.mark.extended
 def test_a_killed_node_raises_an_alert(testbed: Testbed) -> None:
     usual = 'min(broker:target:expected{node="spoke"})'
     until(lambda: testbed.value(usual) == 6, "the rules know the usual number of nodes, which started one by one")
@@ -233,6 +234,7 @@ def test_a_killed_node_raises_an_alert(testbed: Testbed) -> None:
     until(lambda: not testbed.query('ALERTS{alertname="SpokesGone", node="spoke"}'), "it is back")
 
 
+@pytest.mark.extended
 def test_scaled_nodes_appear_by_themselves_and_one_replaces_a_removed_node(testbed: Testbed) -> None:
     offline = 'sum(broker_coverage_subscribers{topic="lab.broadcast", status="offline"})'
     run("docker", "rm", "--force", testbed.container("spoke"))
@@ -247,6 +249,7 @@ def test_scaled_nodes_appear_by_themselves_and_one_replaces_a_removed_node(testb
     _wait_until_complete(testbed, 10)
 
 
+@pytest.mark.extended
 def test_a_hub_that_is_killed_comes_back_and_nothing_is_lost(testbed: Testbed) -> None:
     _wait_until_complete(testbed, nodes := int(testbed.env["SPOKES"]))
     testbed.compose("kill", "hub1")
@@ -259,6 +262,7 @@ def test_a_hub_that_is_killed_comes_back_and_nothing_is_lost(testbed: Testbed) -
     _wait_until_complete(testbed, nodes)
 
 
+@pytest.mark.extended
 def test_after_down_and_up_with_other_addresses_events_cross_and_the_group_continues(testbed: Testbed) -> None:
     _wait_for_jobs(testbed)
     testbed.compose("stop", "worker")
@@ -290,6 +294,7 @@ def guest(testbed: Testbed) -> Testbed:
     return testbed
 
 
+@pytest.mark.extended
 def test_the_example_service_is_built_and_scraped(guest: Testbed) -> None:
     until(lambda: guest.value('broker_spoke_connected{node="guest"}') == 1, "the spoke's metrics")
     until(lambda: guest.value("sizes_broadcasts_total") > 0, "the service's own metric")
@@ -307,6 +312,7 @@ def _wait_for_chaos(bed: Testbed, *services: str) -> tuple[list[int], str]:
     return list(map(int, statuses)), bed.compose("--profile", "chaos", "logs", "--no-color", *services)
 
 
+@pytest.mark.extended
 def test_faults_in_the_example_service_are_injected_and_checked(guest: Testbed) -> None:
     names = "reads-again-after-kill", "pause-guest", "cut-guest", "reads-on-a-bad-line"
     file = "./examples/service/scenarios.toml"
@@ -318,6 +324,7 @@ def test_faults_in_the_example_service_are_injected_and_checked(guest: Testbed) 
     assert "line: no longer emulated" in guest.compose("logs", "mine")
 
 
+@pytest.mark.extended
 def test_faults_in_the_hubs_are_injected_and_checked_despite_the_example_service(guest: Testbed) -> None:
     """Runs two scenarios that kill or pause the hub with the most nodes, from inside its container."""
     _start_chaos(guest, "chaos1", "chaos2", CHAOS_ROUNDS="2", CHAOS_SCENARIOS="kill-hub pause-hub")
@@ -331,6 +338,7 @@ def test_faults_in_the_hubs_are_injected_and_checked_despite_the_example_service
     _wait_for_jobs(guest)
 
 
+@pytest.mark.extended
 def test_a_failed_scenario_of_the_users_ends_both_chaos_services_with_status_1(guest: Testbed, tmp_path: Path) -> None:
     file = tmp_path / "own.toml"
     file.write_text('[never]\ntext = "t"\nsteps = [{see = "no_such_metric", within = 0.1}]\n')
@@ -341,6 +349,7 @@ def test_a_failed_scenario_of_the_users_ends_both_chaos_services_with_status_1(g
     assert "FAILED: not seen within 0.1 s: no_such_metric" in log
 
 
+@pytest.mark.extended
 def test_variables_give_a_node_and_a_service_in_any_image_a_bad_line(testbed: Testbed) -> None:
     probe = "python3", "-c", (ROOT / "tests/lab/line_probe.py").read_text()
     env = testbed.env | {"COMPOSE_FILE": f"{ROOT}/docker-compose.yml:{ROOT}/examples/service/any-image.override.yml"}
@@ -362,11 +371,13 @@ def test_variables_give_a_node_and_a_service_in_any_image_a_bad_line(testbed: Te
         run("docker", "rm", "--force", "--volumes", far, line)
 
 
+@pytest.mark.extended
 def test_the_first_hub_refuses_a_bad_variable_of_any_line(testbed: Testbed) -> None:
     with pytest.raises(AssertionError, match=r"(?s)ended with 2.*SPOKE_LOSS must be at most 100%"):
         run(testbed.program, "run", "--rm", "--no-deps", "-T", "hub1", env=testbed.env | {"SPOKE_LOSS": "150%"})
 
 
+@pytest.mark.extended
 def test_the_experiment_service_passes_on_its_status(testbed: Testbed) -> None:
     options = "--nodes 3 --rate 20 --duration 1s --carrier stream,gossip --expect gossip:p99<0.001ms --json"
     command = [testbed.program, "run", "--rm", "-T", "experiment", *options.split()]
@@ -394,6 +405,7 @@ def _flows_through_nat(bed: Testbed) -> None:
     assert bed.value('sum(broker_observer_events_lost_total{node="away-observer"})') == 0
 
 
+@pytest.mark.extended
 def test_behind_nat_the_relay_brings_spokes_to_their_hub_and_routers_decide_the_path(testbed: Testbed) -> None:
     testbed.up_nat()
     up = 'count(up{job="relay"} == 1) + count(up{node="home-hub"} == 1) + count(up{node=~"away-.*"} == 1)'

@@ -16,6 +16,7 @@ from broker.lab.wan import HUB, Wan, address
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
 
+@pytest.mark.extended
 async def test_every_system_delivers_a_small_burst(tmp_path, monkeypatch):
     monkeypatch.setattr(fleet, "IDLE_SECONDS", 0)
     monkeypatch.setattr(fleet, "LINGER_SECONDS", 0)
@@ -35,6 +36,7 @@ async def test_every_system_delivers_a_small_burst(tmp_path, monkeypatch):
     assert figures[3]["hub_copies"] < 5
 
 
+@pytest.mark.extended
 async def test_a_burst_and_a_restart_are_measured_on_the_shared_clock(tmp_path, monkeypatch):
     monkeypatch.setattr(thousand, "IDLE_SECONDS", 0)
     monkeypatch.setattr(deployment, "SETTLE_SECONDS", 0)
@@ -51,6 +53,7 @@ async def test_a_burst_and_a_restart_are_measured_on_the_shared_clock(tmp_path, 
     assert warm["seconds"] >= payload * 8 / (BURST.hub_mbit * 1e6)
 
 
+@pytest.mark.extended
 async def test_json_is_measured_with_and_without_compression_and_a_file_arrives(tmp_path, monkeypatch):
     monkeypatch.setattr(thousand, "IDLE_SECONDS", 2)
     figures = []

@@ -64,6 +64,7 @@ async def assert_all_have(fleet, numbers, timeout=90):
     return reports
 
 
+@pytest.mark.extended
 async def test_slow_unreachable_and_restarting_members_get_every_event(lab):
     hosts = spoke_hosts(30)
     slow, unreachable, restarting, healthy = hosts[:3], hosts[3:7], hosts[7:11], hosts[11:]
@@ -106,6 +107,7 @@ async def test_a_large_event_travels_in_chunks(lab):
     assert meter(HUB).sent_bytes < len(hosts) / 2 * 500_000
 
 
+@pytest.mark.extended
 async def test_auto_goes_back_to_streams_when_the_subscribers_cannot_forward_fast_enough(lab):
     hosts = spoke_hosts(16)
     lab.wan.configure(hosts, down_mbit=8, up_mbit=0.5)

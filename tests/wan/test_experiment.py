@@ -45,6 +45,7 @@ def wait_until_publishing(run):
     return psutil.Process(run.process.pid).children()
 
 
+@pytest.mark.extended
 def test_carriers_are_compared_on_the_planned_network(start, tmp_path):
     run = start(
         "--nodes 10 --rate 20 --duration 1s --size 2kB --hub-uplink 2mbit --delay 50ms --loss 2% --nat 20% "
@@ -89,6 +90,7 @@ def test_gossip_crosses_the_line_of_a_site_once_and_streams_once_for_each_node(s
     assert all(copy < site["down_bytes"] < 2.5 * copy and site["up_bytes"] < copy for site in gossip["sites"]), gossip
 
 
+@pytest.mark.extended
 def test_simultaneous_runs_fail_for_a_missed_expectation_and_for_late_events(start):
     # The first also reuses its namespace for a second network, as in a container.
     missed = start(
@@ -105,6 +107,7 @@ def test_simultaneous_runs_fail_for_a_missed_expectation_and_for_late_events(sta
     assert row["p50_seconds"] is None
 
 
+@pytest.mark.extended
 def test_events_that_leave_the_hubs_ring_are_lost(start):
     """The ring holds 64 of the 100 events, and the uplink carries one a second, so a slow publisher overruns it too."""
     run = start(
@@ -117,6 +120,7 @@ def test_events_that_leave_the_hubs_ring_are_lost(start):
     assert (row["delivered"] + row["late"] + row["lost"], row["false_complete"]) == (100, 0)
 
 
+@pytest.mark.extended
 def test_a_signal_or_a_dead_hub_leaves_nothing_behind(start, scratch):
     interrupted, terminated, crashed = runs = [start("--nodes 1 --rate 5 --duration 2m") for _ in range(3)]
     children = [wait_until_publishing(run) for run in runs]

@@ -10,6 +10,7 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 BY_STREAM = '[topics]\ncarrier = "stream"\n'
 
 
+@pytest.mark.extended
 async def test_spokes_stay_connected_to_a_hub_that_has_20_kbit_for_each(tmp_path):
     async with Deployment(tmp_path) as lab:
         await lab.start_hub(config=BY_STREAM)

@@ -23,6 +23,7 @@ class ServiceOnHosts(ReplicatedService):
         return self._lab.wan.namespace.start([*command, f"{address(next(self._hosts))}:0"], log=name, stdout=PIPE)
 
 
+@pytest.mark.extended
 async def test_only_calls_to_a_killed_replica_fail_and_none_runs_twice(tmp_path):
     async with Deployment(tmp_path) as lab:
         await lab.start_hub()

@@ -113,6 +113,7 @@ def prometheus(directory, config):
 
 @pytest.mark.system
 @pytest.mark.timeout(120)
+@pytest.mark.extended
 def test_a_running_prometheus_pages_for_the_dead_hub_of_one_installation(tmp_path):
     assert broker("monitoring", tmp_path / "prod", *SITE).returncode == 0
     assert broker("monitoring", tmp_path / "staging", "--selector", 'namespace="staging"').returncode == 0
