@@ -22,6 +22,7 @@ RECOVERY_TIMEOUT = 90.0
 
 
 @pytest.mark.alone
+@pytest.mark.extended
 def test_idle_nodes_stay_within_their_traffic_budgets_and_recover_from_faults(tmp_path: Path) -> None:
     """One network serves all checks, because each needs the same long wait."""
     rows = {name: ROWS[name] for name in ("hub", "subscriber", "subscriber-metered", "spoke-metered")}

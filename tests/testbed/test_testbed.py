@@ -249,7 +249,6 @@ def test_scaled_nodes_appear_by_themselves_and_one_replaces_a_removed_node(testb
     _wait_until_complete(testbed, 10)
 
 
-@pytest.mark.extended
 def test_a_hub_that_is_killed_comes_back_and_nothing_is_lost(testbed: Testbed) -> None:
     _wait_until_complete(testbed, nodes := int(testbed.env["SPOKES"]))
     testbed.compose("kill", "hub1")
