@@ -232,8 +232,11 @@ class SwarmMessages(Component):
         from a publisher."""
         swarms = self._swarms
         swarm, key = swarms.by_topic.get(topic), (publisher, epoch)
+        if session.is_hub and not swarms.directory.may_publish(publisher, topic):
+            self._note_refused(topic, publisher, epoch, seq)
+            return
         if session.peer in swarms.linked and (swarm is None or session.peer not in swarm.hubs):
-            if swarms.directory.may_publish(publisher, topic) and (ingress := swarms.ingress_for(session.peer, topic)):
+            if ingress := swarms.ingress_for(session.peer, topic):
                 ingress.on_head(publisher, epoch, seq)
             return
         if swarm is None or not (session.peer in swarm.overlay or session.peer in swarm.hubs):
@@ -303,11 +306,22 @@ class SwarmMessages(Component):
     def relayed(self, session: Session, message: Message, frame: bytes) -> None:
         """Pass an event from another hub through the ingress throttle to its topic."""
         swarms, topic, origin = self._swarms, message.type, parse_origin(message.meta)
-        if origin is None or not swarms.directory.may_publish(origin.publisher, topic):
+        if origin is None:
             return
-        if (ingress := swarms.ingress_for(session.peer, topic)) is not None:
+        if not swarms.directory.may_publish(origin.publisher, topic):
+            self._note_refused(topic, *origin)
+        elif (ingress := swarms.ingress_for(session.peer, topic)) is not None:
             accept = partial(self.accept_relayed, session, topic, origin, frame)
             self._throttle.relay(ingress.state, session.peer, origin, frame, accept)
+
+    def _note_refused(self, topic: str, publisher: str, epoch: str, seq: int) -> None:
+        """Record as missing the events that another hub has accepted from a publisher that this one has revoked.
+
+        Hubs reload their rules one by one. A sequence that this hub never accepted stays unknown to its subscribers.
+        """
+        state = self._topics.by_name.get(topic)
+        if state and isinstance(state.ingress, OrderedIngress) and state.ring.newest(publisher, epoch):
+            state.ingress.on_head(publisher, epoch, seq)
 
     def accept_relayed(self, session: Session, topic: str, origin: Origin, frame: bytes) -> None:
         """Accept an event from another hub that has passed the ingress throttle."""

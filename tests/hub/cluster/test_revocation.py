@@ -1,0 +1,26 @@
+"""A publisher that has lost its permission at one hub, while its own hub still accepts its events."""
+
+import pytest
+
+from tests.hub.access.test_reload import SECRET, access, reload, spoke
+from tests.hub.cluster.test_cluster import two_hubs
+from tests.rig import details, take
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("carrier", ["stream", "gossip"])
+async def test_subscribers_learn_that_they_lack_its_events(tmp_path, carrier):
+    async with (
+        two_hubs(tmp_path, access=access()) as (one, two),
+        spoke(one, SECRET) as publisher,
+        spoke(two) as reader,
+        reader.subscribe("t", carrier=carrier) as events,
+    ):
+        await publisher.publish("t", 1, confirm=True)
+        assert details(await take(events, 1)) == [1]
+        reload(two, access=access(publish=[]))
+        await publisher.publish("t", 2, confirm=True)
+        assert await events.settle(2) == "pending"
+        reload(two, access=access())
+        assert details(await take(events, 1)) == [2]
