@@ -37,9 +37,6 @@ class Session:
     For each of the most recent ``MAX_ASSIGNED_SEQUENCES`` topics, it holds the epoch (the id of this run of numbers)
     and the last number assigned.
     """
-    held_denials: dict[str, bool] = field(default_factory=dict)
-    """The topics on which this connection may no longer publish while its last events wait to be stored, and whether
-    it is owed an ``ACCESS_DENIED`` afterwards."""
     batch_events: int = 0
     """Number of events that this connection has published in the current batch of input, and that are not yet charged
     to its rate limit."""

@@ -74,6 +74,8 @@ class Sessions(dict[int, Session]):
         self.backlog: dict[int, list[bytes]] = {}
         """Call and control frames that wait because their connection's send queue was full, by connection id."""
         self._backlog_bytes: dict[int, int] = {}
+        self._held_denials: dict[int, dict[str, bool]] = {}
+        """By connection id and topic, the denials that are held back, and whether an ``ACCESS_DENIED`` is owed."""
 
     # The table.
 
@@ -86,7 +88,7 @@ class Sessions(dict[int, Session]):
         it had none."""
         if (session := self.pop(conn, None)) is None:
             return None
-        for waiting in (self._out, self._out_bytes, self._acks, self.backlog, self._backlog_bytes):
+        for waiting in (self._out, self._out_bytes, self._acks, self.backlog, self._backlog_bytes, self._held_denials):
             waiting.pop(conn, None)
         of_node = self.by_node[session.node_id]
         del of_node[conn]
@@ -211,15 +213,23 @@ class Sessions(dict[int, Session]):
 
     def deny(self, session: Session, action: Action, name: str) -> None:
         """Send an ``ACCESS_DENIED`` error for an action on a topic, pattern or operation."""
-        if action == "publish" and name in session.held_denials:
-            session.held_denials[name] = True
+        if action == "publish" and name in self._held_denials.get(session.peer, ()):
+            self._held_denials[session.peer][name] = True
         else:
             self._send_denial(session, action, name)
         self.record_denial(session, action, name)
 
+    def hold_denial(self, session: Session, topic: str) -> None:
+        """Hold back the denials of a connection's events on a topic, until `release_denial`."""
+        self._held_denials.setdefault(session.peer, {}).setdefault(topic, False)
+
+    def held_denials(self, session: Session) -> list[str]:
+        """Return the topics on which a connection's denials are held back."""
+        return list(self._held_denials.get(session.peer, ()))
+
     def release_denial(self, session: Session, topic: str) -> None:
         """Stop holding back the denials of a connection's events on a topic, and send one if it is owed."""
-        if session.held_denials.pop(topic, False):
+        if self._held_denials.get(session.peer, {}).pop(topic, False):
             self._send_denial(session, "publish", topic)
 
     def _send_denial(self, session: Session, action: Action, name: str) -> None:

@@ -14,8 +14,10 @@ from tests.rig import a_hub, a_peer
 pytestmark = pytest.mark.slow
 
 FIRST, MORE = 10, 40
+LOOPBACK = "127.0.0.1:0"
+"""The hub keeps each address of a spoke, so with a wildcard the result would depend on the machine's interfaces."""
 MAX_BYTES = 2_700
-"""Maximum bytes per session. Measured: 2,390 to 2,400 (CPython 3.11). One more deque per session would add 624."""
+"""Maximum bytes per session. Measured: 2,470 (CPython 3.11). One more deque per session would add 624."""
 
 
 def held_by_the_hub() -> int:
@@ -30,10 +32,10 @@ async def test_a_session_that_does_nothing_costs_a_bounded_number_of_bytes() -> 
         tracemalloc.start(8)  # 8 frames, because a dataclass allocates in generated code outside the hub's files
         stack.callback(tracemalloc.stop)
         for number in range(FIRST):  # exclude one-time allocations
-            await stack.enter_async_context(a_gossip_peer(hub, f"first {number}"))
+            await stack.enter_async_context(a_gossip_peer(hub, f"first {number}", bind=LOOPBACK))
         before = held_by_the_hub()
         for number in range(MORE):
-            await stack.enter_async_context(a_gossip_peer(hub, f"spoke {number}"))
+            await stack.enter_async_context(a_gossip_peer(hub, f"spoke {number}", bind=LOOPBACK))
         async with a_peer(hub.ticket):  # by now the hub has processed the others' messages
             each = (held_by_the_hub() - before) / MORE
         assert each < MAX_BYTES, f"{each:.0f} bytes"
