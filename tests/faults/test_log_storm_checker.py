@@ -37,8 +37,8 @@ class Rows:
     def restore(self) -> Self:
         return self.add("restore", backup_began=self._backup)
 
-    def read(self, events: str, carrier: str = "log", name: str = "r", after: str | None = None) -> Self:
-        return self.add("subscribe", reader=name, carrier=carrier, patterns=ALL, after=after).got(events, name)
+    def read(self, events: str, carrier: str = "log", name: str = "r", after: str | None = None, patterns=ALL) -> Self:
+        return self.add("subscribe", reader=name, carrier=carrier, patterns=patterns, after=after).got(events, name)
 
     def got(self, events: str, name: str = "r") -> Self:
         for event in events.split():
@@ -77,7 +77,13 @@ def at_risk() -> Rows:
     return orders().back_up().publish("orders.3", by="q")
 
 
+def unknown_after_a_resume(carrier="stream", patterns=ALL, killed="hub") -> Rows:
+    rows = orders().read("p1 p2", carrier, patterns=patterns).save().add("fault", fault="kill", process=killed)
+    return rows.read("", carrier, name="s", after="r", patterns=patterns).verdict("unknown", name="s")
+
+
 VALID = {
+    "a restarted hub cannot place saved positions": unknown_after_a_resume(),
     "a complete log": orders().read("p1 p2").save().verdict("complete"),
     "an exact count": mixed().read("p3").verdict("lost(2)"),
     "exact ranges": mixed().read("p3", "stream").verdict("lost(2)", "metrics.1", "jobs.1"),
@@ -134,6 +140,9 @@ INVALID = [
     ("false complete", at_risk().restore().work("p1 p2").group_verdict("complete")),
     ("false complete", orders().read("p1", "stream").verdict("repaired(1)", calm=False)),
     ("unknown after", mixed().read("p3", "stream").verdict("unknown")),
+    ("unknown after", unknown_after_a_resume(carrier="log")),
+    ("unknown after", unknown_after_a_resume(patterns=["orders.*"])),
+    ("unknown after", unknown_after_a_resume(killed="reader1")),
     ("pending after", orders().read("p1 p2").verdict("pending")),
     ("unknown after", orders().read("p1 p2").verdict("unknown")),
     ("retention keeps", orders().read("p1").verdict("lost(1)")),

@@ -2,7 +2,8 @@
 
 Retention never deletes ``orders``, deletes ``jobs`` once the groups have acknowledged them, and deletes ``metrics`` at
 any time. No verdict excuses a missing event that retention may not delete. Before the restore, only an ordinary
-subscription that resumed from positions and lacks deleted events may be ``unknown``.
+subscription that resumed from positions may be ``unknown``: if it lacks deleted events, or if it reads events that
+retention may delete and the hub was killed. A restarted hub does not know when the deleted ones had arrived.
 
 An event is *at risk* if it was published before the restore, and not known to be stored when the backup began. The
 restore excuses exactly this:
@@ -74,6 +75,8 @@ class _Checker:
         self._faults, self._counts = history.faults, Counter[str]()
         late = [one for one in history.readers.values() if one.is_log and one.asked > history.restored]
         self._in_restored_log = {event for reader in late for _, event in reader.got}
+        faults = history.rows["fault"]
+        self._hub_kills = [row["at"] for row in faults if (row["fault"], row["process"]) == ("kill", "hub")]
 
     def run(self) -> Findings:
         history = self._history
@@ -204,7 +207,12 @@ class _Checker:
         if not row["calm"]:
             return missing
         is_unknown = verdict == "unknown" or row.get("why")
-        may_be_unknown = is_restored or (missing and any(not one.is_log for one in earlier))
+        has_restarted = any(at < row["at"] for at in self._hub_kills)
+        may_be_unknown = is_restored or any(
+            missing or (has_restarted and any(f"{family}.*" in one.patterns for family in deletable))
+            for one in earlier
+            if not one.is_log
+        )
         if verdict == "pending" or (is_unknown and not may_be_unknown):
             self._faults.append(f"{who}: {verdict} after the faults have ended: {row.get('why', '')}")
         gone = {one for one in absent if is_restored and history.is_at_risk(one)} - self._in_restored_log
@@ -267,9 +275,8 @@ class _Checker:
     def _held_at_hub_kills(self, group: str, events: list[Event], acked: dict[Event, float]) -> int:
         """Return how many of the ``events`` a member was working on when the hub was killed. The restarted hub does not
         know that, and counts those that retention has deleted as lost."""
-        kills = [row["at"] for row in self._history.rows["fault"] if (row["fault"], row["process"]) == ("kill", "hub")]
         started = {event: row["at"] for row, event in reversed(self._rows_of(group, "started"))}
-        return sum(any(started[one] < at < acked[one] for at in kills) for one in events if one in acked)
+        return sum(any(started[one] < at < acked[one] for at in self._hub_kills) for one in events if one in acked)
 
     def _check_starts(self, who: str, starts: list[tuple[Row, Event]], finished: dict[Event, float]) -> None:
         """Check that each key's events first start in publish order and one at a time, and that repeats are marked."""
