@@ -4,8 +4,9 @@ use super::check;
 use std::fs;
 use std::path::Path;
 
-/// The corpus is shared with the frame reader in Python, which uses the same input layout.
-const CORPUS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fuzz/corpus/frames");
+/// The corpus is shared with the frame reader in Python, which uses the same input layout. The path is
+/// relative to the crate, where cargo runs tests, because another checkout may have built this binary.
+const CORPUS: &str = "../tests/fuzz/corpus/frames";
 
 #[test]
 fn the_decoder_passes_the_fuzzing_corpus() {
