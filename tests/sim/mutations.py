@@ -204,7 +204,7 @@ def events_relayed_by_another_hub_are_ignored(patch: pytest.MonkeyPatch) -> None
 
 
 STORE_BUGS = {
-    "acknowledged before the commit": (Ring, "_ack_limit", lambda _ring, source: source.newest),
+    "acknowledged before the commit": (Ring, "ack_limit", lambda _ring, source: source.newest),
     "repairs ignore the store": (Backlog, "_repair", LaggingSubscribers._repair),
     "watermarks are reused after a kill": (losses, "RESTART_INCREMENT", 0),
     "history that is not durable counts as known": (losses, "all_durable", lambda _rules, _pattern: True),

@@ -105,7 +105,7 @@ class FanOut:
 
     def ack_now(self, state: TopicState, peer: int, sequence: RingSequence) -> None:
         """Acknowledge a sequence's events regardless of backpressure and rate limits."""
-        seq = sequence.stored if state.ring.durable else sequence.newest
+        seq = state.ring.ack_limit(sequence)
         self._sessions.acknowledge(peer, self._ack_detail(state, sequence.publisher, sequence.epoch, seq))
 
     def _ack_detail(self, state: TopicState, publisher: str, epoch: str, seq: int) -> dict[str, Any]:

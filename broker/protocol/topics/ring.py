@@ -205,10 +205,11 @@ class Ring:
         if sequence is None:
             return 0
         if not self.blocked:
-            sequence.acked = self._ack_limit(sequence)
+            sequence.acked = self.ack_limit(sequence)
         return sequence.acked
 
-    def _ack_limit(self, sequence: RingSequence) -> int:
+    def ack_limit(self, sequence: RingSequence) -> int:
+        """Return the highest number of a sequence that may be acknowledged, apart from backpressure."""
         return sequence.stored if self.durable else sequence.newest
 
     def newly_ackable(self) -> list[SequenceHead]:
@@ -221,7 +222,7 @@ class Ring:
         found: list[SequenceHead] = []
         waiting: list[RingSequence] = []
         for sequence in self._dirty:
-            before, sequence.acked = sequence.acked, self._ack_limit(sequence)
+            before, sequence.acked = sequence.acked, self.ack_limit(sequence)
             if sequence.acked < sequence.newest:
                 waiting.append(sequence)
                 if sequence.acked == before:
