@@ -131,7 +131,9 @@ async def test_a_wildcard_endpoint_lists_its_first_port_and_the_new_sockets_publ
 
             wait_until(lambda: public_address() in h.endpoint.addrs())
             before = set(h.endpoint.addrs())
-            await asyncio.sleep(1)  # the socket pins its public address within 0.25 s, and nothing shows when
+            # The first socket keeps its public address only if it is replaced after it has pinned that (within 0.25 s)
+            # and before its reports pause (after 6 s). Nothing shows the pin.
+            await asyncio.sleep(1)
             rebuild(h)
             wait_until(lambda: public_address() in h.endpoint.addrs())
             assert set(h.endpoint.addrs()) == before | {public_address()}

@@ -38,8 +38,9 @@ pub struct Candidates {
 }
 
 impl Candidates {
-    /// Returns the first socket's addresses, and the replacement's public ones. A NAT router may have dropped its
-    /// mapping for the first socket, but that socket's public address still works where its port is forwarded.
+    /// Returns the first socket's addresses, and the replacement's public ones. iroh goes on listing the first
+    /// socket's public address only if it was replaced while its reports ran. That address stays, because it works
+    /// where its port is forwarded.
     fn merged(&self) -> Vec<SocketAddr> {
         let Some(replacement) = &self.replacement else {
             return self.first.clone();
