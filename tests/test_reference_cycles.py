@@ -12,8 +12,9 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from broker import Client, Spoke, connect, keys
+from broker import Client, Spoke
 from broker.errors import CallError
+from tests.hub.cluster.test_cluster import cluster_invite
 from tests.redis.conftest import server  # noqa: F401 - a fixture
 from tests.rig import TIMEOUT, a_hub, serving, spokes, take, until
 
@@ -49,12 +50,12 @@ async def assert_no_cycles(step):
 
 @asynccontextmanager
 async def two_hubs(folder, **config):
-    async with a_hub(data=folder / "a", **CONFIG, **config) as first:
-        async with connect(first.ticket, secret=keys.load(keys.admin_key_path(folder / "a"))) as admin:
-            invite = await admin.call("hub.invite", {"scopes": ["realm"]})
-        async with a_hub(data=folder / "b", join=invite["ticket"], **CONFIG, **config) as second:
-            await until(lambda: first.router.sessions.hubs() and second.router.sessions.hubs())
-            yield first, second
+    async with (
+        a_hub(data=folder / "a", **CONFIG, **config) as first,
+        a_hub(data=folder / "b", join=cluster_invite(first), **CONFIG, **config) as second,
+    ):
+        await until(lambda: first.router.sessions.hubs() and second.router.sessions.hubs())
+        yield first, second
 
 
 @pytest.fixture(params=["iroh", "websocket", pytest.param("two hubs on redis", marks=pytest.mark.system)])

@@ -15,7 +15,7 @@ from broker.lab.scenario import Scenario, Step, scenarios
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(400), pytest.mark.extended]
 
-IN_CI = ("kill-hub", "partition-halves", "loss-30", "bad-json", "clock-forward")
+WITHOUT_NAT = ("kill-hub", "partition-halves", "loss-30", "bad-json", "clock-forward")
 BEHIND_NAT = ("relay-killed",)
 
 
@@ -29,7 +29,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessLab]:
         lab.down()
 
 
-@pytest.mark.parametrize("name", IN_CI)
+@pytest.mark.parametrize("name", WITHOUT_NAT)
 def test_a_scenario_passes(lab: ProcessLab, name: str) -> None:
     result = Chaos(LabFaults(lab, 1), scenarios()[name], lambda _: None).run()
     assert result.passed, "\n".join(result.row()["said"])

@@ -28,7 +28,6 @@ from broker.protocol.wire import (
     ASSIGNED_GOSSIP,
     BEGIN,
     COMPRESSED_GOSSIP,
-    GOSSIP,
     MANAGED_GOSSIP,
     PENDING,
     RESERVED_PREFIXES,
@@ -41,6 +40,7 @@ from broker.spoke.gossip.repairs import RepairResponder
 from broker.spoke.gossip.swarms import SpokeSwarms
 from broker.spoke.link.hubs import KnownHubs
 from broker.spoke.options import SpokeOptions
+from broker.spoke.runtime import GOSSIP_CAPABILITIES
 from broker.spoke.topics.manager import SubscriptionManager
 from broker.spoke.topics.publisher import Publisher
 from broker.spoke.topics.subscription import Subscription
@@ -60,7 +60,6 @@ BACKOFF_FIRST, BACKOFF_MAX = 0.1, 5.0
 REFUSAL_CODES = (CloseCode.BANNED, CloseCode.NOT_ADMITTED)
 RESPONSE_TYPES = ("call.responded", "call.completed", "call.error")
 REQUEST_TYPES = ("call.requested", "call.aborted", "call.credit")
-GOSSIP_CAPABILITIES = (GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP, COMPRESSED_GOSSIP, ReplayMessage.TYPE)
 ADDED_WITH = {
     **dict.fromkeys((MANAGED_GOSSIP, PENDING, STARTS, SYNC), 2),
     **dict.fromkeys((ASSIGNED_GOSSIP, COMPRESSED_GOSSIP, ReplayMessage.TYPE), 3),
@@ -309,7 +308,7 @@ class SimSpoke(Process):
         self.link.connection = self.endpoint.connections[connection.id] = connection
         operations = tuple(Operation(id, OPERATIONS[id]) for id in self.spec.offers)  # type: ignore[arg-type]
         gossips = self.spec.gossips
-        capabilities = (BEGIN, PENDING, STARTS, *(GOSSIP_CAPABILITIES if gossips else ()))
+        capabilities = (BEGIN, PENDING, STARTS, *((*GOSSIP_CAPABILITIES, ReplayMessage.TYPE) if gossips else ()))
         registration = Registration(
             operations=operations,
             name=self.name,
