@@ -7,20 +7,26 @@ import math
 import random
 import sys
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+from benchmarks.delivery import percentile
 from benchmarks.fleet import LINGER_SECONDS, TOPIC, Case, Figure, collect, count_errors, environment, hub_config
-from benchmarks.fleet_rows import BURST
+from benchmarks.thousand.file_worker import TICK_TOPIC
+from benchmarks.thousand.lines import Line
 from benchmarks.thousand.lockstep import POLL_SECONDS, Lockstep, address
 from broker.lab.deployment import BROKER, HUB_PORT, SPOKE_WORKER
 from broker.lab.fleet import Fleet, FleetError, FleetSubscriberReport
-from broker.lab.wan import BYTES_PER_MBIT, FIRST_SPOKE, HUB, PUBLISHER
+from broker.lab.wan import FIRST_SPOKE, HUB, PUBLISHER
 
 __all__ = ["LockstepDeployment"]
 
-HUB_SLOT, PUBLISHER_SLOT, FIRST_FLEET_SLOT = range(3)
+HUB_SLOT, PUBLISHER_SLOT, TICKER_SLOT, FIRST_FLEET_SLOT = range(4)
+TICKER = 4
+PUBLISHER_LINE = Line(0, 0, 10)
+PATTERN = "fleet.*"
+WAIT_SECONDS = 0.5
 PROCESS_SUBSCRIBERS = 250
 CONNECTS_PER_SECOND = 110
 DEADLINE_SECONDS = 60
@@ -36,60 +42,107 @@ UNCOMPRESSED = (sys.executable, "-m", "benchmarks.uncompressed_hub")
 class LockstepDeployment:
     """The processes of one run. All its times are on the shared clock."""
 
-    def __init__(self, network: Lockstep, cleanup: AsyncExitStack, case: Case) -> None:
+    def __init__(
+        self, network: Lockstep, cleanup: AsyncExitStack, case: Case, hub: Line, lines: Sequence[Line]
+    ) -> None:
         self._network, self._cleanup, self._system = network, cleanup, case.system
         self._worker = WORKERS.get(case.row, SPOKE_WORKER)
-        self._hosts = list(range(FIRST_SPOKE, FIRST_SPOKE + case.subscribers))
+        self._hosts: list[int] = []
         self._fleets: dict[Fleet, list[int]] = {}
         self._ticket = network.namespace.directory / "ticket"
-        for number in (HUB, PUBLISHER):
-            network.hosts[number].delay = 10_000_000
-        network.hosts[HUB].up = round(BURST.hub_mbit * BYTES_PER_MBIT)
-        for number in self._hosts:
-            host = network.hosts[number]
-            host.delay = 10_000_000 + 2_000_000 * (7 * number % 16)  # as in broker/lab/wan.py
-            host.up, host.down = round(BURST.up_mbit * BYTES_PER_MBIT), round(BURST.down_mbit * BYTES_PER_MBIT)
+        self._back_at: dict[int, float] = {}
+        """The end of the latest outage of each subscriber that has had one."""
+        network.connect(HUB, hub)
+        for publisher in (PUBLISHER, TICKER):
+            network.connect(publisher, PUBLISHER_LINE)
+        for line in lines:
+            self._hosts += network.connect(FIRST_SPOKE + len(self._hosts), line)
 
     async def connect(self) -> None:
         """Start all processes, and return when the hub knows every subscription."""
         await self._start_hub()
-        self._publisher = await self._start_fleet(PUBLISHER_SLOT, 1)
+        self._publisher = await self._start_fleet(PUBLISHER_SLOT, 1, self._worker)
         processes = math.ceil(len(self._hosts) / PROCESS_SUBSCRIBERS)
         for index in range(processes):
             hosts = self._hosts[index::processes]
-            self._fleets[await self._start_fleet(FIRST_FLEET_SLOT + index, len(hosts))] = hosts
+            self._fleets[await self._start_fleet(FIRST_FLEET_SLOT + index, len(hosts), self._worker)] = hosts
         await self._publisher.connect([PUBLISHER])
+        pattern = TOPIC if self._worker == WORKERS["file"] else PATTERN
         interval = processes / CONNECTS_PER_SECOND
         await asyncio.gather(
             *(
-                fleet.connect(hosts, TOPIC, address=address, interval=interval, timeout=DEADLINE_SECONDS)
+                fleet.connect(hosts, pattern, address=address, interval=interval, timeout=DEADLINE_SECONDS)
                 for fleet, hosts in self._fleets.items()
             )
         )
 
-    async def broadcast(self, events: int, size: int) -> Figure:
-        """Publish a burst, and verify what every subscriber that has not vanished receives."""
-        payload = events * size * len(self._hosts)
-        deadline = max(DEADLINE_SECONDS, DEADLINE_SECONDS_PER_MB * events * size / 1e6)
-        # Streams need 0.45 s for each MB, and so several minutes for a large fleet.
-        deadline += payload / 1e6 if self._system == "stream" else 0
-        counts, meters = _totals(await self._reports()), self._meters()
-        burst = await self._publisher.publish(TOPIC, count=events, size=size, flush=False)
-        await asyncio.gather(
-            *(fleet.wait(events, timeout=deadline, hosts=hosts) for fleet, hosts in self._fleets.items())
-        )
+    async def broadcast(
+        self, events: int, size: int, topics: Sequence[int] = (0,), deadline: float | None = None
+    ) -> Figure:
+        """Publish a burst on the numbered ``topics`` in turn, and verify what each subscriber that is online gets."""
+        network, payload = self._network, events * size * len(self._hosts)
+        # Streams need 0.45 s for each MB at 20 Mbit/s, and so several minutes for a large fleet.
+        by_stream = 2.5 * payload / network.hosts[HUB].up if self._system == "stream" else 0
+        deadline = deadline or max(DEADLINE_SECONDS, DEADLINE_SECONDS_PER_MB * events * size / 1e6) + by_stream
+        counts, meters = _totals(await collect(self._fleets)), self._meters()
+        uploaded = {host: network.hosts[host].sent for host in self._hosts}
+        names = (f"{TOPIC}{number or ''}" for number in topics)
+        burst = await self._publisher.publish(*names, count=events, size=size, flush=False)
+        while network.now < burst.started_at + deadline:
+            online = self._online_since(burst.started_at).items()
+            if all(await asyncio.gather(*(one.wait(events, timeout=WAIT_SECONDS, hosts=at) for one, at in online))):
+                break
         used = self._used_since(meters)
-        await self._network.sleep(LINGER_SECONDS)
-        reports = await self._reports(reset=True)
-        errors = count_errors(reports, burst.numbers)
-        last = max((one.received_at for report in reports for one in report.deliveries), default=math.inf)
+        await network.sleep(LINGER_SECONDS)
+        changes = _changes(counts, _totals(await self._reports()))
+        reports = await collect(self._online_since(burst.started_at))
+        for report in reports:  # an outage may have delayed events of an earlier burst
+            report.deliveries[:] = [one for one in report.deliveries if one.number >= burst.numbers[0]]
+        ends = [one.deliveries[-1].received_at if len(one.deliveries) >= events else math.inf for one in reports]
+        shares = {"seconds": 100, "p50": 50, "p90": 90}
+        times = {name: percentile(ends, share) - burst.started_at for name, share in shares.items()}
+        ticks = [report.counts["slowest_tick_ms"] for report in reports if report.counts.get("slowest_tick_ms")]
         return {
-            "seconds": None if errors["missing"] else round(last - burst.started_at, 3),
+            **{name: round(seconds, 3) if math.isfinite(seconds) else None for name, seconds in times.items()},
+            **({"slowest_tick": max(ticks) / 1_000} if ticks else {}),
             **used,
+            "most_uploaded": max(network.hosts[host].sent - before for host, before in uploaded.items()),
             "copies_down": round(used["subscriber_bytes"] / payload, 2),
-            **_changes(counts, _totals(reports)),
-            **errors,
+            **changes,
+            "disconnects": _totals(await collect(self._online_since(-math.inf), reset=False))["disconnects"],
+            **count_errors(reports, burst.numbers),
         }
+
+    async def idle(self, seconds: float) -> Figure:
+        """Wait, and return the megabytes a day that the median and the busiest subscriber send and receive."""
+        hosts = [self._network.hosts[host] for host in self._hosts]
+        before = [host.sent + host.received for host in hosts]
+        await self._network.sleep(seconds)
+        moved = [(one.sent + one.received - old) * 0.0864 / seconds for one, old in zip(hosts, before, strict=True)]
+        return {"idle_p50": round(percentile(moved, 50), 1), "idle_most": round(max(moved), 1)}
+
+    def _online_since(self, start: float) -> dict[Fleet, list[int]]:
+        """Return the subscribers that have had no outage since shortly before a time."""
+        away = {host for host, back_at in self._back_at.items() if back_at > start - SETTLE_SECONDS}
+        return {fleet: [host for host in hosts if host not in away] for fleet, hosts in self._fleets.items()}
+
+    async def interrupt(self, outages: Iterator[tuple[float, float, int]]) -> None:
+        """Take the network away from subscribers at the given seconds from now, until cancelled."""
+        network, began = self._network, self._network.now
+        for start, end, index in outages:
+            while network.now < began + start:
+                for host, back_at in self._back_at.items():
+                    network.hosts[host].offline = network.now < back_at
+                await asyncio.sleep(POLL_SECONDS)
+            self._back_at[self._hosts[index]] = began + end
+
+    async def tick(self) -> None:
+        """Publish a small event each second from another spoke, until cancelled. The receivers of a file time it."""
+        ticker = await self._start_fleet(TICKER_SLOT, 1, SPOKE_WORKER)
+        await ticker.connect([TICKER])
+        while True:
+            await ticker.publish(TICK_TOPIC, flush=False)
+            await self._network.sleep(1)
 
     async def restart(self) -> Figure:
         """Stop the hub with SIGTERM, start it again, and wait until all subscribers have reconnected."""
@@ -134,15 +187,15 @@ class LockstepDeployment:
             raise FleetError(f"the hub did not {action} within {DEADLINE_SECONDS} s")
         await asyncio.sleep(POLL_SECONDS)
 
-    async def _start_fleet(self, slot: int, spokes: int) -> Fleet:
+    async def _start_fleet(self, slot: int, spokes: int, worker: Sequence[str]) -> Fleet:
         ticket, env = self._ticket.read_text().strip(), environment(self._system) | self._network.enrol(slot, spokes)
-        fleet = await Fleet.start(self._network.namespace, self._worker, lambda: (ticket, {}), env)
+        fleet = await Fleet.start(self._network.namespace, worker, lambda: (ticket, {}), env)
         self._cleanup.push_async_callback(fleet.kill)
         self._network.watched[fleet.process] = "fleet"
         return fleet
 
-    async def _reports(self, *, reset: bool = False) -> list[FleetSubscriberReport]:
-        return await collect(self._fleets, reset=reset)
+    async def _reports(self) -> list[FleetSubscriberReport]:
+        return await collect(self._fleets, reset=False)
 
     def _meters(self) -> dict[str, float]:
         network = self._network

@@ -19,6 +19,8 @@ from broker.spoke.files.receiving import receiving
 T = TypeVar("T")
 
 ORIGINAL = Path("original")
+TICK_TOPIC = "ticks"
+"""The topic of the small events that are timed beside a file."""
 
 
 class InlineExecutor(ThreadPoolExecutor):
@@ -34,10 +36,16 @@ class InlineExecutor(ThreadPoolExecutor):
 
 
 class FileWorker(SpokeWorker):
+    _slowest_tick = 0.0
+
+    async def _on_tick(self, event: broker.Event) -> None:
+        self._slowest_tick = max(self._slowest_tick, time.monotonic() - event.detail["sent_at"])
+
     async def open_client(self, host: int, address: str, settings: Json) -> None:
         await super().open_client(host, address, settings | {"topics": []})
         spoke = self._spokes[host]
         for topic in settings["topics"]:
+            spoke.on(TICK_TOPIC)(self._on_tick)
             self._cleanups[host].callback(asyncio.create_task(self._follow(host, topic)).cancel)
             while not spoke._runtime.subscriptions.matching(topic):  # noqa: ASYNC110
                 await asyncio.sleep(POLL_SECONDS)
@@ -67,7 +75,8 @@ class FileWorker(SpokeWorker):
 
     def describe(self, host: int) -> Json:
         spoke = self._spokes[host]
-        return {"counts": spoke.counts(), "gossip_counts": spoke.gossip_counts(), "connected": spoke.connected}
+        counts = spoke.counts() | {"slowest_tick_ms": round(1_000 * self._slowest_tick)}
+        return {"counts": counts, "gossip_counts": spoke.gossip_counts(), "connected": spoke.connected}
 
 
 async def main() -> None:

@@ -10,15 +10,17 @@ import subprocess
 import time
 from pathlib import Path
 
+from benchmarks.thousand.lines import Line
 from broker.lab.fleet import LOG_TAIL_CHARS, FleetError
 from broker.lab.namespace import Namespace
-from broker.lab.wan import DEVICE_QUEUE_PACKETS, HUB
+from broker.lab.wan import BYTES_PER_MBIT, DEVICE_QUEUE_PACKETS, HUB
 from broker.lab.wan_router import DEVICE, create_device
 
 __all__ = ["POLL_SECONDS", "Lockstep", "address"]
 
 SOURCE = Path(__file__).with_suffix(".c")
 HOSTS, SLOTS = 16_384, 64
+FIRST_ROUTER = HOSTS // 2
 TICK_NANOSECONDS = 2_000_000
 POLL_SECONDS = 0.02
 STALL_SECONDS = 120
@@ -27,7 +29,10 @@ SUBNET = "10.77.0.0/16"
 
 
 class Host(ctypes.Structure):
-    _fields_ = tuple((name, ctypes.c_int64) for name in ("delay", "up", "down", "offline", "sent", "received"))
+    _fields_ = tuple(
+        (name, ctypes.c_int64)
+        for name in ("delay", "up", "down", "queue", "loss", "nat", "router", "offline", "sent", "received")
+    )
 
 
 class Shared(ctypes.Structure):
@@ -49,15 +54,15 @@ def address(host: int) -> str:
 class Lockstep:
     """An emulated network with its own clock, which ends with ``namespace``. The caller stays on the real clock."""
 
-    def __init__(self, namespace: Namespace) -> None:
+    def __init__(self, namespace: Namespace, tick: int = TICK_NANOSECONDS) -> None:
         self.namespace = namespace
         for flags in (["-o", "router"], ["-o", "clock.so", "-DPRELOAD", "-shared", "-fPIC"]):
             subprocess.run(["cc", "-O2", SOURCE, *flags], cwd=namespace.directory, check=True)
         with open(os.memfd_create("lockstep"), "r+b") as memory, open(namespace.call(create_device), "rb") as device:
             memory.truncate(ctypes.sizeof(Shared))
             self._shared = Shared.from_buffer(mmap.mmap(memory.fileno(), 0))
-            self._shared.tick, self._shared.round = TICK_NANOSECONDS, 1
-            self._shared.now = time.monotonic_ns() // TICK_NANOSECONDS * TICK_NANOSECONDS
+            self._shared.tick, self._shared.round = tick, 1
+            self._shared.now = time.monotonic_ns() // tick * tick
             namespace.call(_route_through_device)
             router = namespace.start(
                 ["./router", str(device.fileno())],
@@ -73,6 +78,16 @@ class Lockstep:
     @property
     def now(self) -> float:
         return float(self._shared.now / 1e9)
+
+    def connect(self, first: int, line: Line) -> range:
+        """Connect the hosts from the number ``first`` on through one line, and return their numbers."""
+        router, devices = FIRST_ROUTER + first if line.nat else 0, range(first, first + line.devices)
+        rates = line.up * BYTES_PER_MBIT, line.down * BYTES_PER_MBIT
+        settings = line.delay * 1e6, *rates, line.queue * 1e6, line.loss * 1e6, line.nat
+        self.hosts[router or first] = Host(*map(round, settings))
+        for device in devices:
+            self.hosts[device].router = router
+        return devices
 
     def enrol(self, slot: int, cores: int) -> dict[str, str]:
         """Return the environment of a process that has ``cores`` on the clock, which waits for it from now on."""

@@ -15,6 +15,7 @@ from benchmarks.delivery import ERRORS
 from benchmarks.fleet import COLD_IDLE_SECONDS, IDLE_SECONDS, Case, Figure, Plan, check_names, median_of
 from benchmarks.fleet_rows import BURST
 from benchmarks.thousand.deployment import LockstepDeployment
+from benchmarks.thousand.lines import Line, equal_lines
 from benchmarks.thousand.lockstep import Lockstep
 from broker.lab.namespace import Namespace
 from broker.lab.wan import check_requirements
@@ -32,6 +33,7 @@ ROWS = {
 FLEETS = (("warm", "restart"), ("cold",), ("vanish",), ("json",), ("file",))
 """The rows that share a fleet. A timed burst is the first of its fleet, since used connections are faster."""
 SYSTEMS = ("ours", "uncompressed", "stream", "before")
+HUB_LINE = Line(0, BURST.hub_mbit, 10)
 MAX_SUBSCRIBERS = 10_000
 VANISHING_SHARE = 0.1
 WARM_UP_BYTES = 100
@@ -77,7 +79,8 @@ async def _run(
         directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(dir=parent)))
         network = Lockstep(cleanup.enter_context(closing(Namespace(directory))))
         watching = group.create_task(network.watch())
-        lab = LockstepDeployment(network, cleanup, cases[0])
+        lines = equal_lines(cases[0].subscribers, BURST.down_mbit, BURST.up_mbit)
+        lab = LockstepDeployment(network, cleanup, cases[0], HUB_LINE, lines)
         await lab.connect()
         await network.sleep(COLD_IDLE_SECONDS)
         untimed = [await lab.broadcast(1, WARM_UP_BYTES)] if ROWS[cases[0].row].warm_up else []

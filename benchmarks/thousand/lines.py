@@ -1,0 +1,96 @@
+"""The access lines of a fleet: equal ones, or a seeded mix as on the internet. ../README.md gives the assumptions."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Iterator, Mapping
+from enum import IntEnum
+from typing import NamedTuple, TypeVar
+
+from broker.lab.wan import FIRST_SPOKE
+
+__all__ = ["Line", "Nat", "equal_lines", "mixed_lines", "outages"]
+
+T = TypeVar("T")
+
+
+class Nat(IntEnum):
+    """How a router chooses the public port. Every router admits only replies. The values are those of lockstep.c."""
+
+    NONE = 0
+    KEEPS_PORT = 1
+    CHANGES_PORT = 2
+    SYMMETRIC = 3
+
+
+class Line(NamedTuple):
+    """One connection to the internet. Rates are in Mbit/s, and ``delay`` (to the core) and ``queue`` in ms."""
+
+    down: float
+    up: float
+    delay: float
+    queue: float = 100
+    loss: float = 0.0
+    nat: Nat = Nat.NONE
+    devices: int = 1
+
+
+MOBILE = Line(25, 6, 22, 400)
+TECHNOLOGIES = {
+    Line(300, 100, 4, 30): 30,  # fibre
+    Line(150, 15, 8, 150): 27,  # cable
+    Line(40, 8, 12, 200): 15,  # VDSL
+    Line(10, 1, 16, 600): 8,  # ADSL
+    MOBILE: 20,
+}
+"""The typical lines, each with its share in per cent, like the next three tables."""
+LOSSES = {0.0: 75, 0.002: 17, 0.007: 5, 0.012: 2, 0.02: 1}
+MOBILE_ROUTERS = {Nat.CHANGES_PORT: 60, Nat.SYMMETRIC: 40}
+FIXED_ROUTERS = {Nat.KEEPS_PORT: 85, Nat.NONE: 10, Nat.SYMMETRIC: 5}
+SHARE_IN_SITES = 0.2
+SITE_SIZES = (3, 8)
+RATE_FACTORS = (0.6, 1.4)
+EXTRA_DELAYS = (2, 20)
+SECONDS_BETWEEN_OUTAGES = 1_800
+OUTAGE_SECONDS = (20, 60)
+
+
+def equal_lines(devices: int, down: float, up: float) -> list[Line]:
+    """Return lines with public addresses and the delays of broker/lab/wan.py."""
+    return [Line(down, up, 10 + 2 * (7 * host % 16)) for host in range(FIRST_SPOKE, FIRST_SPOKE + devices)]
+
+
+def mixed_lines(devices: int, seed: int) -> list[Line]:
+    """Draw a fleet's lines. With an odd seed, a line's delay says nothing about its speed."""
+    rng, sizes = random.Random(seed), list[int]()
+    while sum(sizes) + SITE_SIZES[0] <= SHARE_IN_SITES * devices:
+        sizes.append(rng.randint(*SITE_SIZES))
+    sizes += [1] * (devices - sum(sizes))
+    typical = _deal(TECHNOLOGIES, len(sizes), rng)
+    delays = [line.delay for line in (rng.sample(typical, len(typical)) if seed % 2 else typical)]
+    mobile = _deal(MOBILE_ROUTERS, typical.count(MOBILE), rng)
+    fixed = _deal(FIXED_ROUTERS, len(typical) - len(mobile), rng)
+    lines = []
+    for line, size, delay, loss in zip(typical, sizes, delays, _deal(LOSSES, len(sizes), rng), strict=True):
+        factor, nat = rng.uniform(*RATE_FACTORS), (mobile if line is MOBILE else fixed).pop()
+        nat = Nat.KEEPS_PORT if size > 1 and nat is Nat.NONE else nat
+        rates = factor * line.down, factor * line.up
+        lines.append(Line(*rates, delay + rng.uniform(*EXTRA_DELAYS), line.queue, loss, nat, size))
+    return lines
+
+
+def outages(devices: int, seed: int) -> Iterator[tuple[float, float, int]]:
+    """Yield the start and end of each outage in seconds, and the index of its device, in order of their starts."""
+    rng, start = random.Random(f"outages {seed}"), 0.0
+    while True:
+        start += rng.expovariate(devices / SECONDS_BETWEEN_OUTAGES)
+        yield start, start + rng.uniform(*OUTAGE_SECONDS), rng.randrange(devices)
+
+
+def _deal(shares: Mapping[T, int], count: int, rng: random.Random) -> list[T]:
+    """Return ``count`` keys in random order, as nearly as possible in their shares."""
+    bounds, offset = list(itertools.accumulate(shares.values())), rng.random()
+    marks = ((index + offset) * bounds[-1] / count for index in range(count))
+    dealt = [next(key for key, bound in zip(shares, bounds, strict=True) if mark < bound) for mark in marks]
+    return rng.sample(dealt, count)

@@ -1,0 +1,31 @@
+"""Rows of the benchmark with mixed lines, NAT and loss, judged by the bytes that they take."""
+
+import pytest
+
+from benchmarks.delivery import describe_errors
+from benchmarks.realistic import ROWS, run
+
+pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(600)]
+
+SEED = 2
+UPLOADED_COPIES = 5
+"""The documented limit of a member while others fail."""
+
+
+@pytest.mark.parametrize(
+    ("name", "least", "most"),
+    [("hundred", 2, 25), ("twelve-topics", 2, 25), ("slow-lines", 2, 8), ("catalogue", 0.1 * 40, 0.35 * 40)],
+)
+async def test_the_hub_sends_few_copies_and_disconnects_nobody(tmp_path, name, least, most):
+    (burst,) = await run(ROWS[name], "ours", SEED, tmp_path)
+    payload = ROWS[name].kilobytes * 1_000
+    assert describe_errors(burst) == ""
+    assert burst["disconnects"] == 0
+    assert least <= burst["hub_bytes"] / payload <= most
+    assert burst["most_uploaded"] <= UPLOADED_COPIES * payload
+
+
+async def test_a_fast_hub_leaves_the_uplinks_of_the_devices_alone(tmp_path):
+    _, second = await run(ROWS["1-gbit"]._replace(devices=40), "ours", SEED, tmp_path)
+    assert describe_errors(second) == ""
+    assert second["most_uploaded"] < 200_000
