@@ -167,6 +167,10 @@ class ConnectionStats:
     bytes_sent: int
     bytes_received: int
     lost_packets: int
+    acknowledged_bytes: int
+    """The stream bytes that the peer is known to have. Small writes count once a later, larger one is acknowledged."""
+    unacknowledged_bytes: int
+    """The stream bytes that are queued or in flight, apart from small writes that QUIC has accepted."""
     frames_sent: int
     frames_received: int
     queued_bytes: int
@@ -456,6 +460,18 @@ class Endpoint:
         By default, small writes to a peer that sends nothing are combined for 5 ms.
         """
 
+    def send_compressed(self, conn: int) -> None:
+        """Compress what :meth:`pack` and fan-out sets send on a connection from now on, once for all such connections.
+
+        The peer must have called :meth:`read_compressed`. Lanes then count the compressed bytes.
+        """
+
+    def read_compressed(self, conn: int) -> None:
+        """Decompress a connection's compressed frames from now on. An invalid one closes it with code 18."""
+
+    def acknowledged_bytes(self) -> int:
+        """Return the bytes that peers beyond the local network have acknowledged to this process, gossip included."""
+
     def set_receive_limit(self, conn: int, limit: int) -> None:
         """Set the largest frame that one connection accepts from now on. A larger one closes it with code 17."""
 
@@ -583,7 +599,8 @@ class Endpoint:
 
         - Connections: accepted, dialled, refused_not_admitted, refused_banned (both include gossip),
           stream_timeouts, second_streams, connections_opened, connections_closed (both of all protocols).
-        - Frames: frames_in/out, bytes_in/out, bad_frames, frame_timeouts, lane_full, wakeups, drained_items.
+        - Frames: frames_in/out, bytes_in/out, compression_saved_bytes, bad_frames,
+          frame_timeouts, lane_full, wakeups, drained_items.
         - Datagrams: datagrams_in/out, datagrams_dropped (received while the inbox was full), and those not sent:
           datagrams_full, datagrams_too_large, datagrams_unsupported.
         - Paths: udp_datagrams_in, udp_batches_in (system calls), holepunch_attempts (for outgoing connections),

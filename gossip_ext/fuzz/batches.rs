@@ -12,8 +12,10 @@
 #[path = "../src/wire"]
 mod wire {
     pub mod batch;
+    pub mod bundle;
     pub mod compress;
     pub mod event;
+    pub mod frame;
     pub mod verify;
 }
 
@@ -24,7 +26,7 @@ use iroh::{PublicKey, SecretKey};
 use serde_json::Value;
 use wire::batch::{CONTEXT, MAX_SEQ, format_epoch};
 use wire::compress::{compress, decompress};
-use wire::event;
+use wire::{bundle, event};
 use wire::verify::{Item, open, template};
 
 const TOPIC: &str = "t";
@@ -45,6 +47,8 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| {
         // These bytes are unsigned, so they must be rejected.
         assert!(open(TOPIC, rest).is_err());
         assert_bounded_and_reversible(&Bytes::copy_from_slice(rest));
+        assert_bundle_is_bounded(Bytes::copy_from_slice(rest));
+        assert_bundle_is_bounded(compress(rest).unwrap_or_default());
         return;
     }
     let first = match flags & LATE {
@@ -100,6 +104,17 @@ fn assert_bounded_and_reversible(message: &Bytes) {
         assert!(compressed.len() < message.len());
         assert_eq!(decompress(&compressed, message.len()).as_ref(), Ok(message));
         assert!(decompress(&compressed, message.len() - 1).is_err());
+    }
+}
+
+/// Asserts that a stream's bundle yields only frames within the limit, which make up its whole content.
+fn assert_bundle_is_bounded(payload: Bytes) {
+    let mut frames = Vec::new();
+    let size = bundle::unpack(payload.clone(), LIMIT, &mut frames);
+    if let Some(size) = size.filter(|_| wire::compress::is_compressed(&payload)) {
+        assert!(size <= bundle::MAX_BYTES);
+        assert!(frames.iter().all(|one| (1..=LIMIT).contains(&one.len())));
+        assert_eq!(frames.iter().map(|one| 4 + one.len()).sum::<usize>(), size);
     }
 }
 

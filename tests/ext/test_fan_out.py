@@ -197,3 +197,27 @@ def test_many_members() -> None:
         for _ in range(20):
             assert group.send([b"e" * 256] * 10) == []
         wait_until(lambda: s.endpoint.counters()["frames_in"] == 20_000)
+
+
+def test_only_the_members_that_read_compressed_frames_are_sent_them() -> None:
+    with hub() as h, node() as newer, node() as older:
+        (newer_near, newer_far), (older_near, older_far) = connect(newer, h), connect(older, h)
+        newer.endpoint.read_compressed(newer_near)
+        h.endpoint.send_compressed(newer_far)
+        group = h.endpoint.group()
+        group.add(newer_far)
+        group.add(older_far)
+        events = [b'{"sensor":%d,"unit":"celsius","state":"running"}' % number for number in range(3000)]
+        assert group.send(events) == []
+        assert newer.frames(newer_near, len(events)) == older.frames(older_near, len(events)) == events
+        wait_until(lambda: h.endpoint.stats(older_far).acknowledged_bytes > sum(map(len, events)))
+        assert h.endpoint.stats(newer_far).acknowledged_bytes < sum(map(len, events)) / 4
+
+
+def test_an_invalid_compressed_frame_closes_the_connection() -> None:
+    with hub() as h, node() as spoke:
+        near, far = connect(spoke, h)
+        spoke.endpoint.read_compressed(near)
+        assert h.endpoint.send(far, b"\x01\x03 and no zstd")
+        assert h.wait(ext.CLOSED, conn=far)[2] == 18
+        assert ext.FRAMES not in spoke.kinds()

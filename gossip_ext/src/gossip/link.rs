@@ -106,6 +106,25 @@ impl PeerLink {
         self.send(topic, FramedMessage { kind, bytes });
     }
 
+    /// Drops the payloads of a swarm that the peer no longer wants from this node, including those in QUIC's buffer.
+    pub fn abandon(&self, topic: TopicId) {
+        let mut queue = lock(&self.queue);
+        let Queue {
+            messages, bytes, ..
+        } = &mut *queue;
+        messages.retain(|(of, message)| {
+            let is_kept = *of != topic || message.kind != Kind::Payload;
+            if !is_kept {
+                *bytes -= message.bytes.len() + MESSAGE_COST;
+            }
+            is_kept
+        });
+        drop(queue);
+        self.written.notify_waiters();
+        let (kind, bytes) = (Kind::Prune, Bytes::new());
+        self.send(topic, FramedMessage { kind, bytes });
+    }
+
     /// Returns whether a sender should call [`Self::wait_for_capacity`] first.
     pub fn is_full(&self) -> bool {
         let queue = lock(&self.queue);
@@ -201,7 +220,10 @@ async fn write_one(
     message: FramedMessage,
 ) -> Option<()> {
     if message.bytes.is_empty() {
-        streams.remove(&topic); // dropping a stream finishes it
+        // An empty message stands for `finish` or `abandon`. Dropping a stream finishes it.
+        if let (Some(mut stream), Kind::Prune) = (streams.remove(&topic), message.kind) {
+            let _ = stream.reset(0u8.into());
+        }
         return Some(());
     }
     let stream = match streams.entry(topic) {

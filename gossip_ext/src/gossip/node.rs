@@ -61,6 +61,8 @@ pub trait Host {
     fn send(&self, peer: PublicKey, topic: TopicId, message: FramedMessage) -> bool;
     /// Finishes a swarm's stream to a peer, if there is one.
     fn finish(&self, peer: PublicKey, topic: TopicId);
+    /// Drops the payloads of a swarm that have yet to reach a peer.
+    fn abandon(&self, peer: PublicKey, topic: TopicId);
     /// Records a peer's address as another member reported it. It is tried in addition to what a hub reported.
     fn learn_from_swarm(&self, peer: PublicKey, data: &PeerData);
 }
@@ -92,7 +94,13 @@ impl<'a, H: Host> Node<'a, H> {
         let assigned = self.protocol.assignment.is_some();
         match kind {
             Kind::Graft => self.protocol.tree.unprune(&peer),
-            Kind::Prune => self.protocol.tree.pruned_by(peer),
+            Kind::Prune => {
+                let in_burst = self.protocol.tree.is_in_burst(self.swarm.began.elapsed());
+                if in_burst && self.role(&peer) == Some(Role::Child) {
+                    self.host.abandon(peer, self.swarm.topic_id); // it has found a faster source
+                }
+                self.protocol.tree.pruned_by(peer);
+            }
             Kind::Resume => {
                 self.protocol.tree.unprune(&peer);
                 for id in self.protocol.recent.missed(&frame[message::RESUME.len()..]) {
@@ -138,6 +146,10 @@ impl<'a, H: Host> Node<'a, H> {
             .copied()
             .collect();
         for peer in former {
+            if before.get(&peer) == Some(&Role::Child) {
+                // It has another source now, and a backlog would only fill its line and this one.
+                self.host.abandon(peer, self.swarm.topic_id);
+            }
             match self.protocol.neighbours.contains(&peer) {
                 true => self.unlink(peer),
                 false => self.host.finish(peer, self.swarm.topic_id),
@@ -422,7 +434,8 @@ impl<'a, H: Host> Node<'a, H> {
                     assignment.restore_at = Some(now + RESTORE_DELAY);
                 }
                 protocol.busy = true;
-                protocol.tree.received(from, now - self.swarm.began);
+                let (bytes, elapsed) = (payload.content.len(), now - self.swarm.began);
+                protocol.tree.received(from, bytes, elapsed);
                 if protocol.received.len() >= self.swarm.max_received {
                     protocol.received.pop_front();
                     protocol.overrun = true;

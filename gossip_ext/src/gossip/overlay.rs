@@ -412,6 +412,12 @@ impl Host for Arc<Gossip> {
         }
     }
 
+    fn abandon(&self, peer: PublicKey, topic: TopicId) {
+        if let Some(link) = lock(&self.links).get(&peer) {
+            link.abandon(topic);
+        }
+    }
+
     fn learn_from_swarm(&self, peer: PublicKey, data: &PeerData) {
         if let Some(address) = message::decode_address(peer, data) {
             let known = &mut lock(&self.addresses).from_swarms;

@@ -19,6 +19,7 @@
 
 use std::any::Any;
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -26,7 +27,7 @@ use iroh::endpoint::{Controller, ControllerFactory, ControllerMetrics, RttEstima
 use noq_proto::congestion::CubicConfig;
 
 use crate::runtime::lock;
-use crate::wire::queue::{Ceiling, Crowd, Spacing};
+use crate::wire::queue::{Ceiling, Crowd, RandomLoss, Spacing};
 
 /// A round trip counts as inflated if it takes this many times the path's shortest one, and at least
 /// `MIN_INFLATED_RTT`.
@@ -46,6 +47,13 @@ const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
 /// The times since the last acknowledgement and the last sent packet after which a hub's full window lets a packet out.
 const ANSWER_AFTER_ACK: Duration = Duration::from_secs(1);
 const ANSWER_AFTER_PACKET: Duration = Duration::from_millis(200);
+
+static ACKNOWLEDGED_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// Returns the bytes that peers beyond the local network have acknowledged to this process, on all connections.
+pub fn acknowledged_bytes() -> u64 {
+    ACKNOWLEDGED_BYTES.load(Ordering::Relaxed)
+}
 
 /// The acknowledgements that one connection has received on all its paths.
 #[derive(Debug, Default, Clone)]
@@ -109,6 +117,7 @@ impl ControllerFactory for RecoveringCubic {
             min_window: 0,
             ceiling: Ceiling::default(),
             spacing: Spacing::default(),
+            random_loss: RandomLoss::default(),
             crowd: self.crowd.clone(),
             rtt: Duration::ZERO,
             may_answer_at: now + ANSWER_AFTER_ACK,
@@ -129,6 +138,7 @@ struct Recovering {
     min_window: u64,
     ceiling: Ceiling,
     spacing: Spacing,
+    random_loss: RandomLoss,
     crowd: Option<Shared<Crowd>>,
     rtt: Duration,
     /// When a hub's full window lets one packet out. Otherwise a spoke whose packets were all dropped would get no
@@ -181,6 +191,10 @@ impl Controller for Recovering {
         let delay = now.saturating_duration_since(sent);
         self.is_ack_late = delay > limit;
         (self.rtt, self.may_answer_at) = (rtt.get(), now + ANSWER_AFTER_ACK);
+        if rtt.min() >= LOCAL_RTT {
+            ACKNOWLEDGED_BYTES.fetch_add(bytes, Ordering::Relaxed);
+            self.random_loss.on_ack(rtt.conservative(), rtt.min());
+        }
         if !app_limited {
             self.ceiling.on_ack(bytes, delay, rtt.min());
         }
@@ -264,6 +278,9 @@ impl Controller for Recovering {
         lost_bytes: u64,
         largest_lost: u64,
     ) {
+        if !is_persistent && !is_ecn && self.random_loss.is_likely() {
+            return;
+        }
         self.inner
             .on_congestion_event(now, sent, is_persistent, is_ecn, lost_bytes, largest_lost);
     }
@@ -272,6 +289,9 @@ impl Controller for Recovering {
         // A packet that holds only acknowledgements has no size here, and its arrival is not reported.
         if lost_bytes > 0 && self.inner.window() <= 2 * self.inner.initial_window() {
             self.spacing.on_loss();
+        }
+        if lost_bytes > 0 {
+            self.random_loss.on_loss();
         }
         self.inner.on_packet_lost(lost_bytes, pn, now);
     }

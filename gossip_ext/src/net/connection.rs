@@ -74,6 +74,10 @@ pub struct Link {
     pub count_only: AtomicBool,
     /// Whether the peer tolerates any number of small unread writes, so that writes are never delayed.
     pub skip_write_throttle: AtomicBool,
+    /// Whether shared frames are sent in bundles (`wire/bundle.rs`).
+    pub sends_bundles: AtomicBool,
+    /// Whether the peer may send bundles.
+    pub reads_bundles: AtomicBool,
     /// The largest payload that the peer may send.
     pub receive_limit: AtomicUsize,
     /// The number of frames read.
@@ -138,6 +142,8 @@ impl Link {
             inbox: Arc::new(InboxShare::new(bounds.inbox)),
             count_only: AtomicBool::new(false),
             skip_write_throttle: AtomicBool::new(false),
+            sends_bundles: AtomicBool::new(false),
+            reads_bundles: AtomicBool::new(false),
             receive_limit: AtomicUsize::new(bounds.frame),
             frames_in: Counter::default(),
             frames_out: Counter::default(),
@@ -186,8 +192,22 @@ impl Link {
     }
 
     /// Queues shared frames on a lane, all or none.
-    pub fn send_shared(self: &Arc<Self>, lane: usize, shared: &SharedFrames) -> SendOutcome {
-        self.queue(|outbox| outbox.push_shared(lane, shared))
+    pub fn send_shared(
+        self: &Arc<Self>,
+        counters: &Counters,
+        lane: usize,
+        shared: &SharedFrames,
+    ) -> SendOutcome {
+        if !self.sends_bundles.load(Ordering::Relaxed) {
+            return self.queue(|outbox| outbox.push_shared(lane, shared));
+        }
+        let compressed = shared.compressed();
+        let outcome = self.queue(|outbox| outbox.push_shared(lane, compressed));
+        if outcome == SendOutcome::Queued {
+            let saved = shared.bytes() - compressed.bytes();
+            counters.compression_saved_bytes.add(saved);
+        }
+        outcome
     }
 
     /// Hands a datagram to QUIC, or counts the reason why that failed.

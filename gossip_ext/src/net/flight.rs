@@ -99,6 +99,12 @@ impl Flight {
         self.window().hold_limit()
     }
 
+    /// Returns the bytes of tracked chunks that the peer has acknowledged, and those that it has not.
+    pub fn acknowledged(&self) -> (u64, usize) {
+        let window = self.window();
+        (window.acknowledged(), window.flight())
+    }
+
     /// Waits until a refused permit is worth asking for again.
     pub async fn wait(&self, permit: Permit) {
         match permit {

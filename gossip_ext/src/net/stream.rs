@@ -15,6 +15,7 @@ use crate::net::connection::Link;
 use crate::net::core::Core;
 use crate::net::turns;
 use crate::runtime::inbox::{FRAME_COST, Item};
+use crate::wire::bundle;
 use crate::wire::close::{self, Close, CloseInfo};
 use crate::wire::frame::Decoder;
 use crate::wire::pace::WriteThrottle;
@@ -22,6 +23,9 @@ use crate::wire::window::Permit;
 
 /// The most chunks, each one packet's payload, that one read takes: about 150 KiB, a tenth of the stream's window.
 const MAX_CHUNKS_PER_READ: usize = 128;
+
+/// The bytes of unpacked frames after which the reader waits for the inbox.
+const MAX_UNPACKED_BYTES: usize = 256 * 1024;
 
 /// How long to wait for the peer's close code after it has finished its stream. This implementation finishes the stream
 /// first, so that nothing is lost, and closes when that is acknowledged, one round trip later.
@@ -89,22 +93,25 @@ async fn read(
     // When the incomplete frame began. Time during which this side paused reading is not counted against the peer.
     let mut began = None;
     loop {
-        decoder.set_limit(link.receive_limit.load(Ordering::Relaxed));
         let mut frames = Vec::new();
-        let fault = loop {
-            match decoder.next_frame() {
-                Ok(Some(frame)) => frames.push(frame),
-                Ok(None) => break None,
-                Err(fault) => break Some(fault),
-            }
-        };
+        let taken = take_frames(link, &mut decoder, &mut frames);
         if !frames.is_empty() {
             began = None;
             deliver(core, link, frames);
         }
-        if let Some(fault) = fault {
-            core.counters.bad_frames.inc();
-            return refuse(link, close::bad_frame(fault));
+        match taken {
+            Err(close) => {
+                core.counters.bad_frames.inc();
+                return refuse(link, close);
+            }
+            Ok(Taken::Some) => {
+                if link.inbox.is_full() {
+                    link.inbox.wait_for_capacity().await;
+                }
+                tokio::task::yield_now().await;
+                continue;
+            }
+            Ok(Taken::All) => {}
         }
         if decoder.buffered() > 0 {
             began.get_or_insert_with(Instant::now);
@@ -152,6 +159,29 @@ async fn read(
             Err(error) => return on_read_error(link, &error).await,
         }
     }
+}
+
+enum Taken {
+    Some,
+    All,
+}
+
+/// Moves complete frames out of the decoder. It stops early when bundles have grown to more than a read could bring, so
+/// that the inbox keeps its limit.
+fn take_frames(link: &Link, decoder: &mut Decoder, out: &mut Vec<Bytes>) -> Result<Taken, Close> {
+    let (limit, mut bytes) = (link.receive_limit.load(Ordering::Relaxed), 0);
+    decoder.set_limit(limit);
+    while let Some(frame) = decoder.next_frame().map_err(close::bad_frame)? {
+        if !link.reads_bundles.load(Ordering::Relaxed) {
+            out.push(frame);
+            continue;
+        }
+        bytes += bundle::unpack(frame, limit, out).ok_or_else(close::bad_bundle)?;
+        if bytes > MAX_UNPACKED_BYTES {
+            return Ok(Taken::Some);
+        }
+    }
+    Ok(Taken::All)
 }
 
 fn deliver(core: &Core, link: &Arc<Link>, frames: Vec<Bytes>) {

@@ -345,7 +345,9 @@ impl Endpoint {
                 link.send(lane, std::iter::once(single.as_bytes()))
             })
         } else if let Ok(packed) = frames.cast::<Frames>() {
-            self.queue(conn, |link| link.send_shared(lane, &packed.get().0))
+            self.queue(conn, |link| {
+                link.send_shared(&self.core.counters, lane, &packed.get().0)
+            })
         } else {
             let frames = payloads(frames, options)?;
             if frames.is_empty() {
@@ -407,6 +409,22 @@ impl Endpoint {
         if let Some(link) = self.core.link(conn) {
             link.skip_write_throttle.store(true, Ordering::Relaxed);
         }
+    }
+
+    fn send_compressed(&self, conn: u64) {
+        if let Some(link) = self.core.link(conn) {
+            link.sends_bundles.store(true, Ordering::Relaxed);
+        }
+    }
+
+    fn read_compressed(&self, conn: u64) {
+        if let Some(link) = self.core.link(conn) {
+            link.reads_bundles.store(true, Ordering::Relaxed);
+        }
+    }
+
+    fn acknowledged_bytes(&self) -> u64 {
+        crate::net::congestion::acknowledged_bytes()
     }
 
     fn set_receive_limit(&self, conn: u64, limit: usize) {

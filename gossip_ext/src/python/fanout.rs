@@ -74,7 +74,9 @@ impl Group {
         let mut full = Vec::new();
         let mut members = lock(&self.members);
         members.retain(|&id, link| {
-            let sent = link.upgrade().map(|link| link.send_shared(TOPICS, shared));
+            let sent = link
+                .upgrade()
+                .map(|link| link.send_shared(&self.core.counters, TOPICS, shared));
             if sent == Some(SendOutcome::Full) {
                 full.push(id);
             }

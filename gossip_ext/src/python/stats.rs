@@ -24,6 +24,8 @@ pub struct ConnectionStats {
     bytes_sent: u64,
     bytes_received: u64,
     lost_packets: u64,
+    acknowledged_bytes: u64,
+    unacknowledged_bytes: usize,
     frames_sent: u64,
     frames_received: u64,
     queued_bytes: usize,
@@ -37,6 +39,7 @@ impl ConnectionStats {
         let quic = link.quic.stats();
         let snapshot = ConnectionSnapshot::take(&link.quic, &link.congestion);
         let (queued_bytes, queued_frames) = link.outbox().queued();
+        let (acknowledged_bytes, flight) = link.flight.acknowledged();
         Self {
             path: snapshot.path,
             remote_addr: snapshot
@@ -48,6 +51,8 @@ impl ConnectionStats {
             bytes_sent: quic.udp_tx.bytes,
             bytes_received: quic.udp_rx.bytes,
             lost_packets: quic.lost_packets,
+            acknowledged_bytes,
+            unacknowledged_bytes: flight + link.outbox().unwritten(),
             frames_sent: link.frames_out.get(),
             frames_received: link.frames_in.get(),
             queued_bytes,

@@ -67,6 +67,8 @@ counters! {
         bytes_in,
         /// Stream bytes handed to QUIC, headers included.
         bytes_out,
+        /// Stream bytes that compression has saved in sending.
+        compression_saved_bytes,
         /// Times that the inbox went from empty to not empty.
         wakeups,
         /// Items handed to Python.

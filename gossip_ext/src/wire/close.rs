@@ -133,6 +133,12 @@ pub fn bad_frame(fault: Fault) -> Close {
     }
 }
 
+/// Returns the close for a bundle that cannot be unpacked.
+pub fn bad_bundle() -> Close {
+    let reason = "a compressed frame is invalid, too large or ends inside a frame";
+    Close::new(CUT_SHORT, reason)
+}
+
 /// Returns the close for a stream that ended inside a frame.
 pub fn cut_short(held: usize, announced: Option<u32>) -> Close {
     let whole = match announced {

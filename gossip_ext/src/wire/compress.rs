@@ -41,6 +41,11 @@ pub fn compress(message: &[u8]) -> Option<Bytes> {
     })
 }
 
+/// Returns whether a message is in the compressed form.
+pub fn is_compressed(message: &[u8]) -> bool {
+    message.starts_with(&[VERSION, KIND])
+}
+
 /// Returns the batch or chunk in a gossip message, which is the message itself unless it is compressed.
 ///
 /// It allocates at most `limit` bytes: the decoder writes straight into a buffer of the stated size, and needs no window.

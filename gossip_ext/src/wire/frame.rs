@@ -94,6 +94,18 @@ pub fn encode(out: &mut BytesMut, payload: &[u8]) {
     out.extend_from_slice(payload);
 }
 
+/// Returns the bytes and the number of whole encoded frames up to the first boundary at or after `at_least`.
+pub fn boundary(frames: &[u8], at_least: usize) -> (usize, usize) {
+    let (mut end, mut count) = (0, 0);
+    while end < at_least
+        && let Some(header) = frames[end..].first_chunk()
+    {
+        end += HEADER_BYTES + u32::from_be_bytes(*header) as usize;
+        count += 1;
+    }
+    (end, count)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,6 +4,7 @@
 
 pub mod alpn;
 pub mod batch;
+pub mod bundle;
 pub mod chain;
 pub mod chunk;
 pub mod claim;

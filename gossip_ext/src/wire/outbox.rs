@@ -1,10 +1,11 @@
 //! The send queue of one connection: two bounded lanes with different priorities.
 
 use std::collections::VecDeque;
+use std::sync::OnceLock;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::wire::frame;
+use crate::wire::{bundle, frame};
 
 /// The high-priority lane, for calls, replies and registrations.
 pub const CALLS: usize = 0;
@@ -62,27 +63,54 @@ impl Batch {
 pub struct SharedFrames {
     chunks: Vec<(Bytes, usize)>,
     bytes: usize,
+    compressed: OnceLock<Box<Self>>,
 }
 
 impl SharedFrames {
     /// Encodes the payloads into chunks that end at frame boundaries.
     pub fn encode<'a>(payloads: impl Iterator<Item = &'a [u8]>) -> Self {
-        let (mut chunks, mut bytes) = (Vec::new(), 0);
+        let mut chunks = Vec::new();
         let (mut open, mut frames) = (BytesMut::new(), 0);
         for payload in payloads {
             frame::encode(&mut open, payload);
             frames += 1;
             if open.len() >= MAX_TAIL_BYTES {
-                bytes += open.len();
                 chunks.push((open.split().freeze(), frames));
                 frames = 0;
             }
         }
         if !open.is_empty() {
-            bytes += open.len();
             chunks.push((open.freeze(), frames));
         }
-        Self { chunks, bytes }
+        Self::of(chunks)
+    }
+
+    fn of(chunks: Vec<(Bytes, usize)>) -> Self {
+        Self {
+            bytes: chunks.iter().map(|(chunk, _)| chunk.len()).sum(),
+            chunks,
+            compressed: OnceLock::new(),
+        }
+    }
+
+    /// Returns the number of bytes, including frame headers.
+    pub fn bytes(&self) -> u64 {
+        self.bytes as u64
+    }
+
+    /// Returns the same frames in bundles, as far as those are smaller. Only the first call compresses.
+    pub fn compressed(&self) -> &Self {
+        self.compressed.get_or_init(|| {
+            let mut chunks = Vec::new();
+            for mut rest in self.chunks.iter().map(|(chunk, _)| chunk.clone()) {
+                while !rest.is_empty() {
+                    let (end, frames) = frame::boundary(&rest, bundle::BUNDLE_BYTES);
+                    let plain = rest.split_to(end);
+                    chunks.push((bundle::pack(&plain).unwrap_or(plain), frames));
+                }
+            }
+            Box::new(Self::of(chunks))
+        })
     }
 }
 
@@ -158,13 +186,7 @@ impl Lane {
         }
         let (chunk, count) = self.chunks.front_mut()?;
         if chunk.len() > at_least {
-            let (mut end, mut frames) = (0, 0);
-            while end < at_least
-                && let Some(header) = chunk[end..].first_chunk()
-            {
-                end += frame::HEADER_BYTES + u32::from_be_bytes(*header) as usize;
-                frames += 1;
-            }
+            let (end, frames) = frame::boundary(chunk, at_least);
             if end < chunk.len() {
                 *count -= frames;
                 return Some((chunk.split_to(end), frames));

@@ -1,5 +1,5 @@
-//! Two limits on what a path sends into a full link, for the cases that QUIC's congestion window does not cover.
-//! See docs/decisions/0023.
+//! Amendments to QUIC's congestion window: two limits on what a path sends into a full link, and a test for loss that
+//! is not congestion. See docs/decisions/0023.
 
 use std::time::{Duration, Instant};
 
@@ -32,6 +32,14 @@ const AMPLE_PACKETS: u32 = 6;
 const FEW_LOSSES: f32 = 2.0;
 const MANY_LOSSES: f32 = 6.0;
 
+/// The share of lost packets from which a path counts as congested even without a queue, and the number of packets
+/// over which that is measured.
+const MAX_RANDOM_LOSS: f32 = 0.03;
+const LOSS_MEMORY: f32 = 200.0;
+
+/// The least growth of a round trip that counts as a queue.
+const JITTER: Duration = Duration::from_millis(10);
+
 /// An upper limit for the congestion window of a path that queues packets and never drops them, as a relay does.
 #[derive(Debug, Clone, Copy)]
 pub struct Ceiling(u64);
@@ -54,6 +62,32 @@ impl Ceiling {
     /// Returns the most bytes that may be in flight.
     pub fn bytes(self) -> u64 {
         self.0
+    }
+}
+
+/// Tells the random loss of a radio link from congestion, which builds a queue or loses many packets.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RandomLoss {
+    /// The share of the recent packets that was lost.
+    share: f32,
+    is_queue_empty: bool,
+}
+
+impl RandomLoss {
+    /// Records that a packet has arrived, with the path's current and shortest round trip.
+    pub fn on_ack(&mut self, rtt: Duration, min_rtt: Duration) {
+        self.share -= self.share / LOSS_MEMORY;
+        self.is_queue_empty = rtt < min_rtt + JITTER.max(min_rtt / 4);
+    }
+
+    /// Records that a packet was lost.
+    pub fn on_loss(&mut self) {
+        self.share += (1.0 - self.share) / LOSS_MEMORY;
+    }
+
+    /// Returns whether the latest loss is no reason to slow down.
+    pub fn is_likely(self) -> bool {
+        self.is_queue_empty && self.share < MAX_RANDOM_LOSS
     }
 }
 

@@ -5,7 +5,8 @@
 //! fixed time. Every graft then brings duplicates, and crossing prunes cut the member off. Three rules prevent that:
 //!
 //! 1. A graft waits until nothing new has arrived for some round trips. While messages arrive it waits longer, up to a
-//!    limit, so that a member still leaves a parent that is too slow.
+//!    limit, so that a member still leaves a parent that is too slow. With `patience`, that limit grows during a burst:
+//!    the neighbour must be twice as fast as the parent, since on full links a graft only adds to the load.
 //! 2. A neighbour is pruned only if the newest message came from another one, which has not been pruned.
 //! 3. A prune stops one direction. The sender of a duplicate may have no other source than this member, so it keeps
 //!    getting messages until it prunes this member in turn.
@@ -23,6 +24,13 @@ const SILENT_ROUND_TRIPS: u32 = 6;
 /// Round trips that a graft waits while other messages arrive, and the longest wait in any case.
 const BUSY_ROUND_TRIPS: u32 = 10;
 const MAX_WAIT: Duration = Duration::from_millis(800);
+
+/// The size from which a message is part of a burst, and the pause that ends one.
+const BURST_MESSAGE_BYTES: usize = 6 * 1024;
+const BURST_PAUSE: Duration = Duration::from_secs(4);
+
+/// The longest wait that a burst can cause. A fifth of it applies in silence.
+const MAX_BURST_WAIT: Duration = Duration::from_secs(20);
 
 /// The most announced messages that are waited for. Beyond it, the oldest graft is due immediately.
 const MAX_PENDING: usize = 16_384;
@@ -43,6 +51,8 @@ pub struct Tree<P, T> {
     pending: VecDeque<Pending<T>>,
     /// The sender of the newest message, and when it arrived.
     parent: Option<(P, Duration)>,
+    /// When the first and the last message of the latest burst arrived.
+    burst: Option<(Duration, Duration)>,
     /// Neighbours that this member has pruned, and those that have pruned it.
     pruned: Vec<P>,
     pruned_by: Vec<P>,
@@ -54,6 +64,7 @@ impl<P, T> Default for Tree<P, T> {
             patience: Duration::ZERO,
             pending: VecDeque::new(),
             parent: None,
+            burst: None,
             pruned: Vec::new(),
             pruned_by: Vec::new(),
         }
@@ -62,8 +73,22 @@ impl<P, T> Default for Tree<P, T> {
 
 impl<P: PartialEq, T> Tree<P, T> {
     /// Records that a message arrived for the first time.
-    pub fn received(&mut self, from: P, now: Duration) {
+    pub fn received(&mut self, from: P, bytes: usize, now: Duration) {
         self.parent = Some((from, now));
+        if bytes >= BURST_MESSAGE_BYTES {
+            self.burst = Some((self.burst_began(now).unwrap_or(now), now));
+        }
+    }
+
+    /// Returns whether large messages have just arrived.
+    pub fn is_in_burst(&self, now: Duration) -> bool {
+        self.burst_began(now).is_some()
+    }
+
+    /// Returns the beginning of the burst that was going on at a time, if any.
+    fn burst_began(&self, at: Duration) -> Option<Duration> {
+        let (began, last) = self.burst?;
+        (at < last + BURST_PAUSE).then_some(began)
     }
 
     /// Holds the timer of a graft until [`Self::take_due`] returns it.
@@ -83,9 +108,12 @@ impl<P: PartialEq, T> Tree<P, T> {
         }
         let silence = (round_trip * SILENT_ROUND_TRIPS).max(MIN_WAIT);
         let limit = (round_trip * BUSY_ROUND_TRIPS).clamp(MIN_WAIT, MAX_WAIT);
+        let began = self.burst_began(since).filter(|_| !self.patience.is_zero());
+        let age = since.saturating_sub(began.unwrap_or(since));
+        let age = age.min(MAX_BURST_WAIT);
         let (silence, limit) = (
-            silence.min(limit).max(self.patience / 10),
-            limit.max(self.patience),
+            silence.min(limit).max(self.patience / 10).max(age / 5),
+            limit.max(self.patience).max(age),
         );
         let last = self.parent.as_ref().map_or(since, |(_, at)| *at);
         Some((since.max(last) + silence).min(since + limit))
@@ -172,9 +200,9 @@ mod tests {
     fn arriving_messages_postpone_a_graft_up_to_a_limit() {
         let mut tree = Tree::default();
         tree.hold("graft", false, ms(0));
-        tree.received(1, ms(100));
+        tree.received(1, 1, ms(100));
         assert_eq!(tree.next_due(ROUND_TRIP), Some(ms(700)));
-        tree.received(1, ms(600));
+        tree.received(1, 1, ms(600));
         assert_eq!(tree.next_due(ROUND_TRIP), Some(MAX_WAIT));
     }
 
@@ -186,8 +214,22 @@ mod tests {
         };
         tree.hold("graft", false, ms(0));
         assert_eq!(tree.next_due(ROUND_TRIP), Some(ms(2_000)));
-        tree.received(1, ms(19_000));
+        tree.received(1, 1, ms(19_000));
         assert_eq!(tree.next_due(ROUND_TRIP), Some(ms(20_000)));
+    }
+
+    #[test]
+    fn in_a_burst_a_neighbour_must_be_twice_as_fast_as_the_parent() {
+        for (bytes, due) in [(32_000, 20_000), (200, 11_000)] {
+            let mut tree = Tree {
+                patience: ms(1_000),
+                ..Tree::default()
+            };
+            (0..=10).for_each(|second| tree.received(1, bytes, ms(second * 1_000)));
+            tree.hold("graft", false, ms(10_000));
+            (11..=19).for_each(|second| tree.received(1, bytes, ms(second * 1_000)));
+            assert_eq!(tree.next_due(ROUND_TRIP), Some(ms(due)));
+        }
     }
 
     #[test]
@@ -203,9 +245,9 @@ mod tests {
     #[test]
     fn two_parents_that_take_turns_are_not_both_pruned() {
         let mut tree = Tree::<_, ()>::default();
-        tree.received('a', ms(0));
+        tree.received('a', 1, ms(0));
         assert!(tree.prune('b'));
-        tree.received('b', ms(1));
+        tree.received('b', 1, ms(1));
         assert!(!tree.prune('a'));
         tree.unprune(&'b');
         assert!(tree.prune('a'));
@@ -214,7 +256,7 @@ mod tests {
     #[test]
     fn the_parent_is_not_pruned_for_a_duplicate() {
         let mut tree = Tree::<_, ()>::default();
-        tree.received('a', ms(0));
+        tree.received('a', 1, ms(0));
         assert!(!tree.prune('a'));
     }
 

@@ -243,6 +243,11 @@ impl SendWindow {
         SEND_BUFFER_BYTES.saturating_sub(self.flight)
     }
 
+    /// Returns the bytes of the tracked chunks that are unacknowledged.
+    pub fn flight(&self) -> usize {
+        self.flight
+    }
+
     /// Returns the stream offset up to which the peer is known to have acknowledged everything.
     pub fn acknowledged(&self) -> u64 {
         self.acknowledged

@@ -1,9 +1,12 @@
-//! Tests of compressed gossip messages (`wire/compress.rs`).
+//! Tests of compressed gossip messages (`wire/compress.rs`) and stream frames (`wire/bundle.rs`).
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use super::rig::*;
+use crate::wire::bundle;
 use crate::wire::compress::{compress, decompress};
+use crate::wire::frame::{self, Decoder};
+use crate::wire::outbox::{Outbox, SharedFrames, TOPICS};
 use crate::wire::verify::Fault;
 
 const REFUSED: Result<Bytes, Fault> = Err(Fault::BadCompression);
@@ -54,6 +57,50 @@ fn a_false_size_is_refused() {
     let bomb = compress(&vec![0; 16 << 20]).unwrap();
     assert!(bomb.len() < LIMIT);
     assert_eq!(decompress(&stating(LIMIT, &bomb), LIMIT), REFUSED);
+}
+
+fn encoded(payloads: &[&[u8]]) -> BytesMut {
+    let mut out = BytesMut::new();
+    payloads.iter().for_each(|one| frame::encode(&mut out, one));
+    out
+}
+
+fn unpacked(payload: Bytes, limit: usize) -> Option<Vec<Bytes>> {
+    let mut out = Vec::new();
+    bundle::unpack(payload, limit, &mut out).map(|_| out)
+}
+
+#[test]
+fn compressed_frames_come_back_whole_and_in_order() {
+    let mut random = Random(1);
+    let noise: Vec<u8> = (0..20_000).map(|_| random.next() as u8).collect();
+    let events = (1..900).map(|seq| event(seq, r#"{"unit":"celsius"}"#).into_bytes());
+    let payloads: Vec<_> = [noise].into_iter().chain(events).collect();
+    let shared = SharedFrames::encode(payloads.iter().map(Vec::as_slice));
+    assert!(shared.compressed().bytes() < shared.bytes() / 2);
+
+    let (mut outbox, mut decoder) = (Outbox::new(0, 0), Decoder::new(20_000));
+    outbox.push_shared(TOPICS, shared.compressed());
+    while let Some(batch) = outbox.take_events(1) {
+        decoder.feed(&batch.chunks.concat());
+        outbox.mark_written(&batch);
+    }
+    assert_eq!(outbox.queued(), (0, 0));
+    let frames = std::iter::from_fn(|| decoder.next_frame().unwrap());
+    let read = frames.flat_map(|frame| unpacked(frame, 20_000).unwrap());
+    assert_eq!(read.collect::<Vec<_>>(), payloads);
+}
+
+#[test]
+fn a_bundle_must_hold_whole_frames_within_both_limits() {
+    let content = encoded(&[&[7; 1_000], &[8; 2_000]]);
+    let whole = compress(&content).unwrap();
+    assert_eq!(unpacked(whole.clone(), 2_000).map(|all| all.len()), Some(2));
+    assert_eq!(unpacked(whole, 1_999), None);
+    assert_eq!(unpacked(compress(&content[..2_500]).unwrap(), 2_000), None);
+    let bomb = encoded(&[&vec![0; bundle::MAX_BYTES]]);
+    assert_eq!(bundle::pack(&bomb), None);
+    assert_eq!(unpacked(compress(&bomb).unwrap(), usize::MAX), None);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::wire::queue::{Ceiling, Crowd, Spacing};
+use crate::wire::queue::{Ceiling, Crowd, RandomLoss, Spacing};
 
 const RTT: Duration = Duration::from_millis(100);
 const QUEUE: Duration = Duration::from_millis(100);
@@ -62,4 +62,21 @@ fn only_many_starved_paths_with_heavy_loss_behind_a_queue_are_spaced() {
 #[test]
 fn a_gap_never_looks_like_silence() {
     assert_eq!(gap(100, 1, 1, 100 * QUEUE), Some(Duration::from_secs(1)));
+}
+
+#[test]
+fn loss_is_random_only_while_it_is_rare_and_meets_no_queue() {
+    let is_random = |one_in: u32, rtt: u64| {
+        let mut loss = RandomLoss::default();
+        for packet in 1..=1_000 {
+            loss.on_ack(Duration::from_millis(rtt), Duration::from_millis(80));
+            if packet % one_in == 0 {
+                loss.on_loss();
+            }
+        }
+        loss.is_likely()
+    };
+    assert!(is_random(100, 85));
+    assert!(!is_random(100, 120));
+    assert!(!is_random(20, 85));
 }
