@@ -174,7 +174,7 @@ def render(plan: Plan, results: Sequence[Result]) -> Group:
     """Return an experiment's report: the conditions, a row for each carrier, the best carriers and any problems."""
     from broker.lab.experiment_result import find_failures, find_warnings
     from broker.lab.quantity import BYTES, TIME
-    from broker.protocol.gossip.mode import MIN_SUBSCRIBERS
+    from broker.protocol.gossip.policy import MIN_SUBSCRIBERS
 
     figures = ("delivered", "late", "lost", "p50", "p99", "hub bytes", "on gossip")
     columns = (Column(header, justify="right", overflow="fold") for header in figures)

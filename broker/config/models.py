@@ -199,7 +199,8 @@ class TopicsConfig(Table):
     carriers: dict[TopicPattern, CarrierChoice] = Field(default={})
     """Delivery modes by topic pattern, overriding ``carrier``. The longest matching pattern applies."""
     uplink_bytes: Rate = bounded(1_250_000_000, ge=KIB, le=1e12)
-    """Bytes per second that the hub may send by stream before ``auto`` moves the most expensive topics to gossip."""
+    """Bytes per second that the hub may send by stream before ``auto`` moves the most expensive topics to gossip. Any
+    value but the default also replaces the hub's own estimate of its uplink, unless the uplink proves narrower."""
     cpu_deliveries: Annotated[float, Field(ge=1, le=1e9, allow_inf_nan=False)] = 1_500_000.0
     """Deliveries per second that the hub may make by stream before ``auto`` moves the most expensive topics to
     gossip."""

@@ -42,7 +42,7 @@ from broker.hub.data_dir import (
     read_state,
     write_state,
 )
-from broker.hub.gossip.metrics import swarm_families
+from broker.hub.gossip.metrics import swarm_families, uplink_families
 from broker.hub.groups.election import competing
 from broker.hub.memory import fit_to_memory
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
@@ -326,7 +326,7 @@ class Hub:
         calls = len(router.calls) - len(router.operations.streams)  # a console's stream never ends
         queued = sum(size for _, size in router.transport.queued())
         bursts = sum(swarm.feed.undelivered for swarm in router.swarms.by_topic.values())
-        return {"calls": calls, "queued_bytes": queued + bursts + router.throttle.bytes}
+        return {"calls": calls, "queued_bytes": queued + bursts + router.throttle.bytes + router.bursts.paused_bytes}
 
     # Start.
 
@@ -709,7 +709,10 @@ class Hub:
             websocket=self.web.transport.traffic(),
             overview=overview,
             datagrams_refused=router.datagrams.refused,
-            swarms=swarm_families(router.swarms.totals, router.swarms.by_topic.values()),
+            swarms=[
+                *swarm_families(router.swarms.totals, router.swarms.by_topic.values()),
+                *uplink_families(router.swarms.uplink, counters, router.swarms.context.clock.monotonic()),
+            ],
         )
 
 

@@ -37,6 +37,7 @@ from broker.hub.console.history import TopicHistory
 from broker.hub.console.watch import ConsoleWatch
 from broker.hub.data_dir import HubState
 from broker.hub.files import FileSearch
+from broker.hub.gossip.bursts import BurstChooser
 from broker.hub.gossip.messages import OpenBatch, SwarmMessages
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.gossip.throttle import IngressThrottle
@@ -288,8 +289,9 @@ class HubRouter(Router):
         topics.restore(opened)
         metrics.registry.register(StoreMetrics(topic_store, clock))
         self.datagrams = DatagramForwarder(transport, subscriptions, limits, metrics, sessions)
-        self.throttle = IngressThrottle(swarms, transport, metrics, scheduler)
-        topics.add_listener(self.throttle)
+        self.bursts = BurstChooser(config.topics, swarms, scheduler)
+        topics.add_listener(self.bursts)
+        self.throttle = IngressThrottle(swarms, self.bursts, metrics, scheduler)
         swarm_messages = SwarmMessages(swarms, self.throttle, missing, metrics, factories.open_batch)
         holding = Holding(
             topics,
@@ -398,7 +400,7 @@ class HubRouter(Router):
         self.receipts = receipts
         self.coverage = Coverage(receipts, topics, lagging.omissions, sessions, queries, metrics, clock)
         metrics.registry.register(self.coverage)
-        savings = GossipSavings(sessions, topics, swarms, metrics, clock)
+        savings = GossipSavings(sessions, topics, swarms, self.bursts, clock)
         metrics.registry.register(savings)
         TopicHistory(topics.by_name, topic_store, admission, operations)
         FileSearch(config.topics, topics.by_name, topic_store, admission, operations, clock)
@@ -416,6 +418,7 @@ class HubRouter(Router):
             self.registrations,
             self.throttle,  # must see a disconnect before others discard that connection's state
             receipts,  # likewise
+            self.bursts,
             topics,
             self.reservations,
             topic_messages,

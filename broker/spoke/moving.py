@@ -22,7 +22,6 @@ from broker.spoke.calls.client import CallClient
 from broker.spoke.calls.server import CallServer
 from broker.spoke.component import Component, Control
 from broker.spoke.link.link import Link
-from broker.spoke.options import transport_frame_limit
 
 __all__ = ["HubMover"]
 
@@ -150,7 +149,7 @@ class _Attempt:
         if node_id not in self._notice.hubs:
             self._failed.set()
             return
-        link.set_receive_limit(conn, transport_frame_limit(link.options))
+        link.expect_hub(conn)
         self._registration = self._spoke.registration()
         invite = link.hubs.invite_for(node_id)
         detail = self._registration if invite is None else {**self._registration, "invite": invite}

@@ -24,6 +24,7 @@ from broker.protocol.wire import (
     ASSIGNED_GOSSIP,
     BEGIN,
     COMPRESSED_GOSSIP,
+    COMPRESSED_STREAMS,
     DIRECT,
     GOSSIP,
     LEAVING,
@@ -353,6 +354,7 @@ class SpokeRuntime:
         chosen = dict.fromkeys(GOSSIP_CAPABILITIES, options.gossip)
         chosen |= {DIRECT: options.introduced, KEYLESS: self._is_keyless()}
         gossip, endpoint = None, link.endpoint
+        chosen[COMPRESSED_STREAMS] = endpoint is not None
         addrs = () if endpoint is None else tuple(endpoint.addrs())[:MAX_ADDRS]
         if options.gossip and endpoint is not None:
             gossip = GossipAddress(addrs, tuple(endpoint.relay_urls())[:MAX_RELAYS], link.message_bytes)

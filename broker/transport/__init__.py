@@ -30,6 +30,8 @@ class Stats(Protocol):
     bytes_sent: int
     bytes_received: int
     lost_packets: int
+    acknowledged_bytes: int
+    unacknowledged_bytes: int
     frames_sent: int
     frames_received: int
     queued_bytes: int

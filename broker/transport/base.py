@@ -62,6 +62,8 @@ class StatsSnapshot:
     queued_bytes: int = 0
     queued_frames: int = 0
     inbox_bytes: int = 0
+    acknowledged_bytes: int = 0
+    unacknowledged_bytes: int = 0
 
 
 class Traffic(NamedTuple):

@@ -156,7 +156,7 @@ async def test_a_thousand_subscribers_stay_in_place_and_only_changes_are_sent(pa
 
 
 async def test_a_tree_of_a_thousand_has_no_overlap_and_few_move_when_a_parent_leaves(page, site):
-    topology = Topology("hub", 50, Random(1).sample, lambda _: True)
+    topology = Topology("hub", (3, 50), Random(1).sample, lambda _: True)
     for at in range(1_000):
         topology.add(Node(f"n{at}", f"n{at}" if at < 500 else f"site{at % 70}"))
     sites = {node.id: node.site for node in topology.nodes.values()}

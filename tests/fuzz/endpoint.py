@@ -93,6 +93,7 @@ class FakeEndpoint:
         if conn not in self.live:
             return None
         counts = dict.fromkeys(("queued_frames", "queued_bytes", "bytes_sent", "lost_packets"), 0)
+        counts |= dict.fromkeys(("acknowledged_bytes", "unacknowledged_bytes"), 0)
         return SimpleNamespace(path="direct", remote_addr=self.remote_addr.format(conn), rtt=self.rtt, **counts)
 
     def set_peer_addresses(self, conn: int, addrs: Sequence[str]) -> None:
@@ -106,6 +107,12 @@ class FakeEndpoint:
 
     def write_at_once(self, conn: int) -> None:
         assert conn in self.live
+
+    def send_compressed(self, conn: int) -> None:
+        assert conn in self.live
+
+    def acknowledged_bytes(self) -> int:
+        return 0
 
     def addrs(self) -> list[str]:
         return []
@@ -160,7 +167,8 @@ class FakeGroup:
         refused = [conn for conn in self.conns if not self.endpoint.is_writable(conn)]
         for conn in refused:
             del self.conns[conn]
-        self.endpoint.sent += (Sent(conn, frame) for conn in self.conns for frame in frames)
+        for conn in self.conns:
+            self.endpoint.send(conn, frames)
         return refused
 
 

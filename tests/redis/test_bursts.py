@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from broker import connect
-from broker.protocol.gossip.mode import MIN_SUBSCRIBERS
+from broker.protocol.gossip.policy import MIN_SUBSCRIBERS
 from tests.redis.rig import stop_forwarding
 from tests.redis.test_shared_log import EXACT, SECRET, place
 from tests.rig import TIMEOUT, a_hub, details, take, until

@@ -31,6 +31,8 @@ class Stats:
         self.rtt = 2 * pipe.connection.profile.latency
         self.bytes_sent, self.lost_packets = pipe.sent, pipe.lost
         self.queued_bytes = sum(map(len, pipe.lanes[TOPICS]))
+        self.acknowledged_bytes = pipe.acknowledged
+        self.unacknowledged_bytes = self.queued_bytes + pipe.sent - pipe.acknowledged
 
 
 class SimEndpoint:
@@ -46,6 +48,7 @@ class SimEndpoint:
         self.peers: dict[str, None] = {}
         """NodeIds that may gossip with this endpoint."""
         self.swarms: list[SimSwarm] = []
+        self.acknowledged = 0
         self.sent_events = self.reported_lost_events = 0
         """Number of events queued on connections, and number of events reported as lost on them."""
         self.swarm_handler: SwarmHandler
@@ -139,6 +142,14 @@ class SimEndpoint:
 
     def write_at_once(self, conn: int) -> None:
         """Do nothing: simulated writes are never delayed for batching."""
+
+    def send_compressed(self, conn: int) -> None:
+        """Do nothing: simulated streams are not compressed."""
+
+    read_compressed = send_compressed
+
+    def acknowledged_bytes(self) -> int:
+        return self.acknowledged
 
     # -- gossip
 

@@ -88,6 +88,7 @@ class Pipe:
         "_landing",
         "_last",
         "_rng",
+        "acknowledged",
         "capacity",
         "connection",
         "in_flight",
@@ -107,7 +108,7 @@ class Pipe:
         self.in_flight: deque[Batch] = deque()
         self.refused = self._departing = self._landing = False
         self._last = 0.0
-        self.sent = self.lost = 0
+        self.sent = self.lost = self.acknowledged = 0
 
     def send(self, frames: list[bytes], lane: int) -> bool:
         queue = self.lanes[lane]
@@ -196,6 +197,9 @@ class Pipe:
         frames: list[bytes] = []
         while self.in_flight and self.in_flight[0].lands <= now:
             frames += self.in_flight.popleft().frames
+        self.acknowledged += (size := sum(map(len, frames)))
+        if (endpoint := getattr(connection.other(self.to), "endpoint", None)) is not None:
+            endpoint.acknowledged += size
         self._await_landing()
         self._schedule_departure()
         if frames:

@@ -10,11 +10,12 @@ from dataclasses import replace
 
 import pytest
 
+from broker.config import TopicsConfig
 from broker.hub.gossip import throttle
 from broker.hub.gossip.swarm import MAX_QUEUED_BYTES
 from broker.protocol.gossip.overlay import LINK_TIMEOUT
-from broker.protocol.gossip.progress import MAX_LAG, WINDOW_BYTES
-from broker.protocol.gossip.uplink import LOSS_WINDOW
+from broker.protocol.gossip.policy import MAX_LAG, MAX_STREAM_WAIT
+from broker.protocol.gossip.progress import WINDOW_BYTES
 from tests.sim.network import NetworkProfile
 from tests.sim.runner import Run
 from tests.sim.scenario import Action, HubSpec, Scenario, SpokeSpec, SubSpec
@@ -32,7 +33,7 @@ def make_run(*actions, uplink_rate=500_000, publishers=(PUBLISHER,), carrier="au
             seed=seed,
             lossless=True,
             profile=NetworkProfile(uplink_rate=uplink_rate, burst=2, capacity=1_000),
-            hub_spec=HubSpec(carrier=carrier, uplink=1e9, gossips=True, bytes=10_000_000),
+            hub_spec=HubSpec(carrier=carrier, uplink=TopicsConfig().uplink_bytes, gossips=True, bytes=10_000_000),
             spokes=(*SUBSCRIBERS, *publishers),
             actions=actions,
             length=max(one.at for one in actions) + 6,
@@ -100,7 +101,7 @@ def test_traffic_that_fits_the_uplink_stays_on_streams():
 def test_frozen_subscribers_do_not_count_as_a_saturated_uplink():
     hang = [Action(1.9, "freeze", one.name, (5.0,)) for one in SUBSCRIBERS]
     run = make_run(*hang, replace(FLOOD, args=("t", 2 * EVENTS, 2_000)), uplink_rate=0)
-    held, after = ring_sizes_at(run, 3.0, 2.2 + LOSS_WINDOW)
+    held, after = ring_sizes_at(run, 3.0, 2.2 + MAX_STREAM_WAIT)
     assert held < after == 2 * EVENTS
     assert not run.hubs["h1"].router.swarms.totals.switches["gossip"]
 

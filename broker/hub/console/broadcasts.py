@@ -56,7 +56,7 @@ class Broadcasts(Component):
 
     def _site(self, peer: int) -> str | None:
         peers = self._directory.peers
-        return peers.locate(peer)[0] if peer in peers.sessions else None
+        return peers.locate(peer).site if peer in peers.sessions else None
 
     def check(self, caller: str, topic: Any) -> str:
         """Return ``topic`` if it is a topic whose receipts the caller may read, and raise a CallError otherwise."""

@@ -17,6 +17,7 @@ linked       the events that cross the links between hubs
 members      connection, subscription and access changes, applied to all swarms
 unshared     the reports between hubs of topics without a swarm
 swarms       which topics have a swarm, and the timer that serves them
-throttle     the ingress throttle, which holds a burst until its delivery mode is chosen
+bursts       the choice between streams and gossip for a burst
+throttle     the ingress throttle, which holds a burst until then
 messages     the control messages about swarms
 """

@@ -18,7 +18,7 @@ from broker.hub.gossip.membership import SwarmMembership
 from broker.hub.gossip.repairs import Key
 from broker.hub.topics.state import TopicState
 from broker.protocol.gossip.mode import ModeSelector
-from broker.protocol.gossip.probe import StreamProbe
+from broker.protocol.gossip.policy import MAX_SWARM_FIRST
 from broker.protocol.gossip.progress import WINDOW_BYTES
 
 __all__ = ["Item", "SwarmFeed"]
@@ -27,9 +27,6 @@ log = logging.getLogger("broker.hub")
 
 BURST_BYTES: Final = 65_536
 """The number of bytes waiting to be delivered by a gossip swarm above which the hub treats them as a burst."""
-MAX_SWARM_FIRST: Final = 5.0
-"""The most seconds for which the hub pauses a topic's other deliveries (streams and repairs), so that a burst of events
-can enter its gossip swarm at full bandwidth. After that they share the uplink."""
 
 Item = tuple[Key, int, bytes]
 """One event of a gossip topic, as ((publisher, epoch), sequence number, encoded frame)."""
@@ -70,12 +67,16 @@ class SwarmFeed:
         self._held_back_from = 0
         """The position in the topic's log of the first event that is withheld from stream subscribers while a burst
         enters the gossip swarm."""
-        self._probe: StreamProbe | None = None
 
     @property
     def busy(self) -> bool:
         """Whether a burst of events is still queued for the gossip swarm, or unconfirmed by its members."""
         return bool(self.queue) or self._membership.progress.capacity < WINDOW_BYTES - BURST_BYTES
+
+    @property
+    def goes_first(self) -> bool:
+        """Whether the topic's streams wait for a burst to enter the swarm."""
+        return self._swarm_first_until is not None
 
     @property
     def undelivered(self) -> int:
@@ -88,19 +89,20 @@ class SwarmFeed:
     def stop(self) -> None:
         """Stop forwarding into the gossip swarm: discard the queued events and announcements, and resume the stream
         deliveries and acknowledgements that waited for them."""
-        self._probe = None
         self.queue.clear()
+        self._swarm_first_until = None
         self._heads = HeadTimers(self._max_sequences)
         self._serve_streams()
         self._allow_acks(True)
 
     # -- events
 
-    def add(self, key: Key, items: list[Item], gossiped: int, now: float) -> None:
+    def add(self, key: Key, items: list[Item], index: int, gossiped: int, now: float) -> None:
         """Queue for the gossip swarm those of the given events that it has not carried yet, and expect its members to
         confirm all of them.
 
         Args:
+            index: The log position of the first event.
             gossiped: The newest sequence number that the hub has seen in the swarm.
         """
         membership, state = self._membership, self._state
@@ -112,7 +114,7 @@ class SwarmFeed:
         swarm_goes_first = is_burst and membership.overlay.mode == "hub" and self._selector.uplink_limited
         if self._swarm_first_until is None and swarm_goes_first:
             self._swarm_first_until = now + MAX_SWARM_FIRST
-            self._held_back_from = state.ring.next_index
+            self._held_back_from = index
             self._context.lagging.hold_back(state)
         elif state.swarm_first and state.ring.is_half_full_from(self._held_back_from):
             self._serve_streams()  # before the ring overwrites the events that they wait for
@@ -143,8 +145,10 @@ class SwarmFeed:
         state.acks_withheld = not allowed
 
     def _serve_streams(self) -> None:
-        if self._state.swarm_first:
-            self._context.lagging.end_hold_back(self._state)
+        if (state := self._state).swarm_first:
+            owed = len(state.lagging) * state.ring.bytes_from(self._held_back_from)
+            self._membership.progress.on_streamed(owed, self._clock.monotonic())
+            self._context.lagging.end_hold_back(state)
 
     # -- heads
 
@@ -192,17 +196,21 @@ class SwarmFeed:
         """Move gossip swarm members that lag back to delivery by stream, or the whole topic if gossip is slower than
         streams."""
         context, membership = self._context, self._membership
-        lagging = membership.progress.check(now, membership.overlay.shares_site)
-        if membership.overlay.mode == "hub" and (rate := self._failing_rate(now)) is not None:
-            self._move_to_stream(rate, now)
+        progress, uplink = membership.progress, context.uplink
+        if progress.idle and self._swarm_first_until is None:
             return
-        membership.overlay.on_late(membership.progress.late, now)
-        for peer, slow in lagging:
+        counters = membership.handle.counters() if membership.handle is not None else {}
+        gain = 1 + counters.get("compression_saved_bytes_out", 0) / (counters.get("bytes_out") or 1)
+        progress.uplink = gain * uplink.bandwidth(now)
+        lagging = progress.check(now, not uplink.is_busy(now), self.queue.size, membership.overlay.may_trail)
+        if membership.overlay.mode == "hub" and (rate := progress.failing_rate(now)) is not None:
+            self._move_to_stream(rate / gain, now)
+            return
+        for peer, slow, _ in membership.on_lagging(lagging, now):
             context.totals.demoted += 1
             name = context.directory.peers.sessions[peer].name
             reason = "is slower than the other swarm members" if slow else "receives nothing from the swarm"
             log.info("%s: %s %s and is now served by stream", self._state.topic, name, reason)
-            membership.demote(peer, now, slow=slow)
         membership.apply(now)
         if self._swarm_first_until is not None:
             sent = not self.queue and membership.progress.unsent <= BURST_BYTES // 2
@@ -211,34 +219,6 @@ class SwarmFeed:
             if sent:
                 self._swarm_first_until = None
 
-    def _failing_rate(self, now: float) -> float | None:
-        """Check whether gossip is slower than direct streams from the hub. If it is known to be, return the swarm's
-        delivery rate in bytes a second, otherwise None.
-
-        If the hub's bandwidth is only assumed, this first measures it with a `StreamProbe`, over several calls.
-        """
-        membership, uplink = self._membership, self._context.uplink
-        if self._probe is None:
-            rate = membership.progress.failing_rate(now)
-            if rate is None or uplink.is_known(now) or membership.progress.mostly_repairs:
-                return rate
-            self._probe = StreamProbe(membership.overlay.joined(), rate, now)
-            log.info(
-                "%s: gossip is slow; measuring streams with %d member(s)", self._state.topic, len(self._probe.peers)
-            )
-            for peer in self._probe.peers:
-                membership.demote(peer, now, slow=True)
-            self._serve_streams()
-        probe = self._probe
-        if now < probe.due or not probe.add_reading(uplink.delivered_bytes(probe.peers), now):
-            return None
-        self._probe = None
-        if probe.streams_are_faster:
-            return probe.gossip_rate
-        uplink.record(probe.uplink, now)
-        membership.progress.set_uplink(uplink.bandwidth(now))
-        return None
-
     def next_due(self) -> float | None:
         """Return the next time at which the hub must send events or announcements into the gossip swarm, or check its
         members' progress; None if nothing is pending."""
@@ -246,7 +226,6 @@ class SwarmFeed:
         return earliest(
             membership.progress.next_due(),
             self._swarm_first_until if state.swarm_first else None,
-            self._probe.due if self._probe and membership.overlay.mode == "hub" else None,
             self._heads.next_due() if membership.handles and not self.queue else None,
             membership.hold_until if self.queue and not state.acks_withheld else None,
         )

@@ -20,17 +20,12 @@ from broker.protocol.gossip.heartbeat import HeartbeatSchedule
 from broker.protocol.gossip.mode import ModeSelector
 from broker.protocol.gossip.overlay import Action, AllowPeers, Invite, Member, Overlay
 from broker.protocol.gossip.pacing import Pacing
-from broker.protocol.gossip.progress import SwarmProgress
-from broker.protocol.gossip.topology import HUB_CHILDREN
+from broker.protocol.gossip.progress import Lagging, SwarmProgress
 from broker.protocol.messages import SwarmStateMessage
 from broker.protocol.wire import COMPRESSED_GOSSIP
 
 __all__ = ["SwarmMembership", "too_many_publishers"]
 
-SITE_BANDWIDTH: Final = 250_000
-"""The bytes a second of its uplink that the hub must have for each large site that it feeds itself."""
-MAX_SITES: Final = 256
-"""The most large sites that the hub feeds itself in one swarm."""
 ALLOW_LIST_DELAY: Final = 0.1
 """Seconds for which the hub pauses sending into a gossip swarm, so that the members first receive a new list of allowed
 publishers. Until then they would refuse a new publisher's events."""
@@ -96,9 +91,8 @@ class SwarmMembership:
         context = self._context
         generation = context.cluster.generation(self._topic)
         inherited = context.cluster.is_old(generation)
-        bandwidth, mode = context.uplink.bandwidth(self._clock.monotonic()), self._selector.mode
-        sites = max(int(min(bandwidth / SITE_BANDWIDTH, MAX_SITES)), HUB_CHILDREN)
-        return Overlay(context.node_id, generation, context.rng.sample, inherited=inherited, mode=mode, max_sites=sites)
+        width, mode = context.uplink.width(self._clock.monotonic()), self._selector.mode
+        return Overlay(context.node_id, generation, context.rng.sample, inherited=inherited, mode=mode, width=width)
 
     @property
     def active(self) -> bool:
@@ -149,7 +143,7 @@ class SwarmMembership:
                     if peer not in overlay:
                         state.gossip_subscribers.discard(peer)
                     self._dismiss(peer)
-                    self._selector.unpin(peer)
+                    self._selector.change("withdrawal", peer)
                     self.progress.unfollow(peer, now)
                 case Action("stop_stream", peer):
                     context.topics.remove_from_fan_out(state, peer)
@@ -274,7 +268,7 @@ class SwarmMembership:
         """Handle a member's report of its state in the swarm, and send heartbeats if those can now reach it."""
         self.overlay.on_report(peer, report, now)
         if report.joined and peer in self.overlay:
-            self.overlay.on_located(peer, self._directory.peers.locate(peer)[0], now)
+            self.overlay.on_located(peer, self._directory.peers.locate(peer), now)
         if self.overlay.awaits_heartbeat(peer):
             self.heartbeat.on_invitation(now, len(self.overlay))
         self.apply(now)
@@ -288,7 +282,7 @@ class SwarmMembership:
     def on_disconnect(self, peer: int, now: float) -> None:
         """Remove a closed connection from the gossip swarm."""
         self._state.gossip_subscribers.discard(peer)
-        self._selector.unpin(peer)
+        self._selector.change("withdrawal", peer)
         self._unfollow(peer, now)
         if peer in self.overlay:
             self.overlay.remove(peer, now)
@@ -309,10 +303,17 @@ class SwarmMembership:
         self.overlay.on_presence(peer, now, present=True)
         self.apply(now)
 
-    def demote(self, peer: int, now: float, *, slow: bool) -> None:
-        """Move a member that is ``slow`` or receives nothing back to its stream, at the next `apply`."""
-        self._unfollow(peer, now)
-        self.overlay.suspend(peer, now, slow=slow)
+    def on_lagging(self, lagging: list[Lagging], now: float) -> list[Lagging]:
+        """Help the members that are late, and return those that move to their streams at the next `apply`."""
+        demoted = self.overlay.on_lagging(lagging, now)
+        for one in demoted:
+            self._unfollow(one.peer, now)
+        return demoted
+
+    def set_width(self, now: float) -> None:
+        """Let the hub feed as many members as its uplink now allows."""
+        self.overlay.set_width(self._context.uplink.width(now))
+        self.apply(now)
 
     def repair_sources(self, key: Key) -> tuple[int | None, list[int], list[int]]:
         """Return the connections that the hub can ask for a publisher's missing events, as (publisher, gossip swarm

@@ -94,7 +94,7 @@ class SwarmMessages(Component):
         if not (joined or want or message.linked):
             if swarm is not None:
                 if not message.pin:
-                    swarm.selector.unpin(session.peer)
+                    swarm.selector.change("withdrawal", session.peer)
                 swarm.membership.on_report(session.peer, message, now)
             return
         wants_gossip = message.pin or (want and not generation)
@@ -107,12 +107,13 @@ class SwarmMessages(Component):
             self._refuse(session, topic)
             return
         was_pinned = swarm.selector.is_pinned
-        if wants_gossip and not swarm.selector.pin(session.peer):
+        if wants_gossip and swarm.selector.setting == "stream":
             self._refuse_no_swarm(session, topic)
             return
-        if not (wants_gossip or session.is_hub) and swarms.directory.is_managed(session.peer):
-            swarm.selector.unpin(session.peer)
-        swarm.apply_mode(now)
+        if wants_gossip:
+            swarms.change_mode(swarm, "request", now, session.peer)
+        elif not session.is_hub and swarms.directory.is_managed(session.peer):
+            swarms.change_mode(swarm, "withdrawal", now, session.peer)
         if wants_gossip and not was_pinned:
             swarms.invite_hubs(swarm)
         subscribes = session.peer in self._subscriptions.match(topic)

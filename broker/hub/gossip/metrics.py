@@ -6,7 +6,7 @@ with the label ``carrier="gossip"``.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
@@ -15,8 +15,9 @@ from broker.hub.gossip.swarm import TopicSwarm
 from broker.monitoring.exposition import GaugeTable
 from broker.monitoring.extension import DIRECTIONS, labelled_counter
 from broker.monitoring.swarms import BAD_BATCH_REASONS, SWARM_HELP, traffic_families
+from broker.protocol.gossip.uplink import Uplink
 
-__all__ = ["swarm_families"]
+__all__ = ["swarm_families", "uplink_families"]
 
 
 def swarm_families(totals: SwarmTotals, swarms: Iterable[TopicSwarm]) -> Iterator[Metric]:
@@ -101,6 +102,22 @@ def swarm_families(totals: SwarmTotals, swarms: Iterable[TopicSwarm]) -> Iterato
         totals.switches,
     )
     yield _verdict_family(swarms)
+
+
+def uplink_families(uplink: Uplink, counters: Mapping[str, int], now: float) -> Iterator[Metric]:
+    """Yield the metrics of the hub's uplink, given the counters of its endpoint."""
+    yield GaugeTable(
+        "broker_uplink_bytes_per_second",
+        "The hub's estimate of its uplink, by source: configured, measured when it was full, or at_least if it has "
+        "carried that much and may carry more.",
+        ("source",),
+        [((uplink.source(now),), round(uplink.bandwidth(now)))],
+    )
+    yield CounterMetricFamily(
+        "broker_stream_compression_saved_bytes",
+        "Bytes by which compression has reduced the events that the hub sent by stream, over all subscribers.",
+        value=counters.get("compression_saved_bytes", 0),
+    )
 
 
 def _verdict_family(swarms: Iterable[TopicSwarm]) -> Metric:

@@ -11,6 +11,7 @@ swarm on, choose neighbours at random, and so are sent the whole list.
 from __future__ import annotations
 
 import ipaddress
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -22,7 +23,7 @@ from broker.hub.cluster_state import parse_address
 from broker.hub.component import earliest
 from broker.hub.session import Session
 from broker.protocol.chunks import split_message
-from broker.protocol.gossip.overlay import DISCONNECT_GRACE
+from broker.protocol.gossip.overlay import DISCONNECT_GRACE, Location
 from broker.protocol.messages import Contact
 from broker.protocol.registration import GossipAddress
 from broker.protocol.wire import ASSIGNED_GOSSIP, MANAGED_GOSSIP, CloseCode
@@ -36,6 +37,8 @@ MAX_UNUSED_PEERS: Final = 32
 """The size up to which a spoke's list keeps its former neighbours. A longer list loses them whenever it has doubled."""
 MAX_REMOTE_PEERS: Final = 20_000
 """The most gossip peers that are accepted from one other hub."""
+MAX_ROUND_TRIP: Final = 1.0
+"""The longest round trip, in seconds, that the hub tells from others."""
 FINAL_CLOSE_CODES: Final = (CloseCode.BANNED, CloseCode.KICKED, CloseCode.NOT_ADMITTED)
 """The close codes after which a spoke is removed immediately from the list of allowed gossip peers."""
 
@@ -74,6 +77,9 @@ class GossipPeers:
         """The connections that have been sent the whole list, and are sent every change to it."""
         self._lists: dict[int, _ShortList] = {}
         self._listed_at: dict[str, set[int]] = {}
+        self._round_trips: dict[int, float] = {}
+        self._sites: dict[int, str] = {}
+        self._site_sizes: Counter[str] = Counter()
         self._connections: Counter[str] = Counter()
         self._contacts: dict[str, dict[str, Any]] = {}
         self._remote_contacts: dict[str, dict[str, Any]] = {}
@@ -110,15 +116,16 @@ class GossipPeers:
         capabilities = session.registration.capabilities
         return 2 + (ASSIGNED_GOSSIP in capabilities) if MANAGED_GOSSIP in capabilities else 1
 
-    def locate(self, peer: int) -> tuple[str | None, float, bool]:
-        """Return a connection's site (`Member.site`), its round trip, and whether it is hard to reach.
+    def locate(self, peer: int) -> Location:
+        """Return what the hub sees of a connection's network.
 
         The site is the IPv4 address or IPv6 /64 that the hub sees, so a spoke cannot choose it. A spoke is hard to
-        reach if it has no direct path even to the hub, or if its router changes ports.
+        reach, and so has a worse rank, if it has no direct path even to the hub, or if its router changes ports.
         """
         session, stats = self.sessions[peer], self._transport.stats(peer)
+        round_trip = self._round_trips[peer] = min(stats.rtt if stats else math.inf, self.round_trip(peer))
         if stats is None or stats.path != "direct" or not stats.remote_addr or session.registration.gossip is None:
-            return None, stats.rtt if stats else 0.0, True
+            return Location(None, round_trip, 1)
         own = session.registration.gossip.addrs
         if (contact := self._contacts.get(session.node_id)) is not None:  # it may have registered through a relay
             contact["addrs"] = list(dict.fromkeys((*own, stats.remote_addr)))
@@ -126,7 +133,21 @@ class GossipPeers:
         address = ipaddress.ip_address(host.strip("[]"))
         address = getattr(address, "ipv4_mapped", None) or address
         site = "" if address.is_loopback else address.packed[:8].hex()
-        return site, stats.rtt, not any(one.endswith(f":{port}") for one in own)
+        if site and peer not in self._sites:
+            self._sites[peer] = site
+            self._site_sizes[site] += 1
+        changes_ports = not any(one.endswith(f":{port}") for one in own)
+        # Behind NAT, a spoke lists a private address beside any that a relay has shown it.
+        is_public = [one for one in own if not one.startswith("[")] == [stats.remote_addr]
+        return Location(site, round_trip, int(changes_ports), is_public, changes_ports)
+
+    def round_trip(self, peer: int) -> float:
+        """Return a connection's shortest round trip when it was located, as at registration, before any burst."""
+        return self._round_trips.get(peer, MAX_ROUND_TRIP)
+
+    def site_size(self, peer: int) -> int:
+        """Return the number of gossip peers behind a connection's public address."""
+        return self._site_sizes[self._sites[peer]] if peer in self._sites else 1
 
     def on_remote_peers(self, hub: str, add: Iterable[str], remove: Iterable[str], full: bool, now: float) -> int:
         """Apply another hub's update of its gossip peers, which may gossip with this hub's too. Return how many were
@@ -205,6 +226,7 @@ class GossipPeers:
             self._endpoint.admit_peers([node_id])
             self._add(node_id, now)
         self._contacts[node_id] = {"id": node_id, "addrs": addrs, "relays": list(address.relays)}
+        self.locate(session.peer)
         if session.is_hub:
             self.allow(session.peer)
 
@@ -214,6 +236,9 @@ class GossipPeers:
         self._listeners.pop(session.peer, None)
         if self.sessions.pop(session.peer, None) is None:
             return
+        self._round_trips.pop(session.peer, None)
+        if (site := self._sites.pop(session.peer, None)) and (others := self._site_sizes.pop(site) - 1):
+            self._site_sizes[site] = others
         if session.peer in self._lists:
             self._unlist(session.peer, list(self._lists[session.peer].node_ids))
             del self._lists[session.peer]

@@ -24,7 +24,7 @@ from broker.hub.gossip.ordering import REPAIR_DELAY, OrderedIngress
 from broker.hub.gossip.repairs import Key
 from broker.hub.topics.state import TopicState
 from broker.protocol.codec import check_batch
-from broker.protocol.gossip.mode import MIN_SUBSCRIBERS, ModeSelector
+from broker.protocol.gossip.mode import Cause, ModeSelector
 from broker.protocol.gossip.overlay import Overlay
 from broker.protocol.gossip.references import EventId, EventReferences, Frame, split_runs
 from broker.protocol.messages import ReplayMessage
@@ -53,6 +53,7 @@ class SwarmOwner(Protocol):
     def touch_swarm(self, swarm: TopicSwarm) -> None: ...
     def forward_to_hubs(self, topic: str, frames: list[bytes]) -> None: ...
     def disable_gossip(self, swarm: TopicSwarm, reason: str, now: float) -> None: ...
+    def change_mode(self, swarm: TopicSwarm, cause: Cause, now: float) -> None: ...
     def move_to_stream(self, swarm: TopicSwarm, rate: float, now: float) -> None: ...
     def on_handle_joined(self, swarm: TopicSwarm, handle: ext.Swarm) -> None: ...
     def on_handle_leaving(self, handle: ext.Swarm) -> None: ...
@@ -140,13 +141,6 @@ class TopicSwarm(OrderedIngress):
         requested."""
         close_at = self.membership.close_at
         return close_at is not None and self._clock.monotonic() >= close_at and self.sequences.next_due() is None
-
-    def may_help(self, now: float) -> bool:
-        """Return whether this idle gossip swarm has enough members to be worth moving its topic to gossip, or may soon
-        have."""
-        return not self.overlay.ending and (
-            self.overlay.is_forming(now) or len(self.overlay.joined()) >= MIN_SUBSCRIBERS
-        )
 
     # -- lifecycle
 
@@ -274,8 +268,7 @@ class TopicSwarm(OrderedIngress):
         if not all(self._is_valid_run(publisher, epoch, seq, run) for seq, run in runs):
             return 0
         if self.state.ingress is not self:  # a publisher that lost its hub connection has continued in the swarm
-            self.selector.start_gossip()
-            self.apply_mode(now)
+            self._owner.change_mode(self, "resume", now)
             if self.state.ingress is not self:
                 return len(frames)
         if self.overlay.mode == "gossip":  # otherwise the hash may be that of an event which a hub has marked
@@ -336,15 +329,16 @@ class TopicSwarm(OrderedIngress):
         before = {one: seqs[0] - 1 for key, seqs in held.items() if (one := ring.sequences.get(*key))}
         fits = len(before) == len(held) and not ring.evicted_after(before)
         fits = fits and all(HEX_EPOCH.fullmatch(epoch) for _, epoch in held)
-        for peer in (state.held_back & state.gossip_subscribers) - state.paused if fits else ():
-            if state.ring.lag_of(peer) == sum(map(len, held.values())):  # otherwise it has more to read
-                lagging.rejoin(state, peer)
-        lagging.end_hold_back(state)
         if fits:
             self._foretold |= held
+            for peer in (state.held_back & state.gossip_subscribers) - state.paused:
+                if ring.lag_of(peer) <= sum(map(len, held.values())):  # otherwise it has more to read
+                    lagging.rejoin(state, peer)
             index = ring.index_after(before)
             self._unsent_from = index if self._unsent_from is None else min(index, self._unsent_from)
             self.on_settled()
+        if not self.feed.goes_first:
+            lagging.end_hold_back(state)
 
     def on_settled(self) -> None:
         if self._unsent_from is None:
@@ -421,7 +415,7 @@ class TopicSwarm(OrderedIngress):
             previous = None if self.hubs or seq <= gossiped else self.state.ring.origin_before(index)
             if previous is not None and previous[:2] != key:
                 items = [(key, seq, self._marked(frame, previous)), *items[1:]]
-            self.feed.add(key, items, gossiped, now)
+            self.feed.add(key, items, index, gossiped, now)
         if publisher != self._context.node_id:
             newest = items[-1][1]
             self.feed.schedule_head(key, newest, now, in_swarm=newest <= gossiped)
@@ -472,6 +466,7 @@ class TopicSwarm(OrderedIngress):
         """Acknowledge again to publishers that sent duplicates, and send the queued events into the gossip swarm."""
         super().flush()
         self.feed.flush()
+        self._context.uplink.poll(self._clock.monotonic())
 
     def tick(self, now: float) -> None:
         """Run the gossip swarm's timed work: membership timeouts, requests for missing events, flow control,

@@ -2,7 +2,7 @@
 from them.
 
 A topic gets a swarm when the configuration says so, when a spoke asks for one, or when streams would cost the hub too
-much (protocol/gossip/mode.py, throttle.py). A few topics with many distant subscribers keep a standby swarm, since
+much (protocol/gossip/mode.py, bursts.py). A few topics with many distant subscribers keep a standby swarm, since
 forming one takes seconds. One timer serves all swarms.
 
 In a cluster each hub decides for its own spokes, and the links carry the events between hubs (linked.py). Hubs share a
@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from random import Random
 from typing import Any, Final
 
@@ -43,14 +44,8 @@ from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.missing import MissingTopics
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import TopicListener, Topics
-from broker.protocol.gossip.mode import (
-    MIN_SUBSCRIBERS,
-    DeliverySetting,
-    ModeSelector,
-    StreamBudget,
-    TopicLoad,
-    select_modes,
-)
+from broker.protocol.gossip.mode import Cause, DeliverySetting, ModeSelector, StreamBudget, TopicLoad, select_modes
+from broker.protocol.gossip.policy import MAX_STANDBY, MIN_SUBSCRIBERS, STANDBY_SUBSCRIBERS, STANDBY_TIMEOUT, Burst
 from broker.protocol.gossip.references import Frame
 from broker.protocol.registration import GossipAddress
 from broker.protocol.topics.patterns import SubscriptionTable, matches
@@ -68,18 +63,15 @@ MAX_SWARMS: Final = 1_000
 its members change."""
 MAX_STREAM_ONLY_TOPICS: Final = 10_000
 """The most topics that are remembered as unsuitable for gossip."""
-STANDBY_SUBSCRIBERS: Final = 16
-"""The number of subscribers across a wide-area network from which a topic in delivery mode ``auto`` keeps an idle
-(standby) gossip swarm ready for bursts."""
-MAX_STANDBY: Final = 8
-"""The most idle (standby) gossip swarms that the hub forms in advance, ready for bursts. Each costs a subscriber up to
-six idle connections."""
-STANDBY_TIMEOUT: Final = 600.0
-"""Seconds without an event on a topic after which the hub ends its idle (standby) gossip swarm."""
 EVALUATION_INTERVAL: Final = 1.0
 """Seconds between the hub's decisions whether to deliver each topic by stream or by gossip."""
 MIN_TICK_INTERVAL: Final = 0.005
 """The minimum seconds between runs of the timer that serves all gossip swarms."""
+EXPLANATIONS: Final[dict[Cause, str]] = {
+    "burst": "moves to gossip, which should deliver its burst sooner than streams",
+    "heavy": "moves to gossip: the streams exceed topics.uplink_bytes, topics.cpu_deliveries or the uplink",
+    "light": "moves back to streams: its traffic is light",
+}
 
 
 class SwarmManager(Component, TopicListener):
@@ -117,7 +109,7 @@ class SwarmManager(Component, TopicListener):
         self.totals = SwarmTotals()
         peers = GossipPeers(transport, endpoint, cluster.hubs, sessions.queue, max_frame_bytes=sessions.max_frame_bytes)
         self.directory = GossipDirectory(peers, sessions, admission, cluster, clock.monotonic())
-        self.uplink = HubUplink(config.topics.uplink_bytes, transport, self.directory, endpoint.addrs)
+        self.uplink = HubUplink(config.topics.uplink_bytes, transport, endpoint, self.directory)
         self.context = SwarmContext(
             endpoint=endpoint,
             node_id=endpoint.node_id,
@@ -246,7 +238,7 @@ class SwarmManager(Component, TopicListener):
 
         Args:
             shared: Create it for the cluster's hubs, even if spokes get the topic by stream.
-            standby: Create it on standby, so that it carries nothing until `move_to_gossip`.
+            standby: Create it on standby, so that it carries nothing until `change_mode`.
         """
         if state.topic.startswith(HUB_TOPIC_PREFIXES):
             return None
@@ -270,11 +262,9 @@ class SwarmManager(Component, TopicListener):
         if publishers is not None and len(publishers) > self.directory.max_publishers:
             self._mark_stream_only(state.topic, too_many_publishers(self.directory.max_publishers))
             return None
-        selector = ModeSelector(setting, self._budget)
-        if shared:
-            selector.share_with_hub(None)
-        elif not standby:
-            selector.start_gossip()
+        selector = ModeSelector(setting)
+        if shared or not standby:
+            selector.change("other_hub" if shared else "resume")
         swarm = self.by_topic[state.topic] = TopicSwarm(self.context, self, state, selector, publishers)
         swarm.begin(self._clock.monotonic())
         self.touch_swarm(swarm)
@@ -296,8 +286,7 @@ class SwarmManager(Component, TopicListener):
     def disable_gossip(self, swarm: TopicSwarm, reason: str, now: float) -> None:
         """End a gossip swarm and deliver its topic by stream from now on, logging the ``reason``."""
         self._mark_stream_only(swarm.topic, reason)
-        swarm.selector.disable_gossip()
-        swarm.end(now)
+        self.change_mode(swarm, "unfit", now)
         if self._crosses_by_link(swarm.state):
             self.unshared.add(swarm.topic)
         for hub in self._sessions.hubs():
@@ -313,30 +302,31 @@ class SwarmManager(Component, TopicListener):
 
     # -- moving ``auto`` topics between stream and gossip
 
-    def move_to_gossip(self, swarm: TopicSwarm, now: float) -> None:
-        """Start delivering a topic through its idle gossip swarm, because sending each subscriber a copy exceeds the
-        hub's bandwidth."""
-        uplink = self.uplink
-        swarm.membership.progress.uplink = bandwidth = uplink.bandwidth(now)
-        source = "measured" if uplink.is_measured(now) else "configured" if uplink.is_known(now) else "assumed"
-        log.info(
-            "%s moves to gossip: its streams need more than the hub's %s uplink of %.1f Mbit/s",
-            *(swarm.topic, source, bandwidth * 8e-6),
-        )
-        swarm.selector.limit_uplink(bandwidth)
-        swarm.apply_mode(now)
+    def change_mode(self, swarm: TopicSwarm, cause: Cause, now: float, peer: int | None = None) -> None:
+        """Apply a cause to a topic's mode, and make its swarm follow. Without events, a swarm stands by or ends."""
+        uplink, selector = self.uplink, swarm.selector
+        selector.change(cause, peer)
+        if cause in EXPLANATIONS:
+            bandwidth = f"{uplink.source(now).replace('_', ' ')} {uplink.bandwidth(now) * 8e-6:.1f} Mbit/s"
+            log.info("%s %s (uplink: %s)", swarm.topic, EXPLANATIONS[cause], bandwidth)
+        is_reusable = cause == "light" and swarm.may_stand_by and (selector.uplink_limited or self._is_distant(swarm))
+        if cause in ("light", "slower", "unfit") and not is_reusable:
+            swarm.end(now)
+        else:
+            swarm.apply_mode(now)
+
+    def _is_distant(self, swarm: TopicSwarm) -> bool:
+        return self.uplink.sample(swarm.state).is_distant
 
     def move_to_stream(self, swarm: TopicSwarm, rate: float, now: float) -> None:
-        """End a gossip swarm that is no faster than direct streams from the hub, and return its topic to those. It
-        delivered ``rate`` bytes a second to most members."""
+        """End a swarm that delivered only ``rate`` bytes a second to most members, which streams would exceed."""
         backoff = self.uplink.failures.add(swarm.topic, rate, now)
         log.warning(
             "%s moves back to streams for %.0f s: gossip delivered only %.2f Mbit/s to each subscriber",
             *(swarm.topic, backoff, rate * 8e-6),
         )
         self.totals.failed_moves += 1
-        swarm.selector.return_to_stream()
-        swarm.end(now)
+        self.change_mode(swarm, "slower", now)
 
     def on_swarm_closed(self, swarm: TopicSwarm) -> None:
         """Forget a gossip swarm that has closed, and add its counters to the hub's totals."""
@@ -348,19 +338,10 @@ class SwarmManager(Component, TopicListener):
     def _evaluate_modes(self, now: float) -> None:
         """Move topics between stream and gossip according to their current load, and maintain the standby swarms."""
         states, rates = self.topics.by_name, self._event_rates(now)
-        for topic in select_modes(self._loads(rates, now), self._budget, now):
-            swarm = self.by_topic.get(topic)
-            if swarm is None or swarm.selector.gossip:
-                log.info("%s moves to gossip: the streams exceed topics.uplink_bytes or topics.cpu_deliveries", topic)
-                if (swarm := swarm or self.open(states[topic])) is not None:
-                    swarm.membership.progress.uplink = self.uplink.bandwidth(now)
-                    swarm.apply_mode(now)
-                continue
-            log.info("%s moves back to streams: its traffic is light", topic)
-            if swarm.may_stand_by and (swarm.selector.uplink_limited or self.uplink.remote_sample(swarm.state)[1]):
-                swarm.apply_mode(now)
-            else:
-                swarm.end(now)
+        budget = replace(self._budget, uplink=self.uplink.hoped_for(now))
+        for topic, cause in select_modes(self._loads(rates, now), budget, now).items():
+            if (swarm := self.by_topic.get(topic) or self.open(states[topic], standby=True)) is not None:
+                self.change_mode(swarm, cause, now)
         self._maintain_standby([topic for topic, events in rates.items() if events], now)
 
     def _maintain_standby(self, busy: list[str], now: float) -> None:
@@ -379,8 +360,14 @@ class SwarmManager(Component, TopicListener):
                 and len(state.fan_out_set) >= STANDBY_SUBSCRIBERS
                 and self.setting_for(state.topic) == "auto"
             )
-            if wanted and self.uplink.may_try_gossip(state, now) and self.uplink.remote_sample(state)[1]:
+            if wanted and not self.uplink.has_failed(state.topic, now) and self._may_gain(state, now):
                 capacity -= self.open(state, standby=True) is not None
+
+    def _may_gain(self, state: TopicState, now: float) -> bool:
+        """Return whether gossip would deliver a large burst to a topic's distant subscribers sooner than streams."""
+        sample, subscribers = self.uplink.sample(state), len(state.fan_out_set)
+        burst = Burst(1, subscribers, subscribers, sample.site_size)
+        return sample.is_distant and burst.may_gain_by_gossip(self.uplink.bandwidth(now))
 
     def _event_rates(self, now: float) -> dict[str, float]:
         """Return the events a second since the previous call, for each topic that had events or has a gossip swarm."""
@@ -407,16 +394,15 @@ class SwarmManager(Component, TopicListener):
         for topic, events in rates.items():
             state = self.topics.by_name[topic]
             if (swarm := self.by_topic.get(topic)) is not None:
-                if swarm.feed.busy or state.swarm_first:
+                is_catching_up = state.lagging and self.uplink.is_busy(now)
+                if swarm.feed.busy or state.swarm_first or state.throttled or is_catching_up:
                     swarm.selector.note_busy()
                     continue
-                if swarm.overlay.ending and (
-                    swarm.selector.uplink_limited or not self.uplink.may_try_gossip(state, now)
-                ):
+                if swarm.overlay.ending and (swarm.selector.uplink_limited or self.uplink.has_failed(topic, now)):
                     continue  # it has failed, or the ingress throttle moves it again once a new swarm has members
                 selector = swarm.selector
-            elif enough and self.setting_for(topic) == "auto" and self.uplink.may_try_gossip(state, now):
-                selector = ModeSelector("auto", self._budget)
+            elif enough and self.setting_for(topic) == "auto" and not self.uplink.has_failed(topic, now):
+                selector = ModeSelector("auto")
             else:
                 continue
             capable = sum(
@@ -488,8 +474,7 @@ class SwarmManager(Component, TopicListener):
 
     def invite_hub(self, hub: Session, swarm: TopicSwarm, *, is_needed: bool) -> None:
         """Invite one hub to a gossip swarm. With ``is_needed`` the swarm lasts until that hub leaves it."""
-        swarm.selector.share_with_hub(hub.peer if is_needed else None)
-        swarm.apply_mode(self._clock.monotonic())
+        self.change_mode(swarm, "other_hub", self._clock.monotonic(), hub.peer if is_needed else None)
         swarm.membership.admit(hub.peer, subscribes=True, now=self._clock.monotonic())
 
     def on_hub_left(self, hub: int, topic: str) -> None:
@@ -570,6 +555,7 @@ class SwarmManager(Component, TopicListener):
 
     def tick(self, now: float) -> None:
         self.directory.peers.tick(now)
+        self.uplink.poll(now)
         if now >= self._evaluated_at + EVALUATION_INTERVAL:
             self._evaluate_modes(now)
         for swarm in list(self.by_topic.values()):

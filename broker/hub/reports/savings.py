@@ -1,5 +1,5 @@
-"""Measures the bytes that the hub sends into each topic's gossip swarm, and warns about topics for which gossip saves
-no bandwidth."""
+"""Measures the bytes that the hub sends into each topic's swarm, and reports the topics for which gossip saves no
+bandwidth, or could not take a burst."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from broker.hub.component import Component
+from broker.hub.gossip.bursts import BurstChooser
 from broker.hub.gossip.swarms import SwarmManager
-from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.sessions import Sessions
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
@@ -58,9 +58,9 @@ class GossipSavings(Component, Collector):
     """Measures whether gossip saves the hub any bytes on each topic."""
 
     def __init__(
-        self, sessions: Sessions, topics: Topics, swarms: SwarmManager, metrics: HubMetrics, clock: Clock
+        self, sessions: Sessions, topics: Topics, swarms: SwarmManager, bursts: BurstChooser, clock: Clock
     ) -> None:
-        self._sessions, self._topics, self._swarms, self._metrics = sessions, topics, swarms, metrics
+        self._sessions, self._topics, self._swarms, self._bursts = sessions, topics, swarms, bursts
         self._meters: dict[str, _Meter] = {}
         now = clock.monotonic()
         self._poll_at, self._evaluate_at, self._log_at = now + POLL_INTERVAL, now + WINDOW, now
@@ -114,10 +114,12 @@ class GossipSavings(Component, Collector):
 
     def collect(self) -> Iterator[Metric]:
         self._poll()
-        counts = Counter((one.state.counters.totals.label, one.problem) for one in self._meters.values() if one.problem)
+        problems: dict[TopicState, Problem] = dict.fromkeys(self._bursts.unserved, "serves_nobody")
+        problems |= {one.state: one.problem for one in self._meters.values() if one.problem}
+        counts = Counter((state.counters.totals.label, problem) for state, problem in problems.items())
         yield GaugeTable(
             "broker_gossip_ineffective",
-            "Topics with traffic for which gossip has served nobody or saved nothing for a minute.",
+            "Topics whose gossip has served nobody or saved nothing for a minute, or could not take the last burst.",
             ("topic", "reason"),
             list(counts.items()),
         )

@@ -157,6 +157,9 @@ class Registrations(Component):
         if session.registration.capabilities:
             # Third-party spokes on PyPI's iroh announce no capabilities, and need small writes gathered.
             self._transport.write_at_once(session.peer)
+        reads_bundles = wire.COMPRESSED_STREAMS in session.registration.capabilities
+        if reads_bundles and self._swarms.uplink.is_distant(session.peer):
+            self._endpoint.send_compressed(session.peer)
         own = session.registration.gossip or session.registration
         self._endpoint.set_peer_addresses(session.peer, own.addrs)
         self.send_registration_once(session)

@@ -59,7 +59,7 @@ The oldest replays are forgotten first. Missing history is reported at the start
 
 Span = tuple[str, str, int, int]
 """A publisher, its epoch, and the first and last of a range of its sequence numbers."""
-_RepairReply = tuple[RangeResult, list[bytes]]
+_RepairReply = tuple[RangeResult, list[bytes] | ext.Frames]
 _Newest = Mapping[tuple[str, str], int]
 
 
@@ -349,15 +349,26 @@ class LaggingSubscribers:
         self.progressed[state] = None
         return peer in state.lagging
 
+    def send_ahead(self, state: TopicState, peer: int, max_bytes: int) -> int:
+        """Send one subscriber some of the events that `hold_back` keeps from all, and return about their size."""
+        if peer not in state.held_back or peer in state.paused or state.lagging[peer] is not None:
+            return 0
+        ring = state.ring
+        self.flush_topic(state)
+        unread = ring.bytes_from(ring.cursor(peer).index)
+        state.lagging[peer] = self.read_ring(state, peer, min(max_bytes, MAX_READ_BYTES))
+        self.send_batch(state, peer)
+        return unread - ring.bytes_from(ring.cursor(peer).index)
+
     def readable_end(self, state: TopicState, peer: int) -> int:
         """Return the log position before which a subscriber may be sent a topic's events."""
         waits = self.awaits_log is not None and peer in self.ordered.match(state.topic) and self.awaits_log(state)
         return state.ring.stored if waits else state.ring.next_index
 
-    def read_ring(self, state: TopicState, peer: int) -> ReadBatch:
+    def read_ring(self, state: TopicState, peer: int, max_bytes: int = MAX_READ_BYTES) -> ReadBatch:
         """Read a lagging subscriber's next batch from a topic's ring buffer. The caller must send it."""
         end = self.readable_end(state, peer)
-        batch = state.ring.read(peer, MAX_READ_EVENTS, MAX_READ_BYTES, self._clock.monotonic(), end)
+        batch = state.ring.read(peer, MAX_READ_EVENTS, max_bytes, self._clock.monotonic(), end)
         state.counters.dropped += batch.too_slow
         return self._pack_batch(state, peer, batch)
 
@@ -594,7 +605,8 @@ class LaggingSubscribers:
             return cached[1]
         frames, missing, _ = result = self._read_range(state, publisher, epoch, first, last)
         lost_frames = [lost_frame(state.topic, publisher, epoch, a, b) for a, b in missing]
-        reply = (result, [*self._begin_frames(state, publisher, epoch, first), *frames, *lost_frames])
+        whole = [*self._begin_frames(state, publisher, epoch, first), *frames, *lost_frames]
+        reply = (result, self._transport.pack(whole) if frames else whole)
         if frames or missing:  # do not cache an empty reply: the events may arrive in a moment
             while len(self._repair_cache) >= MAX_CACHED_REPAIRS:
                 del self._repair_cache[next(iter(self._repair_cache))]

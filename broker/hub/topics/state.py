@@ -15,7 +15,6 @@ from broker import _gossip_ext as ext
 from broker.hub.metrics.metrics import TopicCounters
 from broker.hub.store.stored_topic import StoredTopic
 from broker.protocol.codec import encode
-from broker.protocol.gossip.uplink import UplinkEstimator
 from broker.protocol.messages import HeadMessage, LostMessage
 from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.positions import RingSince, SequenceStart
@@ -167,7 +166,6 @@ class TopicState:
         "throttled",
         "topic",
         "unacked",
-        "uplink",
     )
 
     def __init__(
@@ -215,7 +213,6 @@ class TopicState:
         lack of outgoing bandwidth (gossip/throttle.py)."""
         self.throttled: dict[tuple[str, str], set[int]] = {}
         """The sequence numbers of the events that wait in the ingress throttle, by (publisher, epoch)."""
-        self.uplink: UplinkEstimator | None = None
         self.gossip_subscribers: set[int] = set()
         """The subscribers that receive the topic by gossip, so that the hub does not send them each event directly."""
         self.swarm_first = False

@@ -576,9 +576,9 @@ _TRAFFIC_RULES: Final = (
         wait=120,
         summary="gossip saves no bandwidth for topic {topic} at {hub}",
         runbook="""
-            An active topic is delivered by gossip, although streams would cost the hub no more. Delivery is not
-            affected. The hub logs these topics every ten minutes, and the label `reason` of `broker_gossip_ineffective`
-            gives the cause:
+            An active topic is delivered by gossip although streams would cost the hub no more, or its last burst was
+            [slow](operate/troubleshooting.md#why-is-my-broadcast-slow) because gossip could not take it. No event is
+            lost. The hub logs these topics, and the label `reason` of `broker_gossip_ineffective` gives the cause:
 
             - `serves_nobody`: every subscriber receives the topic by stream (`by gossip` is 0 in
               `broker ls TICKET topics`). The subscribers run with `--no-gossip`, use WebSocket, or cannot reach each

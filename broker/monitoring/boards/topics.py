@@ -19,6 +19,8 @@ DELIVERED = (
 )
 NO_REPORTS = "no latency reports"
 GOSSIP_BYTES = 'broker_subscriber_received_bytes_total{topic=~"$topic",carrier="gossip"}'
+SENT = 'broker_quic_bytes_total{direction="out"}'
+PUBLISHED_BYTES = "broker_topic_published_bytes_total"
 SWARM_BYTES = f"broker_topic_gossip_sent_bytes_total{TOPIC}"
 LATENCY = f"broker_delivery_seconds_bucket{TOPIC}"
 
@@ -123,7 +125,22 @@ TOPICS: Final = Board(
                 },
             ),
             Panel(title="Carrier switches", queries={"to {{to}}": "sum by (to) (broker_carrier_switches_total)"}),
-            Panel(title="Batches", unit="cps", queries=rate_by("broker_swarm_batches_total", "direction")),
+            Panel(
+                title="Uplink used",
+                unit="Bps",
+                queries={
+                    "{{instance}} sent": _at_hubs(SENT, "instance"),
+                    "{{instance}} uplink ({{source}})": "broker_uplink_bytes_per_second",
+                },
+                text="What each hub sent over QUIC, and its estimate of its uplink. at_least is a lower bound: the"
+                " uplink has not been full lately.",
+            ),
+            Panel(
+                title="Copies sent for each event",
+                queries={"copies": f"{_at_hubs(SENT, 'direction')} / on () ({sum_rate(PUBLISHED_BYTES)} > 10000)"},
+                text="The bytes that the hubs sent over QUIC, divided by those published on all topics, while that is"
+                " over 10 kB a second. Gossip keeps it near 3, and streams near the number of subscribers.",
+            ),
             Panel(
                 title="Gossip bytes",
                 unit="Bps",
@@ -145,20 +162,16 @@ TOPICS: Final = Board(
             Panel(
                 title="Gossip overload",
                 text="overrun: a process read gossip too slowly. left out: events that did not fit into the gossip"
-                " queue. left behind: slow members that a publisher stopped waiting for.",
+                " queue. left behind: slow members that a publisher stopped waiting for. moved to stream: members that"
+                " were late.",
                 unit="cps",
                 warn=0.001,
                 queries={
                     "overrun": sum_rate("broker_swarm_lagged_total"),
                     "left out": sum_rate("broker_swarm_left_out_total"),
                     "left behind": sum_rate("broker_swarm_left_behind_total"),
+                    "moved to stream": sum_rate("broker_swarm_demotions_total"),
                 },
-            ),
-            Panel(
-                title="Gossip messages",
-                unit="cps",
-                queries={"{{kind}} {{direction}}": _at_hubs("broker_gossip_messages_total", "kind, direction")},
-                text="Control messages are the gossip protocol's overhead; data messages carry the events.",
             ),
             Panel(
                 title="Joins and neighbour changes",

@@ -4,15 +4,15 @@ A *swarm* is the set of nodes that forward one topic. Its *generation* changes, 
 member is banned. A *sequence* is the events of one publisher and epoch, and a *head* announces its newest number. A
 *legacy* spoke lacks the capability ``gossip/2``.
 
-mode         chooses stream or gossip delivery for a topic
-uplink       detects whether a topic's streams saturate the hub's uplink
 topology     who is whose neighbour
+policy       the thresholds of ``auto``, and how long a burst takes in each mode
+mode         owns a topic's delivery mode
+uplink       learns the bandwidth of the hub's uplink
 overlay      the hub's view of a swarm's members
 membership   a spoke's view of its own membership
 pacing       how far a publisher may run ahead of the hub and of the members
 batching     when a publisher delays a gossip message to collect more events
 progress     which members lag, and whether gossip helps
-probe        measures what streams would achieve instead
 failures     the backoff after gossip has not helped a topic
 heartbeat    the schedules of heartbeats and heads, which distinguish silence from loss
 references   verifies large events that a signed batch identifies only by size and hash

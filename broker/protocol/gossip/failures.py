@@ -9,11 +9,10 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from broker.protocol.gossip.policy import BACKOFF
+
 __all__ = ["FailedMoves"]
 
-BACKOFF: Final = (300.0, 3_600.0, 86_400.0)
-"""Seconds before the hub tries gossip for a topic again, after gossip has proved too slow for it once, twice, or more
-often."""
 MAX_TOPICS: Final = 10_000
 """The most topics for which the hub remembers that gossip was too slow. Beyond that, the one that failed longest ago is
 forgotten."""

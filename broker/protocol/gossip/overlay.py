@@ -7,11 +7,12 @@ Rules:
 2. A member that has joined the current generation keeps its stream for `STREAM_OVERLAP`, so that no event in flight is
    missed. Its stream resumes as soon as it reports that it is no longer joined. On standby no stream is stopped.
 3. A member that leaves, lags or cannot link is replaced by a leaf. A parent is the one at fault if none of its children
-   can link with it, or if one is late for the first time. Whoever is at fault becomes a leaf, and a later choice as a
+   can link with it, or if several are late and none is not. Whoever is at fault becomes a leaf, and a later choice as a
    parent.
-4. A member that goes on lagging, or has not joined in `MAX_JOIN_ATTEMPTS`, is put *in reserve*: it is
-   served by stream, and joins only while it has no hub. It gets a place again after a growing `REJOIN_BACKOFF`. A spoke
-   that only publishes is in reserve unless the mode is "gossip".
+4. A member that its stream would serve sooner, that goes on lagging, or that has not joined in
+   `MAX_JOIN_ATTEMPTS`, is put *in reserve*: it is served by stream, and joins only while it has no hub. It gets a place
+   again after a growing `REJOIN_BACKOFF`. A spoke that only publishes is in reserve unless the mode is "gossip". A site
+   that is late is fed by the hub instead.
 5. A slow member's stream resumes when it reports that it has left, or after `MIGRATION_TIMEOUT`. It then subscribes
    from its position; newer events sent before that would fill its slow link ahead of those that it lacks.
 6. A ban starts a new generation with the same places. The hub is in both, and stopped streams stay stopped, for at most
@@ -28,15 +29,17 @@ from __future__ import annotations
 import heapq
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import count, islice
 from typing import Any, Final, Literal, NamedTuple
 
+from broker.protocol.gossip.policy import FORMING_PATIENCE, FORMING_PAUSE
+from broker.protocol.gossip.progress import Lagging
 from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, Node, Sample, Topology
 from broker.protocol.messages import Mode, Place, SwarmStateMessage
 
-__all__ = ["DISCONNECT_GRACE", "Action", "AllowPeers", "Effect", "Invite", "Member", "Overlay"]
+__all__ = ["DISCONNECT_GRACE", "Action", "AllowPeers", "Effect", "Invite", "Location", "Member", "Overlay"]
 
 CONTACTS: Final = 3
 """The number of members, drawn at random, through which a spoke joins a swarm while it has no hub."""
@@ -61,7 +64,8 @@ MAX_JOIN_ATTEMPTS: Final = 3
 REJOIN_BACKOFF: Final = (4.0, 16.0, 64.0, 256.0, 600.0)
 """Seconds in reserve for a spoke that lagged or failed to join.
 
-A slow member starts at the second value. One that has been joined for as long as the last starts again at the first.
+A slow member starts at the second value, and one that has never linked with another at the third. One that has been
+joined for as long as the last starts again at the first.
 """
 CLAIM_PAUSE: Final = 5.0
 """Seconds without a further claim after which the hub stops waiting for the members of an earlier hub."""
@@ -72,7 +76,7 @@ MAX_CLAIM_WAIT: Final = 30.0
 DISCONNECT_GRACE: Final = 60.0
 """Seconds for which a spoke that has lost its connection to the hub may go on gossiping: twice its longest pause
 between attempts to reconnect."""
-PATIENCE: Final = 1.5
+PATIENCE: Final = 1.0
 """Seconds by which a parent may be behind a spare neighbour, if all events start at the hub (`Swarm.assign`)."""
 SITE_PATIENCE: Final = 20.0
 """`PATIENCE` for a member that shares its line, on which a second copy would slow the whole site."""
@@ -149,6 +153,16 @@ class Timers:
             call[0](*call[1:], now)
 
 
+class Location(NamedTuple):
+    """What the hub sees of a spoke's network. The fields are those of `Member`."""
+
+    site: str | None
+    round_trip: float
+    rank: int = 0
+    is_public: bool = False
+    changes_ports: bool = False
+
+
 @dataclass(slots=True, eq=False)
 class Member:
     """A connection that may be in a gossip swarm. The fields from ``linked`` on belong to the `Overlay`."""
@@ -163,10 +177,14 @@ class Member:
     round_trip: float = 0.0
     rank: int = 0
     """The number of reasons against making the member a parent."""
+    is_public: bool = False
+    changes_ports: bool = False
+    """Whether its router gives it another port than its own, and so perhaps one for each destination."""
     decompresses: bool = False
     """Whether the member reads compressed messages. Another hub does not count, since its spokes are not known."""
     linked: bool = False
     """Whether the member reports another spoke as a neighbour."""
+    has_linked: bool = False
     linked_parent: str | None = None
     place: Place | None = None
     """The place that the member was last sent."""
@@ -191,11 +209,11 @@ class Overlay:
         hub: This hub's NodeId.
         generation: The generation to start with, from 1.
         inherited: Whether that generation was in use before, so that any NodeId may know its id.
-        max_sites: The most large sites that the hub feeds itself.
+        width: The most members, and the most large sites, that the hub feeds itself.
     """
 
     def __init__(
-        self, hub: str, generation: int, sample: Sample, *, inherited: bool, mode: Mode, max_sites: int
+        self, hub: str, generation: int, sample: Sample, *, inherited: bool, mode: Mode, width: tuple[int, int]
     ) -> None:
         self._hub, self.generation, self.ending = hub, generation, False
         self.mode: Mode = mode
@@ -204,7 +222,7 @@ class Overlay:
         self._timers = Timers()
         self._members: dict[int, Member] = {}
         self._by_node: dict[str, Member] = {}
-        self._topology = Topology(hub, max_sites, sample, lambda node_id: self._by_node[node_id].linked)
+        self._topology = Topology(hub, width, sample, lambda node_id: self._by_node[node_id].linked)
         self._hubs: dict[Member, tuple[str, ...]] = {}
         """The other hubs, each with the spoke of its own that links with this hub's first."""
         self._first: str | None = None
@@ -221,7 +239,8 @@ class Overlay:
         self._joining: set[Member] = set()
         self._founders: set[Member] = set()
         """The subscribers from before the first joined that have yet to join, and have not been at fault."""
-        self._forming_until = -math.inf
+        self._formed_at = -math.inf
+        """When a founder was last admitted, invited, linked or joined."""
         self._claims: dict[Member, Place] = {}
         self._claims_until = 0.0
         self._informed: set[str] = set()
@@ -263,6 +282,10 @@ class Overlay:
     def shares_site(self, peer: int) -> bool:
         """Return whether other members are behind a member's public address."""
         return self._topology.shares_site(self._members[peer].node_id)
+
+    def may_trail(self, peer: int) -> bool:
+        """Return whether the hub cannot help a late member, because a second copy would fill the line of its site."""
+        return self.shares_site(peer) and not self._topology.can_feed_site(self._members[peer].node_id)
 
     def acquaintances(self, peer: int) -> list[str]:
         """Return the NodeIds that may link with a connection in this swarm."""
@@ -307,9 +330,16 @@ class Overlay:
         """Whether any member awaits a heartbeat."""
         return any(self.awaits_heartbeat(member.peer) for member in self._joining)
 
-    def is_forming(self, now: float) -> bool:
-        """Return whether a new swarm's subscribers are still joining, so that a burst should wait for them."""
-        return bool(self._founders) and now < self._forming_until
+    def is_forming(self, now: float, patience: float = FORMING_PATIENCE[0]) -> bool:
+        """Return whether a new swarm has made progress within ``patience``, so that a burst should wait for it."""
+        missing = len(self._founders) / max(len(self), 1)
+        pause = patience if missing > 1 / 2 else 2 * FORMING_PAUSE if missing > 1 / 5 else FORMING_PAUSE
+        return missing > 0 and now < self._formed_at + pause
+
+    @property
+    def is_inviting(self) -> bool:
+        """Whether a new swarm's first invitations have yet to be sent."""
+        return bool(self._founders and (self._uninvited or not self._topology.nodes))
 
     def has_subscribers(self, least: int) -> bool:
         """Return whether this many members subscribe to the topic, or more may be about to return."""
@@ -359,7 +389,7 @@ class Overlay:
             self._legacy.add(member)
         if member.subscribes and not self._topology.nodes:
             self._founders.add(member)
-            self._forming_until = now + ANSWER_TIMEOUT
+            self._formed_at = now
         self._timers.set(now + CLAIM_DELAY * bool(self._claims), self._seek_place, member)
 
     def on_subscribed(self, peer: int, now: float) -> None:
@@ -389,8 +419,9 @@ class Overlay:
         if self._in_reserve(member):
             return
         member.linked, member.linked_parent = report.linked or (report.joined and member.version < 2), report.parent
-        if member in self._founders:
-            self._forming_until = now + LINK_TIMEOUT
+        if member in self._founders and (report.joined or member.linked > member.has_linked):
+            self._formed_at = now
+        member.has_linked |= member.linked
         if report.joined and is_current:
             self._on_joined(member, report.place, now)
         elif member in self._claims:
@@ -399,10 +430,10 @@ class Overlay:
             self._timers.by(max(member.invited_at + LINK_TIMEOUT, now + STREAM_OVERLAP), self._check, member)
         self._watch(member, now + LINK_TIMEOUT)
 
-    def on_located(self, peer: int, site: str | None, now: float) -> None:
+    def on_located(self, peer: int, location: Location, now: float) -> None:
         """Move a member that was placed before it had a direct path to the hub, now that its site is known."""
-        if site and (member := self._members.get(peer)) is not None and member.site is None and member.place:
-            member.site, member.rank = site, 0
+        if location.site and (member := self._members.get(peer)) is not None and member.site is None and member.place:
+            member.site, member.round_trip, member.rank, member.is_public, member.changes_ports = location
             self._replace(member, now)
 
     def on_hub_invitation(self, peer: int, spokes: tuple[str, ...]) -> None:
@@ -411,22 +442,29 @@ class Overlay:
             self._hubs[hub] = spokes
             self._topology.changed[self._first or ""] = None
 
-    def on_late(self, peers: Iterable[int], now: float) -> None:
-        """Replace the parents of members that receive events late, or a member for which that did not help before."""
-        late = dict.fromkeys(filter(None, (self._topology.nodes.get(self._members[peer].node_id) for peer in peers)))
+    def on_lagging(self, lagging: Iterable[Lagging], now: float) -> list[Lagging]:
+        """Replace the parents that make members late, put other late members in reserve, and return the latter."""
+        members, nodes = self._members, self._topology.nodes
+        found = [] if self.ending else [one for one in lagging if one.peer in members]
+        late = {nodes[node_id] for one in found if (node_id := members[one.peer].node_id) in nodes}
         faulty: dict[Node, None] = {}
-        for node in late:
-            member, parent = self._by_node[node.id], node.parent
-            if parent and parent.parent and not (parent in late and parent.parent in late):
-                faulty[node if member.was_late and parent not in late else parent] = None
-                member.was_late = True
+        demoted: list[tuple[int, Lagging]] = []
+        for one in (one for one in found if one.remedy != "wait"):
+            member, above = members[one.peer], list(_ancestors(nodes.get(members[one.peer].node_id)))
+            is_below_late = bool(above) and above[0] in late
+            siblings = above[0].children if len(above) > 1 and not is_below_late else []
+            is_parents_fault = len(siblings) > 1 and late.issuperset(siblings) and not member.was_late
+            if is_parents_fault:
+                faulty[above[0]], member.was_late = None, True
+            if self._topology.can_feed_site(member.node_id):
+                self._topology.feed_site(member.node_id)
+            elif one.remedy == "stream" or not (is_parents_fault or is_below_late):
+                demoted.append((-len(above), one))
+        for _, one in sorted(demoted):  # from the leaves up, so that no healthy member inherits a place among them
+            self._suspend(members[one.peer], now, slow=one.slow)
         for node in sorted(faulty, key=lambda node: len(node.children)):  # so that none takes another's place
             self._blame(self._by_node[node.id], now)
-
-    def suspend(self, peer: int, now: float, *, slow: bool = False) -> None:
-        """Put a member in reserve because it is ``slow``, or receives nothing."""
-        if peer in self._members and not self.ending:
-            self._suspend(self._members[peer], now, slow=slow)
+        return [one for _, one in demoted]
 
     def on_presence(self, peer: int, now: float, *, present: bool) -> None:
         """Give away the place of a member that has fallen silent, or find one for a member that is back."""
@@ -474,6 +512,10 @@ class Overlay:
                 self._replace(member, now)
         self._effects.append(Action("relink"))
         self.invite_all(now)
+
+    def set_width(self, width: tuple[int, int]) -> None:
+        """Change how many members and large sites the hub feeds itself."""
+        self._topology.set_width(width)
 
     def invite_all(self, now: float) -> None:
         """Send all members the swarm's current mode, and its lists of hubs and of allowed publishers."""
@@ -622,7 +664,12 @@ class Overlay:
             return
         waiting, self._unplaced = self._unplaced, {}
         sizes = Counter(member.site for member in waiting if member.site)
-        for member in sorted(waiting, key=lambda one: (one.rank, sizes[one.site or ""] > 1, one.round_trip)):
+
+        def order(one: Member) -> tuple[float, ...]:
+            """Put good parents first. Sites come last, unless they compete for the parents with a public address."""
+            return one.rank, (sizes[one.site or ""] > 1) != one.changes_ports, one.is_public, one.round_trip
+
+        for member in sorted(waiting, key=order):
             if not self._in_reserve(member) and member not in self._claims:
                 self._topology.add(_node(member), avoid=waiting[member])
         self._note_changes()
@@ -696,7 +743,8 @@ class Overlay:
             member.linked and parent.id != self._hub and (len(parent.children) > 1 or member.site == parent.site)
         )
         has_moved = member.linked and member.place is not None and member.place.parent != parent.id
-        member.attempts += not has_moved
+        # Unlinked behind such a router, it would fail with any parent but one with a public address, which come first.
+        member.attempts += MAX_JOIN_ATTEMPTS if member.changes_ports and not member.has_linked else not has_moved
         self._timers.set(now + LINK_TIMEOUT, self._check, member)
         if member.attempts >= MAX_JOIN_ATTEMPTS:
             self._suspend(member, now)
@@ -714,7 +762,8 @@ class Overlay:
     def _suspend(self, member: Member, now: float, *, slow: bool = False) -> None:
         if member.joined_generation and now > member.joined_at + REJOIN_BACKOFF[-1]:
             member.strikes = 0
-        member.strikes = min(max(member.strikes, slow) + 1, len(REJOIN_BACKOFF))
+        least = int(slow) if member.has_linked or member.joined_at else 2
+        member.strikes = min(max(member.strikes, least) + 1, len(REJOIN_BACKOFF))
         member.attempts, member.linked, member.linked_parent = MAX_JOIN_ATTEMPTS - 1, False, None
         self._timers.set(now + REJOIN_BACKOFF[member.strikes - 1], self._retry, member)
         self._blame(member, now)
@@ -789,6 +838,8 @@ class Overlay:
         self._effects.append(AllowPeers(peer, self.acquaintances(peer)))
         if not (is_new or is_owed):
             return
+        if member in self._founders and member.invited_at == -math.inf:
+            self._formed_at = now
         member.invited_at, member.has_addresses = now, True
         contacts = tuple(other.node_id for other in member.contacts)
         has_moved = place is not None and (before is None or before.parent != place.parent)
@@ -816,7 +867,15 @@ class Overlay:
         self._effects.append(Invite(member.peer, tuple(dict.fromkeys((*hub, place.parent, *ready)))[:4]))
 
 
+def _ancestors(node: Node | None) -> Iterator[Node]:
+    while node is not None and (node := node.parent) is not None:
+        yield node
+
+
 def _node(member: Member) -> Node:
     """Return a member's entry for the topology. An older spoke has five links at most, and so two children."""
     is_older = member.version < 3
-    return Node(member.node_id, member.site or member.node_id, member.rank + 3 - member.version, CHILDREN - is_older)
+    site, rank = member.site or member.node_id, member.rank + 3 - member.version
+    return Node(
+        member.node_id, site, rank, CHILDREN - is_older, member.round_trip, member.is_public, member.changes_ports
+    )

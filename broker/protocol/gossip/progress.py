@@ -4,13 +4,15 @@ The hub groups the swarm's events into checkpoints, and each member reports the 
 received from the swarm for each publisher. This yields:
 
 1. The window. The hub sends at most `WINDOW_BYTES` into the swarm ahead of its slowest member.
-2. Lagging members, measured from the time when half of the members had confirmed a checkpoint. One that is *late* by
-   `LATE_DELAY` gets another parent. One that is *slow*, by `MAX_LAG` and by the time that the others needed, returns to
-   the stream. So does one that is *cut off*: neither it nor another member has confirmed the checkpoint for
-   `MAX_SILENCE`, plus the time that its bytes take at `MIN_RATE`.
+2. Late members, measured from the time when half of the members had confirmed a checkpoint. One whose progress so far
+   predicts that the hub's spare uplink would serve it sooner gets its stream. Any other gets a remedy only once it is
+   *overdue*. If most members lack a checkpoint, they get their streams only when it has stopped spreading for as long
+   as those would need.
 3. Whether gossip helps. It does not if half of the members are later than streams would be, unless the hub's own
    neighbours are late too, which shows that the hub's uplink is the limit. Nor does it if half of the members fetch
    most bytes from the hub as repairs. One member among several cannot decide either case.
+
+The thresholds are in policy.py.
 """
 
 from __future__ import annotations
@@ -19,8 +21,20 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
+from broker.protocol.gossip.policy import (
+    HOP_TIME,
+    LATE_DELAY,
+    MARGIN,
+    MAX_LAG,
+    MAX_PAUSE,
+    MAX_SILENCE,
+    MAX_STALL,
+    MIN_RATE,
+    SWITCH_TIME,
+    TRAIL_FACTOR,
+)
 from broker.protocol.gossip.topology import CHILDREN
 
 __all__ = ["BURST_BYTES", "REPORT_BYTES", "REPORT_DELAY", "WINDOW_BYTES", "Lagging", "SwarmProgress", "report_due"]
@@ -58,36 +72,10 @@ MAX_SEQUENCES: Final = 1_024
 A report is kept until the hub has matched it with the events that entered the swarm. Evicting one makes the member look
 late.
 """
-MAX_LAG: Final = 3.0
-"""Seconds that a member may lag behind half of its gossip swarm before the hub serves it by stream instead. Pauses of 2
-s are common."""
-LATE_DELAY: Final = 0.75
-"""Seconds, beyond the delay of its reports, that a member may lag behind half of its swarm and keep its parent."""
-TRAIL_FACTOR: Final = 3
-"""How many times the others' time a member may lag while it holds nobody up, so that a new parent can serve it."""
-MAX_SILENCE: Final = 5.0
-"""Seconds after which the hub considers gossip swarm members cut off if they lack some events and no further member has
-confirmed those."""
-MIN_RATE: Final = 25_000.0
-"""The lowest network speed that the hub's timeouts for gossip swarm members allow for, in bytes a second."""
 LEADERS: Final = 2
 """The number of fastest gossip swarm members that the hub assumes to be its direct neighbours.
 
 If even they receive events late, the hub's own bandwidth is the limit, and not gossip.
-"""
-HOP_DELAY: Final = 0.5
-"""Seconds by which each level of a gossip swarm's tree may delay a burst, because its connections start slowly."""
-BACKLOG_SLACK_SHARE: Final = 0.15
-"""The fraction of a burst's remaining duration that the hub adds to its tolerance for late gossip delivery.
-
-The duration is the time that the hub's own streams would still need. The more data remains, the more a wrong return to
-streams costs.
-"""
-SLACK_FACTOR: Final = 1.5
-"""How many times as long as its fastest members half of a gossip swarm may take to receive events, without gossip
-counting as too slow.
-
-This applies where the hub's own bandwidth is the limit.
 """
 
 
@@ -98,11 +86,14 @@ def report_due(since: float, unreported_bytes: int) -> float:
 
 
 class Lagging(NamedTuple):
-    """A gossip swarm member that the hub should serve by stream instead, because it is ``slow`` or else receives
-    nothing."""
+    """A member that is late, because it is ``slow`` or else receives nothing.
+
+    The remedy is its "stream", another "place" for it or for its parent, or to "wait".
+    """
 
     peer: int
     slow: bool
+    remedy: Literal["stream", "place", "wait"] = "stream"
 
 
 @dataclass(slots=True)
@@ -110,13 +101,12 @@ class _Checkpoint:
     """A group of gossip events whose receipt the hub tracks as one unit. They entered the swarm at about the time
     ``at``, after ``offset`` bytes of earlier events.
 
-    ``streams_at`` is when streams would have delivered them. ``leaders_at`` and ``half_at`` are when `LEADERS` members
-    and half of the members had confirmed them, and ``spread_at`` is the time of the last confirmation.
+    ``leaders_at`` and ``half_at`` are when `LEADERS` members and half of the members had confirmed them, and
+    ``spread_at`` is the time of the last confirmation.
     """
 
     at: float
     offset: int
-    streams_at: float
     size: int = 0
     newest: dict[Key, int] = field(default_factory=dict)
     waiting: int = 0
@@ -144,7 +134,7 @@ class _MemberProgress:
         next: The serial number of the first group of events (checkpoint) that it has not confirmed.
         moved_at: The time at which it last confirmed a group.
         repaired: The bytes that it has asked the hub to resend since the swarm was last idle.
-        late_at: The time at which it was last found to be late.
+        overdue_at: The time at which it was last found to be overdue.
     """
 
     node_id: str
@@ -152,7 +142,7 @@ class _MemberProgress:
     moved_at: float
     positions: dict[Key, int] = field(default_factory=dict)
     repaired: int = 0
-    late_at: float = -math.inf
+    overdue_at: float = -math.inf
 
 
 class SwarmProgress:
@@ -164,8 +154,6 @@ class SwarmProgress:
 
     def __init__(self, uplink: float) -> None:
         self.uplink = uplink
-        self.late: list[int] = []
-        """The members that the last `check` found to be late."""
         self._members: dict[int, _MemberProgress] = {}
         self._early: dict[int, dict[Key, int]] = {}
         """The progress reports of gossip swarm members that arrived before the hub began to track those members.
@@ -184,8 +172,9 @@ class SwarmProgress:
 
         ``_busy_offset`` is the total number of bytes that had entered the swarm by then.
         """
-        self._streams_at = 0.0
-        self._due = 0.0
+        self._streams_until = -math.inf
+        """The time until which the topic's streams keep the hub's uplink busy."""
+        self._due, self._awake_at = 0.0, -math.inf
 
     # -- queries
 
@@ -268,67 +257,89 @@ class SwarmProgress:
             return
         if self.idle:
             self._due, self._busy_offset = now + REPORT_DELAY, self._bytes
-            self._streams_at = self._busy_since = now
+            self._busy_since = now
         if self._open is None:
-            self._open = _Checkpoint(now, self._bytes, now)
-        self._streams_at = max(self._streams_at, now) + size * len(self._members) / self.uplink
-        self._open.streams_at, self._open.newest[key] = self._streams_at, seq
+            self._open = _Checkpoint(now, self._bytes)
+        self._open.newest[key] = seq
         self._open.size += size
         self._bytes += size
         if self._open.size >= CHECKPOINT_BYTES:
             self._close()
 
-    def set_uplink(self, uplink: float) -> None:
-        """Correct the estimate of the hub's outgoing bandwidth, and the stream delivery times against which gossip is
-        compared."""
-        scale, self.uplink = self.uplink / uplink, uplink
-        for checkpoint in (*self._closed, *filter(None, [self._open])):
-            checkpoint.streams_at = self._busy_since + (checkpoint.streams_at - self._busy_since) * scale
-        self._streams_at = self._busy_since + (self._streams_at - self._busy_since) * scale
+    def on_streamed(self, size: int, now: float) -> None:
+        """Record that the hub has begun to send ``size`` bytes of the topic to subscribers outside the swarm."""
+        self._streams_until = max(self._streams_until, now) + size / self.uplink
 
     # -- time
 
-    def check(self, now: float, shares_line: Callable[[int], bool] = lambda _peer: False) -> list[Lagging]:
-        """Return the members that have fallen too far behind, and set `late`. The caller must `unfollow` the former.
+    def check(
+        self, now: float, has_room: bool, queued: int = 0, shares_line: Callable[[int], bool] = lambda _peer: False
+    ) -> list[Lagging]:
+        """Return the members that are late. The caller must `unfollow` those that it moves to their streams.
 
-        A member that ``shares_line`` with others is slow only if the window is used up: streams would slow it further.
+        Args:
+            has_room: Whether the hub's uplink is mostly idle.
+            queued: The bytes that have yet to enter the swarm.
+            shares_line: Whether a stream would slow a member further. It may then trail until the window is used up.
         """
-        self.late = []
         if self.idle or now < self._due:
             return []
+        if now > self._due + LATE_DELAY:  # the hub itself has paused, and reports may be waiting
+            self._awake_at = now
         self._due = now + REPORT_DELAY
         self._close()
         for member in self._members.values():
             self._advance(member, now)
         self._forget_confirmed()
-        may_trail = shares_line if self.capacity > 0 else lambda _peer: False
-        return [found for peer, member in self._members.items() if (found := self._lag(peer, member, now, may_trail))]
+        found, late = [], []
+        for peer, member in self._members.items():
+            if (index := member.next - self._first) >= len(self._closed):
+                continue
+            checkpoint = self._closed[index]
+            missing = self._bytes - checkpoint.offset + queued
+            if checkpoint.half_at is None or (self.capacity > 0 and shares_line(peer)):
+                found += [Lagging(peer, slow=False)] * self._has_stalled(member, checkpoint, now)
+            elif now > self._late_at(checkpoint, checkpoint.half_at):
+                late.append((missing / self._rate(checkpoint, now), missing, peer, checkpoint, checkpoint.half_at))
+        for remaining, missing, peer, checkpoint, half_at in sorted(late, key=lambda one: -one[0]):
+            member, done_at = self._members[peer], max(self._streams_until, now) + missing / self.uplink
+            usual = (half_at - checkpoint.at) * (TRAIL_FACTOR if self.capacity > 0 else 1)
+            lagging = Lagging(peer, member.moved_at > half_at, "wait")
+            if has_room and done_at + SWITCH_TIME < now + remaining:
+                self._streams_until, lagging = done_at, lagging._replace(remedy="stream")
+            elif now > max(half_at + usual, max(half_at, member.overdue_at, self._awake_at) + MAX_LAG):
+                member.overdue_at, lagging = now, lagging._replace(remedy="place")
+            found.append(lagging)
+        return found
 
     def failing_rate(self, now: float) -> float | None:
-        """Return gossip's throughput in bytes a second if it is worse than streams would be, else None."""
+        """Return gossip's throughput in bytes a second if streams would be clearly faster, else None."""
         late = next((checkpoint for checkpoint in self._closed if checkpoint.half_at is None), None)
         if late is None or self._bytes - late.offset < CHECKPOINT_BYTES:
             return None
-        expected = self._expected(late)
-        backlog_slack = BACKLOG_SLACK_SHARE * max(self._streams_at - now, 0.0)
-        deadline = expected + backlog_slack + HOP_DELAY * math.log(1 + len(self._members) / CHILDREN, CHILDREN)
-        if now < deadline and not self.mostly_repairs:
-            return None
-        return (late.offset + late.size - self._busy_offset) / max(now - self._busy_since, REPORT_DELAY)
+        rate, members = self._rate(late, now), len(self._members)
+        if self.mostly_repairs:
+            return rate
+        # If even the hub's neighbours are late, its uplink is slower than estimated.
+        leaders_at = late.leaders_at or late.at + (late.offset + late.size - self._busy_offset) / MIN_RATE
+        expected = self._busy_since + MARGIN * (late.offset + late.size - self._busy_offset) * members / self.uplink
+        expected = max(expected, late.at + MARGIN * (leaders_at - late.at), self._awake_at)
+        return rate if now > expected + 2 * HOP_TIME * math.log(1 + members / CHILDREN, CHILDREN) else None
 
     # -- internals
 
-    def _expected(self, checkpoint: _Checkpoint) -> float:
-        """Return the time by which gossip should have delivered a group of events, to be as fast as the hub's own
-        streams.
+    def _rate(self, checkpoint: _Checkpoint, now: float) -> float:
+        """Return the bytes a second that a member has had in this burst, if it is about to confirm a checkpoint."""
+        return (checkpoint.offset + checkpoint.size - self._busy_offset) / max(now - self._busy_since, REPORT_DELAY)
 
-        The time is later if the hub's bandwidth turns out to be lower than assumed.
-        """
-        if checkpoint.leaders_at is None:
-            uplink_at = checkpoint.at + (checkpoint.offset + checkpoint.size - self._busy_offset) / MIN_RATE
-        else:
-            uplink_at = checkpoint.at + SLACK_FACTOR * (checkpoint.leaders_at - checkpoint.at)
-        return max(checkpoint.streams_at, uplink_at)
+    def _late_at(self, checkpoint: _Checkpoint, half_at: float) -> float:
+        due = report_due(max(half_at, self._awake_at), checkpoint.size)
+        return due + max(LATE_DELAY, (half_at - checkpoint.at) / 2)
+
+    def _has_stalled(self, member: _MemberProgress, checkpoint: _Checkpoint, now: float) -> bool:
+        by_stream = min(checkpoint.waiting * (self._bytes - checkpoint.offset) / self.uplink, MAX_STALL)
+        silence = (MAX_SILENCE if checkpoint.confirmed else MAX_PAUSE) + checkpoint.size / MIN_RATE + by_stream
+        return now > max(checkpoint.at, checkpoint.spread_at, member.moved_at, self._awake_at) + silence
 
     def _close(self) -> None:
         if self._open is not None and len(self._closed) < MAX_CHECKPOINTS:
@@ -364,21 +375,3 @@ class SwarmProgress:
         if self.idle:
             for member in self._members.values():
                 member.repaired = 0
-
-    def _lag(self, peer: int, member: _MemberProgress, now: float, may_trail: Callable[[int], bool]) -> Lagging | None:
-        if (index := member.next - self._first) >= len(self._closed):
-            return None
-        checkpoint = self._closed[index]
-        half_at = math.inf if checkpoint.half_at is None or may_trail(peer) else checkpoint.half_at
-        usual = half_at - checkpoint.at
-        due = report_due(min(max(half_at, member.moved_at), half_at + LATE_DELAY), checkpoint.size) + max(
-            LATE_DELAY, usual / 4
-        )
-        if now > max(due, member.late_at + MAX_LAG):
-            member.late_at = now
-            self.late.append(peer)
-        if now > half_at + max(MAX_LAG, usual * (TRAIL_FACTOR if self.capacity > 0 else 1)):
-            return Lagging(peer, slow=member.moved_at > half_at)
-        if now > max(checkpoint.at, checkpoint.spread_at, member.moved_at) + MAX_SILENCE + checkpoint.size / MIN_RATE:
-            return Lagging(peer, slow=False)
-        return None

@@ -3,12 +3,13 @@
 A *site* is the members behind one public address. A member's parent is the first of these that has room:
 
 1. a member of its site, so that the site's line carries one copy;
-2. the hub, which feeds `HUB_CHILDREN` members, and each large site as far as its uplink allows;
-3. the member that is nearest to the hub, preferably one with a good rank and a line of its own.
+2. a member with a public address, if its own router changes ports and so may admit no other;
+3. the hub, which feeds as many members and large sites as its uplink allows;
+4. the member that is nearest to the hub, preferably one with a good rank, a line of its own and no public address.
 
-When a member is removed, a leaf takes its place. The chain links each member with the one placed before it, which is on
-the same level of another branch, and it passes through each site once. It keeps the swarm connected without the hub.
-No change visits all members.
+When a member is removed, the best leaf takes its place. The chain links each member with the one placed before it,
+which is on the same level of another branch, and it passes through each site once. It keeps the swarm connected without
+the hub. Only a change of the hub's width visits all members.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from broker.protocol.messages import Place
 __all__ = ["CHILDREN", "HUB_CHILDREN", "LARGE_SITE", "Node", "Sample", "Topology"]
 
 HUB_CHILDREN: Final = 3
-"""The members that the hub feeds, besides one for each large site. Each costs its uplink a copy."""
+"""The fewest members that the hub feeds, besides one for each large site. Each costs its uplink a copy."""
 CHILDREN: Final = 3
 """The most children of a member, and the most that all members of a site have at other sites."""
 LARGE_SITE: Final = 4
@@ -49,6 +50,9 @@ class Node:
     site: str
     rank: int = 0
     max_children: int = CHILDREN
+    round_trip: float = 0.0
+    is_public: bool = False
+    changes_ports: bool = False
     number: int = 0
     """The position in the chain, which the members of a site share."""
     parent: Node | None = field(default=None, repr=False)
@@ -68,18 +72,22 @@ class Topology:
     """The assigned links of one gossip swarm. ``changed`` collects the NodeIds whose places may have changed.
 
     Args:
-        max_sites: The most large sites that the hub feeds itself.
+        width: The most members, and the most large sites, that the hub feeds itself.
         is_linked: Returns whether a member has shown that it can link with other spokes.
     """
 
-    def __init__(self, hub: str, max_sites: int, sample: Sample, is_linked: Callable[[str], bool]) -> None:
-        self.hub, self._max_sites, self._sample, self._is_linked = Node(hub, ""), max_sites, sample, is_linked
+    def __init__(self, hub: str, width: tuple[int, int], sample: Sample, is_linked: Callable[[str], bool]) -> None:
+        self.hub, self._sample, self._is_linked = Node(hub, ""), sample, is_linked
+        self._max_children, self._max_sites = width
         self.nodes: dict[str, Node] = {}
         self.changed: dict[str, None] = {}
         self._sites = {"": _Site(0)}
+        self._alone = 0
+        """The number of sites with one member."""
         self._chain: list[tuple[int, str]] = []
         self._parents: list[_Key] = []
         """A heap of the members that had room for a child. Its entries are checked when they are taken."""
+        self._public_parents: list[_Key] = []
 
     @property
     def first(self) -> str | None:
@@ -97,6 +105,16 @@ class Topology:
         """Return whether a member has a place, and others are behind its public address."""
         return node_id in self.nodes and self._sites[self.nodes[node_id].site].size > 1
 
+    def can_feed_site(self, node_id: str) -> bool:
+        """Return whether events enter a site through a member, and the hub could take the place of its parent."""
+        node = self.nodes[node_id] if self.shares_site(node_id) else self.hub
+        has_room = len(self.hub.children) < self._max_sites + self._max_children
+        return has_room and node.parent not in (None, self.hub) and self._gateway(node) is node
+
+    def feed_site(self, node_id: str) -> None:
+        """Make the hub the parent of a member for which `can_feed_site` holds."""
+        self._move(self.nodes[node_id], self.hub)
+
     def sample(self, count: int) -> list[str]:
         """Draw up to ``count`` members at random."""
         return [node_id for _, node_id in self._sample(self._chain, min(count, len(self._chain)))]
@@ -106,8 +124,25 @@ class Topology:
         self._enter(node, self._chain[-1][0] + 1 if self._chain else 1)
         self._attach(node, avoid)
         gateway = self._gateway(node)
-        if gateway.parent is not self.hub and self._is_large(node) and self._hub_has_room(node) and avoid is None:
+        source = gateway.parent or self.hub
+        is_served = source is self.hub or (node.changes_ports and source.is_public)
+        if not is_served and self._is_large(node) and self._hub_has_room(node) and avoid is None:
             self._move(gateway, self.hub)
+
+    def set_width(self, width: tuple[int, int]) -> None:
+        """Let the hub feed more or fewer members, if its uplink has proved very different."""
+        if self._max_children / 2 < width[0] < 2 * self._max_children:
+            return
+        self._max_children, self._max_sites = width
+        alone = [child for child in self.hub.children if not self._is_large(child)]
+        for node in alone[self._max_children :]:
+            self._move(node, None)
+            self._attach(node)
+        below = deque(self.hub.children)
+        while below:
+            below += (node := below.popleft()).children
+            if node.parent is not self.hub and self._gateway(node) is node and self._hub_has_room(node):
+                self._move(node, self.hub)
 
     def restore(self, claims: Iterable[tuple[Node, Place]]) -> None:
         """Give members the places that an earlier hub gave them, as far as their claims obey the rules."""
@@ -145,7 +180,7 @@ class Topology:
             heir.number = self._sites[heir.site].number = node.number
             self._chain_in(heir)
         self._hand_over(node, heir)
-        site.size -= 1
+        self._resize(site, -1)
         if not site.size:
             del self._sites[node.site]
         for last in [one for one in self.hub.children if one.site == node.site and site.size == 1 and not one.children]:
@@ -160,7 +195,7 @@ class Topology:
         if heir is not None:
             self._move(heir, parent)
         for orphan in sorted(orphans, key=lambda orphan: orphan.site != node.site):
-            if heir is not None and self._has_room(heir, orphan):
+            if heir is not None and self._has_room(heir, orphan) and (heir.is_public or not orphan.changes_ports):
                 self._move(orphan, heir)
             else:
                 self._attach(orphan)
@@ -172,9 +207,9 @@ class Topology:
     def _best_heir(self, node: Node, candidates: Iterable[Node]) -> Node | None:
         """Return the candidate that best replaces a member, among those without children at their own site."""
 
-        def order(one: Node) -> tuple[int, ...]:
+        def order(one: Node) -> tuple[float, ...]:
             lacks_room = one.max_children < len(node.children)
-            return not self._is_linked(one.id), len(one.children), lacks_room, one.rank, -one.number
+            return not self._is_linked(one.id), len(one.children), lacks_room, one.rank, one.round_trip, -one.number
 
         return min(
             (one for one in candidates if all(child.site != one.site for child in one.children)),
@@ -186,9 +221,13 @@ class Topology:
 
     def _enter(self, node: Node, number: int) -> None:
         site = self._sites.setdefault(node.site, _Site(number))
-        site.size += 1
+        self._resize(site, 1)
         self.nodes[node.id], node.number = node, site.number
         self._chain_in(node)
+
+    def _resize(self, site: _Site, change: int) -> None:
+        self._alone += (site.size + change == 1) - (site.size == 1)
+        site.size += change
 
     def _beside(self, node: Node) -> list[str]:
         """Return a member's NodeId between those of its neighbours in the chain."""
@@ -206,13 +245,14 @@ class Topology:
     # -- the tree
 
     def _is_large(self, node: Node) -> bool:
-        return self._sites[node.site].size >= LARGE_SITE
+        """Return whether a member's site is one for the hub to feed: a large one, unless lone members can do that."""
+        return self._sites[node.site].size >= LARGE_SITE and (node.changes_ports or 2 * self._alone <= len(self.nodes))
 
     def _hub_has_room(self, node: Node) -> bool:
         is_large = self._is_large(node)
         alike = sum(self._is_large(child) == is_large for child in self.hub.children)
-        is_full = len(self.hub.children) >= self._max_sites + HUB_CHILDREN  # sites grow and shrink in their places
-        return not is_full and alike < (self._max_sites if is_large else HUB_CHILDREN)
+        is_full = len(self.hub.children) >= self._max_sites + self._max_children  # sites change size in their places
+        return not is_full and alike < (self._max_sites if is_large else self._max_children)
 
     def _has_room(self, parent: Node, child: Node) -> bool:
         has_uplink = parent.site == child.site or self._sites[parent.site].uploads < CHILDREN
@@ -226,12 +266,14 @@ class Topology:
         return node
 
     def _attach(self, node: Node, avoid: str | None = None) -> None:
-        parent = self._best(self._sites[node.site].parents, node, avoid)
+        parent = self._best(self._sites[node.site].parents, node, avoid, node.site)
         mates = (self.nodes[other] for other in self._beside(node) if other != avoid and not node.children)
         full = next((mate for mate in mates if mate.site == node.site and mate.children and self._key(mate)), None)
         if parent is None and full is not None:  # the newcomer takes over one of its children
             self._move(full.children[-1], node)
             parent = full
+        if parent is None and node.changes_ports:
+            parent = self._best(self._public_parents, node, avoid)
         if parent is None and not (self._hub_has_room(node) and avoid != self.hub.id):
             parent = self._best(self._parents, node, avoid)
         self._move(node, parent or self.hub)
@@ -251,7 +293,7 @@ class Topology:
 
     def _key(self, node: Node) -> _Key | None:
         """Return a member's order among the possible parents, or None while it has no path to the hub."""
-        depth, above = PENALTY_LEVELS * (node.rank + (self._sites[node.site].size > 1)), node
+        depth, above = PENALTY_LEVELS * (node.rank + node.is_public + (self._sites[node.site].size > 1)), node
         while above.parent is not None:
             depth, above = depth + 1, above.parent
         return (depth, len(node.children), node.number, node.id) if above is self.hub else None
@@ -259,21 +301,18 @@ class Topology:
     def _offer(self, node: Node) -> None:
         """List a member as a possible parent, with the lowest key, which `_best` corrects."""
         site = self._sites[node.site]
-        for heap, size in ((self._parents, len(self.nodes)), (site.parents, site.size)):
+        heaps = [(self._parents, len(self.nodes)), (site.parents, site.size)]
+        for heap, size in heaps + [(self._public_parents, len(self.nodes))] * node.is_public:
             heapq.heappush(heap, (0, 0, 0, node.id))
             if len(heap) > 2 * size:
                 heap[:] = sorted({key[-1]: key for key in sorted(heap, reverse=True) if key[-1] in self.nodes}.values())
 
-    def _best(self, heap: list[_Key], child: Node, avoid: str | None) -> Node | None:
+    def _best(self, heap: list[_Key], child: Node, avoid: str | None, site: str | None = None) -> Node | None:
         """Return the first member in a heap of possible parents that can take ``child``."""
         found, skipped = None, []
         while heap and found is None:
             node = self.nodes.get(heap[0][-1])
-            if (
-                node is None
-                or not self._has_room(node, child)
-                or (heap is not self._parents and node.site != child.site)
-            ):
+            if node is None or not self._has_room(node, child) or site not in (None, node.site):
                 heapq.heappop(heap)
             elif node.id == avoid or (key := self._key(node)) is None:
                 skipped.append(heapq.heappop(heap))

@@ -1,14 +1,10 @@
-"""Estimates how fast the hub's outgoing link (uplink) can stream one topic to its subscribers, by sampling a few of
-their connections.
+"""Learns the bandwidth of the hub's outgoing link (its *uplink*) from the bytes that peers acknowledge.
 
-Rules:
-1. The streams may be given what the median connection has sent, plus what it sends in `RATE_WINDOW`, plus
-   `HEADROOM_BYTES`. The amount therefore doubles with each round trip while the uplink keeps up. The fastest
-   connection would mislead, since it gets the share of four.
-2. The uplink is saturated when half of the connections have been behind for `RATE_WINDOW` and have lost packets in that
-   time. Loss alone indicates a bad path, and being behind alone a busy subscriber; gossip helps with neither.
+Three observations contribute:
 
-The ingress throttle (hub/gossip/throttle.py) queues the events and acts on the result.
+1. Any traffic shows what the uplink carries at least (`Uplink`). That holds until it is disproved.
+2. A burst that is sent to ever more subscribers shows where the rate stops growing (`Ramp`). The uplink is then *full*.
+3. Streams that stay behind and lose packets show the same, and correct an estimate that is too high (`StreamWatch`).
 """
 
 from __future__ import annotations
@@ -16,50 +12,150 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
-__all__ = ["FAST_STREAM_RATE", "HEADROOM_BYTES", "LOSS_WINDOW", "ConnectionReading", "UplinkEstimator"]
+from broker.protocol.gossip.policy import MEASUREMENT_LIFETIME, MIN_UPLINK
+
+__all__ = ["HEADROOM_BYTES", "ConnectionReading", "Ramp", "StreamWatch", "Uplink"]
 
 HEADROOM_BYTES: Final = 16_384
-"""Bytes that the hub may queue for each subscriber beyond what its connection is known to carry: about QUIC's initial
+"""Bytes that the hub may queue for a subscriber beyond what its connection is known to carry: about QUIC's initial
 window."""
+MIN_INTERVAL: Final = 0.1
+"""The least seconds over which the uplink's rate is measured. Acknowledgements arrive in bunches."""
+GROWTH: Final = 1.25
+"""The factor by which a rate must exceed another to count as higher."""
+FIRST_MEMBERS: Final = 3
+"""The fewest subscribers with which a `Ramp` starts. It starts with less than twice as many."""
+FIRST_WINDOW: Final = 8 * HEADROOM_BYTES
+"""The bytes that a `Ramp` may have unacknowledged, beyond two stages at the known rate."""
+MAX_STAGES: Final = 12
+"""The most stages of a `Ramp`, after which it has no result."""
 RATE_WINDOW: Final = 0.25
-"""Seconds over which a connection's send rate is averaged. It is longer than a round trip."""
+"""Seconds over which a connection's rate is averaged. It is longer than a round trip."""
 LOSS_WINDOW: Final = 2.0
-"""Seconds within which the hub's outgoing link is expected to lose packets if it is saturated, even if it has a long
-queue. Earlier losses are ignored."""
-FAST_STREAM_RATE: Final = 2_000_000.0
-"""The bytes a second to each subscriber above which the hub never treats its outgoing link as saturated, since gossip
-would be no faster."""
-IDLE_TIME: Final = 1.0
-"""Seconds without an update of a topic's bandwidth estimate, and so almost without events, after which new events may
-be the start of a burst."""
-PACING_INTERVAL: Final = 0.025
-"""Seconds' worth of traffic that the hub may send in one burst while it rate-limits a topic."""
-MIN_TOPIC_SHARE: Final = 0.05
-"""The fraction of the traffic on the hub's saturated outgoing link that a topic must have to count as the cause."""
+"""Seconds within which a full uplink loses packets, even if it has a long queue. Earlier losses are ignored."""
+
+
+class Uplink:
+    """The estimate of the uplink's bandwidth, in bytes a second. A ``configured`` one is never exceeded."""
+
+    def __init__(self, configured: float | None) -> None:
+        self._configured = configured
+        self._carried, self._full_until = MIN_UPLINK, -math.inf
+        self._total, self._read_at = 0, -math.inf
+        self.rate = 0.0
+        """What the uplink carried in the last interval."""
+
+    def is_full(self, now: float) -> bool:
+        """Return whether the uplink has recently been found to carry no more than its `bandwidth`."""
+        return now < self._full_until
+
+    def is_known(self, now: float) -> bool:
+        """Return whether the `bandwidth` is more than a lower bound."""
+        return self.is_full(now) or self._configured is not None
+
+    def bandwidth(self, now: float) -> float:
+        if self._configured is None:
+            return self._carried
+        return min(self._carried, self._configured) if self.is_full(now) else self._configured
+
+    def is_busy(self, now: float) -> bool:
+        """Return whether more than half of the `bandwidth` is in use."""
+        return 2 * self.rate > self.bandwidth(now)
+
+    def source(self, now: float) -> Literal["configured", "measured", "at_least"]:
+        """Return where the `bandwidth` comes from."""
+        if self.bandwidth(now) == self._configured:
+            return "configured"
+        return "measured" if self.is_full(now) else "at_least"
+
+    def observe(self, acknowledged: int, now: float) -> None:
+        """Note the total bytes that distant peers have acknowledged. A rate counts if two intervals have had it."""
+        if now >= self._read_at + MIN_INTERVAL:
+            before, self.rate = self.rate, (acknowledged - self._total) / (now - self._read_at)
+            self._total, self._read_at = acknowledged, now
+            self.on_carried(min(before, self.rate))
+
+    def on_carried(self, rate: float) -> None:
+        """Note that the uplink has carried a rate."""
+        if rate > GROWTH**2 * self._carried:
+            self._full_until = -math.inf
+        self._carried = max(self._carried, rate)
+
+    def on_full(self, rate: float, now: float) -> None:
+        """Note that the uplink carries no more than a rate."""
+        self._carried, self._full_until = max(rate, MIN_UPLINK), now + MEASUREMENT_LIFETIME
+
+
+class Ramp:
+    """Measures the uplink with a burst, which the caller sends to its nearest ``members`` within a ``window``.
+
+    The members double with each stage of two round trips. If the rate then stops growing, the uplink is full. If it
+    grows until all are served, the limit is in the subscribers' own lines, which gossip cannot widen.
+    """
+
+    def __init__(self, uplink: Uplink, subscribers: int, round_trip: float, acknowledged: int, now: float) -> None:
+        self._uplink, self._subscribers, self._stage = uplink, subscribers, max(2 * round_trip, MIN_INTERVAL)
+        self._halvings = max(int(math.log2(subscribers / FIRST_MEMBERS)), 0)
+        self._began, self._total, self._updated_at = now, acknowledged, now
+        self._stages, self._best, self._was_starved, self._has_doubled = 0, 0.0, False, False
+
+    @property
+    def members(self) -> int:
+        return math.ceil(self._subscribers / (1 << self._halvings))
+
+    def window(self, now: float) -> float:
+        """Return the bytes that the members together may have unacknowledged."""
+        return FIRST_WINDOW + 2 * self._stage * (self._best or min(self._uplink.bandwidth(now), 10 * FIRST_WINDOW))
+
+    def on_starved(self) -> None:
+        """Note that the members have been sent everything, and the window has room for more."""
+        self._halvings, self._was_starved = max(self._halvings - 1, 0), True
+
+    def update(self, acknowledged: int, now: float) -> Literal["full", "lines", "unknown"] | None:
+        """Note the total bytes that distant peers have acknowledged, and return the result once there is one."""
+        has_paused, self._updated_at = now > self._updated_at + self._stage / 2, now
+        self._was_starved |= has_paused  # the hub was busy with something else
+        if now < self._began + self._stage:
+            return None
+        rate = (acknowledged - self._total) / (now - self._began)
+        rate = rate if self._stages else min(rate, FIRST_WINDOW / self._stage)  # the rest was sent earlier
+        if self._stages == 1 and GROWTH * rate < self._best:  # the first stage included other subscribers' bytes
+            self._best, self._was_starved = 0.0, True
+        has_grown, is_valid = rate > GROWTH * self._best, self._stages and not self._was_starved
+        self._best, self._stages = max(self._best, rate), self._stages + 1
+        self._began, self._total, self._was_starved = now, acknowledged, False
+        self._uplink.on_carried(rate)
+        if is_valid and not has_grown and self._best:
+            self._uplink.on_full(self._best, now)
+            return "full"
+        if is_valid and has_grown and self._has_doubled and not self._halvings:
+            return "lines"
+        self._has_doubled, self._halvings = self._halvings > 0, max(self._halvings - 1, 0)
+        return "unknown" if self._stages >= MAX_STAGES else None
 
 
 class ConnectionReading(NamedTuple):
-    """A snapshot of one connection: total bytes sent, total packets lost, and bytes that QUIC has not accepted yet."""
+    """A snapshot of one connection: its totals of acknowledged bytes and of lost packets, and its present state."""
 
-    sent: int
+    acknowledged: int
     lost: int
-    queued: int
+    unacknowledged: int
+    round_trip: float = 0.0
 
 
 @dataclass(slots=True)
-class _SampledConnection:
-    """The state of one subscriber's connection that is sampled to estimate the hub's outgoing bandwidth.
-
-    ``first`` is the reading when the streams fell behind, ``unsent`` is a lower bound on the topic's unsent bytes, and
-    ``carried`` is the bytes of all topics sent in the last `RATE_WINDOW`.
-    """
+class _Connection:
+    """A connection's reading when the streams fell behind, its last one, and the bytes of the last `RATE_WINDOW`."""
 
     first: ConnectionReading
     last: ConnectionReading
-    unsent: int = 0
     carried: float = 0.0
+
+    @property
+    def unsent(self) -> float:
+        return max(self.last.unacknowledged - self.carried * self.last.round_trip / RATE_WINDOW, 0.0)
 
     @property
     def has_loss(self) -> bool:
@@ -67,85 +163,58 @@ class _SampledConnection:
 
     @property
     def capacity(self) -> float:
-        """The bytes that the hub may queue on this subscriber's connection now.
-
-        After packet loss that is little, since swarm invitations would queue behind them.
-        """
+        """The bytes that may be queued now. After a loss that is little, since invitations would queue behind them."""
         return self.carried / (8 if self.has_loss else 1) - self.unsent
 
 
-class UplinkEstimator:
-    """Estimates how fast the hub can send one topic to its subscribers, and detects that its outgoing link is
-    saturated. Byte counts are per subscriber."""
+class StreamWatch:
+    """Follows a sample of one topic's streams. Byte counts are for one subscriber.
+
+    The streams are saturated when half of them have been behind for `RATE_WINDOW` and have lost packets in that time.
+    Loss alone indicates a bad path, and being behind alone a busy subscriber; gossip helps with neither.
+    """
 
     def __init__(self) -> None:
-        self._sampled: dict[int, _SampledConnection] = {}
+        self._sampled: dict[int, _Connection] = {}
         self._updated_at = self._behind_since = -math.inf
-        self._queued_bytes = 0
-        self._tokens, self._paced_at = 0.0, -math.inf
-        self.busy_since = -math.inf
-        """The time at which the topic's current burst began: the first update after an idle period of `IDLE_TIME`."""
-        self.ring_index = 0
-        """The end of the topic's event log, as an index, when the bandwidth estimate was last updated. The caller
-        maintains it."""
+        self._given = 0
+
+    @property
+    def is_behind(self) -> bool:
+        return self._behind_since > -math.inf
 
     @property
     def capacity(self) -> int:
-        """The bytes of the topic that the hub may queue for each subscriber now."""
-        capacities = sorted(connection.capacity for connection in self._sampled.values()) or [0.0]
-        return HEADROOM_BYTES + round(capacities[len(capacities) // 2])
+        """The bytes that the streams may be given now, which double with each round trip while they keep up.
 
-    @property
-    def rate(self) -> float:
-        """The recent send rate of the sampled connections, in bytes a second on average."""
-        return (
-            sum(connection.carried for connection in self._sampled.values()) / max(len(self._sampled), 1) / RATE_WINDOW
-        )
-
-    def update(self, readings: Mapping[int, ConnectionReading], queued_bytes: int, now: float) -> bool:
-        """Add new readings of the sampled subscriber connections, and return whether the hub's outgoing link is
-        saturated.
-
-        Args:
-            queued_bytes: The bytes that each stream was given since the last update.
+        The median connection decides. The fastest would mislead, since it gets the share of four.
         """
-        if now - self._updated_at > IDLE_TIME:
-            self.busy_since = now
-        windows, self._updated_at = (now - self._updated_at) / RATE_WINDOW, now
-        known = self._sampled
-        self._sampled = {
-            peer: known.get(peer) or _SampledConnection(reading, reading) for peer, reading in readings.items()
-        }
-        for peer in readings.keys() & known.keys():
-            connection, sent = known[peer], readings[peer].sent - known[peer].last.sent
-            connection.unsent = max(0, connection.unsent + queued_bytes - sent)
-            connection.carried = connection.carried * math.exp(-windows) + sent / max(windows, 1.0)
+        capacities = sorted(connection.capacity for connection in self._sampled.values()) or [0.0]
+        return HEADROOM_BYTES + round(capacities[len(capacities) // 2]) - self._given
+
+    def on_given(self, size: int) -> None:
+        """Note bytes that each stream is given, and that the next readings will show."""
+        self._given += size
+
+    def update(self, readings: Mapping[int, ConnectionReading], now: float) -> float | None:
+        """Add new readings, and return the streams' average rate if they are saturated."""
+        windows, self._updated_at, known = (now - self._updated_at) / RATE_WINDOW, now, self._sampled
+        self._sampled = {peer: known.get(peer) or _Connection(one, one) for peer, one in readings.items()}
+        for peer, connection in self._sampled.items():
+            acknowledged = readings[peer].acknowledged - connection.last.acknowledged
+            connection.carried = connection.carried * math.exp(-windows) + acknowledged / max(windows, 1.0)
             connection.last = readings[peer]
-        self._queued_bytes += queued_bytes
-        self._tokens -= queued_bytes if known else 0
-        return self._is_saturated(now)
-
-    def pace(self, rate: float, now: float) -> int:
-        """Return the bytes that the hub may queue for each subscriber now, under a rate limit of ``rate`` bytes a
-        second. Call `update` first."""
-        self._tokens = min(self._tokens + (now - self._paced_at) * rate, PACING_INTERVAL * rate)
-        self._paced_at = now
-        return math.ceil(self._tokens)
-
-    def _is_saturated(self, now: float) -> bool:
+        self._given = 0
         sampled = self._sampled.values()
-        behind = [
-            connection for connection in sampled if 2 * (connection.unsent + connection.last.queued) > HEADROOM_BYTES
-        ]
+        behind = [connection for connection in sampled if 2 * connection.unsent > HEADROOM_BYTES]
         if not behind or 2 * len(behind) < len(sampled):
             self._behind_since = -math.inf
-            return False
+            return None
         if now - self._behind_since > LOSS_WINDOW:
-            self._behind_since, self._queued_bytes = now, 0
+            self._behind_since = now
             for connection in sampled:
                 connection.first = connection.last
-        lossy = sum(connection.has_loss for connection in behind)
-        sent = sum(connection.last.sent - connection.first.sent for connection in sampled) / len(sampled)
-        seconds = now - self._behind_since
-        saturated = seconds >= RATE_WINDOW and 2 * lossy >= len(sampled) and sent < FAST_STREAM_RATE * seconds
-        return saturated and self._queued_bytes >= MIN_TOPIC_SHARE * sent
+        carried = sum(one.last.acknowledged - one.first.acknowledged for one in sampled) / len(sampled)
+        seconds, lossy = now - self._behind_since, sum(connection.has_loss for connection in behind)
+        is_saturated = seconds >= RATE_WINDOW and 2 * lossy >= len(sampled)
+        return carried / seconds if is_saturated else None

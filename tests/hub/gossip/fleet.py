@@ -10,8 +10,8 @@ from typing import Any
 import orjson
 
 from broker.config import HubConfig
-from broker.hub.gossip.swarms import STANDBY_SUBSCRIBERS
 from broker.protocol.codec import encode
+from broker.protocol.gossip.policy import STANDBY_SUBSCRIBERS
 from broker.spoke.runtime import GOSSIP_CAPABILITIES
 from tests.clock import ManualClock
 from tests.fuzz.endpoint import FakeEndpoint, FakeSwarm
@@ -21,6 +21,7 @@ from tests.hub.gossip.rig import EPOCH, MESSAGE_BYTES, event
 MEMBERS = range(1, STANDBY_SUBSCRIBERS + 1)
 PUBLISHER = 100
 STEP = 0.02
+UPLINK = 2_500_000
 
 
 def node(conn: int) -> str:
@@ -29,12 +30,14 @@ def node(conn: int) -> str:
 
 class Fleet:
     """A hub whose `MEMBERS` subscribe to the topic "a", with `PUBLISHER` connected. ``tables`` are its
-    config tables."""
+    config tables. Unless the test brings an ``endpoint``, the hub has already measured its uplink."""
 
-    def __init__(self, **tables: Any) -> None:
-        self.endpoint, self.clock = FakeEndpoint(), ManualClock()
+    def __init__(self, endpoint: FakeEndpoint | None = None, **tables: Any) -> None:
+        self.endpoint, self.clock = endpoint or FakeEndpoint(), ManualClock()
         self.endpoint.remote_addr, self.endpoint.rtt = "192.0.2.{}:1", 0.04
         self.router = router_on(self.endpoint, HubConfig(open=True, http="", **tables), self.clock)
+        if endpoint is None:
+            self.router.swarms.uplink.on_full(UPLINK, self.clock.now)
         self.newest: dict[tuple[int, str], int] = {}
         for conn in MEMBERS:
             self.connect(conn, *GOSSIP_CAPABILITIES)

@@ -367,7 +367,7 @@ async def test_a_hundred_equal_repair_requests_within_the_jitter_are_looked_up_o
 
         monkeypatch.setattr(ring, "read_range", counted)
 
-        def told(peer: int, frames: list[bytes]) -> bool:
+        def told(peer: int, frames: object) -> bool:
             got[peer] = frames
             return True
 
@@ -377,7 +377,7 @@ async def test_a_hundred_equal_repair_requests_within_the_jitter_are_looked_up_o
             ask(peer)
         assert asked == [(3, 9)]
         assert len(got) == 100
-        assert all(frames == got[1_000] and len(frames) == 7 for frames in got.values())
+        assert all(frames is got[1_000] for frames in got.values())
         assert MetricValues(hub)("swarm_repairs_total", direction="served") == 100
         assert MetricValues(hub)("swarm_repairs_total", direction="merged") == 99
         repair_cache(table).clear()

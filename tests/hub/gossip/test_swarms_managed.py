@@ -5,12 +5,10 @@ from __future__ import annotations
 import pytest
 
 from broker.config import AccessConfig, LimitsConfig, ScopeConfig, TopicsConfig
-from broker.hub.gossip.feed import MAX_SWARM_FIRST
 from broker.hub.gossip.forwarding import MAX_WAITING_EVENTS
 from broker.hub.gossip.peers import MAX_UNUSED_PEERS
-from broker.hub.gossip.swarms import STANDBY_TIMEOUT
-from broker.protocol.gossip.mode import RETURN_DELAY
-from broker.protocol.gossip.progress import MAX_SILENCE, WINDOW_BYTES
+from broker.protocol.gossip.policy import MAX_SILENCE, MAX_SWARM_FIRST, RETURN_DELAY, STANDBY_TIMEOUT
+from broker.protocol.gossip.progress import WINDOW_BYTES
 from broker.protocol.wire import ASSIGNED_GOSSIP, GOSSIP, MANAGED_GOSSIP
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, Fleet, node
 from tests.hub.gossip.rig import EPOCH
@@ -115,10 +113,10 @@ async def test_a_burst_moves_the_topic_to_its_swarm_and_quiet_moves_it_back() ->
     assert fleet.gossiped()[-1] == 101
 
 
-@pytest.mark.parametrize(("more", "streamed"), [(0, [1]), (3, [])])
+@pytest.mark.parametrize(("more", "streamed"), [(0, [1, 2]), (3, [])])
 async def test_the_start_of_a_first_burst_waits_for_the_rest(more, streamed):
     fleet = Fleet()
-    fleet.publish(1, 300_000)
+    fleet.publish(2, 20_000)
     fleet.run(0.1)
     fleet.publish(more, 300_000)
     fleet.run(0.5)
@@ -185,15 +183,14 @@ async def test_a_restarted_hub_lets_the_swarm_stand_by_and_cuts_no_link():
         assert {*place["children"], *place["spares"]} <= set(new.received(conn, "hub.peers")[0]["detail"]["add"])
 
 
-async def test_a_late_member_gets_another_parent_before_it_gets_a_stream():
+async def test_a_late_member_gets_its_stream_while_the_uplink_is_idle():
     fleet, late = Fleet(), MEMBERS[-1]
     fleet.stand_by()
-    parent = fleet.place(late)["parent"]
     fleet.burst()
     fleet.run(0.2)
     fleet.confirm(MEMBERS[:-1])
-    fleet.run_until(lambda: fleet.place(late)["parent"] != parent, 2.0)
-    assert not fleet.invitation(late)["reserve"]
+    fleet.run_until(lambda: fleet.invitation(late)["reserve"], 2.0)
+    assert fleet.router.swarms.totals.demoted == 1
 
 
 # -- publishers from before the move

@@ -22,6 +22,8 @@ from broker.protocol.gossip.overlay import (
     Member,
     Overlay,
 )
+from broker.protocol.gossip.policy import FORMING_PAUSE
+from broker.protocol.gossip.progress import Lagging
 from broker.protocol.messages import SwarmStateMessage
 
 HUB = "hub"
@@ -31,7 +33,7 @@ class Swarm:
     """An overlay on a clock, with a record of its effects. The connection N has the NodeId "N"."""
 
     def __init__(self, count=0, *, mode="hub", inherited=False, join=True, **member):
-        self.one = Overlay(HUB, 1, Random(1).sample, inherited=inherited, mode=mode, max_sites=8)
+        self.one = Overlay(HUB, 1, Random(1).sample, inherited=inherited, mode=mode, width=(3, 8))
         self.now, self.finished = 0.0, False
         self.invites, self.last, self.places, self.allowed = [], {}, {}, {}
         self.stopped, self.entered, self.dismissed = set(), set(), []
@@ -258,19 +260,81 @@ def test_members_behind_one_address_that_cannot_link_count_as_separate_sites():
     assert len(swarm.one.hub_neighbours()) == 3
 
 
-def test_a_late_member_costs_its_parent_the_place_once_and_then_itself():
+def demoted(swarm, peers, remedy):
+    found = swarm.one.on_lagging([Lagging(peer, True, remedy) for peer in peers], swarm.now)
+    swarm.run(0.2)
+    return sorted(one.peer for one in found)
+
+
+def test_late_siblings_cost_their_parent_its_place_once_and_then_themselves():
     swarm = Swarm(39)
-    for replaced in ([1], [1, 4]):
-        swarm.one.on_late([4], swarm.now)
-        swarm.run(0.2)
-        assert [peer for peer in range(12) if not swarm.children(peer)] == replaced
+    siblings = swarm.children(1)
+    below = [child for sibling in siblings for child in swarm.children(sibling)]
+    assert demoted(swarm, [*siblings, *below], "wait") == []
+    assert swarm.children(1) == siblings
+    assert demoted(swarm, [*siblings, *below], "place") == []
+    assert not swarm.children(1)
+    assert demoted(swarm, siblings, "place") == sorted(siblings)
+
+
+def test_a_member_that_is_late_alone_does_not_cost_its_parent_the_place():
+    swarm = Swarm(39)
+    assert demoted(swarm, [4], "place") == [4]
+    assert len(swarm.children(1)) == 3
+
+
+def test_a_branch_moves_to_streams_without_pulling_healthy_members_in():
+    swarm = Swarm(39)
+    branch = [4, *swarm.children(4)]
+    parents = {peer: place.parent for peer, place in swarm.places.items() if peer not in branch}
+    assert demoted(swarm, branch, "stream") == branch
+    assert {peer: swarm.places[peer].parent for peer in parents} == parents
+
+
+def test_the_hub_feeds_a_late_site_once_instead_of_streaming_to_each_member():
+    swarm = Swarm(20)
+    for peer in range(20, 25):
+        swarm.admit(peer, site="shop")
+    swarm.run(0.2)
+    assert [swarm.one.may_trail(peer) for peer in range(20, 25)] == [False, True, True, True, True]
+    assert demoted(swarm, [20], "stream") == []
+    assert "20" in swarm.one.hub_neighbours()
+    assert swarm.one.may_trail(20)
+
+
+def test_a_burst_waits_only_briefly_for_the_last_fifth_of_a_new_swarm():
+    swarm = Swarm(20, join=False)
+    swarm.run(0.5)
+    swarm.join(*range(15))
+    assert swarm.one.is_forming(swarm.now + FORMING_PAUSE)
+    swarm.join(15)
+    assert swarm.one.is_forming(swarm.now + FORMING_PAUSE / 2)
+    assert not swarm.one.is_forming(swarm.now + FORMING_PAUSE)
+
+
+def test_requests_of_members_that_cannot_link_do_not_prolong_the_wait():
+    swarm = Swarm(20, join=False)
+    for _ in range(3):
+        swarm.run(0.5)
+        swarm.report(5, want=True)
+    assert not swarm.one.is_forming(swarm.now)
+    assert swarm.one.is_forming(swarm.now, patience=2.0)
+
+
+def test_an_unlinked_member_whose_router_changes_ports_gets_one_attempt():
+    swarm = Swarm(5)
+    swarm.admit(9, changes_ports=True)
+    swarm.run(0.1)
+    swarm.report(9, want=True)
+    swarm.run(LINK_TIMEOUT + 0.2)
+    assert swarm.last[9].reserve
 
 
 def test_a_spoke_that_cannot_join_is_in_reserve_for_longer_each_time():
     swarm = Swarm(5)
     swarm.admit(9)
     swarm.run(2 * ANSWER_TIMEOUT + 0.5)
-    for backoff in (*REJOIN_BACKOFF, REJOIN_BACKOFF[-1]):
+    for backoff in (*REJOIN_BACKOFF[2:], REJOIN_BACKOFF[-1]):
         assert not swarm.last[9].reserve
         swarm.run(ANSWER_TIMEOUT + backoff - 1)
         assert swarm.last[9].reserve
@@ -279,7 +343,7 @@ def test_a_spoke_that_cannot_join_is_in_reserve_for_longer_each_time():
 
 def test_a_legacy_spoke_in_reserve_is_left_without_an_answer():
     swarm = Swarm(1, version=1)
-    swarm.one.suspend(0, swarm.now)
+    swarm.one.on_lagging([Lagging(0, slow=False)], swarm.now)
     swarm.report(0, want=True)
     swarm.run(REJOIN_BACKOFF[0] - 0.1)
     assert len(swarm.invites) == 1
@@ -290,7 +354,7 @@ def test_a_legacy_spoke_in_reserve_is_left_without_an_answer():
 @pytest.mark.parametrize(("slow", "backoff"), [(False, REJOIN_BACKOFF[0]), (True, REJOIN_BACKOFF[1])])
 def test_a_lagging_member_returns_to_the_stream_and_cannot_join_from_reserve(slow, backoff):
     swarm = Swarm(5)
-    swarm.one.suspend(1, swarm.now, slow=slow)
+    swarm.one.on_lagging([Lagging(1, slow=slow)], swarm.now)
     swarm.run(0.1)
     assert (1 in swarm.stopped) == slow
     swarm.report(1)
@@ -303,7 +367,7 @@ def test_a_lagging_member_returns_to_the_stream_and_cannot_join_from_reserve(slo
 
 def test_a_slow_member_that_does_not_respond_still_returns_to_the_stream():
     swarm = Swarm(5)
-    swarm.one.suspend(1, swarm.now, slow=True)
+    swarm.one.on_lagging([Lagging(1, slow=True)], swarm.now)
     swarm.run(MIGRATION_TIMEOUT)
     assert 1 not in swarm.stopped
 
@@ -387,7 +451,7 @@ def test_nothing_is_compressed_while_members_return_to_a_restarted_hub():
 
 def test_a_ban_raises_the_generation_and_the_others_move():
     swarm = Swarm(5)
-    swarm.one.suspend(4, swarm.now)
+    swarm.one.on_lagging([Lagging(4, slow=False)], swarm.now)
     swarm.run(0.1)
     swarm.invites.clear()
     swarm.ban(2, 3)
@@ -466,9 +530,9 @@ def play(rng):
                 said.discard(peer)
                 swarm.report(peer, want=rng.random() < 0.5, linked=rng.random() < 0.5)
             case 6 if one.reports_progress(peer) and rng.random() < 0.5:
-                one.on_late([peer], now)
+                one.on_lagging([Lagging(other, True, "place") for other in (peer, peer + 3, peer + 6)], now)
             case 6 if one.reports_progress(peer):
-                one.suspend(peer, now, slow=rng.random() < 0.5)
+                one.on_lagging([Lagging(peer, slow=rng.random() < 0.5)], now)
             case 7:
                 one.remove(peer, now)
                 swarm.stopped.discard(peer)

@@ -8,16 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.protocol.gossip.progress import (
-    CHECKPOINT_BYTES,
-    MAX_LAG,
-    MAX_SILENCE,
-    MIN_RATE,
-    REPORT_DELAY,
-    WINDOW_BYTES,
-    Lagging,
-    SwarmProgress,
-)
+from broker.protocol.gossip.policy import MAX_LAG, MAX_PAUSE, MAX_SILENCE, MIN_RATE
+from broker.protocol.gossip.progress import CHECKPOINT_BYTES, REPORT_DELAY, WINDOW_BYTES, Lagging, SwarmProgress
 
 KEY = ("publisher", "epoch")
 PEERS = range(10)
@@ -57,7 +49,7 @@ def test_a_member_owes_nothing_from_before_it_joined_nor_its_own_events() -> Non
     progress.add(("late", "epoch"), 1, 10, 0.2)
     for peer in PEERS:
         progress.on_report(peer, ("late", "epoch"), 1, 0.3)
-    assert progress.check(0.2 + REPORT_DELAY) == []
+    assert progress.check(0.2 + REPORT_DELAY, has_room=True) == []
     assert progress.idle
 
 
@@ -66,30 +58,72 @@ def test_a_report_counts_that_came_before_the_member_was_followed() -> None:
     progress.on_report(1, KEY, 5, 0.0)
     progress.follow(1, "n1", 0.5)
     progress.add(KEY, 5, 10, 1.0)
-    assert progress.check(100.0) == []
+    assert progress.check(100.0, has_room=True) == []
     assert progress.idle
 
 
-def test_members_that_fall_behind_the_others_lag() -> None:
-    progress = swarm(2)
-    report(progress, PEERS[2:], 2, 0.5)
-    report(progress, [1], 1, 1.0)
-    assert progress.check(0.5 + MAX_LAG) == []
-    assert progress.check(0.5 + MAX_LAG + REPORT_DELAY) == [Lagging(0, slow=False), Lagging(1, slow=True)]
+def first_remedy(progress: SwarmProgress, now: float, has_room: bool = True) -> tuple[float, list[Lagging]]:
+    """Check as often as a hub does, and return the time at which some members first need more than to wait."""
+    while not (found := [one for one in progress.check(now, has_room) if one.remedy != "wait"]):
+        now += REPORT_DELAY
+        assert now < 200
+    return now, found
 
 
-def test_all_are_cut_off_when_none_confirms_in_the_time_that_the_bytes_may_take() -> None:
-    progress, limit = swarm(1), MAX_SILENCE + CHECKPOINT_BYTES / MIN_RATE
-    assert progress.check(limit) == []
-    assert progress.check(limit + REPORT_DELAY) == [Lagging(peer, slow=False) for peer in PEERS]
+def with_two_behind(uplink: float = FAST) -> SwarmProgress:
+    progress = swarm(16, uplink)
+    report(progress, PEERS[2:], 16, 0.5)
+    report(progress, [1], 1, 0.75)
+    return progress
+
+
+def test_members_get_their_streams_as_soon_as_those_would_be_faster() -> None:
+    now, found = first_remedy(with_two_behind(), 0.75)
+    assert found == [Lagging(0, slow=False), Lagging(1, slow=True)]
+    assert now < 2.0
+
+
+@pytest.mark.parametrize(("uplink", "has_room"), [(FAST, False), (10_000, True)], ids=["busy", "narrow"])
+def test_without_room_for_their_streams_members_are_given_time_and_then_another_place(uplink, has_room) -> None:
+    now, found = first_remedy(with_two_behind(uplink), 0.75, has_room)
+    assert {one.remedy for one in found} == {"place"}
+    assert now > 0.5 + MAX_LAG
+
+
+def test_only_as_many_members_get_their_streams_as_the_uplink_serves_sooner() -> None:
+    assert first_remedy(with_two_behind(uplink=80_000), 0.75)[1] == [Lagging(0, slow=False)]
+
+
+def test_a_member_that_is_about_to_finish_keeps_its_place() -> None:
+    progress = swarm(16)
+    report(progress, PEERS[1:], 16, 0.5)
+    report(progress, [0], 15, 0.5)
+    assert first_remedy(progress, 0.5)[0] > 0.5 + MAX_LAG
+
+
+def test_a_pause_of_all_members_demotes_none_before_it_has_lasted_long() -> None:
+    now, found = first_remedy(swarm(1), 0.0)
+    assert found == [Lagging(peer, slow=False) for peer in PEERS]
+    assert now == pytest.approx(MAX_PAUSE + CHECKPOINT_BYTES / MIN_RATE, abs=REPORT_DELAY)
+
+
+def test_a_stalled_swarm_gets_as_long_as_the_streams_would_need() -> None:
+    by_stream = 40.0
+    assert first_remedy(swarm(16, uplink=len(PEERS) * 16 * CHECKPOINT_BYTES / by_stream), 0.0)[0] > by_stream
+
+
+def test_a_pause_of_the_hub_makes_nobody_late() -> None:
+    assert with_two_behind().check(60.0, has_room=True) == []
 
 
 def test_nobody_is_cut_off_while_a_checkpoint_still_spreads() -> None:
-    progress, limit = swarm(1), MAX_SILENCE + CHECKPOINT_BYTES / MIN_RATE
-    for peer in PEERS[:3]:
-        assert progress.check((peer + 1) * limit - 1) == []
-        report(progress, [peer], 1, (peer + 1) * limit - 1)
-    assert progress.check(4 * limit) == [Lagging(peer, slow=False) for peer in PEERS[3:]]
+    progress = swarm(1)
+    for step in range(1, 13):
+        assert progress.check(step, has_room=True) == []
+        report(progress, [step // 4], 1, step)
+    now, found = first_remedy(progress, 12.0)
+    assert found == [Lagging(peer, slow=False) for peer in PEERS[4:]]
+    assert now > 12.0 + MAX_SILENCE
 
 
 def verdict(progress: SwarmProgress, leaders: Iterable[int], seconds_each: float, events: int = 30) -> float | None:
@@ -97,7 +131,9 @@ def verdict(progress: SwarmProgress, leaders: Iterable[int], seconds_each: float
     report(progress, leaders, events, 0.1)
     for seq in range(1, events + 1):
         now = 0.1 + seq * seconds_each
-        assert all(one.peer in leaders for one in progress.check(now)), "members that are equally slow do not lag"
+        assert all(one.peer in leaders for one in progress.check(now, has_room=True)), (
+            "members that are equally slow do not lag"
+        )
         if (rate := progress.failing_rate(now)) is not None:
             return rate
         report(progress, set(PEERS).difference(leaders), seq, now)
@@ -126,7 +162,7 @@ def test_one_member_that_claims_to_have_nothing_cannot_decide_the_verdict() -> N
     assert progress.failing_rate(0.1) is None
     report(progress, PEERS[1:], 30, 0.2)
     assert progress.failing_rate(1_000.0) is None
-    assert progress.check(1_000.0) == [Lagging(0, slow=False)]
+    assert first_remedy(progress, 0.2)[1] == [Lagging(0, slow=False)]
 
 
 def test_gossip_does_not_help_when_most_members_fetch_most_bytes_as_repairs() -> None:
@@ -154,9 +190,9 @@ def test_the_whole_window_is_free_once_all_members_have_confirmed_all(steps: lis
         else:
             now += number / 10_000
             progress.failing_rate(now)
-            for lagging in progress.check(now):
+            for lagging in progress.check(now, has_room=True):
                 progress.unfollow(lagging.peer, now)
         assert 0 <= progress.unsent <= WINDOW_BYTES - progress.capacity
     report(progress, range(4), seq, now)
-    assert progress.check(now + 1.0) == []
+    assert progress.check(now + 1.0, has_room=True) == []
     assert (progress.idle, progress.capacity) == (True, WINDOW_BYTES)

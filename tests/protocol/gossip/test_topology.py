@@ -12,7 +12,7 @@ HUB = "hub"
 
 
 def build(sites, max_sites=8, is_linked=lambda _: True):
-    topology = Topology(HUB, max_sites, Random(1).sample, is_linked)
+    topology = Topology(HUB, (HUB_CHILDREN, max_sites), Random(1).sample, is_linked)
     for number, site in enumerate(sites):
         topology.add(Node(f"n{number}", f"s{site}"))
     return topology
@@ -75,6 +75,42 @@ def test_a_leaf_that_can_link_takes_the_place_of_a_member_that_leaves():
     before = topology.place("n0")
     topology.remove("n0")
     assert topology.place("n13") == before
+
+
+def test_the_nearest_leaf_inherits():
+    topology = build([])
+    for number in range(12):
+        topology.add(Node(f"n{number}", f"s{number}", round_trip=0.01 * (number + 1)))
+    topology.remove("n0")
+    assert topology.place("n3").parent == HUB
+
+
+def test_members_with_a_public_address_are_kept_for_those_whose_routers_change_ports():
+    topology = build(range(12))
+    topology.add(public := Node("public", "public", is_public=True))
+    for number in range(60):
+        topology.add(Node(f"m{number}", f"m{number}"))
+    for number in range(4):
+        topology.add(Node(f"hidden{number}", f"hidden{number}", rank=1, changes_ports=True))
+    assert [child.id for child in public.children] == ["hidden0", "hidden1", "hidden2"]
+    assert_sound(topology)
+
+
+@pytest.mark.parametrize(("changes_ports", "fed_by_hub"), [(False, False), (True, True)])
+def test_among_many_lone_members_the_hub_feeds_only_a_site_that_is_hard_to_reach(changes_ports, fed_by_hub):
+    topology = build(range(20))
+    for number in range(LARGE_SITE):
+        topology.add(Node(f"m{number}", "shop", changes_ports=changes_ports))
+    assert any(child.site == "shop" for child in topology.hub.children) is fed_by_hub
+
+
+def test_the_tree_follows_the_width_of_the_hubs_uplink():
+    topology = build(range(100))
+    for children, levels in ((25, 3), (HUB_CHILDREN, 6)):
+        topology.set_width((children, 8))
+        assert_sound(topology)
+        assert len(topology.hub.children) == children
+        assert depth(topology) <= levels
 
 
 def test_a_member_with_a_worse_rank_stays_a_leaf():

@@ -1,62 +1,108 @@
-"""The estimate of the hub's uplink from readings of its connections."""
-
-from __future__ import annotations
+"""The estimate of the hub's uplink from the bytes that peers acknowledge."""
 
 import pytest
 
-from broker.protocol.gossip.uplink import HEADROOM_BYTES, LOSS_WINDOW, ConnectionReading, UplinkEstimator
+from broker.protocol.gossip.policy import MEASUREMENT_LIFETIME, MIN_UPLINK
+from broker.protocol.gossip.uplink import HEADROOM_BYTES, LOSS_WINDOW, ConnectionReading, Ramp, StreamWatch, Uplink
 
 PEERS = range(8)
+DAY = 86_400
 
 
-def is_full(*, rate=100_000, given=200_000, losing=8, queued=0, looks=10):
-    """Return whether the uplink is found saturated, at these bytes a second per subscriber and ten updates a second."""
-    line = UplinkEstimator()
-    return any(
-        line.update(
-            {peer: ConnectionReading(rate * n // 10, n * (peer < losing), queued) for peer in PEERS},
-            given // 10,
-            n / 10,
-        )
-        for n in range(looks)
-    )
+def test_a_rate_counts_once_it_has_lasted_and_outlasts_a_quiet_day():
+    uplink, total = Uplink(None), 0
+    for step, rate in enumerate((0, 100_000_000, 0, 5_000_000, 6_000_000, 0)):
+        total += rate // 4
+        uplink.observe(total, step / 4)
+    assert (uplink.bandwidth(2 * DAY), uplink.source(2 * DAY)) == (5_000_000, "at_least")
+
+
+def test_a_full_uplink_lowers_the_estimate_until_it_is_disproved_or_old():
+    uplink = Uplink(None)
+    uplink.on_carried(100_000_000)
+    uplink.on_full(2_000_000, 0.0)
+    assert (uplink.bandwidth(1.0), uplink.source(1.0)) == (2_000_000, "measured")
+    assert not uplink.is_known(MEASUREMENT_LIFETIME)
+    uplink.on_carried(2_200_000)
+    assert uplink.is_known(1.0)
+    uplink.on_carried(9_000_000)
+    assert (uplink.bandwidth(1.0), uplink.is_known(1.0)) == (9_000_000, False)
+
+
+def test_a_configured_uplink_is_never_exceeded_and_a_narrower_one_is_noticed():
+    uplink = Uplink(1_000_000)
+    uplink.on_carried(50_000_000)
+    assert (uplink.bandwidth(0.0), uplink.source(0.0)) == (1_000_000, "configured")
+    uplink.on_full(1, 0.0)
+    assert uplink.bandwidth(0.0) == MIN_UPLINK
+
+
+def run_ramp(hub, line, *, subscribers=100, step=0.01, starved=False):
+    """Return a ramp's result and last members, and the estimate, if the hub and each line have these rates."""
+    uplink, total, now = Uplink(None), 0.0, 0.0
+    ramp = Ramp(uplink, subscribers, 0.04, 0, now)
+    while (result := ramp.update(round(total), now)) is None:
+        total, now = total + step * min(hub, ramp.members * line, ramp.window(now) / 0.04), now + step
+        if starved:
+            ramp.on_starved()
+    return result, ramp.members, uplink.bandwidth(now)
+
+
+@pytest.mark.parametrize("hub", [500_000, 2_500_000, 25_000_000])
+def test_a_ramp_finds_a_full_uplink_with_few_subscribers(hub):
+    result, members, bandwidth = run_ramp(hub, 5_000_000)
+    assert (result, bandwidth) == ("full", pytest.approx(hub, rel=0.1))
+    assert members <= 25
+
+
+def test_a_ramp_does_not_take_narrow_lines_for_a_full_uplink():
+    assert run_ramp(10**9, 125_000, subscribers=20)[:2] == ("lines", 20)
+
+
+@pytest.mark.parametrize("how", [{"starved": True}, {"step": 0.09}], ids=["few events", "a busy hub"])
+def test_a_ramp_that_is_held_back_by_something_else_has_no_result(how):
+    assert run_ramp(500_000, 5_000_000, **how)[0] == "unknown"
+
+
+def saturated_at(*, rate=100_000, given=200_000, losing=8, looks=10, round_trip=0.0):
+    """Return the rate at which streams are found saturated, with ten readings a second."""
+    watch = StreamWatch()
+    for n in range(looks):
+        unacknowledged = round((given - rate) * n / 10 + rate * round_trip)
+        readings = {p: ConnectionReading(rate * n // 10, n * (p < losing), unacknowledged, round_trip) for p in PEERS}
+        if (found := watch.update(readings, n / 10)) is not None:
+            return found
+    return None
 
 
 @pytest.mark.parametrize(
-    ("how", "full"),
+    ("how", "rate"),
     [
-        pytest.param({"losing": 4}, True, id="behind, and half of them lose"),
-        pytest.param({"losing": 3}, False, id="a few bad paths"),
-        pytest.param({"losing": 0}, False, id="busy subscribers"),
-        pytest.param({"given": 100_000}, False, id="loss on a line that keeps up"),
-        pytest.param({"looks": 4}, False, id="for a moment"),
-        pytest.param({"rate": 3_000_000, "given": 6_000_000}, False, id="quicker than a swarm"),
-        pytest.param({"given": 40_000, "queued": 100_000}, True, id="one of several topics that fill it"),
-        pytest.param({"given": 1_000, "queued": 100_000}, False, id="a trickle beside them"),
+        pytest.param({"losing": 4}, pytest.approx(100_000), id="behind, and half of them lose"),
+        pytest.param({"losing": 3}, None, id="a few bad paths"),
+        pytest.param({"losing": 0}, None, id="busy subscribers"),
+        pytest.param({"given": 100_000, "round_trip": 0.1}, None, id="loss on a long line that keeps up"),
+        pytest.param({"looks": 4}, None, id="for a moment"),
     ],
 )
-def test_when_the_uplink_counts_as_saturated(how, full):
-    assert is_full(**how) is full
+def test_when_streams_count_as_saturated(how, rate):
+    assert saturated_at(**how) == rate
 
 
 def test_old_packet_loss_is_ignored():
-    line = UplinkEstimator()
+    watch = StreamWatch()
     for now, lost in ((0, 0), (0.1, 0), (LOSS_WINDOW + 1, 5), (LOSS_WINDOW + 2, 5)):
-        assert not line.update(dict.fromkeys(PEERS, ConnectionReading(0, lost, 0)), HEADROOM_BYTES, now)
+        assert watch.update(dict.fromkeys(PEERS, ConnectionReading(0, lost, HEADROOM_BYTES)), now) is None
 
 
 def test_capacity_doubles_with_the_median_connection_and_resets_after_idling():
-    line, sent, room = UplinkEstimator(), 0, 0
+    watch, sent, room = StreamWatch(), 0, 0
     for turn in range(6):
         sent += room
-        line.update(
-            {1: ConnectionReading(0, 0, 0), 2: ConnectionReading(sent, 0, 0), 3: ConnectionReading(9 * sent, 0, 0)},
-            room,
-            0.0,
-        )
-        room = line.capacity
+        watch.update({peer: ConnectionReading(share * sent, 0, 0) for peer, share in enumerate((0, 1, 9))}, 0.0)
+        room = watch.capacity
         assert room == HEADROOM_BYTES * 2**turn
-    line.update({2: ConnectionReading(sent, 0, 0)}, 0, 10.0)
-    assert line.capacity == HEADROOM_BYTES
-    line.update({2: ConnectionReading(sent, 0, 0)}, HEADROOM_BYTES, 10.0)
-    assert line.capacity == 0
+    watch.update({1: ConnectionReading(sent, 0, 0)}, 10.0)
+    assert watch.capacity == HEADROOM_BYTES
+    watch.on_given(HEADROOM_BYTES)
+    assert watch.capacity == 0

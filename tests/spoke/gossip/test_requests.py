@@ -32,7 +32,8 @@ async def test_a_swarm_ends_with_the_last_subscription_that_asked_for_it(monkeyp
             async with reading(spoke):
                 pass
             await evaluations(monkeypatch)
-            assert swarm.selector.switches == 1
+            assert hub.router.swarms.totals.switches == {"gossip": 1, "stream": 0}
+            assert swarm.selector.gossip
         await until(lambda: not hub.router.swarms.by_topic and not known_topics(spoke))
 
 
@@ -52,7 +53,8 @@ async def test_a_request_counts_although_the_spoke_had_joined_for_another(monkey
             await publish(spoke, [1])
             await spoke.flush(TIMEOUT)
         await evaluations(monkeypatch)
-        assert swarm.selector.switches == 1
+        assert hub.router.swarms.totals.switches == {"gossip": 1, "stream": 0}
+        assert swarm.selector.gossip
 
 
 async def test_a_publisher_does_not_reopen_an_evicted_topic_before_its_next_event():

@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from broker import Spoke
+from broker.protocol.gossip.progress import Lagging
 from tests.rig import FAST, TIMEOUT, a_hub, cut, details, not_reading, spokes, take, until
 from tests.spoke.gossip.rig import Reader, swarms_of
 from tests.spoke.handlers.rig import started
@@ -104,7 +105,7 @@ async def test_a_member_that_has_missed_events_catches_up_in_the_hubs_order(mode
                 membership.on_absent(peer, now)
                 membership.on_back(peer, now)
             elif end == "demotion":
-                membership.demote(peer, now, slow=False)
+                membership.on_lagging([Lagging(peer, slow=False)], now)
                 membership.apply(now)
             elif end == "reconnect":
                 cut(hub, "device")

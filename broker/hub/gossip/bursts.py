@@ -1,0 +1,413 @@
+"""Chooses between streams and gossip for bursts on topics in delivery mode ``auto``, and tells the ingress throttle how
+much of each topic may pass.
+
+Events that arrive together are one burst, with a *part* on each topic. It takes the mode that is estimated to be faster
+(protocol/gossip/policy.py). If that depends on an uplink that has not been measured, the start of the burst enters the
+ring while the streams are *paused*, and only the nearest subscribers are sent it (`Ramp`). Events that a shared log
+already has cannot wait in the throttle, and so pause the streams too.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import zlib
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from broker.config import TopicsConfig
+from broker.hub.component import Component, Scheduler
+from broker.hub.gossip.repairs import Key
+from broker.hub.gossip.swarm import TopicSwarm
+from broker.hub.gossip.swarms import SwarmManager
+from broker.hub.gossip.uplink import Sample
+from broker.hub.store import StoredRun
+from broker.hub.topics.state import TopicState
+from broker.hub.topics.topics import TopicListener
+from broker.protocol.gossip import policy
+from broker.protocol.gossip.policy import Burst
+from broker.protocol.gossip.uplink import HEADROOM_BYTES, Ramp, StreamWatch
+from broker.protocol.wire import COMPRESSED_GOSSIP, COMPRESSED_STREAMS
+
+__all__ = ["POLL_INTERVAL", "UNTHROTTLED_BYTES", "BurstChooser"]
+
+log = logging.getLogger("broker.hub")
+
+UNTHROTTLED_BYTES: Final = 4 * 1024 * 1024
+"""The bytes that a topic may accept before the hub looks at it again, if it has no choice to make."""
+POLL_INTERVAL: Final = 0.004
+"""Seconds between two looks at the streams while events wait."""
+WATCH_INTERVAL: Final = 0.05
+"""The same while nothing waits, but the streams still carry a burst."""
+RETRY_INTERVAL: Final = 0.25
+"""Seconds between two looks at a swarm that could not take a burst."""
+PACING_INTERVAL: Final = 0.025
+"""The seconds of the uplink that streams may be given at once, while a burst could still move to gossip."""
+AMPLE_INTERVAL: Final = 0.5
+"""The seconds of the uplink that they may be given in advance if it could not."""
+SAMPLE_BYTES: Final = 16_384
+"""The bytes of a part from which its compression is estimated."""
+RAMP_BYTES: Final = 1024 * 1024
+"""The most bytes of a burst that measure the uplink, which is also the largest event that does."""
+MIN_RING: Final = (16_384, 8 * RAMP_BYTES)
+"""The events and the bytes that the rings must have room for, so that subscribers can wait for a measurement."""
+
+_Choice = Literal["stream", "wait", "measure", "gossip"]
+
+
+@dataclass(slots=True, eq=False)
+class _Part:
+    """One topic's share of a burst. ``size`` and ``events`` count from when its streams last kept up."""
+
+    state: TopicState
+    sample: Sample
+    subscribers: int
+    compressing: tuple[bool, float]
+    """Whether a swarm would compress, and the share of the streams that do."""
+    used_at: float
+    choice: _Choice = "stream"
+    size: int = 0
+    events: int = 0
+    largest: int = 0
+    text: bytearray = field(default_factory=bytearray)
+    ratio: float = 1.0
+    watch: StreamWatch = field(default_factory=StreamWatch)
+    watched_at: float = -math.inf
+    waits_since: float | None = None
+    paused: dict[Key, int] | None = None
+    """While the streams are paused, each sequence's last number from before."""
+    paused_at: int = 0
+    streams_until: float = -math.inf
+    """The time before which the part does not ask again for a swarm that could not take it."""
+
+    @property
+    def stream_ratio(self) -> float:
+        return 1 - self.compressing[1] * (1 - self.ratio)
+
+    def add(self, frame: bytes) -> None:
+        self.size, self.events, self.largest = self.size + len(frame), self.events + 1, max(self.largest, len(frame))
+        if len(self.text) < SAMPLE_BYTES:
+            self.text += frame[: SAMPLE_BYTES - len(self.text)]
+            if len(self.text) == SAMPLE_BYTES:
+                self.ratio = min(len(zlib.compress(self.text, 1)) / SAMPLE_BYTES, 1.0)
+
+
+class BurstChooser(Component, TopicListener):
+    """Decides how many bytes of each topic may enter its ring, and moves topics to gossip for their bursts."""
+
+    def __init__(self, config: TopicsConfig, swarms: SwarmManager, scheduler: Scheduler) -> None:
+        context = swarms.context
+        self._swarms, self._scheduler, self._uplink, self._clock = swarms, scheduler, swarms.uplink, context.clock
+        self._topics, self._lagging, self._peers = context.topics, context.lagging, swarms.directory.peers
+        self._may_pause = config.ring_events >= MIN_RING[0] and config.ring_bytes >= MIN_RING[1]
+        self._parts: dict[TopicState, _Part] = {}
+        self._burst, self._burst_at = Burst(0, 0, 1), -math.inf
+        self._began = self._paced_at = -math.inf
+        self._tokens = 0.0
+        self._ramp: Ramp | None = None
+        self._nearest: list[int] = []
+        self._measured: str | None = None
+        """The result of this burst's `Ramp`, if it has had one."""
+        self.unserved: set[TopicState] = set()
+        """The topics whose last burst needed a swarm, and found too few members that reach each other."""
+
+    # -- the ingress throttle's questions
+
+    def credit(self, state: TopicState, frames: Iterable[bytes], size: int) -> int:
+        """Return how many bytes may pass, beginning with events of ``size`` that have just arrived; 0 if they wait."""
+        now = self._clock.monotonic()
+        if isinstance(part := self._part(state, now), int):
+            return part
+        for frame in frames:
+            self._add(part, frame, now)
+        if (capacity := self._capacity(part, now)) <= 0 or part.choice == "measure":
+            return 0
+        extra = max(min(capacity - size, HEADROOM_BYTES), 0) if part.choice == "stream" else 0
+        part.size += extra
+        self.on_released(state, size + extra)
+        return size + extra
+
+    def on_held(self, state: TopicState, frame: bytes) -> None:
+        """Count an event that waits behind earlier ones."""
+        now = self._clock.monotonic()
+        if not isinstance(part := self._part(state, now), int):
+            self._add(part, frame, now)
+
+    def capacity(self, state: TopicState, now: float) -> int:
+        """Return how many bytes of a topic's waiting events may pass now."""
+        if (swarm := self._swarms.by_topic.get(state.topic)) is not None:
+            swarm.selector.note_busy()
+        if isinstance(part := self._part(state, now), int):
+            return part
+        part.used_at = now
+        return self._capacity(part, now)
+
+    def before_release(self, state: TopicState, key: Key, seq: int) -> None:
+        """Note that a sequence's events from ``seq`` on are about to enter a topic's ring."""
+        if (part := self._parts.get(state)) is not None and part.paused is not None:
+            part.paused.setdefault(key, max(seq - 1, state.ring.newest(*key)))
+
+    def on_released(self, state: TopicState, size: int) -> None:
+        """Charge the bytes that have passed to the topic's streams."""
+        if (part := self._parts.get(state)) is not None and part.choice == "stream":
+            part.watch.on_given(round(size * part.stream_ratio))
+            self._tokens -= size * part.stream_ratio * part.subscribers
+
+    def before_logged(self, state: TopicState, runs: list[StoredRun]) -> None:
+        size = sum(run.size for run in runs)
+        state.credit -= size
+        if state.credit < 0:
+            state.credit = max(self.credit(state, (frame for run in runs for frame in run.frames), size) - size, 0)
+        if (part := self._parts.get(state)) is not None and part.choice != "stream" and not self._is_active(state):
+            self._pause(part)
+            for run in runs:
+                self.before_release(state, (run.publisher, run.epoch), run.first)
+
+    def on_topic_closed(self, state: TopicState) -> None:
+        self._parts.pop(state, None)
+        self.unserved.discard(state)
+
+    @property
+    def paused_bytes(self) -> int:
+        """The bytes that are in the rings, and that neither streams nor a swarm have been given."""
+        paused = (part for part in self._parts.values() if part.paused is not None)
+        return sum(part.state.ring.bytes_from(part.paused_at) for part in paused)
+
+    # -- time
+
+    def flush(self, now: float) -> float | None:
+        if not self._parts:
+            return None
+        is_paused = any(part.paused is not None for part in self._parts.values())
+        return now + (POLL_INTERVAL if is_paused else WATCH_INTERVAL)
+
+    def tick(self, now: float) -> None:
+        self._measure(self._uplink.poll(now), now)
+        for state, part in list(self._parts.items()):
+            if part.paused is not None:
+                self._capacity(part, now)
+            elif part.choice == "stream":
+                self._watch(part, now)
+            if state.throttled or part.paused is not None:
+                continue
+            if now > part.used_at + (policy.MAX_STREAM_WAIT if part.watch.is_behind else policy.IDLE_TIME):
+                del self._parts[state]
+        if not self._parts:
+            self._measured = None
+
+    # -- the burst
+
+    def _is_active(self, state: TopicState) -> bool:
+        return (swarm := self._swarms.by_topic.get(state.topic)) is not None and swarm.membership.active
+
+    def _part(self, state: TopicState, now: float) -> _Part | int:
+        """Return a topic's part of the burst or, if there is no choice to make, the bytes that may pass."""
+        swarms, part = self._swarms, self._parts.get(state)
+        if self._is_active(state):
+            if part is not None:
+                self._resume(part)
+            swarm = swarms.by_topic[state.topic]
+            if state in self.unserved and len(swarm.overlay.joined()) >= policy.MIN_MEMBERS:
+                self.unserved.remove(state)
+            return swarm.capacity if swarm.overlay.mode == "hub" else UNTHROTTLED_BYTES
+        if part is not None:
+            return part
+        if len(state.fan_out_set) < policy.MIN_SUBSCRIBERS or swarms.setting_for(state.topic) != "auto":
+            return HEADROOM_BYTES
+        if not (sample := self._uplink.sample(state)).peers:
+            return UNTHROTTLED_BYTES
+        capabilities = [self._peers.sessions[peer].registration.capabilities for peer in sample.peers]
+        streams = sum(COMPRESSED_STREAMS in one for one in capabilities) / len(capabilities) * sample.is_distant
+        compressing = all(COMPRESSED_GOSSIP in one for one in capabilities), streams
+        subscribers = len(swarms.context.subscriptions.match(state.topic)) or 1
+        part = self._parts[state] = _Part(state, sample, subscribers, compressing, now)
+        self._scheduler.schedule_flush(self)
+        return part
+
+    def _add(self, part: _Part, frame: bytes, now: float) -> None:
+        if not part.text and now > self._began + policy.GATHERING_TIME:  # a part ends after `IDLE_TIME`
+            self._began = now
+        part.add(frame)
+        part.used_at = now
+
+    def _estimate(self, now: float) -> Burst:
+        """Return the burst as far as it has arrived. The estimate is renewed at intervals, as it visits every part."""
+        parts = [] if now < self._burst_at + POLL_INTERVAL and len(self._parts) > 8 else list(self._parts.values())
+        if parts:
+            largest = max(parts, key=lambda part: part.size * part.subscribers)
+            unformed = (part for part in parts if part.size > policy.SMALL_BYTES and not self._is_formed(part, now))
+            self._burst_at, self._burst = (
+                now,
+                Burst(
+                    size=sum(part.size * (part.ratio if part.compressing[0] else 1) for part in parts),
+                    stream_size=sum(part.size * part.stream_ratio * part.subscribers for part in parts),
+                    subscribers=largest.subscribers,
+                    site_size=largest.sample.site_size,
+                    joins=sum(part.subscribers for part in unformed),
+                ),
+            )
+        return self._burst
+
+    def _is_formed(self, part: _Part, now: float) -> bool:
+        swarm = self._swarms.by_topic.get(part.state.topic)
+        return swarm is not None and not swarm.overlay.ending and not swarm.overlay.is_forming(now)
+
+    def _choose(self, part: _Part, burst: Burst, now: float) -> _Choice:
+        uplink, is_distant = self._uplink, part.sample.is_distant
+        bandwidth = uplink.bandwidth(now)
+        if part.choice == "gossip":
+            return "gossip"
+        if now < part.streams_until or not (is_distant or uplink.is_full(now)):  # nearby, streams are cheap to try
+            return "stream"
+        if part.size <= policy.SMALL_BYTES or burst.stream_size <= PACING_INTERVAL * uplink.hoped_for(now):
+            return "stream"
+        if burst.is_faster_by_gossip(bandwidth):
+            if uplink.is_known(now) or burst.is_faster_by_gossip(math.inf):
+                return "gossip"
+            if self._measured is not None:
+                return "stream"
+            return "measure" if self._may_measure(part, now) else "gossip"
+        gathering = policy.GATHERING_TIME if part.events > 1 or len(self._parts) > 1 else policy.LONE_EVENT_TIME
+        if now < self._began + gathering and burst.may_gain_by_gossip(bandwidth):
+            return "measure" if part.choice == "measure" else "wait"
+        return "stream"
+
+    def _capacity(self, part: _Part, now: float) -> int:
+        """Choose again for a part, and return how many of its bytes may pass."""
+        state, burst = part.state, self._estimate(now)
+        burst = burst._replace(swarm_rate=self._uplink.failures.rate(state.topic, now) or policy.SWARM_RATE)
+        is_overflowing = part.paused is not None and state.ring.is_half_full_from(part.paused_at)
+        part.choice = "stream" if is_overflowing else self._choose(part, burst, now)
+        if part.choice == "gossip" and (capacity := self._move_to_gossip(part, burst, now)) is not None:
+            return capacity
+        if part.choice == "wait":
+            return 0
+        if part.choice == "measure":
+            self._pause(part)
+            if self._ramp is None and not self._nearest:
+                self._prepare_ramp(part, now)
+            return RAMP_BYTES - self.paused_bytes
+        self._resume(part)
+        return self._stream_capacity(part, burst, now)
+
+    # -- streams
+
+    def _watch(self, part: _Part, now: float) -> None:
+        """Learn whether a topic's streams keep up, and whether they fill the uplink."""
+        if now < part.watched_at + POLL_INTERVAL:
+            return
+        uplink, state, part.watched_at = self._uplink, part.state, now
+        readings = {peer: one for peer in filter(state.streams_to, part.sample.peers) if (one := uplink.reading(peer))}
+        rate = part.watch.update(readings, now)
+        if rate is not None and self._measured != "lines":
+            uplink.on_full(max(rate * part.subscribers, uplink.rate), now)
+        elif not (part.watch.is_behind or state.throttled) and now > self._began + policy.GATHERING_TIME:
+            part.size = part.events = part.largest = 0
+
+    def _stream_capacity(self, part: _Part, burst: Burst, now: float) -> int:
+        self._watch(part, now)
+        uplink, capacity = self._uplink.hoped_for(now), float(part.watch.capacity)
+        self._tokens = min(self._tokens + 2 * uplink * (now - self._paced_at), PACING_INTERVAL * uplink)
+        self._paced_at = now
+        if not burst.may_gain_by_gossip(self._uplink.bandwidth(now)):
+            capacity += AMPLE_INTERVAL * uplink / part.subscribers
+        elif part.sample.is_distant:
+            capacity = min(capacity, self._tokens / part.subscribers)
+        capacity = max(capacity / part.stream_ratio, part.size <= policy.SMALL_BYTES)
+        if not part.state.throttled or part.waits_since is None:
+            part.waits_since = now
+        is_overdue = now > part.waits_since + policy.MAX_STREAM_WAIT  # busy subscribers must not delay the others
+        return UNTHROTTLED_BYTES if is_overdue else math.ceil(capacity)
+
+    def _pause(self, part: _Part) -> None:
+        if part.paused is None:
+            self._lagging.hold_back(part.state)
+            part.paused, part.paused_at = {}, part.state.ring.next_index
+            self._scheduler.schedule_flush(self)
+
+    def _resume(self, part: _Part) -> None:
+        """Give the events for which a topic's streams were paused to its swarm if that is active, else to them."""
+        state, before, part.paused = part.state, part.paused, None
+        if before is None:
+            return
+        held = {key: seqs for key, seq in before.items() if (seqs := range(seq + 1, state.ring.newest(*key) + 1))}
+        if held and isinstance(swarm := state.ingress, TopicSwarm) and swarm.membership.active:
+            swarm.take_over(held)
+        else:
+            self._lagging.end_hold_back(state)
+        self._topics.schedule_flush()
+
+    # -- measuring the uplink
+
+    def _may_measure(self, part: _Part, now: float) -> bool:
+        """Return whether a measurement is cheap. Events cannot be cut, so a large one may take seconds for one copy."""
+        if part.choice == "measure":
+            return True
+        is_small = 2 * part.largest * part.stream_ratio < Ramp(self._uplink, 1, 0, 0, now).window(now)
+        return self._may_pause and part.largest <= RAMP_BYTES and (is_small or not self._is_formed(part, now))
+
+    def _prepare_ramp(self, part: _Part, now: float) -> None:
+        """List a topic's subscribers for a measurement, and let its swarm form meanwhile."""
+        capable = filter(self._swarms.directory.can_gossip, part.state.held_back)
+        self._nearest = sorted(capable, key=self._peers.round_trip) or [0]
+        self._swarms.open(part.state, standby=True)
+
+    def _measure(self, acknowledged: int, now: float) -> None:
+        parts = [part for part in self._parts.values() if part.choice == "measure" and part.paused is not None]
+        if not parts:
+            self._measured = self._measured or ("unknown" if self._ramp else None)
+            self._ramp, self._nearest = None, []
+            return
+        if self._ramp is None:
+            swarms = filter(None, (self._swarms.by_topic.get(part.state.topic) for part in parts))
+            if not self._nearest or any(swarm.overlay.is_inviting for swarm in swarms):
+                return  # a full uplink would lose invitations
+            round_trip = self._peers.round_trip(self._nearest[len(self._nearest) // 8])
+            self._ramp = Ramp(self._uplink, len(self._nearest), round_trip, acknowledged, now)
+        self._measured = self._ramp.update(acknowledged, now)
+        if self._measured is None:
+            self._feed_ramp(self._ramp, parts, now)
+
+    def _feed_ramp(self, ramp: Ramp, parts: list[_Part], now: float) -> None:
+        """Send the next events to those of the nearest subscribers that have the fewest bytes unacknowledged."""
+        readings = ((self._uplink.reading(peer), peer) for peer in self._nearest[: ramp.members])
+        queued = sorted((reading.unacknowledged, peer) for reading, peer in readings if reading)
+        window, used = ramp.window(now), float(sum(size for size, _ in queued))
+        step = HEADROOM_BYTES << max(int(window / (4 * HEADROOM_BYTES * ramp.members)).bit_length() - 1, 0)
+        largest, is_starved = max(part.largest * part.stream_ratio for part in parts), True
+        for unacknowledged, peer in queued:
+            limit = window if unacknowledged else 2 * window  # new members must not wait for narrow lines to drain
+            if used and used + max(largest, 1) > limit:
+                return
+            for part in parts:
+                if size := self._lagging.send_ahead(part.state, peer, round(step / part.stream_ratio)):
+                    used, is_starved = used + size * part.stream_ratio, False
+                    break
+        if is_starved and used < window / 2:
+            ramp.on_starved()
+
+    # -- gossip
+
+    def _move_to_gossip(self, part: _Part, burst: Burst, now: float) -> int | None:
+        """Return the bytes that a part's swarm takes: 0 while it forms, and None if the streams must carry them."""
+        state, uplink = part.state, self._uplink
+        swarm = self._swarms.open(state, standby=True)
+        if swarm is not None and not swarm.overlay.ending:
+            swarm.membership.set_width(now)
+            if swarm.overlay.is_forming(now, burst.forming_patience(uplink.hoped_for(now))):
+                return 0
+            if (members := len(swarm.overlay.joined())) >= policy.MIN_MEMBERS:
+                self.unserved.discard(state)
+                self._swarms.change_mode(swarm, "burst", now)
+                self._resume(part)
+                return swarm.capacity
+            if state not in self.unserved:
+                self.unserved.add(state)
+                log.warning(
+                    "%s: only %d of %d subscribers reach each other, so the hub sends every copy through %.1f Mbit/s. "
+                    "Check that they can exchange UDP packets, or give some of them a public address",
+                    *(state.topic, members, part.subscribers, uplink.bandwidth(now) * 8e-6),
+                )
+        part.choice, part.streams_until = "stream", now + RETRY_INTERVAL
+        return None

@@ -1,0 +1,156 @@
+"""The thresholds of the delivery mode ``auto``, and its estimates of how long a burst takes by stream and by gossip.
+
+Rates are in bytes a second, and times in seconds. docs/decisions/0006-gossip.md has the reasons.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final, NamedTuple
+
+from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN
+
+__all__ = ["Burst", "hub_children", "hub_sites"]
+
+# -- which topics may use gossip
+
+MIN_SUBSCRIBERS: Final = 8
+"""The fewest subscribers that can gossip with which a topic leaves streams."""
+MIN_MEMBERS: Final = HUB_CHILDREN + 2
+"""The fewest members that must have joined a swarm for it to save the hub anything."""
+DISTANT_RTT: Final = 0.01
+"""The round trip from which a subscriber is *distant*, that is, across a wide-area network."""
+STANDBY_SUBSCRIBERS: Final = 16
+"""The distant subscribers from which a topic keeps a standby swarm, ready for bursts."""
+MAX_STANDBY: Final = 8
+"""The most standby swarms that the hub forms in advance. Each costs a subscriber up to six idle connections."""
+STANDBY_TIMEOUT: Final = 600.0
+"""The time without an event after which a standby swarm ends."""
+BACKOFF: Final = (300.0, 3_600.0, 86_400.0)
+"""The time for which the hub remembers that a topic's swarm was slower than streams once, twice, or more often."""
+
+# -- steady traffic, as a share of the hub's budget
+
+MIN_COST: Final = 0.01
+"""The smallest share with which a topic moves to gossip, however much the other topics use."""
+RETURN_DIVISOR: Final = 3.0
+"""A topic leaves gossip if all streams would then use less than the budget divided by this, so that it cannot flap."""
+RETURN_DELAY: Final = 10.0
+"""The time for which a topic's traffic must stay that light."""
+
+# -- the uplink
+
+MIN_UPLINK: Final = 125_000.0
+"""The lowest estimate of the uplink. A lower measurement indicates a brief outage."""
+ASSUMED_UPLINK: Final = 12_500_000.0
+"""The rate up to which steady traffic passes unexamined, until the uplink is found to be full."""
+MEASUREMENT_LIFETIME: Final = 3_600.0
+"""The time after which the hub checks again whether an uplink that was full has become faster."""
+CHILD_BANDWIDTH: Final = 1_000_000
+"""The uplink that the hub needs for each member that it feeds, beyond `HUB_CHILDREN`."""
+SITE_BANDWIDTH: Final = 250_000
+"""The uplink that the hub needs for each large site that it feeds."""
+MAX_HUB_LINKS: Final = 256
+"""The most members, and the most sites, that the hub feeds in one swarm."""
+
+# -- bursts
+
+SMALL_BYTES: Final = 2_048
+"""The bytes of a topic that never wait for a choice of mode."""
+IDLE_TIME: Final = 1.0
+"""The pause after which events may be the start of a burst."""
+GATHERING_TIME: Final = 0.3
+"""The time for which such events wait for the rest, since a stream cannot give them back."""
+LONE_EVENT_TIME: Final = 0.02
+"""The same time for a single event."""
+MAX_STREAM_WAIT: Final = 2.0
+"""The longest that events wait for the streams to carry earlier ones."""
+SWARM_RATE: Final = 500_000.0
+"""The rate at which a swarm is expected to reach its members, and which a site's line is expected to have."""
+HOP_TIME: Final = 0.25
+"""The time by which each level of a swarm's tree is expected to delay a burst."""
+FORMING_TIME: Final = 1.2
+"""The time that a new swarm is expected to need, including a second attempt to pass NAT routers."""
+JOIN_BYTES: Final = 4_000
+"""The bytes that the hub sends to take one member into one swarm."""
+FORMING_PATIENCE: Final = (1.0, 10.0)
+"""The least and the most time for which a burst waits for a new swarm that makes no progress."""
+FORMING_PATIENCE_SHARE: Final = 0.15
+"""The share of what streams would need that is added to the least time."""
+FORMING_PAUSE: Final = 0.35
+"""That time once four fifths of the members have joined. It is twice as long from half of them on."""
+MAX_SWARM_FIRST: Final = 5.0
+"""The longest that a topic's streams and repairs wait while a burst enters its swarm."""
+
+# -- members that lag, measured from when half of the swarm had the same events
+
+LATE_DELAY: Final = 0.75
+"""The lag, beyond the delay of its reports, from which a member is late."""
+MAX_LAG: Final = 3.0
+"""The lag from which a late member loses its parent or its place, even if the uplink has no room for its stream."""
+TRAIL_FACTOR: Final = 3
+"""How many times the others' time a member may lag instead, while it holds nobody up."""
+SWITCH_TIME: Final = 1.5
+"""The time that a member must gain by moving to its stream."""
+MAX_SILENCE: Final = 5.0
+"""The time after which events that most members lack have stopped spreading."""
+MAX_PAUSE: Final = 15.0
+"""The same time for events that no member has, since all may have paused."""
+MAX_STALL: Final = 60.0
+"""The most time that is added to these two because the streams would need it."""
+MIN_RATE: Final = 25_000.0
+"""The slowest line that these times allow for."""
+MARGIN: Final = 1.5
+"""How many times as fast as a running swarm the streams must be for its topic to return to them."""
+
+
+def hub_children(uplink: float) -> int:
+    """Return the number of members that a hub with this uplink feeds itself."""
+    return max(int(min(uplink / CHILD_BANDWIDTH, MAX_HUB_LINKS)), HUB_CHILDREN)
+
+
+def hub_sites(uplink: float) -> int:
+    """Return the number of large sites that a hub with this uplink feeds itself."""
+    return max(int(min(uplink / SITE_BANDWIDTH, MAX_HUB_LINKS)), HUB_CHILDREN)
+
+
+class Burst(NamedTuple):
+    """The events that reach the hub together, on any number of topics. Sizes are after compression.
+
+    Attributes:
+        size: The bytes of one copy.
+        stream_size: The bytes of all copies by stream.
+        site_size: The number of spokes behind a typical subscriber's public address.
+        joins: The subscribers of each topic that has no swarm yet, added up.
+    """
+
+    size: float
+    stream_size: float
+    subscribers: int
+    site_size: int = 1
+    joins: int = 0
+    swarm_rate: float = SWARM_RATE
+
+    def stream_time(self, uplink: float) -> float:
+        """Estimate the seconds that the burst takes by stream."""
+        shared_line = self.site_size * self.size / SWARM_RATE if self.site_size > 1 else 0.0
+        return max(self.stream_size / uplink, shared_line)
+
+    def gossip_time(self, uplink: float) -> float:
+        """Estimate the seconds that the burst takes by gossip."""
+        children = min(hub_children(uplink), self.subscribers)
+        levels = 1 + math.log(self.subscribers / children, CHILDREN)
+        forming = FORMING_TIME + self.joins * JOIN_BYTES / uplink if self.joins else 0.0
+        return forming + levels * HOP_TIME + self.size * max(children / uplink, 1 / self.swarm_rate)
+
+    def is_faster_by_gossip(self, uplink: float) -> bool:
+        return self.gossip_time(uplink) < self.stream_time(uplink)
+
+    def may_gain_by_gossip(self, uplink: float) -> bool:
+        """Return whether gossip would be faster if the burst went on for long enough."""
+        return self.site_size > 1 or self.stream_size * self.swarm_rate > self.size * uplink
+
+    def forming_patience(self, uplink: float) -> float:
+        """Return the seconds for which the burst waits for a new swarm that makes no progress."""
+        least, most = FORMING_PATIENCE
+        return min(least + FORMING_PATIENCE_SHARE * self.stream_time(uplink), most)

@@ -1,0 +1,210 @@
+"""The choice of mode for a burst, at a hub that must learn its uplink from the bytes that subscribers acknowledge."""
+
+import base64
+import logging
+import random
+from collections import Counter
+
+import pytest
+
+from broker.config import TopicsConfig
+from broker.hub.gossip.bursts import RAMP_BYTES
+from broker.protocol.wire import COMPRESSED_STREAMS
+from tests.fuzz.endpoint import FakeEndpoint
+from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, Fleet, node
+from tests.hub.gossip.rig import event
+
+SLOW, FAST = 1_000_000, 100_000_000
+EVENTS, STEP = 250, 0.004
+TEXT = base64.b64encode(random.Random(1).randbytes(3 * 250_000)).decode()
+EVERY_EVENT = list(range(1, EVENTS + 1))
+UNHELD = 2
+"""The events that pass before the hub can tell that they begin a burst."""
+
+
+class Network(FakeEndpoint):
+    """An endpoint whose connections share an uplink of ``rate`` bytes a second, and lose packets while it is full."""
+
+    def __init__(self, rate, line=FAST):
+        super().__init__()
+        self.rate, self.line, self.compressing = rate, line, set()
+        self.given, self.carried, self.lost = Counter(), Counter(), Counter()
+
+    def send(self, conn, frames, lane=0):
+        self.given[conn] += len(frames) if isinstance(frames, bytes) else sum(map(len, frames))
+        return super().send(conn, frames, lane)
+
+    def advance(self, seconds):
+        waiting = self.given - self.carried
+        for conn, size in waiting.items():
+            self.carried[conn] += min(size, int(seconds * min(self.rate / len(waiting), self.line)))
+            self.lost[conn] += waiting.total() > self.rate / 10
+
+    def stats(self, conn):
+        if stats := super().stats(conn):
+            stats.acknowledged_bytes, stats.lost_packets = self.carried[conn], self.lost[conn]
+            stats.unacknowledged_bytes = self.given[conn] - self.carried[conn]
+        return stats
+
+    def acknowledged_bytes(self):
+        return self.carried.total()
+
+    def send_compressed(self, conn):
+        self.compressing.add(conn)
+
+
+class Broadcast(Fleet):
+    def __init__(self, rate, line=FAST, **tables):
+        super().__init__(Network(rate, line), **tables)
+        self.seqs = Counter()
+
+    def run(self, seconds, step=STEP):
+        for _ in range(round(seconds / step)):
+            self.endpoint.advance(step)
+            self.clock.advance(step)
+
+    def send_burst(self, topics="a", events=EVENTS, size=4_000):
+        frames = []
+        for index in range(events):
+            self.seqs[topic := topics[index * len(topics) // events]] += 1
+            text = TEXT[index * size : (index + 1) * size]
+            frames.append(event(node(PUBLISHER), self.seqs[topic], text, topic=topic))
+        self.send(PUBLISHER, frames)
+
+    def join_all(self):
+        for conn in MEMBERS:
+            for detail in [message["detail"] for message in self.received(conn, "topic.swarm")]:
+                flags = {"joined": True, "linked": True, "parent": (detail["place"] or {}).get("parent")}
+                self.send_message(conn, "topic.swarm", topic=detail["topic"], generation=detail["generation"], **flags)
+
+    @property
+    def uplink(self):
+        uplink = self.router.swarms.uplink
+        return uplink.source(self.clock.now), uplink.bandwidth(self.clock.now)
+
+    def ineffective(self):
+        families = (one for one in self.router.metrics.registry.collect() if one.name == "broker_gossip_ineffective")
+        return [sample.labels["reason"] for family in families for sample in family.samples]
+
+
+def test_a_slow_hub_measures_with_a_part_of_the_burst_and_then_gossips_all_of_it():
+    fleet = Broadcast(SLOW)
+    fleet.send_burst()
+    fleet.run(0.8)
+    assert fleet.uplink == ("measured", pytest.approx(SLOW, rel=0.2))
+    assert len(fleet.streamed(MEMBERS[-1])) <= UNHELD
+    fleet.join_all()
+    fleet.run(0.2)
+    assert fleet.gossiped() == EVERY_EVENT[UNHELD:]
+    assert 0 < sum(len(fleet.streamed(conn)) for conn in MEMBERS) < EVENTS
+
+
+@pytest.mark.slow
+def test_a_fast_hub_streams_its_first_burst_after_measuring_and_the_next_at_once_a_day_later():
+    fleet = Broadcast(FAST)
+    fleet.send_burst()
+    fleet.run(1.0)
+    assert all(fleet.streamed(conn) == EVERY_EVENT for conn in MEMBERS)
+    fleet.clock.now += 86_400
+    fleet.run(0.1)
+    fleet.send_burst(events=100)
+    fleet.run(0.02)
+    assert all(len(fleet.streamed(conn)) == EVENTS + 100 for conn in MEMBERS)
+    assert not fleet.router.swarms.totals.switches["gossip"]
+
+
+def test_an_estimate_that_is_too_high_falls_within_a_second():
+    fleet = Broadcast(SLOW)
+    fleet.router.swarms.uplink.on_carried(FAST)
+    fleet.send_burst(events=50)
+    fleet.run(1.0)
+    assert fleet.uplink == ("measured", pytest.approx(SLOW, rel=0.2))
+
+
+def test_narrow_lines_behind_a_fast_hub_stay_on_streams():
+    fleet = Broadcast(FAST, line=100_000)
+    fleet.send_burst()
+    fleet.run(3.6, step=0.01)
+    assert all(fleet.streamed(conn) == EVERY_EVENT for conn in MEMBERS)
+    assert fleet.uplink[0] == "at_least"
+
+
+def test_a_configured_uplink_is_not_measured_and_favours_gossip_on_a_fast_one():
+    fleet = Broadcast(FAST, topics=TopicsConfig(uplink_bytes=SLOW))
+    fleet.send_burst()
+    fleet.run(0.5)
+    fleet.join_all()
+    fleet.run(0.2)
+    assert fleet.gossiped() == EVERY_EVENT
+    assert not any(map(fleet.streamed, MEMBERS))
+
+
+def test_no_more_than_a_bounded_part_of_a_burst_enters_the_ring_to_measure():
+    fleet = Broadcast(SLOW)
+    for _ in range(4):
+        fleet.send_burst()
+    fleet.run(0.5)
+    assert RAMP_BYTES / 2 < fleet.router.bursts.paused_bytes < 1.1 * RAMP_BYTES
+
+
+def test_a_small_ring_is_not_used_to_measure():
+    fleet = Broadcast(SLOW, topics=TopicsConfig(ring_events=64))
+    fleet.send_burst()
+    fleet.run(0.5)
+    assert len(fleet.router.topics.by_name["a"].ring) <= UNHELD
+
+
+@pytest.mark.parametrize("retention", [{}, {">": {}}], ids=["in memory", "stored"])
+def test_a_burst_over_ten_topics_goes_by_gossip_although_each_part_is_small(retention):
+    fleet, topics = Broadcast(SLOW, topics={"uplink_bytes": 2 * SLOW, "retention": retention}), "abcdefghij"
+    for conn in MEMBERS:
+        fleet.subscribe(conn, "*")
+    fleet.send_burst(topics)
+    fleet.run(0.5)
+    fleet.join_all()
+    fleet.run(0.5)
+    assert {one.topic: len(one.published) for one in fleet.endpoint.swarms.values()} == dict.fromkeys(topics, 25)
+
+
+def test_a_small_event_on_another_topic_does_not_wait_for_a_burst():
+    fleet = Broadcast(SLOW)
+    for conn in MEMBERS:
+        fleet.subscribe(conn, "b")
+    fleet.send_burst()
+    fleet.run(0.2)
+    fleet.send_burst("b", events=1, size=200)
+    assert all(fleet.streamed(conn, "b") == [1] for conn in MEMBERS)
+
+
+@pytest.mark.slow
+def test_a_burst_that_gossip_cannot_take_is_explained_until_one_that_it_can(caplog):
+    fleet = Broadcast(SLOW, topics=TopicsConfig(uplink_bytes=2 * SLOW))
+    with caplog.at_level(logging.WARNING, "broker.hub"):
+        fleet.send_burst(events=100)
+        fleet.run(8.0, step=0.02)
+    assert all(len(fleet.streamed(conn)) == 100 for conn in MEMBERS)
+    assert caplog.text.count("a: only 0 of 16 subscribers reach each other") == 1
+    assert fleet.ineffective() == ["serves_nobody"]
+    fleet.join_all()
+    fleet.send_burst()
+    fleet.run(0.5)
+    assert fleet.ineffective() == []
+
+
+@pytest.mark.parametrize(
+    ("address", "round_trip", "capabilities", "is_compressed"),
+    [
+        ("192.0.2.1:1", 0.04, [COMPRESSED_STREAMS], True),
+        ("192.0.2.1:1", 0.04, [], False),
+        ("192.0.2.1:1", 0.001, [COMPRESSED_STREAMS], False),
+        ("127.0.0.1:1", 0.04, [COMPRESSED_STREAMS], False),
+    ],
+    ids=["distant", "older", "near", "on a busy machine"],
+)
+def test_only_distant_spokes_that_can_read_them_get_compressed_streams(
+    address, round_trip, capabilities, is_compressed
+):
+    fleet = Broadcast(SLOW)
+    fleet.endpoint.remote_addr, fleet.endpoint.rtt = address, round_trip
+    fleet.connect(50, *capabilities)
+    assert (50 in fleet.endpoint.compressing) is is_compressed
