@@ -371,8 +371,9 @@ class BurstChooser(Component, TopicListener):
 
     def _feed_ramp(self, ramp: Ramp, parts: list[_Part], now: float) -> None:
         """Send the next events to those of the nearest subscribers that have the fewest bytes unacknowledged."""
-        readings = ((self._uplink.reading(peer), peer) for peer in self._nearest[: ramp.members])
-        queued = sorted((reading.unacknowledged, peer) for reading, peer in readings if reading)
+        readings = {peer: one for peer in self._nearest[: ramp.members] if (one := self._uplink.reading(peer))}
+        ramp.observe(readings)
+        queued = sorted((reading.unacknowledged, peer) for peer, reading in readings.items())
         window, used = ramp.window(now), float(sum(size for size, _ in queued))
         step = HEADROOM_BYTES << max(int(window / (4 * HEADROOM_BYTES * ramp.members)).bit_length() - 1, 0)
         largest, is_starved = max(part.largest * part.stream_ratio for part in parts), True

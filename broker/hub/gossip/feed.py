@@ -215,6 +215,7 @@ class SwarmFeed:
         if self._swarm_first_until is not None:
             sent = not self.queue and membership.progress.unsent <= BURST_BYTES // 2
             if sent or now >= self._swarm_first_until:
+                context.lagging.skip_gossiped(self._state, self._held_back_from)  # members that have joined since
                 self._serve_streams()
             if sent:
                 self._swarm_first_until = None

@@ -331,10 +331,7 @@ class TopicSwarm(OrderedIngress):
         fits = fits and all(HEX_EPOCH.fullmatch(epoch) for _, epoch in held)
         if fits:
             self._foretold |= held
-            for peer in (state.held_back & state.gossip_subscribers) - state.paused:
-                if ring.lag_of(peer) <= sum(map(len, held.values())):  # otherwise it has more to read
-                    lagging.rejoin(state, peer)
-            index = ring.index_after(before)
+            lagging.skip_gossiped(state, index := ring.index_after(before))
             self._unsent_from = index if self._unsent_from is None else min(index, self._unsent_from)
             self.on_settled()
         if not self.feed.goes_first:

@@ -277,6 +277,12 @@ class LaggingSubscribers:
             state.fan_out_set.remove(peer)
             state.held_back.add(peer)
 
+    def skip_gossiped(self, state: TopicState, index: int) -> None:
+        """End `hold_back` for the swarm's members, which get the events from the log position ``index`` by gossip."""
+        for peer in (state.held_back & state.gossip_subscribers) - state.paused:
+            if state.ring.cursor(peer).index >= index:  # otherwise it has more to read
+                self.rejoin(state, peer)
+
     def end_hold_back(self, state: TopicState) -> None:
         """Resume a topic's delivery by stream after `hold_back`: serve its lagging subscribers first, and then the
         waiting requests for missing events."""

@@ -31,6 +31,8 @@ FIRST_WINDOW: Final = 8 * HEADROOM_BYTES
 """The bytes that a `Ramp` may have unacknowledged, beyond two stages at the known rate."""
 MAX_STAGES: Final = 12
 """The most stages of a `Ramp`, after which it has no result."""
+MIN_QUEUE: Final = 0.02
+"""The least seconds by which a round trip must grow to show a queue."""
 RATE_WINDOW: Final = 0.25
 """Seconds over which a connection's rate is averaged. It is longer than a round trip."""
 LOSS_WINDOW: Final = 2.0
@@ -75,7 +77,8 @@ class Uplink:
         if now >= self._read_at + MIN_INTERVAL:
             before, self.rate = self.rate, (acknowledged - self._total) / (now - self._read_at)
             self._total, self._read_at = acknowledged, now
-            self.on_carried(min(before, self.rate))
+            if not self.is_full(now) or min(before, self.rate) > GROWTH**2 * self._carried:  # or else it was a bunch
+                self.on_carried(min(before, self.rate))
 
     def on_carried(self, rate: float) -> None:
         """Note that the uplink has carried a rate."""
@@ -91,8 +94,9 @@ class Uplink:
 class Ramp:
     """Measures the uplink with a burst, which the caller sends to its nearest ``members`` within a ``window``.
 
-    The members double with each stage of two round trips. If the rate then stops growing, the uplink is full. If it
-    grows until all are served, the limit is in the subscribers' own lines, which gossip cannot widen.
+    The members double with each stage of two round trips. If the rate then stops growing, the uplink is full. That
+    takes a second stage unless packets queue or are lost, since new members start slowly. If the rate grows until all
+    are served, the limit is in the subscribers' own lines, which gossip cannot widen.
     """
 
     def __init__(self, uplink: Uplink, subscribers: int, round_trip: float, acknowledged: int, now: float) -> None:
@@ -100,6 +104,8 @@ class Ramp:
         self._halvings = max(int(math.log2(subscribers / FIRST_MEMBERS)), 0)
         self._began, self._total, self._updated_at = now, acknowledged, now
         self._stages, self._best, self._was_starved, self._has_doubled = 0, 0.0, False, False
+        self._lowest: dict[int, tuple[int, float]] = {}
+        self._is_congested = self._is_flat = False
 
     @property
     def members(self) -> int:
@@ -108,6 +114,16 @@ class Ramp:
     def window(self, now: float) -> float:
         """Return the bytes that the members together may have unacknowledged."""
         return FIRST_WINDOW + 2 * self._stage * (self._best or min(self._uplink.bandwidth(now), 10 * FIRST_WINDOW))
+
+    def observe(self, readings: Mapping[int, ConnectionReading]) -> None:
+        """Note the members' connections. They are congested if a third of the busy ones lose packets or queue."""
+        affected = []
+        for peer, reading in readings.items():
+            lost, round_trip = self._lowest.get(peer, (reading.lost, math.inf))
+            self._lowest[peer] = lost, min(round_trip, reading.round_trip)
+            if reading.unacknowledged:
+                affected.append(reading.lost > lost or reading.round_trip > round_trip + MIN_QUEUE)
+        self._is_congested = 3 * sum(affected) >= max(len(affected), 1)
 
     def on_starved(self) -> None:
         """Note that the members have been sent everything, and the window has room for more."""
@@ -127,11 +143,12 @@ class Ramp:
         self._best, self._stages = max(self._best, rate), self._stages + 1
         self._began, self._total, self._was_starved = now, acknowledged, False
         self._uplink.on_carried(rate)
-        if is_valid and not has_grown and self._best:
-            self._uplink.on_full(self._best, now)
+        was_flat, self._is_flat = self._is_flat, bool(is_valid and not has_grown and self._best)
+        if self._is_flat and (was_flat or self._is_congested):
+            self._uplink.on_full(max((self._best + rate) / 2, self._best / GROWTH), now)
             return "full"
-        if is_valid and has_grown and self._has_doubled and not self._halvings:
-            return "lines"
+        if is_valid and has_grown and not self._halvings and (self._has_doubled or was_flat):
+            return "lines" if self._has_doubled else "unknown"
         self._has_doubled, self._halvings = self._halvings > 0, max(self._halvings - 1, 0)
         return "unknown" if self._stages >= MAX_STAGES else None
 
