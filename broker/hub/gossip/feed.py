@@ -90,6 +90,7 @@ class SwarmFeed:
         """Stop forwarding into the gossip swarm: discard the queued events and announcements, and resume the stream
         deliveries and acknowledgements that waited for them."""
         self.queue.clear()
+        self._context.uplink.share(self._state.topic, 0)
         self._swarm_first_until = None
         self._heads = HeadTimers(self._max_sequences)
         self._serve_streams()
@@ -197,11 +198,12 @@ class SwarmFeed:
         streams."""
         context, membership = self._context, self._membership
         progress, uplink = membership.progress, context.uplink
+        share = uplink.share(self._state.topic, self.queue.size + WINDOW_BYTES - progress.capacity)
         if progress.idle and self._swarm_first_until is None:
             return
         counters = membership.handle.counters() if membership.handle is not None else {}
         gain = 1 + counters.get("compression_saved_bytes_out", 0) / (counters.get("bytes_out") or 1)
-        progress.uplink = gain * uplink.bandwidth(now)
+        progress.uplink = gain * share * uplink.bandwidth(now)
         lagging = progress.check(now, not uplink.is_busy(now), self.queue.size, membership.overlay.may_trail)
         if membership.overlay.mode == "hub" and (rate := progress.failing_rate(now)) is not None:
             self._move_to_stream(rate / gain, now)

@@ -366,7 +366,8 @@ class TopicSwarm(OrderedIngress):
     def is_under_way(self, key: Key, first: int, last: int) -> bool:
         # A request that ends earlier comes from a member that has later events, and so has really missed these.
         seqs = self._foretold.get(key, range(0))
-        return self.state.swarm_first or (first in seqs and last >= seqs[-1] and self.feed.undelivered > 0)
+        is_tail = last >= (seqs[-1] if first in seqs else self.state.ring.newest(*key))
+        return self.state.swarm_first or (is_tail and self.feed.undelivered > 0)
 
     def on_gossiped_head(self, publisher: str, epoch: str, seq: int) -> None:
         """Record that a publisher's events up to ``seq`` have been sent into the swarm."""

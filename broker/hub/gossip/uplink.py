@@ -36,6 +36,16 @@ class HubUplink(Uplink):
         self._transport, self._endpoint, self._directory = transport, endpoint, directory
         self.failures = FailedMoves()
         """The topics for which gossip has recently been slower than streams."""
+        self._backlogs: dict[str, int] = {}
+        self._backlog = 0
+
+    def share(self, topic: str, backlog: int) -> float:
+        """Note the bytes that a topic's swarm has yet to deliver, and return its share of those of all swarms."""
+        self._backlog += backlog - self._backlogs.pop(topic, 0)
+        if not backlog:
+            return 1.0
+        self._backlogs[topic] = backlog
+        return backlog / self._backlog
 
     def poll(self, now: float) -> int:
         """Learn from the traffic since the last call, and return the total bytes that peers have acknowledged."""

@@ -1,6 +1,7 @@
 """The choice of mode for a burst, at a hub that must learn its uplink from the bytes that subscribers acknowledge."""
 
 import base64
+import itertools
 import logging
 import random
 from collections import Counter
@@ -12,7 +13,7 @@ from broker.hub.gossip.bursts import RAMP_BYTES
 from broker.protocol.wire import COMPRESSED_STREAMS
 from tests.fuzz.endpoint import FakeEndpoint
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, Fleet, node
-from tests.hub.gossip.rig import event
+from tests.hub.gossip.rig import EPOCH, event
 
 SLOW, FAST = 1_000_000, 100_000_000
 EVENTS, STEP = 250, 0.004
@@ -71,8 +72,8 @@ class Broadcast(Fleet):
             frames.append(event(node(PUBLISHER), self.seqs[topic], text, topic=topic))
         self.send(PUBLISHER, frames)
 
-    def join_all(self):
-        for conn in MEMBERS:
+    def join_all(self, members=MEMBERS):
+        for conn in members:
             for detail in [message["detail"] for message in self.received(conn, "topic.swarm")]:
                 flags = {"joined": True, "linked": True, "parent": (detail["place"] or {}).get("parent")}
                 self.send_message(conn, "topic.swarm", topic=detail["topic"], generation=detail["generation"], **flags)
@@ -164,6 +165,35 @@ def test_a_burst_over_ten_topics_goes_by_gossip_although_each_part_is_small(rete
     fleet.join_all()
     fleet.run(0.5)
     assert {one.topic: len(one.published) for one in fleet.endpoint.swarms.values()} == dict.fromkeys(topics, 25)
+
+
+def test_swarms_that_share_the_uplink_do_not_each_expect_all_of_it_by_stream():
+    fleet, topics = Broadcast(SLOW, topics=TopicsConfig(uplink_bytes=2 * SLOW)), "abcdefghij"
+    for conn in MEMBERS:
+        fleet.subscribe(conn, "*")
+    fleet.send_burst(topics)
+    fleet.run(0.5)
+    fleet.join_all()
+    fleet.run(0.5)
+    for conn, topic in itertools.product(MEMBERS[:3], topics):
+        fleet.send_message(conn, "topic.head", topic=topic, author=node(PUBLISHER), epoch=EPOCH, seq=25)
+    fleet.run(4.0, step=0.05)  # streams would need 0.8 s for one topic, and 8 s for all
+    assert fleet.router.swarms.totals.failed_moves == 0
+
+
+def test_a_member_that_joins_during_a_burst_is_not_sent_it_by_stream_too():
+    fleet, late = Broadcast(SLOW, topics=TopicsConfig(uplink_bytes=SLOW)), MEMBERS[-1]
+    fleet.send_burst()
+    fleet.run(0.3)
+    fleet.join_all(MEMBERS[:-1])
+    fleet.run(0.6)
+    assert fleet.gossiped() == EVERY_EVENT
+    fleet.join_all([late])
+    fleet.run(0.6)
+    fleet.confirm()
+    fleet.run(0.5)
+    assert len(fleet.streamed(late)) < EVENTS / 10
+    assert fleet.received(late, "topic.head")
 
 
 def test_a_small_event_on_another_topic_does_not_wait_for_a_burst():
