@@ -27,7 +27,7 @@ from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import TopicListener
 from broker.protocol.gossip import policy
 from broker.protocol.gossip.policy import Burst
-from broker.protocol.gossip.uplink import HEADROOM_BYTES, Ramp, StreamWatch
+from broker.protocol.gossip.uplink import GROWTH, HEADROOM_BYTES, Ramp, StreamWatch
 from broker.protocol.wire import COMPRESSED_GOSSIP, COMPRESSED_STREAMS
 
 __all__ = ["POLL_INTERVAL", "UNTHROTTLED_BYTES", "BurstChooser"]
@@ -109,6 +109,7 @@ class BurstChooser(Component, TopicListener):
         self._nearest: list[int] = []
         self._measured: str | None = None
         """The result of this burst's `Ramp`, if it has had one."""
+        self._line_rate = 0.0
         self.unserved: set[TopicState] = set()
         """The topics whose last burst needed a swarm, and found too few members that reach each other."""
 
@@ -276,7 +277,9 @@ class BurstChooser(Component, TopicListener):
     def _capacity(self, part: _Part, now: float) -> int:
         """Choose again for a part, and return how many of its bytes may pass."""
         state, burst = part.state, self._estimate(now)
-        burst = burst._replace(swarm_rate=self._uplink.failures.rate(state.topic, now) or policy.SWARM_RATE)
+        burst = burst._replace(
+            swarm_rate=self._uplink.failures.rate(state.topic, now, part.sample.peers) or policy.SWARM_RATE
+        )
         is_overflowing = part.paused is not None and state.ring.is_half_full_from(part.paused_at)
         part.choice = "stream" if is_overflowing else self._choose(part, burst, now)
         if part.choice == "gossip" and (capacity := self._move_to_gossip(part, burst, now)) is not None:
@@ -300,7 +303,7 @@ class BurstChooser(Component, TopicListener):
         uplink, state, part.watched_at = self._uplink, part.state, now
         readings = {peer: one for peer in filter(state.streams_to, part.sample.peers) if (one := uplink.reading(peer))}
         rate = part.watch.update(readings, now)
-        if rate is not None and self._measured != "lines":
+        if rate is not None and (self._measured != "lines" or GROWTH * rate < self._line_rate):
             uplink.on_full(max(rate * part.subscribers, uplink.rate), now)
         elif not (part.watch.is_behind or state.throttled) and now > self._began + policy.GATHERING_TIME:
             part.size = part.events = part.largest = 0
@@ -365,7 +368,7 @@ class BurstChooser(Component, TopicListener):
                 return  # a full uplink would lose invitations
             round_trip = self._peers.round_trip(self._nearest[len(self._nearest) // 8])
             self._ramp = Ramp(self._uplink, len(self._nearest), round_trip, acknowledged, now)
-        self._measured = self._ramp.update(acknowledged, now)
+        self._measured, self._line_rate = self._ramp.update(acknowledged, now), self._ramp.line_rate
         if self._measured is None:
             self._feed_ramp(self._ramp, parts, now)
 

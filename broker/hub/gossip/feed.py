@@ -211,7 +211,7 @@ class SwarmFeed:
         for peer, slow, _ in membership.on_lagging(lagging, now):
             context.totals.demoted += 1
             name = context.directory.peers.sessions[peer].name
-            reason = "is slower than the other swarm members" if slow else "receives nothing from the swarm"
+            reason = "is slower than the other swarm members" if slow else "makes no progress in the swarm"
             log.info("%s: %s %s and is now served by stream", self._state.topic, name, reason)
         membership.apply(now)
         if self._swarm_first_until is not None:

@@ -26,6 +26,7 @@ from broker.hub.topics.state import TopicState
 from broker.protocol.codec import check_batch
 from broker.protocol.gossip.mode import Cause, ModeSelector
 from broker.protocol.gossip.overlay import Overlay
+from broker.protocol.gossip.progress import WINDOW_BYTES
 from broker.protocol.gossip.references import EventId, EventReferences, Frame, split_runs
 from broker.protocol.messages import ReplayMessage
 from broker.protocol.topics.order import with_mark
@@ -121,9 +122,10 @@ class TopicSwarm(OrderedIngress):
 
     @property
     def capacity(self) -> int:
-        """The number of further bytes that fit into the queue of events for the gossip swarm."""
+        """The further bytes that fit into the swarm's queue, while the ring can still repair all that are under way."""
         unsent = 0 if self._unsent_from is None else self.state.ring.bytes_from(self._unsent_from)
-        return MAX_QUEUED_BYTES - self.feed.queue.size - unsent
+        repairable = self.state.ring.capacity_bytes // 2 - (WINDOW_BYTES - self.membership.progress.capacity)
+        return min(MAX_QUEUED_BYTES, repairable) - self.feed.queue.size - unsent
 
     @property
     def may_stand_by(self) -> bool:

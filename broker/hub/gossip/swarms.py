@@ -320,7 +320,7 @@ class SwarmManager(Component, TopicListener):
 
     def move_to_stream(self, swarm: TopicSwarm, rate: float, now: float) -> None:
         """End a swarm that delivered only ``rate`` bytes a second to most members, which streams would exceed."""
-        backoff = self.uplink.failures.add(swarm.topic, rate, now)
+        backoff = self.uplink.failures.add(swarm.topic, rate, now, swarm.state.gossip_subscribers)
         log.warning(
             "%s moves back to streams for %.0f s: gossip delivered only %.2f Mbit/s to each subscriber",
             *(swarm.topic, backoff, rate * 8e-6),

@@ -31,6 +31,7 @@ class SubscribeRequest:
         resubscribe: The subscriber already knows the sequences that existed at its watermark.
         settle: The subscription has started on this connection, and only wants the reply. Its streams already carry
             all its events, so they are not rewound.
+        only: The topic that has stopped arriving by gossip. No other needs to be rewound.
         refused: The request had further patterns, which were invalid, or refused by access control or a limit.
         found: By topic, the start that a look-up has found: its topic index, and the sequences' ranges from there on.
         continuations: Where sequences continue, if the subscriber's positions leave some out.
@@ -46,6 +47,7 @@ class SubscribeRequest:
     overtakes: bool = False
     resubscribe: bool
     settle: bool
+    only: str | None = None
     refused: bool
     found: dict[str, tuple[int, list[SequenceStart]]] = field(default_factory=dict)
     continuations: Continuations | None = None
@@ -55,6 +57,12 @@ class SubscribeRequest:
     def subscription(self) -> str:
         """The id that the requests of one subscription share: their tag up to the first colon."""
         return (self.tag or "").partition(":")[0]
+
+    def rewinds(self, topic: str, *, is_streamed: bool, is_gossiped: bool) -> bool:
+        """Return whether a topic is sent again from the request's position, although it may be under way already."""
+        if self.only not in (None, topic):
+            return not (is_streamed or is_gossiped)
+        return not (self.settle and is_streamed)
 
     @property
     def size(self) -> int:

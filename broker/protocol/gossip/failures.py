@@ -7,6 +7,7 @@ until the next attempt grows.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from broker.protocol.gossip.policy import BACKOFF
@@ -30,8 +31,9 @@ class FailedMoves:
 
     def __init__(self) -> None:
         self._topics: dict[str, _Failure] = {}
+        self._latest: tuple[str, frozenset[int]] = "", frozenset()
 
-    def add(self, topic: str, rate: float, now: float) -> float:
+    def add(self, topic: str, rate: float, now: float, members: Iterable[int] = ()) -> float:
         """Record that gossip delivered a topic at only ``rate`` bytes a second, and return the seconds until it may try
         gossip again.
 
@@ -42,10 +44,13 @@ class FailedMoves:
         if len(self._topics) >= MAX_TOPICS:
             del self._topics[next(iter(self._topics))]
         self._topics[topic] = _Failure(strikes, now + BACKOFF[strikes], rate)
+        self._latest = topic, frozenset(members)
         return BACKOFF[strikes]
 
-    def rate(self, topic: str, now: float) -> float | None:
+    def rate(self, topic: str, now: float, subscribers: Collection[int] = ()) -> float | None:
         """Return the bytes a second that gossip achieved when it last proved too slow for a topic, or None if it may
-        try gossip again."""
-        last = self._topics.get(topic)
-        return last.rate if last is not None and now < last.until else None
+        try gossip again. The latest failure also counts for other topics if most ``subscribers`` took part in it."""
+        latest, members = self._latest
+        is_shared = 2 * len(members.intersection(subscribers)) > len(subscribers)
+        failures = filter(None, map(self._topics.get, (topic, latest) if is_shared else (topic,)))
+        return next((one.rate for one in failures if now < one.until), None)

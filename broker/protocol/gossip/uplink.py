@@ -16,7 +16,7 @@ from typing import Final, Literal, NamedTuple
 
 from broker.protocol.gossip.policy import MEASUREMENT_LIFETIME, MIN_UPLINK
 
-__all__ = ["HEADROOM_BYTES", "ConnectionReading", "Ramp", "StreamWatch", "Uplink"]
+__all__ = ["GROWTH", "HEADROOM_BYTES", "ConnectionReading", "Ramp", "StreamWatch", "Uplink"]
 
 HEADROOM_BYTES: Final = 16_384
 """Bytes that the hub may queue for a subscriber beyond what its connection is known to carry: about QUIC's initial
@@ -104,6 +104,8 @@ class Ramp:
         self._halvings = max(int(math.log2(subscribers / FIRST_MEMBERS)), 0)
         self._began, self._total, self._updated_at = now, acknowledged, now
         self._stages, self._best, self._was_starved, self._has_doubled = 0, 0.0, False, False
+        self.line_rate = 0.0
+        """The most that the members have had on average. If all subscribers get less, their lines are not the limit."""
         self._lowest: dict[int, tuple[int, float]] = {}
         self._is_congested = self._is_flat = False
 
@@ -139,6 +141,7 @@ class Ramp:
         rate = rate if self._stages else min(rate, FIRST_WINDOW / self._stage)  # the rest was sent earlier
         if self._stages == 1 and GROWTH * rate < self._best:  # the first stage included other subscribers' bytes
             self._best, self._was_starved = 0.0, True
+        self.line_rate = max(self.line_rate, rate / self.members) if self._stages else 0.0
         has_grown, is_valid = rate > GROWTH * self._best, self._stages and not self._was_starved
         self._best, self._stages = max(self._best, rate), self._stages + 1
         self._began, self._total, self._was_starved = now, acknowledged, False

@@ -333,6 +333,10 @@ class Ring:
         """Return the total size of the buffered events from the position ``index`` of the topic's log on."""
         return self._entries.bytes(max(index, self.first_index), self.next_index)
 
+    @property
+    def capacity_bytes(self) -> int:
+        return self._capacity_bytes
+
     def is_half_full_from(self, index: int) -> bool:
         """Return whether the events from the log position ``index`` on take up at least half of the ring buffer's
         capacity."""

@@ -467,7 +467,8 @@ class SubscriptionManager(Component):
             if subscription.handshake.has_start:
                 subscription.resumed(now, anew=False)
                 subscription._expect_replay([topic])
-            self._subscribe_from_position(subscription, patterns, exact=True)
+            lacks_more = subscription.paused or not subscription.handshake.has_start
+            self._subscribe_from_position(subscription, patterns, exact=True, only=None if lacks_more else topic)
             self._with_gaps[subscription] = None
             if subscription.paused:
                 self._update_pauses(patterns)
@@ -589,13 +590,14 @@ class SubscriptionManager(Component):
         *,
         exact: bool = False,
         settle: bool = False,
+        only: str | None = None,
     ) -> None:
         """Send the hub a subscription's subscribe request, saying where to start.
 
         A subscription that has already started resumes after the events that it has received, and a new one starts at
         its ``since``. ``patterns`` restricts the request to some of its patterns. With ``exact``, the request gives the
         sequence numbers reached in all topics, not only in those that arrive by gossip. With ``settle``, it asks the
-        hub not to send again what it has already streamed on this connection.
+        hub not to send again what it has already streamed on this connection, and with ``only``, no other topic.
         """
         if not (self._hub_reports_starts and subscription.handshake.has_start) and (
             problem := self._unsupported_start(subscription)
@@ -605,7 +607,7 @@ class SubscriptionManager(Component):
             return
         if self._hub_reports_starts:
             since, again = subscription.handshake.subscribe_position(exact=exact)
-            fields = {"since": since, "again": again}
+            fields = {"since": since, "again": again} | ({"only": only} if only else {})
             self._subscribe(subscription, {**fields, "settle": True} if settle else fields, patterns)
             return
         had_start = subscription.handshake.has_start

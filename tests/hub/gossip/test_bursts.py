@@ -196,6 +196,27 @@ def test_a_member_that_joins_during_a_burst_is_not_sent_it_by_stream_too():
     assert fleet.received(late, "topic.head")
 
 
+def test_gossip_gets_no_further_ahead_than_a_small_ring_can_repair():
+    fleet = Broadcast(SLOW, topics=TopicsConfig(uplink_bytes=SLOW, ring_bytes=1_100_000))
+    fleet.send_burst()
+    fleet.run(0.3)
+    fleet.join_all()
+    fleet.run(1.0)
+    assert 100 < len(fleet.gossiped()) < 140
+    fleet.confirm()
+    fleet.run(0.3)
+    assert fleet.gossiped() == EVERY_EVENT
+
+
+@pytest.mark.parametrize(("only", "copies_of_b"), [({}, [1, 1]), ({"only": "a"}, [1])])
+def test_a_spoke_that_leaves_one_swarm_is_not_sent_its_other_topics_again(only, copies_of_b):
+    fleet, conn = Broadcast(SLOW), MEMBERS[0]
+    fleet.subscribe(conn, "*")
+    fleet.send_burst("ab", events=2, size=10)
+    fleet.subscribe(conn, "*", since={topic: {node(PUBLISHER): [EPOCH, 0]} for topic in "ab"}, again=True, **only)
+    assert (fleet.streamed(conn, "a"), fleet.streamed(conn, "b")) == ([1, 1], copies_of_b)
+
+
 def test_a_small_event_on_another_topic_does_not_wait_for_a_burst():
     fleet = Broadcast(SLOW)
     for conn in MEMBERS:
