@@ -117,7 +117,7 @@ def test_a_backlog_waits_for_a_member_that_has_not_reported_yet(gossips):
     size, events = 20_000, 200
     flood, hangs = replace(FLOOD, at=4.0, args=("t", events, size)), Action(3.9, "freeze", "s1", (6.0,))
     run = make_run(FLOOD, hangs, flood, publishers=(replace(PUBLISHER, gossips=gossips),))
-    held, after = ring_sizes_at(run, 3.5 + MAX_LAG, 5.5 + MAX_LAG)
+    held, after = ring_sizes_at(run, 5.2, 5.5 + MAX_LAG)
     assert WINDOW_BYTES <= (held - EVENTS) * size < WINDOW_BYTES + MAX_QUEUED_BYTES + 4 * size
     assert after == EVENTS + events
     assert run.hubs["h1"].router.swarms.totals.demoted == 1
