@@ -5,6 +5,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from broker import connect
+from broker.hub.gossip.uplink import Sample
 from broker.protocol.gossip.policy import MIN_SUBSCRIBERS
 from tests.redis.rig import stop_forwarding
 from tests.redis.test_shared_log import EXACT, SECRET, place
@@ -18,9 +19,7 @@ async def test_a_burst_goes_by_the_other_hubs_swarm(server, monkeypatch, path):
     config = {"store": {"engine": server.url}, "cluster": {"secret": SECRET}, "topics": {"uplink_bytes": 1_000_000}}
     async with a_hub(**config) as near, a_hub(**config) as far, AsyncExitStack() as stack:
         await until(lambda: near.router.sessions.hubs() and far.router.sessions.hubs())
-        monkeypatch.setattr(
-            far.router.swarms.uplink, "remote_sample", lambda state: (state.fan_out_set.members(), True)
-        )
+        monkeypatch.setattr(far.router.swarms.uplink, "sample", lambda state: Sample(state.fan_out_set.members(), True))
         if path == "log":
             stop_forwarding(near)
         spokes = [await stack.enter_async_context(connect(place(far))) for _ in range(MIN_SUBSCRIBERS + 2)]

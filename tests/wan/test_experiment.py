@@ -83,11 +83,11 @@ def test_gossip_crosses_the_line_of_a_site_once_and_streams_once_for_each_node(s
     assert "sites 2 (uplink 1mbit, downlink 4mbit)" in text
     assert "The busiest site's downlink carried: stream " in text
     stream, gossip = json.loads((tmp_path / "result.json").read_text())["results"]
-    copy = 100_000
+    copy = 75_000  # the padding is random base64, which compresses to three quarters
     assert [site["nodes"] for site in stream["sites"]] == [5, 4]
     assert all(site["down_bytes"] > site["nodes"] * copy for site in stream["sites"])
-    assert stream["max_seconds"] > 1 - 0.45, "five copies take a second at 4 Mbit/s, and the last is due after 0.45 s"
-    assert all(copy < site["down_bytes"] < 2.5 * copy and site["up_bytes"] < copy for site in gossip["sites"]), gossip
+    assert stream["max_seconds"] > 0.75 - 0.45, "five copies take 0.75 s at 4 Mbit/s, and the last is due after 0.45 s"
+    assert all(copy < site["down_bytes"] < 250_000 and site["up_bytes"] < 100_000 for site in gossip["sites"]), gossip
 
 
 @pytest.mark.extended

@@ -266,8 +266,8 @@ class BurstChooser(Component, TopicListener):
         if burst.is_faster_by_gossip(bandwidth):
             if uplink.is_known(now) or burst.is_faster_by_gossip(math.inf):
                 return "gossip"
-            if self._measured is not None:
-                return "stream"
+            if self._measured is not None:  # without a result, the hub is short of bandwidth or of processor time
+                return "gossip" if self._measured == "unknown" else "stream"
             return "measure" if self._may_measure(part, now) else "gossip"
         gathering = policy.GATHERING_TIME if part.events > 1 or len(self._parts) > 1 else policy.LONE_EVENT_TIME
         if now < self._began + gathering and burst.may_gain_by_gossip(bandwidth):
@@ -359,7 +359,7 @@ class BurstChooser(Component, TopicListener):
     def _measure(self, acknowledged: int, now: float) -> None:
         parts = [part for part in self._parts.values() if part.choice == "measure" and part.paused is not None]
         if not parts:
-            self._measured = self._measured or ("unknown" if self._ramp else None)
+            self._measured = self._measured or ("needless" if self._ramp else None)
             self._ramp, self._nearest = None, []
             return
         if self._ramp is None:

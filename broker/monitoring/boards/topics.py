@@ -138,6 +138,7 @@ TOPICS: Final = Board(
             Panel(
                 title="Copies sent for each event",
                 queries={"copies": f"{_at_hubs(SENT, 'direction')} / on () ({sum_rate(PUBLISHED_BYTES)} > 10000)"},
+                empty="too little traffic",
                 text="The bytes that the hubs sent over QUIC, divided by those published on all topics, while that is"
                 " over 10 kB a second. Gossip keeps it near 3, and streams near the number of subscribers.",
             ),

@@ -75,10 +75,10 @@ JOIN_BYTES: Final = 4_000
 """The bytes that the hub sends to take one member into one swarm."""
 FORMING_PATIENCE: Final = (1.0, 10.0)
 """The least and the most time for which a burst waits for a new swarm that makes no progress."""
-FORMING_PATIENCE_SHARE: Final = 0.15
-"""The share of what streams would need that is added to the least time."""
 FORMING_PAUSE: Final = 0.35
 """That time once four fifths of the members have joined. It is twice as long from half of them on."""
+PATIENCE_SHARE: Final = 0.15
+"""The share of what streams would need that the hub waits longer, for a swarm to form or before it gives one up."""
 MAX_SWARM_FIRST: Final = 5.0
 """The longest that a topic's streams and repairs wait while a burst enters its swarm."""
 
@@ -153,4 +153,4 @@ class Burst(NamedTuple):
     def forming_patience(self, uplink: float) -> float:
         """Return the seconds for which the burst waits for a new swarm that makes no progress."""
         least, most = FORMING_PATIENCE
-        return min(least + FORMING_PATIENCE_SHARE * self.stream_time(uplink), most)
+        return min(least + PATIENCE_SHARE * self.stream_time(uplink), most)

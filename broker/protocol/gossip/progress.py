@@ -32,6 +32,7 @@ from broker.protocol.gossip.policy import (
     MAX_SILENCE,
     MAX_STALL,
     MIN_RATE,
+    PATIENCE_SHARE,
     SWITCH_TIME,
     TRAIL_FACTOR,
 )
@@ -324,6 +325,7 @@ class SwarmProgress:
         leaders_at = late.leaders_at or late.at + (late.offset + late.size - self._busy_offset) / MIN_RATE
         expected = self._busy_since + MARGIN * (late.offset + late.size - self._busy_offset) * members / self.uplink
         expected = max(expected, late.at + MARGIN * (leaders_at - late.at), self._awake_at)
+        expected += min(PATIENCE_SHARE * (self._bytes - late.offset) * members / self.uplink, MAX_STALL)
         return rate if now > expected + 2 * HOP_TIME * math.log(1 + members / CHILDREN, CHILDREN) else None
 
     # -- internals

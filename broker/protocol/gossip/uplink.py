@@ -151,7 +151,7 @@ class Ramp:
             self._uplink.on_full(max((self._best + rate) / 2, self._best / GROWTH), now)
             return "full"
         if is_valid and has_grown and not self._halvings and (self._has_doubled or was_flat):
-            return "lines" if self._has_doubled else "unknown"
+            return "lines"
         self._has_doubled, self._halvings = self._halvings > 0, max(self._halvings - 1, 0)
         return "unknown" if self._stages >= MAX_STAGES else None
 

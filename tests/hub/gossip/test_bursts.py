@@ -130,6 +130,18 @@ def test_narrow_lines_behind_a_fast_hub_stay_on_streams():
     assert fleet.uplink[0] == "at_least"
 
 
+def test_a_hub_that_is_too_busy_to_measure_gossips():
+    fleet = Broadcast(SLOW)
+    fleet.send_burst()
+    for _ in range(30):
+        fleet.endpoint.advance(0.09)
+        fleet.clock.now += 0.09
+        fleet.run(STEP)
+        fleet.join_all()
+    assert fleet.uplink[0] == "at_least"
+    assert fleet.gossiped() == EVERY_EVENT[UNHELD:]
+
+
 def test_a_configured_uplink_is_not_measured_and_favours_gossip_on_a_fast_one():
     fleet = Broadcast(FAST, topics=TopicsConfig(uplink_bytes=SLOW))
     fleet.send_burst()
