@@ -1,5 +1,6 @@
 """On a shared log, a burst from another hub goes by a swarm that only the subscribers' hub has."""
 
+import secrets
 from contextlib import AsyncExitStack
 
 import pytest
@@ -16,7 +17,7 @@ pytestmark = pytest.mark.system
 
 @pytest.mark.parametrize("path", ["link", "log"])
 async def test_a_burst_goes_by_the_other_hubs_swarm(server, monkeypatch, path):
-    config = {"store": {"engine": server.url}, "cluster": {"secret": SECRET}, "topics": {"uplink_bytes": 1_000_000}}
+    config = {"store": {"engine": server.url}, "cluster": {"secret": SECRET}, "topics": {"uplink_bytes": 400_000}}
     async with a_hub(**config) as near, a_hub(**config) as far, AsyncExitStack() as stack:
         await until(lambda: near.router.sessions.hubs() and far.router.sessions.hubs())
         monkeypatch.setattr(far.router.swarms.uplink, "sample", lambda state: Sample(state.fan_out_set.members(), True))
@@ -26,7 +27,7 @@ async def test_a_burst_goes_by_the_other_hubs_swarm(server, monkeypatch, path):
         readers = [await stack.enter_async_context(spoke.subscribe("news")) for spoke in spokes]
         for events in readers:
             await events.settle(TIMEOUT)
-        burst = ["x" * 300_000, "y" * 100_000]
+        burst = [secrets.token_urlsafe(225_000), secrets.token_urlsafe(75_000)]
         async with connect(place(near)) as publisher:
             for detail in burst:
                 await publisher.publish("news", detail)

@@ -107,6 +107,7 @@ class Ramp:
         self.line_rate = 0.0
         """The most that the members have had on average. If all subscribers get less, their lines are not the limit."""
         self._lowest: dict[int, tuple[int, float]] = {}
+        self._served: set[int] = set()
         self._is_congested = self._is_flat = False
 
     @property
@@ -124,6 +125,7 @@ class Ramp:
             lost, round_trip = self._lowest.get(peer, (reading.lost, math.inf))
             self._lowest[peer] = lost, min(round_trip, reading.round_trip)
             if reading.unacknowledged:
+                self._served.add(peer)
                 affected.append(reading.lost > lost or reading.round_trip > round_trip + MIN_QUEUE)
         self._is_congested = 3 * sum(affected) >= max(len(affected), 1)
 
@@ -150,7 +152,8 @@ class Ramp:
         if self._is_flat and (was_flat or self._is_congested):
             self._uplink.on_full(max((self._best + rate) / 2, self._best / GROWTH), now)
             return "full"
-        if is_valid and has_grown and not self._halvings and (self._has_doubled or was_flat):
+        serves_all = not self._halvings and 2 * len(self._served) > self._subscribers  # large events go to few at once
+        if is_valid and has_grown and serves_all and (self._has_doubled or was_flat):
             return "lines"
         self._has_doubled, self._halvings = self._halvings > 0, max(self._halvings - 1, 0)
         return "unknown" if self._stages >= MAX_STAGES else None

@@ -37,13 +37,14 @@ def test_a_configured_uplink_is_never_exceeded_and_a_narrower_one_is_noticed():
     assert uplink.bandwidth(0.0) == MIN_UPLINK
 
 
-def run_ramp(hub, line, *, subscribers=100, step=0.01, starved=False, loses=True):
+def run_ramp(hub, line, *, subscribers=100, step=0.01, starved=False, loses=True, at_once=1_000):
     """Return a ramp's result and last members, and the estimate, if the hub and each line have these rates."""
     uplink, total, now = Uplink(None), 0.0, 0.0
     ramp = Ramp(uplink, subscribers, 0.04, 0, now)
     while (result := ramp.update(round(total), now)) is None:
         total, now = total + step * min(hub, ramp.members * line, ramp.window(now) / 0.04), now + step
-        ramp.observe({1: ConnectionReading(0, round(total) * (ramp.members * line > hub and loses), 1)})
+        reading = ConnectionReading(0, round(total) * (ramp.members * line > hub and loses), 1)
+        ramp.observe(dict.fromkeys(range(min(ramp.members, at_once)), reading))
         if starved:
             ramp.on_starved()
     return result, ramp.members, uplink.bandwidth(now)
@@ -58,6 +59,10 @@ def test_a_ramp_finds_a_full_uplink_with_few_subscribers(hub):
 
 def test_a_ramp_does_not_take_narrow_lines_for_a_full_uplink():
     assert run_ramp(10**9, 125_000, subscribers=20)[:2] == ("lines", 20)
+
+
+def test_a_ramp_does_not_blame_lines_that_it_has_not_used():
+    assert run_ramp(10**9, 125_000, subscribers=20, at_once=2)[0] != "lines"
 
 
 def test_without_loss_or_a_queue_a_ramp_takes_one_more_stage():
