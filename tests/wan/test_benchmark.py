@@ -30,7 +30,8 @@ async def test_every_system_delivers_a_small_burst(tmp_path, monkeypatch):
         ("nats", "first"),
     ]
     assert fleet_report.all_delivered(figures)
-    for figure, copies in zip(figures[2:], (5, 5 * 0.75), strict=True):  # the clients of NATS compress
+    copies = 5 * 0.75  # both systems compress
+    for figure in figures[2:]:
         assert figure["hub_copies"] >= copies
         assert figure["seconds"] >= copies * figure["events"] * figure["size"] * 8 / (BURST.hub_mbit * 1e6)
     assert figures[3]["hub_copies"] < 5
@@ -48,7 +49,7 @@ async def test_a_burst_and_a_restart_are_measured_on_the_shared_clock(tmp_path, 
     saved = [report.machine(), *figures]
     assert "| restart | 3 | ours, stream |" in report.markdown(saved)
     assert "row restart" in report.details(saved)
-    payload = 3 * warm["events"] * warm["size"]
+    payload = 3 * 0.75 * warm["events"] * warm["size"]  # after compression
     assert warm["hub_bytes"] >= payload
     assert warm["seconds"] >= payload * 8 / (BURST.hub_mbit * 1e6)
 

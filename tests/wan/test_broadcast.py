@@ -110,6 +110,7 @@ async def test_a_large_event_travels_in_chunks(lab):
 @pytest.mark.extended
 async def test_auto_goes_back_to_streams_when_the_subscribers_cannot_forward_fast_enough(lab):
     hosts = spoke_hosts(16)
+    lab.wan.configure(HUB, up_mbit=30)
     lab.wan.configure(hosts, down_mbit=8, up_mbit=0.5)
     publisher, fleet = await start(lab, hosts)
     await until_metric(lab, "broker_swarm_neighbours")

@@ -41,7 +41,7 @@ async def test_large_events_that_overfill_the_uplink_arrive_without_a_disconnect
 
 
 async def test_subscribers_that_reach_only_the_relay_cost_about_one_copy_each_and_the_hub_says_so(lab):
-    hosts = spoke_hosts(24)
+    hosts = spoke_hosts(30)
     lab.wan.configure([PUBLISHER, *hosts], firewall=Firewall.SERVERS_ONLY)
     lab.wan.configure(HUB, up_mbit=10)
     lab.wan.configure(RELAY, uplink=HUB)

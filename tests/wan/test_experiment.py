@@ -64,10 +64,10 @@ def test_carriers_are_compared_on_the_planned_network(start, tmp_path):
     assert stream["delivered"] == gossip["delivered"] == 200
     assert (stream["on_gossip"], stream["verdicts"]) == (0, {"complete": 10})
     assert gossip["on_gossip"] > 0
-    # Lower bounds that the network sets: two hops, and 400 kB through 2 Mbit/s, the last of it due after 0.95 s.
+    # Lower bounds that the network sets: two hops, and 300 kB (compressed) through 2 Mbit/s, due by 0.95 s.
     assert stream["p50_seconds"] > 0.1
-    assert stream["max_seconds"] > 1.6 - 0.95
-    assert 400_000 < stream["hub_bytes"] <= (stream["seconds"] + 0.2) * 250_000
+    assert stream["max_seconds"] > 1.2 - 0.95
+    assert 300_000 < stream["hub_bytes"] <= (stream["seconds"] + 0.2) * 250_000
     assert stream["packets_dropped"]["loss"] > 0
 
 

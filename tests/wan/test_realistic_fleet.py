@@ -9,7 +9,7 @@ pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(600)
 
 SEED = 2
 UPLOADED_COPIES = 5
-"""The documented limit of a member while others fail."""
+"""The documented limit of a member while others fail or are late."""
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ async def test_the_hub_sends_few_copies_and_disconnects_nobody(tmp_path, name, l
     assert describe_errors(burst) == ""
     assert burst["disconnects"] == 0
     assert least <= burst["hub_bytes"] / payload <= most
-    assert burst["most_uploaded"] <= UPLOADED_COPIES * payload
+    assert burst["most_uploaded"] <= UPLOADED_COPIES * 1.15 * payload  # with packet headers
 
 
 async def test_a_fast_hub_leaves_the_uplinks_of_the_devices_alone(tmp_path):
