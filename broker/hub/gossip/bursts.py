@@ -117,9 +117,9 @@ class BurstChooser(Component, TopicListener):
 
     def credit(self, state: TopicState, frames: Iterable[bytes], size: int) -> int:
         """Return how many bytes may pass, beginning with events of ``size`` that have just arrived; 0 if they wait."""
-        now = self._clock.monotonic()
-        if isinstance(part := self._part(state, now), int):
+        if isinstance(part := self._part(state), int):
             return part
+        now = self._clock.monotonic()
         for frame in frames:
             self._add(part, frame, now)
         if (capacity := self._capacity(part, now)) <= 0 or part.choice == "measure":
@@ -131,15 +131,14 @@ class BurstChooser(Component, TopicListener):
 
     def on_held(self, state: TopicState, frame: bytes) -> None:
         """Count an event that waits behind earlier ones."""
-        now = self._clock.monotonic()
-        if not isinstance(part := self._part(state, now), int):
-            self._add(part, frame, now)
+        if not isinstance(part := self._part(state), int):
+            self._add(part, frame, self._clock.monotonic())
 
     def capacity(self, state: TopicState, now: float) -> int:
         """Return how many bytes of a topic's waiting events may pass now."""
         if (swarm := self._swarms.by_topic.get(state.topic)) is not None:
             swarm.selector.note_busy()
-        if isinstance(part := self._part(state, now), int):
+        if isinstance(part := self._part(state), int):
             return part
         part.used_at = now
         return self._capacity(part, now)
@@ -202,13 +201,12 @@ class BurstChooser(Component, TopicListener):
     def _is_active(self, state: TopicState) -> bool:
         return (swarm := self._swarms.by_topic.get(state.topic)) is not None and swarm.membership.active
 
-    def _part(self, state: TopicState, now: float) -> _Part | int:
+    def _part(self, state: TopicState) -> _Part | int:
         """Return a topic's part of the burst or, if there is no choice to make, the bytes that may pass."""
         swarms, part = self._swarms, self._parts.get(state)
-        if self._is_active(state):
+        if (swarm := swarms.by_topic.get(state.topic)) is not None and swarm.membership.active:
             if part is not None:
                 self._resume(part)
-            swarm = swarms.by_topic[state.topic]
             if state in self.unserved and len(swarm.overlay.joined()) >= policy.MIN_MEMBERS:
                 self.unserved.remove(state)
             return swarm.capacity if swarm.overlay.mode == "hub" else UNTHROTTLED_BYTES
@@ -222,7 +220,7 @@ class BurstChooser(Component, TopicListener):
         streams = sum(COMPRESSED_STREAMS in one for one in capabilities) / len(capabilities) * sample.is_distant
         compressing = all(COMPRESSED_GOSSIP in one for one in capabilities), streams
         subscribers = len(swarms.context.subscriptions.match(state.topic)) or 1
-        part = self._parts[state] = _Part(state, sample, subscribers, compressing, now)
+        part = self._parts[state] = _Part(state, sample, subscribers, compressing, self._clock.monotonic())
         self._scheduler.schedule_flush(self)
         return part
 

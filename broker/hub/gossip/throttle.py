@@ -37,6 +37,8 @@ MAX_ORDER_WAIT: Final = 20.0
 """The most seconds for which a publisher's events wait behind its throttled events on another stored topic. Those are
 then released unthrottled, so the order still holds."""
 
+_Accept = Callable[[], None] | None
+
 
 class _Event(NamedTuple):
     """An incoming event. ``accept`` delivers one that another hub has sent."""
@@ -46,7 +48,7 @@ class _Event(NamedTuple):
     epoch: str
     seq: int
     frame: bytes
-    accept: Callable[[], None] | None = None
+    accept: _Accept
 
 
 @dataclass(slots=True)
@@ -85,25 +87,24 @@ class IngressThrottle(Component, IngressHandler):
         self.bytes = 0
         """The total size in bytes of the incoming events that are being throttled, over all topics."""
 
-    def ingest(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
-        self._take(state, _Event(peer, publisher, epoch, seq, frame))
-
     def relay(self, state: TopicState, hub: int, origin: Origin, frame: bytes, accept: Callable[[], None]) -> None:
         """Call ``accept`` as soon as an event from another hub may enter its topic."""
         state.credit -= len(frame)
         if state.credit >= 0 and origin.publisher not in self.waiting:
             accept()
         elif origin.seq not in state.throttled.get(origin[:2], ()):
-            self._take(state, _Event(hub, *origin, frame, accept))
+            self.ingest(state, hub, *origin, frame, accept)
 
-    def _take(self, state: TopicState, event: _Event) -> None:
-        waiting = self.waiting.get(publisher := event.publisher)
+    def ingest(
+        self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes, accept: _Accept = None
+    ) -> None:
+        event, waiting = _Event(peer, publisher, epoch, seq, frame, accept), self.waiting.get(publisher)
         if waiting is not None and state.stored and (waiting.behind or waiting.topic != state.topic):
             waiting.behind.append((self._clock.monotonic() + MAX_ORDER_WAIT, state.topic, event))
             waiting.counts[state.topic] += 1
-            self.bytes += len(event.frame)
-            self._bursts.on_held(state, event.frame)
-        elif not self._admit(state, event, [event.frame]):
+            self.bytes += len(frame)
+            self._bursts.on_held(state, frame)
+        elif not self._admit(state, event, [frame]):
             return
         if self.bytes > MAX_BACKLOG_BYTES:
             self._metrics.record_limit("line")
@@ -237,7 +238,8 @@ class IngressThrottle(Component, IngressHandler):
 
     def _deliver(self, state: TopicState, event: _Event) -> None:
         topic, (peer, publisher, epoch, seq, frame, accept) = state.topic, event
-        self._bursts.before_release(state, (publisher, epoch), seq)
+        if state.swarm_first:
+            self._bursts.before_release(state, (publisher, epoch), seq)
         try:
             if accept is None:
                 self._topics.publish(peer, topic, publisher, epoch, seq, frame)
