@@ -171,7 +171,8 @@ async def start_worker(stage, hub):
     """Join the group ``w``. The job "flaky" fails once, and the job "bad" always."""
     worker = Spoke("worker", options=FAST)
 
-    @worker.on("jobs", group="w")
+    # A slot for each job, because a pause of a second would return prefetched jobs, which are then delivered again.
+    @worker.on("jobs", group="w", concurrency=32)
     async def work(event):
         if event.detail == "bad" or (event.detail == "flaky" and not event.tries):
             raise Retry
