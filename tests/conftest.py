@@ -23,6 +23,7 @@ from xdist.scheduler import LoadScopeScheduling
 
 from broker import _gossip_ext as ext
 from broker.runtime.binding import bind_exactly
+from broker.runtime.signals import restore_handlers
 from tests.ports import free_port
 
 IN_CI = bool(os.environ.get("CI"))
@@ -118,6 +119,13 @@ def _restore_logging() -> Generator[None]:
         logger.setLevel(level)
     logging.root.handlers[:] = [one for one in logging.root.handlers if type(one) is not logging.StreamHandler]
     logging.captureWarnings(False)
+
+
+@pytest.fixture(autouse=True)
+def _restore_signal_handlers() -> Generator[None]:
+    """Undo the signal handlers of a command that ran in this process. A command keeps them until its process exits."""
+    yield
+    restore_handlers([signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 
 
 SERIAL_FOLDERS = ("tests/wan", "tests/nat", "tests/testbed", "tests/lab")
