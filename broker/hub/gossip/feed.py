@@ -120,6 +120,10 @@ class SwarmFeed:
         elif state.swarm_first and state.ring.is_half_full_from(self._held_back_from):
             self._serve_streams()  # before the ring overwrites the events that they wait for
 
+    def on_taken_over(self, index: int) -> None:
+        """Note that the burst began with the events from the log position ``index``, for which the streams waited."""
+        self._held_back_from = min(self._held_back_from, index)
+
     def flush(self) -> None:
         """Send queued events into the gossip swarm. While some do not fit, slow the publishers down by not
         acknowledging their events."""

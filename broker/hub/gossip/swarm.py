@@ -336,6 +336,7 @@ class TopicSwarm(OrderedIngress):
             lagging.skip_gossiped(state, index := ring.index_after(before))
             self._unsent_from = index if self._unsent_from is None else min(index, self._unsent_from)
             self.on_settled()
+            self.feed.on_taken_over(index)
         if not self.feed.goes_first:
             lagging.end_hold_back(state)
 

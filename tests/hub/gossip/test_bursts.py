@@ -193,13 +193,14 @@ def test_swarms_that_share_the_uplink_do_not_each_expect_all_of_it_by_stream():
     assert fleet.router.swarms.totals.failed_moves == 0
 
 
-def test_a_member_that_joins_during_a_burst_is_not_sent_it_by_stream_too():
-    fleet, late = Broadcast(SLOW, topics=TopicsConfig(uplink_bytes=SLOW)), MEMBERS[-1]
+@pytest.mark.parametrize(("topics", "unheld"), [({"uplink_bytes": SLOW}, 0), ({}, UNHELD)], ids=["told", "measured"])
+def test_a_member_that_joins_during_a_burst_is_not_sent_it_by_stream_too(topics, unheld):
+    fleet, late = Broadcast(SLOW, topics=topics), MEMBERS[-1]
     fleet.send_burst()
-    fleet.run(0.3)
+    fleet.run(0.8)
     fleet.join_all(MEMBERS[:-1])
     fleet.run(0.6)
-    assert fleet.gossiped() == EVERY_EVENT
+    assert fleet.gossiped() == EVERY_EVENT[unheld:]
     fleet.join_all([late])
     fleet.run(0.6)
     fleet.confirm()
