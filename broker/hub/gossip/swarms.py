@@ -338,7 +338,7 @@ class SwarmManager(Component, TopicListener):
     def _evaluate_modes(self, now: float) -> None:
         """Move topics between stream and gossip according to their current load, and maintain the standby swarms."""
         states, rates = self.topics.by_name, self._event_rates(now)
-        budget = replace(self._budget, uplink=self.uplink.hoped_for(now))
+        budget = replace(self._budget, uplink=self.uplink.hoped_for(now), is_outdated=self.uplink.is_outdated(now))
         for topic, cause in select_modes(self._loads(rates, now), budget, now).items():
             if (swarm := self.by_topic.get(topic) or self.open(states[topic], standby=True)) is not None:
                 self.change_mode(swarm, cause, now)

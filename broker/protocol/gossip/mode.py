@@ -40,6 +40,8 @@ class StreamBudget:
     uplink_bytes: float
     deliveries: float
     uplink: float = math.inf
+    is_outdated: bool = False
+    """Whether the uplink may have become faster. Only a burst that begins on streams can find out."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,13 +117,15 @@ class ModeSelector:
             return None
         if self.setting == "stream":
             return "light" if self.gossip else None
-        if self.uplink_limited:
+        if self.uplink_limited and (self.gossip or not budget.is_outdated):
             budget = replace(budget, uplink_bytes=min(budget.uplink, budget.uplink_bytes))
         cost = load.cost(budget)
         if not self.gossip:
             return "heavy" if others + cost > 1.0 and cost >= MIN_COST and load.subscribers >= MIN_SUBSCRIBERS else None
         if self._pins or ((others + cost) * RETURN_DIVISOR >= 1.0 and cost * RETURN_DIVISOR >= MIN_COST):
             self._cheap_since = None
+        elif self.uplink_limited and budget.is_outdated:
+            return "light"
         elif self._cheap_since is None:
             self._cheap_since = now
         elif now - self._cheap_since >= RETURN_DELAY:

@@ -44,7 +44,7 @@ class Uplink:
 
     def __init__(self, configured: float | None) -> None:
         self._configured = configured
-        self._carried, self._full_until = MIN_UPLINK, -math.inf
+        self._carried, self._full_until, self._was_full = MIN_UPLINK, -math.inf, False
         self._total, self._read_at = 0, -math.inf
         self.rate = 0.0
         """What the uplink carried in the last interval."""
@@ -56,6 +56,10 @@ class Uplink:
     def is_known(self, now: float) -> bool:
         """Return whether the `bandwidth` is more than a lower bound."""
         return self.is_full(now) or self._configured is not None
+
+    def is_outdated(self, now: float) -> bool:
+        """Return whether the last measurement of a full uplink has expired, or has been exceeded."""
+        return self._was_full and not self.is_known(now)
 
     def bandwidth(self, now: float) -> float:
         if self._configured is None:
@@ -89,6 +93,7 @@ class Uplink:
     def on_full(self, rate: float, now: float) -> None:
         """Note that the uplink carries no more than a rate."""
         self._carried, self._full_until = max(rate, MIN_UPLINK), now + MEASUREMENT_LIFETIME
+        self._was_full = True
 
 
 class Ramp:

@@ -122,6 +122,24 @@ def test_an_estimate_that_is_too_high_falls_within_a_second():
     assert fleet.uplink == ("measured", pytest.approx(SLOW, rel=0.2))
 
 
+@pytest.mark.parametrize("has_recovered", [True, False])
+def test_a_topic_chooses_again_for_its_next_burst_once_the_uplink_has_exceeded_its_measurement(has_recovered):
+    fleet = Broadcast(SLOW)
+    fleet.send_burst()
+    fleet.run(0.8)
+    fleet.join_all()
+    fleet.run(1.0, step=0.05)
+    if has_recovered:
+        fleet.endpoint.rate = FAST
+        fleet.router.swarms.uplink.on_carried(2 * SLOW)  # all that the hub's three children take
+    fleet.confirm()
+    fleet.run(2.0, step=0.05)
+    fleet.send_burst()
+    fleet.run(1.0)
+    assert (2 * EVENTS in fleet.streamed(MEMBERS[-1])) == has_recovered
+    assert (2 * EVENTS in fleet.gossiped()) != has_recovered
+
+
 def test_narrow_lines_behind_a_fast_hub_stay_on_streams():
     fleet = Broadcast(FAST, line=100_000)
     fleet.send_burst()

@@ -23,6 +23,7 @@ def test_a_full_uplink_lowers_the_estimate_until_it_is_disproved_or_old():
     uplink.on_full(2_000_000, 0.0)
     assert (uplink.bandwidth(1.0), uplink.source(1.0)) == (2_000_000, "measured")
     assert not uplink.is_known(MEASUREMENT_LIFETIME)
+    assert (uplink.is_outdated(1.0), uplink.is_outdated(MEASUREMENT_LIFETIME)) == (False, True)
     uplink.on_carried(2_200_000)
     assert uplink.is_known(1.0)
     uplink.on_carried(9_000_000)
