@@ -71,6 +71,8 @@ HOP_TIME: Final = 0.25
 """The time by which each level of a swarm's tree is expected to delay a burst."""
 FORMING_TIME: Final = 1.2
 """The time that a new swarm is expected to need, including a second attempt to pass NAT routers."""
+SMALL_SWARM: Final = 16
+"""The members below which that time shrinks in proportion, since it is less likely that one of them is slow to join."""
 JOIN_BYTES: Final = 4_000
 """The bytes that the hub sends to take one member into one swarm."""
 FORMING_PATIENCE: Final = (1.0, 10.0)
@@ -140,7 +142,7 @@ class Burst(NamedTuple):
         """Estimate the seconds that the burst takes by gossip."""
         children = min(hub_children(uplink), self.subscribers)
         levels = 1 + math.log(self.subscribers / children, CHILDREN)
-        forming = FORMING_TIME + self.joins * JOIN_BYTES / uplink if self.joins else 0.0
+        forming = FORMING_TIME * min(self.joins / SMALL_SWARM, 1) + self.joins * JOIN_BYTES / uplink
         return forming + levels * HOP_TIME + self.size * max(children / uplink, 1 / self.swarm_rate)
 
     def is_faster_by_gossip(self, uplink: float) -> bool:

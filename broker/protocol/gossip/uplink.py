@@ -26,9 +26,11 @@ MIN_INTERVAL: Final = 0.1
 GROWTH: Final = 1.25
 """The factor by which a rate must exceed another to count as higher."""
 FIRST_MEMBERS: Final = 3
-"""The fewest subscribers with which a `Ramp` starts. It starts with less than twice as many."""
+"""A `Ramp` starts with this many subscribers or up to twice as many, unless that leaves too few doublings."""
+MIN_DOUBLINGS: Final = 2
+"""The fewest times that a `Ramp` can double its members. The first time, QUIC's slow start raises the rate anyway."""
 FIRST_WINDOW: Final = 8 * HEADROOM_BYTES
-"""The bytes that a `Ramp` may have unacknowledged, beyond two stages at the known rate."""
+"""The bytes that a `Ramp` may have unacknowledged, beyond one stage at the known rate."""
 MAX_STAGES: Final = 12
 """The most stages of a `Ramp`, after which it has no result."""
 MIN_QUEUE: Final = 0.02
@@ -106,7 +108,7 @@ class Ramp:
 
     def __init__(self, uplink: Uplink, subscribers: int, round_trip: float, acknowledged: int, now: float) -> None:
         self._uplink, self._subscribers, self._stage = uplink, subscribers, max(2 * round_trip, MIN_INTERVAL)
-        self._halvings = max(int(math.log2(subscribers / FIRST_MEMBERS)), 0)
+        self._halvings = max(int(math.log2(subscribers / FIRST_MEMBERS)), MIN_DOUBLINGS)
         self._began, self._total, self._updated_at = now, acknowledged, now
         self._stages, self._best, self._was_starved, self._has_doubled = 0, 0.0, False, False
         self.line_rate = 0.0
@@ -120,8 +122,11 @@ class Ramp:
         return math.ceil(self._subscribers / (1 << self._halvings))
 
     def window(self, now: float) -> float:
-        """Return the bytes that the members together may have unacknowledged."""
-        return FIRST_WINDOW + 2 * self._stage * (self._best or min(self._uplink.bandwidth(now), 10 * FIRST_WINDOW))
+        """Return the bytes that the members together may have unacknowledged.
+
+        That lets the rate double. More would overflow the uplink's queue just when a swarm takes the burst over.
+        """
+        return FIRST_WINDOW + self._stage * (self._best or min(self._uplink.bandwidth(now), 10 * FIRST_WINDOW))
 
     def observe(self, readings: Mapping[int, ConnectionReading]) -> None:
         """Note the members' connections. They are congested if a third of the busy ones lose packets or queue."""

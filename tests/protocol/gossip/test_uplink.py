@@ -55,7 +55,13 @@ def run_ramp(hub, line, *, subscribers=100, step=0.01, starved=False, loses=True
 def test_a_ramp_finds_a_full_uplink_with_few_subscribers(hub):
     result, members, bandwidth = run_ramp(hub, 5_000_000)
     assert (result, bandwidth) == ("full", pytest.approx(hub, rel=0.1))
-    assert members <= 25
+    assert members <= (25 if hub < 5_000_000 else 50)
+
+
+@pytest.mark.parametrize("subscribers", [8, 10])
+def test_a_ramp_tells_a_full_uplink_from_narrow_lines_in_a_small_fleet(subscribers):
+    assert run_ramp(2_500_000, 5_000_000, subscribers=subscribers)[0] == "full"
+    assert run_ramp(10**9, 125_000, subscribers=subscribers)[0] == "lines"
 
 
 def test_a_ramp_does_not_take_narrow_lines_for_a_full_uplink():
