@@ -321,10 +321,10 @@ class SwarmProgress:
         rate, members = self._rate(late, now), len(self._members)
         if self.mostly_repairs:
             return rate
-        # If even the hub's neighbours are late, its uplink is slower than estimated.
+        # If even the hub's neighbours are late, its uplink is slower than estimated. Streams may fill it too.
         leaders_at = late.leaders_at or late.at + (late.offset + late.size - self._busy_offset) / MIN_RATE
         expected = self._busy_since + MARGIN * (late.offset + late.size - self._busy_offset) * members / self.uplink
-        expected = max(expected, late.at + MARGIN * (leaders_at - late.at), self._awake_at)
+        expected = max(expected, late.at + MARGIN * (leaders_at - late.at), self._awake_at, self._streams_until)
         expected += min(PATIENCE_SHARE * (self._bytes - late.offset) * members / self.uplink, MAX_STALL)
         return rate if now > expected + 2 * HOP_TIME * math.log(1 + members / CHILDREN, CHILDREN) else None
 

@@ -152,6 +152,14 @@ def test_gossip_is_not_blamed_when_the_hubs_neighbours_are_late_too() -> None:
     assert verdict(swarm(30), [], 1.0) is None
 
 
+def test_gossip_is_not_blamed_while_the_streams_of_other_subscribers_fill_the_uplink() -> None:
+    progress = swarm(30)
+    report(progress, [0, 1], 30, 0.1)
+    progress.on_streamed(round(20 * FAST), 0.1)
+    assert progress.failing_rate(20.0) is None
+    assert progress.failing_rate(25.0) is not None
+
+
 def test_one_member_that_claims_to_have_everything_cannot_decide_the_verdict() -> None:
     assert verdict(swarm(30), [0], 1.0) is None
 
