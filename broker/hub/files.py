@@ -6,7 +6,7 @@ It only reads. Without it, a receiver would have to download all that the topic 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -18,6 +18,7 @@ from broker.hub.access.admission import Admission
 from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster_queries import Row
 from broker.hub.store import StoreReader
+from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.state import TopicState
 from broker.protocol.codec import decode
@@ -62,7 +63,9 @@ class FileSearch:
         admission: Admission,
         operations: HubOperations,
         clock: Clock,
+        is_behind: Callable[[str], bool],
     ) -> None:
+        self._is_behind = is_behind
         self._config, self._topics, self._store, self._admission = config, topics, store, admission
         self._clock, self._started_at, self._pending = clock, clock.monotonic(), 0
         operations.add(FileList.TYPE, "Find the newest file that was sent to a topic", self._answer)
@@ -80,10 +83,12 @@ class FileSearch:
         self._pending += 1
         answer = Future[Row]()
         answer.add_done_callback(self._on_answered)
-        state = self._topics.get(query.topic)
-        # Subscribers receive an event before it is stored. While the store fails, only what it has can be found.
-        if state and state.stored and state.stored.stored < state.stored.next and not self._store.failure:
-            self._store.when_stored(partial(self._search, query, answer))
+        state, store = self._topics.get(query.topic), self._store
+        # Subscribers receive an event before it is stored, and a commit also reads what other hubs have stored.
+        is_unstored = state and state.stored and state.stored.stored < state.stored.next
+        is_unread = isinstance(store, SharedStore) and store.may_be_behind and store.policy_for(query.topic)
+        if (is_unstored or is_unread) and not store.failure:  # while it fails, only what it has can be found
+            store.when_stored(partial(self._search, query, answer, self._is_behind(query.topic)))
         else:
             self._search(query, answer)
         return answer
@@ -91,7 +96,7 @@ class FileSearch:
     def _on_answered(self, _answer: Future[Row]) -> None:
         self._pending -= 1
 
-    def _search(self, query: _FilesQuery, answer: Future[Row]) -> None:
+    def _search(self, query: _FilesQuery, answer: Future[Row], was_behind: bool = False) -> None:
         state = self._topics.get(query.topic)
         spans = {} if state is None else _spans(state)
         if (after := query.after) and spans.get(after[:2], _Span(0, 0, 0)).newest < after[2]:
@@ -99,6 +104,8 @@ class FileSearch:
             return
         heads = [(span.newest_index, Origin(*key, span.newest)) for key, span in spans.items()]
         positions = {one.publisher: (one.epoch, one.seq) for _, one in heads} if query.positions else None
+        # Events that have arrived since the commit are not searched, and may have ended the wait for another hub.
+        is_behind = was_behind or self._is_behind(query.topic)
         # Senders need time to return to a hub that has just started.
         now, max_age = self._store.now(), self._clock.monotonic() - self._started_at
 
@@ -118,7 +125,8 @@ class FileSearch:
             return None
 
         def finish(found: tuple[list[Transfer], bool]) -> None:
-            answer.set_result(FileList(tuple(found[0]), found[1], *self._limits(query.topic), positions).to_json())
+            files = FileList(tuple(found[0]), found[1], *self._limits(query.topic), positions, is_behind)
+            answer.set_result(files.to_json())
 
         if state is None:
             finish(([], False))
@@ -128,7 +136,7 @@ class FileSearch:
             self._store.query(lambda store: find_transfers(heads, partial(read_store, store)), finish)
 
     def _limits(self, topic: str) -> tuple[int, int, str]:
-        """Return the last three fields of a `FileList`."""
+        """Return the fields of a `FileList` that describe retention."""
         config, retention = self._config, self._store.retention
         if (policy := self._store.policy_for(topic)) is None:
             text = (

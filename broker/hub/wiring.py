@@ -403,7 +403,7 @@ class HubRouter(Router):
         savings = GossipSavings(sessions, topics, swarms, self.bursts, clock)
         metrics.registry.register(savings)
         TopicHistory(topics.by_name, topic_store, admission, operations)
-        FileSearch(config.topics, topics.by_name, topic_store, admission, operations, clock)
+        FileSearch(config.topics, topics.by_name, topic_store, admission, operations, clock, swarms.is_behind)
         health = Health(metrics.registry.collect, not_ready)
         broadcasts = Broadcasts(sessions, self.coverage, swarms, admission, clock, rng)
         self.watch = ConsoleWatch(
@@ -436,6 +436,7 @@ class HubRouter(Router):
             swarms,
             swarms.members,
             swarms.linked,
+            swarms.catch_ups,
             swarms.unshared,
             swarm_messages,
             *filter(None, [forwarding, storing]),

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, Final, Literal, NamedTuple
 
 from broker.errors import FrameError
-from broker.protocol.messages import Id, Name, Number, Schema, Seq
+from broker.protocol.messages import Flag, Id, Name, Number, Schema, Seq
 from broker.protocol.record import Record
 from broker.protocol.topics.positions import Origin
 
@@ -81,6 +81,8 @@ class FileList(Schema):
     """The settings that limit what the topic retains, for messages."""
     positions: dict[str, tuple[str, int]] | None = None
     """Each publisher's epoch and newest sequence number, if the caller asked for them."""
+    is_behind: Flag = False
+    """Whether the hub is still getting the topic's events from another hub, which may have a newer file."""
 
     def with_state(self, state: str) -> list[Transfer]:
         return [transfer for transfer in self.transfers if transfer.state == state]

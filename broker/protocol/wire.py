@@ -58,6 +58,8 @@ SHARED_PRESENCE: Final = "presence/1"
 """The capability of a hub that exchanges presence records with the other hubs of its cluster."""
 LINKED_TOPICS: Final = "cluster.topics/1"
 """The capability of a hub that exchanges a topic's events over its link to another hub where no swarm joins them."""
+HUB_REPLAY: Final = "hub.replay"
+"""A message type and the capability of a hub that catches up with another in that hub's order across publishers."""
 GROUP_POLICY: Final = "group.policy/1"
 """The capability of a hub that stores a retry policy with each consumer group, and lets members reject and postpone
 events."""

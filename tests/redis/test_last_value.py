@@ -99,3 +99,13 @@ async def test_a_log_reader_starts_with_the_value_that_another_hub_has_just_ackn
         await near.publish("t", version, confirm=True)
         async with far.subscribe("t", since="last", carrier="log") as log:
             assert details(await take(log, 1)) == [version]
+
+
+async def test_a_file_that_another_hub_has_acknowledged_is_the_newest(two, tmp_path, monkeypatch):
+    monkeypatch.setattr(shared_store, "POLL_INTERVAL", 3_600)
+    _, (near, far) = two
+    for version in range(5):
+        (tmp_path / "new").write_text(str(version))
+        await far.send_file("t", tmp_path / "new")
+        await near.receive_file("t", tmp_path / "installed", timeout=TIMEOUT)
+        assert (tmp_path / "installed").read_text() == str(version)

@@ -106,6 +106,7 @@ class HistoryExchange:
         else:
             _check(message.own)
             _check(message.inherited)
+            self._swarms.linked.on_hub_announced(session.peer)
             self._inherit(session, message)
 
     def _report(self, hub: Session) -> bytes:

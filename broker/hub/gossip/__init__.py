@@ -13,6 +13,8 @@ feed         what the hub sends into one swarm, and the members' progress
 ordering     the ordering and repair of one topic's incoming events
 swarm        one swarm's lifecycle and incoming events
 metrics      the Prometheus metrics of all swarms
+link_replay  the events that another hub lacks, read in this hub's order
+catch_up     the replays by which this hub gets what it lacks
 linked       the events that cross the links between hubs
 members      connection, subscription and access changes, applied to all swarms
 unshared     the reports between hubs of topics without a swarm

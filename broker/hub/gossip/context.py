@@ -16,7 +16,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.topics import Topics
-from broker.protocol.messages import AckMessage, HeadMessage
+from broker.protocol.messages import AckMessage
 from broker.protocol.registration import GossipAddress
 from broker.protocol.topics.patterns import SubscriptionTable
 from broker.protocol.topics.sequence import Sequences
@@ -72,6 +72,10 @@ class SwarmContext:
     """The largest gossip message, in bytes."""
     acquaintances: Callable[[int], Iterable[str]]
     """Yields the NodeIds that may link with a connection in any swarm."""
+    send_head_to_hubs: Callable[[str, str, str, int], None]
+    """Sends the newest sequence number of a topic, publisher and epoch to the other hubs, which may have missed it."""
+    is_catching_up: Callable[[str], bool]
+    """Returns whether another hub replays a topic to this one, or has offered to."""
     sessions: Sessions
     topics: Topics
     subscriptions: SubscriptionTable
@@ -93,8 +97,3 @@ class SwarmContext:
         """Send a ``topic.repair`` request for missing events to a connection, and count it."""
         self.totals.repairs_asked += 1
         self.sessions.send(peer, "topic.repair", detail)
-
-    def send_head_to_hubs(self, topic: str, publisher: str, epoch: str, seq: int) -> None:
-        """Send a publisher's newest sequence number to the other hubs, which may have missed it in the gossip swarm."""
-        for hub in self.sessions.hubs():
-            self.sessions.queue(hub.peer, HeadMessage(topic, publisher, epoch, seq).frame())

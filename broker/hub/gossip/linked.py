@@ -1,8 +1,9 @@
 """Carries the events of topics over the links between hubs.
 
 The publisher's hub sends each event once to each other hub. After a full or broken link, it sends the newest sequence
-numbers (*heads*) of the affected topics instead, and the other hub requests what it lacks. A hub that is cut off from
-the publisher's hub gets heads from the others in the same way. An idle topic costs no time.
+numbers (*heads*) of the affected topics instead, and offers to replay what the other hub lacks. New events wait for
+that replay, so a link carries each topic in its sender's order. A hub that is cut off from the publisher's hub gets the
+events from the others. An earlier release gets only heads, and requests what it lacks. An idle topic costs no time.
 """
 
 from __future__ import annotations
@@ -10,18 +11,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 from typing import Final
 
 from broker.hub.component import Component, Scheduler
 from broker.hub.gossip.context import SwarmContext
+from broker.hub.gossip.link_replay import LinkReplay, ReplayStep
 from broker.hub.gossip.ordering import OrderedIngress
 from broker.hub.gossip.repairs import Key
 from broker.hub.metrics.forwarding import ForwardedEvents
 from broker.hub.session import Session
 from broker.hub.topics.state import TopicState
 from broker.protocol.messages import HeadMessage
-from broker.protocol.topics.positions import check_seq
-from broker.protocol.wire import LINKED_TOPICS
+from broker.protocol.topics.positions import Origin, check_seq
+from broker.protocol.wire import HUB_REPLAY, LINKED_TOPICS
 
 __all__ = ["LinkedTopic", "LinkedTopics"]
 
@@ -60,8 +63,10 @@ class _Link:
     """The connection to another hub that takes events over it. Its tables have at most ``topics.max_topics`` topics."""
 
     max_frame_bytes: int
+    takes_replays: bool
     is_ready: bool = False
     """Whether that hub has read this one's registration, which events and heads could otherwise overtake."""
+    has_announced: bool = False
     connected: frozenset[str] = frozenset()
     """The hubs from which that hub is known to get events directly."""
     heads: dict[tuple[str, str, str], int] = field(default_factory=dict)
@@ -73,6 +78,13 @@ class _Link:
     unannounced: dict[str, None] = field(default_factory=dict)
     """The topics of which that hub may lack events, and has not been sent the heads yet."""
     on_announced: Callable[[], None] | None = None
+    replays: dict[str, LinkReplay] = field(default_factory=dict)
+    """By topic, the replays that have been offered and have not ended."""
+    turns: dict[LinkReplay, None] = field(default_factory=dict)
+    """The replays that can go on, in the order of their turns."""
+    ending: dict[LinkReplay, None] = field(default_factory=dict)
+    """The replays that have nothing left to read, and so need not wait for the store."""
+    is_reading: bool = False
 
 
 class LinkedTopics(Component):
@@ -82,6 +94,7 @@ class LinkedTopics(Component):
         self._context, self._topics, self._scheduler = context, context.topics, scheduler
         self.counts = ForwardedEvents()
         self._links: dict[int, _Link] = {}
+        self._replay_ids = count()
         self._touched: dict[LinkedTopic, None] = {}
         self._repairing: dict[LinkedTopic, None] = {}
 
@@ -89,7 +102,16 @@ class LinkedTopics(Component):
         """Return whether a connection is that of a hub which takes events over it."""
         return peer in self._links
 
+    @property
+    def awaits_offers(self) -> bool:
+        """Whether a hub that has connected is still announcing its topics."""
+        return any(link.takes_replays and not link.has_announced for link in self._links.values())
+
     # -- topics
+
+    def orders(self, state: TopicState) -> bool:
+        """Return whether a topic gets its order from the links, because no shared log has it."""
+        return not (state.stored and self._context.cluster.shares_store)
 
     def open(self, state: TopicState) -> None:
         """Start to order and repair the events of a topic that has no other handler for that."""
@@ -104,6 +126,9 @@ class LinkedTopics(Component):
             self._repairing.pop(state.ingress, None)
         for peer, link in self._links.items():
             self._send_events(peer, link)
+            if replay := link.replays.get(state.topic):
+                self._end_replay(peer, link, replay, is_closing=True)
+                self._announce(link, state.topic)
             if link.unannounced.pop(state.topic, False) is None and link.is_ready:
                 self._context.lagging.send_heads(state, peer)
 
@@ -117,7 +142,8 @@ class LinkedTopics(Component):
     def on_hub_connected(self, hub: Session) -> None:
         """Note a hub that takes events over its link."""
         if LINKED_TOPICS in hub.registration.capabilities and not hub.closing:
-            self._links[hub.peer] = _Link(self._context.sessions.link_frame_limit(hub))
+            takes_replays = HUB_REPLAY in hub.registration.capabilities
+            self._links[hub.peer] = _Link(self._context.sessions.link_frame_limit(hub), takes_replays)
         for topic in list(self._repairing):
             topic.on_hub_connected(self._context.clock.monotonic())
 
@@ -143,6 +169,11 @@ class LinkedTopics(Component):
         link.is_ready, link.on_announced = True, on_announced
         self._scheduler.schedule_flush(self)
 
+    def on_hub_announced(self, peer: int) -> None:
+        """Note that another hub has sent the heads of all its topics."""
+        if link := self._links.get(peer):
+            link.has_announced = True
+
     def announce_all(self, peer: int) -> None:
         """Send another hub the heads of all topics whose events cross its link."""
         for topic, state in self._topics.by_name.items():
@@ -150,7 +181,10 @@ class LinkedTopics(Component):
                 self._announce(self._links[peer], topic)
 
     def _announce(self, link: _Link, topic: str) -> None:
-        link.unannounced[topic] = None
+        if replay := link.replays.get(topic):
+            replay.withheld = None
+        else:
+            link.unannounced[topic] = None
         self._scheduler.schedule_flush(self)
 
     # -- sending
@@ -158,20 +192,39 @@ class LinkedTopics(Component):
     def forward(self, topic: str, frames: list[bytes]) -> None:
         """Send events that were published at this hub to the other hubs."""
         for link in self._links.values():
-            if link.is_ready:
-                link.frames += frames
-                link.topics[topic] = None
-                self._scheduler.schedule_flush(self)
-            else:
-                self._announce(link, topic)
+            self._forward(link, topic, frames)
 
-    def announce_relayed(self, source: Session, topic: str, publisher: str, epoch: str, seq: int) -> None:
-        """Announce an event from the hub ``source`` to the hubs that may be cut off from it."""
+    def _forward(self, link: _Link, topic: str, frames: list[bytes]) -> None:
+        if topic in link.replays:
+            link.replays[topic].withhold(frames, len(frames))
+        elif not link.is_ready:
+            self._announce(link, topic)
+        elif link.takes_replays and topic in link.unannounced:
+            self.counts.dropped += len(frames)
+        else:
+            link.frames += frames
+            link.topics[topic] = None
+            self._scheduler.schedule_flush(self)
+
+    def send_head(self, head: HeadMessage) -> None:
+        """Send a head to the other hubs, but not ahead of a replay: the repair that it causes would overtake that."""
+        for hub in self._context.sessions.hubs():
+            link = self._links.get(hub.peer)
+            if link and head.topic in link.replays:
+                link.replays[head.topic].withhold([head.frame()], 0)
+            elif not (link and link.takes_replays and head.topic in link.unannounced):
+                self._context.sessions.queue(hub.peer, head.frame())
+
+    def pass_on(self, source: Session, topic: str, origin: Origin, frame: bytes | None) -> None:
+        """Pass an event to the hubs that may be cut off from its ``source``; without ``frame``, its head."""
         for peer, link in self._links.items():
             if peer == source.peer or source.node_id in link.connected:
                 continue
-            if link.is_ready:
-                link.heads[topic, publisher, epoch] = max(seq, link.heads.get((topic, publisher, epoch), 0))
+            if link.takes_replays and frame is not None:
+                self._forward(link, topic, [frame])
+            elif link.is_ready and topic not in link.unannounced:
+                key = topic, origin.publisher, origin.epoch
+                link.heads[key] = max(origin.seq, link.heads.get(key, 0))
                 self._scheduler.schedule_flush(self)
             else:
                 self._announce(link, topic)
@@ -179,7 +232,8 @@ class LinkedTopics(Component):
     def _send_events(self, peer: int, link: _Link) -> None:
         heads, link.heads = link.heads, {}
         if not self._context.lagging.try_send(peer, [HeadMessage(*key, seq).frame() for key, seq in heads.items()]):
-            link.unannounced |= {topic: None for topic, _, _ in heads}
+            for topic, _, _ in heads:
+                self._announce(link, topic)
         if not link.frames:
             return
         frames = [frame for frame in link.frames if len(frame) <= link.max_frame_bytes]
@@ -195,12 +249,70 @@ class LinkedTopics(Component):
         lagging = self._context.lagging
         for topic in [] if lagging.is_waiting(peer) else list(link.unannounced):
             del link.unannounced[topic]
-            lagging.send_heads(self._topics.by_name[topic], peer)
+            self._offer(peer, link, self._topics.by_name[topic])
             if lagging.is_waiting(peer):
                 return
         if link.on_announced is not None and not link.unannounced:
             callback, link.on_announced = link.on_announced, None
             callback()
+
+    # -- replays
+
+    def _offer(self, peer: int, link: _Link, state: TopicState) -> None:
+        """Send a topic's heads. The offer of a replay encloses them, so that the other hub acts on all or none."""
+        frames = self._context.lagging.heads_for(state, peer)
+        if link.takes_replays and self.orders(state):
+            id = next(self._replay_ids)
+            link.replays[state.topic] = LinkReplay(state, self._context.store, id, link.max_frame_bytes)
+            offer = partial(ReplayStep, state.topic, id, "offer")
+            frames = [offer(more=True).frame(), *frames, offer().frame()]
+        self._context.lagging.send_in_order(peer, frames)
+
+    def on_answer(self, peer: int, message: ReplayStep) -> None:
+        """Handle another hub's ``want`` or ``decline``."""
+        link = self._links[peer]
+        if (replay := link.replays.get(message.topic)) is None or replay.id != message.id:
+            return
+        replay.want(message.spans)
+        if message.step == "decline":
+            replay.wanted.clear()
+        if not message.more:
+            (link.turns if replay.wanted else link.ending)[replay] = None
+            self._scheduler.schedule_flush(self)
+
+    def _run_replays(self, peer: int, link: _Link) -> None:
+        while not self._context.lagging.is_waiting(peer):
+            if link.ending:
+                self._end_replay(peer, link, next(iter(link.ending)))
+            elif link.turns and not link.is_reading:
+                del link.turns[replay := next(iter(link.turns))]
+                link.is_reading = True
+                replay.read(partial(self._on_page, peer, link, replay))
+            else:
+                return
+
+    def _on_page(self, peer: int, link: _Link, replay: LinkReplay, frames: list[bytes], pauses: bool) -> None:
+        link.is_reading = False
+        self._scheduler.schedule_flush(self)
+        if peer in self._links and link.replays.get(replay.state.topic) is replay:
+            self._context.lagging.send_in_order(peer, frames)
+            if not pauses:
+                (link.turns if replay.wanted else link.ending)[replay] = None
+
+    def _end_replay(self, peer: int, link: _Link, replay: LinkReplay, *, is_closing: bool = False) -> None:
+        """Send what has waited for a replay, or else offer the next one, unless the topic is closing."""
+        del link.replays[topic := replay.state.topic]
+        link.turns.pop(replay, None)
+        link.ending.pop(replay, None)
+        if replay.withheld is None:
+            self.counts.dropped += replay.withheld_events
+        else:
+            self.counts.sent += replay.withheld_events
+        if replay.withheld is None and not is_closing:
+            self._offer(peer, link, replay.state)
+        else:
+            end = ReplayStep(topic, replay.id, "end").frame()
+            self._context.lagging.send_in_order(peer, [*(replay.withheld or ()), end])
 
     def on_drained(self, conn: int) -> None:
         """Do nothing but cause a flush, which sends the heads that a full link did not take."""
@@ -210,6 +322,7 @@ class LinkedTopics(Component):
             if link.is_ready:
                 self._send_events(peer, link)
                 self._send_heads(peer, link)
+                self._run_replays(peer, link)
         touched, self._touched = self._touched, {}
         for topic in touched:
             topic.flush()

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from broker.errors import FrameError, TopicError
 from broker.hub.component import Component
+from broker.hub.gossip.link_replay import ReplayStep
 from broker.hub.gossip.ordering import OrderedIngress
 from broker.hub.gossip.peers import MAX_REMOTE_PEERS
 from broker.hub.gossip.repairs import DENIALS_UNTIL_LOST
@@ -65,6 +66,7 @@ class SwarmMessages(Component):
             "topic.batch": self.on_batch,
             "topic.lost": self.on_lost,
             "hub.peers": self._on_peers,
+            ReplayStep.TYPE: self._on_replay,
         }
 
     def flush(self, now: float) -> None:
@@ -269,6 +271,18 @@ class SwarmMessages(Component):
                 "ignoring %d gossip peers of hub %s: it has more than %d", left_out, session.name, MAX_REMOTE_PEERS
             )
 
+    def _on_replay(self, session: Session, detail: Any) -> None:
+        swarms, peer = self._swarms, session.peer
+        if peer not in swarms.linked:
+            self._sessions.deny_hub_message(session, ReplayStep.TYPE)
+        elif (message := ReplayStep.read(detail)).step in ("want", "decline"):
+            swarms.linked.on_answer(peer, message)
+        else:
+            ingress = swarms.ingress_for(peer, message.topic)
+            swarms.catch_ups.on_step(
+                peer, message, ingress if ingress and swarms.linked.orders(ingress.state) else None
+            )
+
     def _on_invitation(self, session: Session, invitation: InvitationMessage) -> None:
         """Join the gossip swarm of a topic to which another hub invites this one."""
         if invitation.id is None:
@@ -313,7 +327,9 @@ class SwarmMessages(Component):
             self._note_refused(topic, *origin)
         elif (ingress := swarms.ingress_for(session.peer, topic)) is not None:
             accept = partial(self.accept_relayed, session, topic, origin, frame)
-            self._throttle.relay(ingress.state, session.peer, origin, frame, accept)
+            relay = partial(self._throttle.relay, ingress.state, session.peer, origin, frame, accept)
+            if not swarms.catch_ups.holds(session.peer, topic, len(frame), relay):
+                relay()
 
     def _note_refused(self, topic: str, publisher: str, epoch: str, seq: int) -> None:
         """Record as missing the events that another hub has accepted from a publisher that this one has revoked.
@@ -327,5 +343,6 @@ class SwarmMessages(Component):
     def accept_relayed(self, session: Session, topic: str, origin: Origin, frame: bytes) -> None:
         """Accept an event from another hub that has passed the ingress throttle."""
         if (ingress := self._swarms.ingress_for(session.peer, topic)) is not None:
+            ring, index = ingress.state.ring, ingress.state.ring.next_index
             ingress.on_relayed(session.peer, *origin, [frame])
-            self._swarms.linked.announce_relayed(session, topic, *origin)
+            self._swarms.linked.pass_on(session, topic, origin, frame if ring.next_index > index else None)

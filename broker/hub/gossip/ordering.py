@@ -13,6 +13,7 @@ from broker.hub.gossip.context import SwarmContext
 from broker.hub.gossip.feed import Item
 from broker.hub.gossip.repairs import Key, RepairRequests
 from broker.hub.store.early import EarlyEvents
+from broker.hub.topics.lagging import Span
 from broker.hub.topics.state import IngressHandler, RangeResult, TopicState
 from broker.protocol.topics.positions import check_seq
 from broker.protocol.topics.sequence import Sequences
@@ -168,9 +169,11 @@ class OrderedIngress(IngressHandler):
     def repair_gaps(self, now: float) -> None:
         """Send the requests for missing events that are due, and give up on events that have been missing
         for too long."""
-        sequences = self.sequences
+        sequences, is_catching_up = self.sequences, self._context.is_catching_up(self.topic)
         for repair in sequences.due_repairs(now):
-            if repair.first in self.state.throttled.get(key := (repair.publisher, repair.epoch), ()):
+            key = repair.publisher, repair.epoch
+            is_replayed = is_catching_up and self.state.publishers.get(key) not in self._context.sessions
+            if is_replayed or repair.first in self.state.throttled.get(key, ()):
                 sequences.expect(*repair)
             else:
                 self._request(key, repair.first, repair.last)
@@ -182,6 +185,28 @@ class OrderedIngress(IngressHandler):
     def _request(self, key: Key, first: int, last: int) -> None:
         """Ask whoever may have them for the missing events ``first`` to ``last``."""
         raise NotImplementedError
+
+    def request_from_all(self, key: Key, first: int, last: int) -> None:
+        """Ask for missing events everyone who must lack them before they count as lost."""
+        context, owner = self._context, self.state.publishers.get(key)
+        peers = [owner] if owner is not None and context.directory.can_gossip(owner) else []
+        for peer in peers + [hub.peer for hub in context.sessions.hubs()]:
+            self.repairs.request(key, first, last, None, (), [peer])
+
+    def gaps_in(self, span: Span) -> Iterator[Span]:
+        """Yield the parts of a range that are missing, each from its first event that is not throttled."""
+        key, verdict = span[:2], self.sequences.verdict(self.topic, *span[:2])
+        for first, last in verdict.missing if verdict else ():
+            first, last = max(first, span[2]), min(last, span[3])
+            while first <= last and first in self.state.throttled.get(key, ()):
+                first += 1
+            if first <= last:
+                yield *key, first, last
+
+    def unreceived(self) -> tuple[Span, ...]:
+        """Return for each sequence with gaps the range from its first missing event to its last."""
+        gaps = (list(self.gaps_in((*key, 1, known))) for key, known in self.heads_beyond_ring().items())
+        return tuple((*one[0][:3], one[-1][3]) for one in gaps if one)
 
     def mark_lost(self, key: Key, first: int, last: int) -> None:
         """Give up on a range of events that nobody has any more, and deliver the events that waited behind it."""

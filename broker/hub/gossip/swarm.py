@@ -277,6 +277,9 @@ class TopicSwarm(OrderedIngress):
             self.references.add_batch(self.topic, publisher, epoch, first, frames)
         ordered: list[Item] = []
         is_local = self._cluster.has_other_hubs and self.membership.publisher_connection(publisher) is not None
+        if not (is_local or requested) and self._context.is_catching_up(self.topic):
+            self.on_gossiped_head(publisher, epoch, last)  # the link brings these events after the replay
+            return len(frames)
         for start, run in runs:
             if run:
                 if is_local:

@@ -24,8 +24,10 @@ from broker.config.values import relay_url
 from broker.errors import TopicError
 from broker.hub.access.admission import Admission
 from broker.hub.access.limits import NodeLimits
+from broker.hub.calls.starting import HOLD_SECONDS
 from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component, Scheduler, earliest
+from broker.hub.gossip.catch_up import CatchUps
 from broker.hub.gossip.context import SwarmContext, SwarmTotals
 from broker.hub.gossip.directory import GossipDirectory
 from broker.hub.gossip.linked import LinkedTopic, LinkedTopics
@@ -47,6 +49,7 @@ from broker.hub.topics.topics import TopicListener, Topics
 from broker.protocol.gossip.mode import Cause, DeliverySetting, ModeSelector, StreamBudget, TopicLoad, select_modes
 from broker.protocol.gossip.policy import MAX_STANDBY, MIN_SUBSCRIBERS, STANDBY_SUBSCRIBERS, STANDBY_TIMEOUT, Burst
 from broker.protocol.gossip.references import Frame
+from broker.protocol.messages import HeadMessage
 from broker.protocol.registration import GossipAddress
 from broker.protocol.topics.patterns import SubscriptionTable, matches
 from broker.protocol.topics.sequence import Sequences
@@ -117,6 +120,8 @@ class SwarmManager(Component, TopicListener):
             address=self.address,
             message_bytes=self.message_bytes,
             acquaintances=self._acquaintances,
+            send_head_to_hubs=lambda *head: self.linked.send_head(HeadMessage(*head)),
+            is_catching_up=lambda topic: topic in self.catch_ups,
             sessions=sessions,
             topics=topics,
             subscriptions=subscriptions,
@@ -139,7 +144,8 @@ class SwarmManager(Component, TopicListener):
             schedule_flush=self.schedule_flush,
             wake_at=self.wake_at,
         )
-        self.linked = LinkedTopics(self.context, scheduler)
+        self.catch_ups: CatchUps = CatchUps(self.context, scheduler)
+        self.linked: LinkedTopics = LinkedTopics(self.context, scheduler)
         self.forward_to_hubs = self.linked.forward
         self.unshared = UnsharedTopics(self.context, missing, self.linked, scheduler, self.on_hub_left)
         self._budget = StreamBudget(uplink_bytes=config.topics.uplink_bytes, deliveries=config.topics.cpu_deliveries)
@@ -150,7 +156,7 @@ class SwarmManager(Component, TopicListener):
         rates."""
         self._stream_only: dict[str, None] = {}
         """The topics that turned out to be unsuitable for gossip."""
-        self._evaluated_at = self._clock.monotonic()
+        self._started_at = self._evaluated_at = self._clock.monotonic()
         self._due: float | None = None
 
     # -- lifecycle
@@ -217,6 +223,16 @@ class SwarmManager(Component, TopicListener):
             with contextlib.suppress(TopicError):
                 state = self.topics.open(topic)
         return state.ingress if state is not None and isinstance(state.ingress, OrderedIngress) else None
+
+    def is_behind(self, topic: str) -> bool:
+        """Return whether this hub waits for another hub's events on a topic, or to hear whether there are any."""
+        if not self.cluster.crosses_by_link(topic, is_stored=self._store.policy_for(topic) is not None):
+            return False
+        is_starting = self._clock.monotonic() < self._started_at + HOLD_SECONDS
+        if self.linked.awaits_offers or (is_starting and len(self._sessions.hubs()) < len(self.cluster.others)):
+            return True
+        state = self.topics.by_name.get(topic)
+        return topic in self.catch_ups or bool(state and state.ingress.heads_beyond_ring().keys() - state.publishers)
 
     def _crosses_by_link(self, state: TopicState) -> bool:
         return self.cluster.crosses_by_link(state.topic, is_stored=state.stored is not None)

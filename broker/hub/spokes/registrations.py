@@ -83,6 +83,7 @@ CLUSTER_CAPABILITIES = (
     wire.QUERIES,
     wire.SHARED_PRESENCE,
     wire.LINKED_TOPICS,
+    wire.HUB_REPLAY,
     wire.DEVICE_NAMES,
 )
 

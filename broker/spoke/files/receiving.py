@@ -40,6 +40,8 @@ QUEUE_EVENTS: Final = 4_096
 PIECES_PER_WRITE: Final = 32
 MAX_REPLAYS: Final = 2
 """The replays from one offset of a transfer after which it counts as damaged."""
+BEHIND_INTERVAL: Final = 1.0
+"""Seconds without a piece after which a hub that was catching up is asked again."""
 LAG_TIMEOUT: Final = 10.0
 """Seconds to wait until the hub has a last piece that came from another hub's swarm."""
 
@@ -104,6 +106,12 @@ class Receiver:
         while True:
             files = await self._list_files()
             newest, sending = files.newest, files.with_state("sending")
+            if files.is_behind:
+                self._log_once(logging.INFO, f"the hub is catching up on {self._topic} with another hub; waiting")
+                with suppress(_Unavailable):
+                    await self._follow(sending, files)
+                await self._read(progress, expects_pieces=True, patience=BEHIND_INTERVAL)
+                continue
             if self._installed is None:
                 awaited |= {one.sha256 for one in sending}
             await self._install(files)
@@ -209,19 +217,19 @@ class Receiver:
             await self._subscribed.enter_async_context(self._events)
         await self._events.wait_registered()
 
-    async def _read(self, progress: Progress | None, *, expects_pieces: bool) -> None:
-        """Write arriving pieces into their parts, until there is a reason to ask the hub."""
+    async def _read(self, progress: Progress | None, *, expects_pieces: bool, patience: float = 0.0) -> None:
+        """Write arriving pieces into their parts, until there is a reason to ask the hub or a pause of ``patience``."""
         events, must_ask = self._events, False
         assert events is not None
         while not must_ask:
             try:
-                async with asyncio.timeout(STALL_TIMEOUT + 1 if expects_pieces else None):
+                async with asyncio.timeout(patience or (STALL_TIMEOUT + 1 if expects_pieces else None)):
                     batch = [await anext(events)]
             except StopAsyncIteration:
                 raise Closed("the spoke was closed") from None
             except TimeoutError:
-                if await events.settle() != "pending" and not events.queued:  # nothing more is on its way
-                    self._following.clear()
+                if not patience and await events.settle() != "pending" and not events.queued:
+                    self._following.clear()  # nothing more is on its way
                 return
             batch += [await anext(events) for _ in range(min(events.queued, PIECES_PER_WRITE))]
             must_ask, latest = await self._on_disk(self._write, batch)

@@ -18,7 +18,7 @@ def drop_events(patch, hub, to):
     lagging, try_send = hub.router.lagging, hub.router.lagging.try_send
 
     def unless_forwarded(peer, frames):
-        is_event = hub.router.sessions[peer].node_id == to.node_id and frames and b'"topic.' not in frames[0]
+        is_event = hub.router.sessions[peer].node_id == to.node_id and frames and b'"meta"' in frames[0]
         return not is_event and try_send(peer, frames)
 
     patch.setattr(lagging, "try_send", unless_forwarded)
@@ -95,7 +95,7 @@ async def test_the_last_event_that_a_full_link_dropped_is_fetched(tmp_path, monk
         with monkeypatch.context() as patch:
             drop_events(patch, first, second)
             await publish(first, "news")
-            await until(lambda: second.router.swarms.totals.repairs_asked)
+            await until(lambda: first.router.swarms.linked.counts.dropped)
         assert details(await take(events, 1)) == ["news"]
 
 
@@ -123,7 +123,7 @@ async def test_what_only_one_hub_got_from_a_stopped_hub_reaches_the_others(tmp_p
         async with a_hub(data=tmp_path / "third", join=invite_ticket(first, "realm").encode()) as third:
             await until(lambda: len(third.router.sessions.hubs()) == len(first.router.sessions.hubs()) == 2)
             drop_events(monkeypatch, third, second)
-            monkeypatch.setattr(third.router.lagging, "send_heads", lambda *_: None)
+            monkeypatch.setattr(third.router.lagging, "heads_for", lambda *_: [])
             async with connect(third.ticket) as publisher:
                 await publisher.publish("news", 1)
             await until(lambda: "news" in first.router.topics.by_name)
@@ -143,7 +143,7 @@ async def test_events_go_around_a_cut_between_two_of_three_hubs(tmp_path, monkey
         await events.settle(TIMEOUT)
         await publisher.publish("news", 0)
         assert details(await take(events, 1)) == [0]
-        monkeypatch.setattr(left.router.lagging, "send_heads", lambda *_: None)
+        monkeypatch.setattr(left.router.lagging, "heads_for", lambda *_: [])
         drop_events(monkeypatch, left, right)
         await publisher.publish("news", 1)  # before the hubs notice the cut
         await until(lambda: len(middle.router.topics.by_name["news"].ring) == 2)

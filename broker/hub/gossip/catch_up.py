@@ -1,0 +1,173 @@
+"""Fills a topic's gaps from other hubs' replays, which keep their order across publishers.
+
+A topic takes one offer at a time, so each event is fetched once. Its usual repairs, which go publisher by publisher,
+wait meanwhile. Where the replaying hub lacks events, the replay stops until another hub has sent them or they are lost.
+docs/decisions/0051-catching-up-between-hubs.md gives the reasons.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final
+
+from broker.hub.component import Component, Scheduler
+from broker.hub.gossip.context import SwarmContext
+from broker.hub.gossip.link_replay import ReplayStep
+from broker.hub.gossip.ordering import OrderedIngress
+from broker.hub.session import Session
+from broker.hub.topics.lagging import MAX_READ_BYTES, Span
+from broker.hub.topics.state import TopicState
+from broker.protocol.topics.sequence import MAX_REPAIR_REQUESTS, MAX_TRACKERS
+from broker.protocol.topics.tracker import REPAIR_WAITS
+
+__all__ = ["CatchUps"]
+
+log = logging.getLogger("broker.hub")
+
+TIMEOUT: Final = sum(REPAIR_WAITS)
+"""Seconds without progress after which a replay, or the events that it lacks, are given up: as long as for any gap."""
+REQUEST_INTERVAL: Final = 2.0
+"""Seconds between requests for the events that a replay lacks. It is also their timeout once one has passed."""
+CHECK_INTERVAL: Final = 0.05
+
+
+@dataclass(slots=True)
+class _Pause:
+    """A page of a replay that waits for the events which its hub lacks. It may have ``room`` more bytes."""
+
+    room: int
+    lacking: list[Span] = field(default_factory=list)
+    requested: dict[tuple[str, str], tuple[int, float]] = field(default_factory=dict)
+    """By sequence, the last number of the latest request, and when to repeat that."""
+    events: list[Callable[[], None]] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class _CatchUp:
+    """One topic's offers, as the latest message of each hub. It is the first one's turn."""
+
+    state: TopicState
+    progress_at: float
+    offers: dict[int, ReplayStep] = field(default_factory=dict)
+    source: int | None = None
+    """The hub that has been asked to replay."""
+    pause: _Pause | None = None
+    patience: float = TIMEOUT
+
+
+class CatchUps(Component):
+    """Answers other hubs' offers to replay a topic, and follows those replays."""
+
+    def __init__(self, context: SwarmContext, scheduler: Scheduler) -> None:
+        self._context, self._sessions, self._scheduler = context, context.sessions, scheduler
+        self._topics: dict[str, _CatchUp] = {}
+        self._heard_at: dict[int, float] = {}
+        self._answers: dict[int, deque[bytes]] = {}
+        """By hub, the answers that wait for room in its queue. A hub waits for one before it sends more of a topic."""
+
+    def __contains__(self, topic: str) -> bool:
+        return topic in self._topics
+
+    def on_step(self, peer: int, message: ReplayStep, ingress: OrderedIngress | None) -> None:
+        """Handle an ``offer``, ``page`` or ``end``. ``ingress`` is None if the topic takes no replays here."""
+        now = self._heard_at[peer] = self._context.clock.monotonic()
+        self._scheduler.schedule_flush(self)
+        if ingress is None:
+            self._answer(peer, ReplayStep(message.topic, message.id, "decline"))
+            return
+        one = self._topics.setdefault(message.topic, _CatchUp(ingress.state, now))
+        if message.step != "page":
+            self._drop_offer(one, peer)
+            if message.step == "offer":
+                one.offers[peer] = message
+        elif peer == one.source:
+            one.offers[peer], one.progress_at = message, now
+            for publisher, epoch, first, last in message.expired:
+                ingress.mark_lost((publisher, epoch), first, last)
+            if message.spans:
+                one.pause = one.pause or _Pause(2 * MAX_READ_BYTES + self._sessions.max_frame_bytes)
+                one.pause.lacking += message.spans[: MAX_TRACKERS - len(one.pause.lacking)]
+        self._advance(one, now)
+
+    def holds(self, peer: int, topic: str, size: int, accept: Callable[[], None]) -> bool:
+        """Return whether an event from a hub has to wait. If so, ``accept`` is called in its turn."""
+        if (one := self._topics.get(topic)) is None or one.pause is None or peer != one.source or one.pause.room < 0:
+            return False
+        one.pause.room -= size
+        one.pause.events.append(accept)
+        return True
+
+    def _advance(self, one: _CatchUp, now: float) -> None:
+        topic, ingress = one.state.topic, one.state.ingress
+        for peer, offer in list(one.offers.items()):
+            if is_silent := not one.pause and now > max(one.progress_at, self._heard_at[peer]) + TIMEOUT:
+                log.warning(
+                    "hub %s has stopped replaying %s, so this hub may order its publishers' events differently",
+                    *(self._sessions[peer].label, topic),
+                )
+            is_open = self._context.topics.by_name.get(topic) is one.state
+            if is_open and isinstance(ingress, OrderedIngress) and not is_silent:
+                if one.pause and not offer.more and self._settle(one, one.pause, ingress, now):
+                    self._resume(one)
+                    self._answer(peer, ReplayStep(topic, offer.id, "want"))
+                if offer.more or peer == one.source:
+                    return
+                if spans := ingress.unreceived():
+                    one.source, one.progress_at = peer, now
+                    self._answer(peer, ReplayStep(topic, offer.id, "want", spans))
+                    return
+            self._answer(peer, ReplayStep(topic, offer.id, "decline"))
+            self._drop_offer(one, peer)
+        del self._topics[topic]
+
+    def _settle(self, one: _CatchUp, pause: _Pause, ingress: OrderedIngress, now: float) -> bool:
+        """Request the events that a replay lacks from whoever may have them, and return whether none is left open."""
+        if (lacking := [gap for span in pause.lacking for gap in ingress.gaps_in(span)]) != pause.lacking:
+            pause.lacking, one.progress_at = lacking, now
+        if now > one.progress_at + one.patience:
+            one.patience = REQUEST_INTERVAL
+            for publisher, epoch, first, last in lacking:
+                ingress.mark_lost((publisher, epoch), first, last)
+            return True
+        earliest = {span[:2]: span[2:] for span in reversed(lacking)}  # denials count for one range of a sequence
+        for key, (first, last) in islice(earliest.items(), MAX_REPAIR_REQUESTS):
+            asked, due = pause.requested.get(key, (0, 0.0))
+            if asked != last or now >= max(due, one.progress_at + REQUEST_INTERVAL):
+                pause.requested[key] = last, now + REQUEST_INTERVAL
+                ingress.request_from_all(key, first, last)
+        return not lacking
+
+    def _resume(self, one: _CatchUp) -> None:
+        pause, one.pause, one.progress_at = one.pause, None, self._context.clock.monotonic()
+        for accept in pause.events if pause else ():
+            accept()
+
+    def _drop_offer(self, one: _CatchUp, peer: int) -> None:
+        if peer == next(iter(one.offers), None):
+            one.source = None
+            self._resume(one)  # no other hub may have these events
+        one.offers.pop(peer, None)
+
+    def _answer(self, peer: int, message: ReplayStep) -> None:
+        frames = message.chunks(self._sessions.link_frame_limit(self._sessions[peer]))
+        self._answers.setdefault(peer, deque()).extend(frames)
+
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
+        if self._heard_at.pop(session.peer, None) is not None:
+            self._answers.pop(session.peer, None)
+            for one in self._topics.values():
+                self._drop_offer(one, session.peer)
+
+    def flush(self, now: float) -> float | None:
+        for peer, frames in self._answers.items():
+            while frames and not self._sessions.is_congested(peer, 0):
+                self._sessions.queue(peer, frames.popleft())
+        return now + CHECK_INTERVAL if self._topics or any(self._answers.values()) else None
+
+    def tick(self, now: float) -> None:
+        for one in list(self._topics.values()):
+            self._advance(one, now)

@@ -1,0 +1,117 @@
+"""Reads the events of a topic that another hub lacks, in this hub's order. catch_up.py is that hub's side of it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final, Literal
+
+from broker.hub.gossip.repairs import Key
+from broker.hub.history.cursor import sift
+from broker.hub.store import StoredRun, StoreReader
+from broker.hub.store.topic_store import TopicStore
+from broker.hub.topics.lagging import MAX_READ_BYTES, MAX_READ_EVENTS, Span
+from broker.hub.topics.state import TopicState
+from broker.protocol.chunks import MORE, split_message
+from broker.protocol.messages import Flag, Name, Number, Schema, Seq
+from broker.protocol.wire import HUB_REPLAY
+
+__all__ = ["LinkReplay", "ReplayStep"]
+
+MAX_WITHHELD_BYTES: Final = 1024 * 1024
+"""The most bytes of a topic's new events that wait for the end of a replay. Beyond that, another replay follows."""
+
+
+class ReplayStep(Schema):
+    """The ``hub.replay`` message. ``spans`` are the events that its sender lacks."""
+
+    TYPE = HUB_REPLAY
+    topic: str
+    id: Number
+    step: Literal["offer", "want", "decline", "page", "end"]
+    spans: tuple[tuple[Name, Name, Seq, Seq], ...] = ()
+    expired: tuple[tuple[Name, Name, Seq, Seq], ...] = ()
+    more: Flag = False
+
+    def chunks(self, max_bytes: int) -> list[bytes]:
+        detail = self.to_json() | {"spans": list(self.spans), "expired": list(self.expired)}
+        return split_message(self.TYPE, detail, max_bytes, cut=("spans", "expired"), first=MORE)
+
+
+class LinkReplay:
+    """One offer to replay a topic up to its present end, and the frames that must not overtake that replay."""
+
+    def __init__(self, state: TopicState, store: TopicStore, id: int, max_frame_bytes: int) -> None:
+        self.state, self._store, self.id, self._max_frame_bytes = state, store, id, max_frame_bytes
+        self._index: int | None = None
+        self._end = state.ring.next_index
+        self.wanted: dict[Key, range] = {}
+        self.withheld: list[bytes] | None = []
+        """None if they are incomplete, so that another replay must follow."""
+        self.withheld_events, self._withheld_bytes = 0, 0
+
+    def withhold(self, frames: list[bytes], events: int) -> None:
+        """Keep frames for the end of the replay, while they fit. ``events`` of them are events."""
+        self.withheld_events += events
+        self._withheld_bytes += (size := sum(map(len, frames)))
+        if self.withheld is None or self._withheld_bytes > MAX_WITHHELD_BYTES or size > self._max_frame_bytes:
+            self.withheld = None
+        else:
+            self.withheld += frames
+
+    def want(self, spans: Iterable[Span]) -> None:
+        """Add events to those that are to be replayed, as far as this hub has had them."""
+        for publisher, epoch, first, last in spans:
+            if seqs := range(first, min(last, self.state.ring.newest(publisher, epoch)) + 1):
+                self.wanted[publisher, epoch] = seqs
+
+    def read(self, then: Callable[[list[bytes], bool], None]) -> None:
+        """Call ``then`` with the next page's frames, and with whether that page names events that this hub lacks."""
+        state, ring, index = self.state, self.state.ring, self._index
+        state.expire(self._store.now())
+        firsts = {one: seqs[0] for key, seqs in self.wanted.items() if (one := ring.sequences.get(*key))}
+        ring_start = ring.first_index
+        stored = [(one.publisher, one.epoch, seq) for one, seq in firsts.items() if seq < ring.oldest_seq(one)]
+
+        def read_store(store: StoreReader) -> list[StoredRun]:
+            starts = (run.start for origin in stored for run in store.find(state.topic, *origin, 1))
+            return store.read(state.topic, min(starts, default=ring_start) if index is None else index, MAX_READ_BYTES)
+
+        if state.stored and stored and (index or 0) < ring_start:
+            self._store.query(read_store, partial(self._make_page, then, ring_start))
+            return
+        runs, total = list[StoredRun](), 0
+        begin = max(index or 0, ring.index_after({one: seq - 1 for one, seq in firsts.items()}))
+        for at, one, first, frames in ring.runs(begin, MAX_READ_EVENTS, MAX_READ_BYTES):
+            total += (size := sum(map(len, frames)))
+            runs.append(StoredRun(state.topic, at, one.publisher, one.epoch, first, len(frames), size, 0, 0, 0, frames))
+            if total >= MAX_READ_BYTES:
+                break
+        self._make_page(then, self._end, runs)
+
+    def _make_page(self, then: Callable[[list[bytes], bool], None], end: int, runs: list[StoredRun]) -> None:
+        """Build a page from the runs that were read. If there are none, the replay goes on at the index ``end``."""
+        ring, now = self.state.ring, self._store.now()
+        frames, lacking, expired = list[bytes](), list[Span](), list[Span]()
+
+        def pass_to(key: Key, last: int, spans: list[Span]) -> range:
+            seqs = self.wanted.get(key, range(0))
+            if passed := seqs[: max(0, last + 1 - seqs.start)]:
+                spans.append((*key, passed[0], passed[-1]))
+                self.wanted[key] = seqs[len(passed) :]
+            return passed
+
+        for key in self.wanted:
+            if one := ring.sequences.get(*key):
+                pass_to(key, one.removed if self.state.stored else ring.oldest_seq(one) - 1, lacking)
+        for run in runs:
+            for part, reason in sift(run, now, self._max_frame_bytes) if run.start < self._end else ():
+                pass_to(key := (part.publisher, part.epoch), part.first - 1, lacking)
+                if reason:
+                    pass_to(key, part.last, expired if reason == "expired" else lacking)
+                elif seqs := pass_to(key, part.last, []):
+                    frames += part.frames[seqs.start - part.first : seqs.stop - part.first]
+        self._index = runs[-1].end if runs else end
+        self.wanted = {key: seqs for key, seqs in self.wanted.items() if seqs and self._index < self._end}
+        page = ReplayStep(self.state.topic, self.id, "page", tuple(lacking), tuple(expired))
+        then([*page.chunks(self._max_frame_bytes), *frames], bool(lacking))
