@@ -86,6 +86,8 @@ class CatchUps(Component):
                 one.offers[peer] = message
         elif peer == one.source:
             one.offers[peer], one.progress_at = message, now
+            for publisher, epoch, _, last in message.spans + message.expired:
+                ingress.mark_outdated((publisher, epoch), last)
             for publisher, epoch, first, last in message.expired:
                 ingress.mark_lost((publisher, epoch), first, last)
             if message.spans:

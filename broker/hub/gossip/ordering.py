@@ -14,9 +14,9 @@ from broker.hub.gossip.feed import Item
 from broker.hub.gossip.repairs import Key, RepairRequests
 from broker.hub.store.early import EarlyEvents
 from broker.hub.topics.lagging import Span
-from broker.hub.topics.state import IngressHandler, RangeResult, TopicState
+from broker.hub.topics.state import IngressHandler, RangeResult, TopicState, lost_frame
 from broker.protocol.topics.positions import check_seq
-from broker.protocol.topics.sequence import Sequences
+from broker.protocol.topics.sequence import MAX_TRACKERS, Sequences
 
 __all__ = ["REPAIR_DELAY", "OrderedIngress"]
 
@@ -47,6 +47,8 @@ class OrderedIngress(IngressHandler):
 
         The publisher has sent all that it has up to that number, so it need not wait for the missing ones.
         """
+        self._outdated: dict[Key, int] = {}
+        """The number up to which another hub has had each sequence and could no longer replay it."""
         self._early = EarlyEvents(context.store, self.topic)
         self._reack: dict[Key, None] = {}
         """Each (publisher, epoch) that sent a duplicate event, and so is sent its acknowledgement and send window again
@@ -61,7 +63,7 @@ class OrderedIngress(IngressHandler):
     def install(self) -> None:
         """Become the handler of the topic's incoming events, and continue any repairs of the previous one."""
         if isinstance(previous := self.state.ingress, OrderedIngress):
-            self.sequences, self.repairs = previous.sequences, previous.repairs
+            self.sequences, self.repairs, self._outdated = previous.sequences, previous.repairs, previous._outdated
             self._acked_early, self._early, self._reack = previous._acked_early, previous._early, previous._reack
         else:
             self.sequences = self._new_sequences()
@@ -84,7 +86,10 @@ class OrderedIngress(IngressHandler):
         item = (key, seq, frame)
         items = self.sequences.on_event(self.topic, *key, seq, item, now)
         if not items and self._tail_is_lost(key):
-            items = [item]  # it was marked as lost, but no later event has been delivered, so it is still in order
+            if seq <= self._outdated.get(key, 0):
+                self._acknowledge(key, seq)
+            else:
+                items = [item]  # it was marked as lost, but no later event has been delivered, so it is still in order
         self._accept_ordered(key, items, now)
         self._ack_waiting(key)
         self._touch()
@@ -191,7 +196,15 @@ class OrderedIngress(IngressHandler):
         context, owner = self._context, self.state.publishers.get(key)
         peers = [owner] if owner is not None and context.directory.can_gossip(owner) else []
         for peer in peers + [hub.peer for hub in context.sessions.hubs()]:
+            if not peers:  # two hubs that lack the same events would wait for each other's denial
+                context.sessions.queue(peer, lost_frame(self.topic, *key, first, last))
             self.repairs.request(key, first, last, None, (), [peer])
+
+    def mark_outdated(self, key: Key, last: int) -> None:
+        """Keep a publisher's events up to ``last``, once they are lost, from becoming the newest if it resends them."""
+        self._outdated[key] = max(last, self._outdated.pop(key, 0))
+        if len(self._outdated) > MAX_TRACKERS:
+            del self._outdated[next(iter(self._outdated))]
 
     def gaps_in(self, span: Span) -> Iterator[Span]:
         """Yield the parts of a range that are missing, each from its first event that is not throttled."""

@@ -122,7 +122,7 @@ def test_a_replay_waits_for_an_event_that_its_hub_no_longer_has(other):
     hub.step(FIRST, "page", spans=[[P, EPOCH, 1, 1]])
     hub.send(FIRST, [event(P, 2), event(Q, 1)])
     hub.send_message(FIRST, "topic.lost", **lost)
-    assert [one["detail"] for one in hub.received(SECOND, "topic.repair")] == [lost]
+    assert [one["detail"] for one in hub.received(SECOND, "topic.repair", "topic.lost")] == [lost, lost]
     if other == "has it":
         hub.send(SECOND, [event(P, 1)])
     elif other == "lacks it":
@@ -132,6 +132,20 @@ def test_a_replay_waits_for_an_event_that_its_hub_no_longer_has(other):
         hub.run(REPLAY_TIMEOUT, 0.5)
     hub.run(1.0, 0.5)
     assert hub.origins() == [(P, 1), (P, 2), (Q, 1)][other != "has it" :]
+
+
+def test_an_event_that_retention_has_removed_is_not_appended_when_its_publisher_resends_it():
+    hub, moved = Linked(), node(PUBLISHER)
+    hub.offer({moved: 1, Q: 1})
+    hub.step(FIRST, "page", spans=[[moved, EPOCH, 1, 1]])
+    hub.send(FIRST, [event(Q, 1)])
+    for other in (FIRST, SECOND):
+        hub.send_message(other, "topic.lost", topic="a", author=moved, epoch=EPOCH, **{"from": 1, "to": 1})
+    hub.run(0.1)
+    hub.publish()
+    assert hub.received(PUBLISHER, "topic.ack")[-1]["detail"]["seq"] == 1
+    hub.publish()
+    assert hub.origins() == [(Q, 1), (moved, 2)]
 
 
 def test_gossip_does_not_overtake_a_replay():
