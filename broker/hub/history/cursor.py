@@ -7,10 +7,11 @@ loss. Nothing here reads the store or the clock, or knows a wire format. An inta
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from broker.hub.store import LogPage, PlainPage, StoredRun
-from broker.hub.store.stored_topic import StoredTopic
+from broker.hub.store.stored_topic import StoredTopic, is_clear, may_have_clears
 
 __all__ = ["MISSING", "REMOVED", "UNWANTED", "LogCursor", "LostRange", "part_of", "sift"]
 
@@ -132,8 +133,16 @@ class LogCursor:
 
 
 def sift(run: StoredRun, now: float, max_bytes: float) -> Iterator[tuple[StoredRun, str]]:
-    """Yield the parts of a row, each with why it cannot be sent: "expired", "damaged", "frame_limit" or nothing."""
-    if (reason := run.loss_reason(now)) or run.size <= max_bytes or max(map(len, run.frames)) <= max_bytes:
+    """Yield the parts of a row, each with why it cannot be sent: "expired", "damaged", "frame_limit" or nothing.
+
+    An event that clears a last value is sent although it has expired, or the reader would keep the value before it.
+    """
+    if (reason := run.loss_reason(now)) and run.frames and may_have_clears(run):
+        end = run.start
+        for clears, frames in groupby(run.frames, is_clear):
+            part = part_of(run, end, end := end + len(list(frames)))
+            yield from sift(part._replace(expires=0.0), now, max_bytes) if clears else [(part, reason)]
+    elif reason or run.size <= max_bytes or max(map(len, run.frames)) <= max_bytes:
         yield run, reason
     else:
         for index, frame in enumerate(run.frames, run.start):

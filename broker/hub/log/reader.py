@@ -161,14 +161,19 @@ class LogReader:
             offset, topic, index = values.popleft()
             self.token = self.token._replace(values=offset + 2)
             row = rows[topic.name]
-            if row is None or index < max(row.start, topic.first) or offset not in row.offsets:
+            if (
+                row is None
+                or index < max(row.start, topic.first)
+                or offset not in row.offsets
+                or 0 < row.expires <= now
+            ):
                 continue
             for value, reason in sift(part_of(row, index, index + 1), now, self._largest):
                 if not reason:
                     batch.offsets.append(offset)
                     batch.frames += value.frames
                     self._count(topic.name, 1, 0)
-                elif reason != "expired":
+                else:
                     batch.lost += self._lose(topic, index, index + 1, reason)
         batch.token = self.token = self.token if values else self.token._replace(values=0)
         return [batch]

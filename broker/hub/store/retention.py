@@ -6,6 +6,9 @@ topic) gives up a needed event only when its own ttl has passed; topics/holding.
 
 The default age *spares* a topic's newest event, its last value, for subscribers. Consumer groups lose it as if it were
 deleted.
+
+An event that clears a last value has expired from the start. While it is the topic's newest, it is still kept for
+the policy's age, for the subscribers that are away.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from broker.hub.store import StoredRun, StoreReader, TopicRow
 from broker.hub.store.consumers import Consumption, FirstUnfinished, SizeIndex
 from broker.hub.store.policies import Policies
 from broker.hub.store.redis_memory import TOPIC_OVERHEAD, RedisMemory
-from broker.hub.store.stored_topic import StoredTopic
+from broker.hub.store.stored_topic import StoredTopic, is_clear, may_have_clears
 from broker.hub.store.timeline import Timeline
 from broker.protocol.topics.retention import RetentionPolicy
 from broker.protocol.wire import DEAD_LETTER_PREFIX
@@ -147,6 +150,8 @@ class Retention:
         are stale."""
         self._spared = SizeIndex()
         """The topics that have only a spared last value."""
+        self._cleared: set[str] = set()
+        """The topics whose only row is kept because it ends with an event that clears the last value."""
         self._reading = self._step_again = False
         self.is_active = True
         """Whether this hub deletes events. Of the hubs on a shared log, only one does."""
@@ -158,7 +163,7 @@ class Retention:
     def on_appended(self, topic: StoredTopic, run: StoredRun | None = None) -> None:
         """Handle a topic that was loaded, or whose new events were committed, beginning with the row ``run``."""
         self.consumption.on_resized(topic)
-        if topic.aged and topic.name in self._spared:
+        if (topic.aged and topic.name in self._spared) or topic.name in self._cleared:
             self._cancel_check(topic.name)
         if topic.name not in self._due:
             if run is not None and run.start == topic.first:
@@ -196,6 +201,7 @@ class Retention:
         self._soon.pop(name, None)
         self._unread.pop(name, None)
         self._spared.discard(name)
+        self._cleared.discard(name)
 
     def review(self, topic: StoredTopic) -> None:
         """Schedule a retention check of a topic whose policy has changed."""
@@ -297,7 +303,7 @@ class Retention:
             del self._unread[name]
 
         def read(store: StoreReader) -> tuple[list[list[StoredRun]], dict[str, StoredRun | None], _Space]:
-            oldest = [store.oldest(topic.name, first, MAX_RUNS_PER_STEP) for topic, first, _ in selected]
+            oldest = [_read_oldest(store, topic.name, first, stored) for topic, first, stored in selected]
             return oldest, store.rows_at(firsts, None) if firsts else {}, store.free_space(self.limits.free_bytes)
 
         def on_read(found: tuple[list[list[StoredRun]], dict[str, StoredRun | None], _Space]) -> None:
@@ -400,7 +406,7 @@ class Retention:
     def _trim(self, topic: StoredTopic, runs: list[StoredRun], stored: int, shortage: _Shortage | None) -> None:
         """Delete those of a topic's oldest stored events that exceed its retention policy or must go to free space.
 
-        ``runs`` are its oldest rows, read when its committed events ended at the index ``stored``.
+        ``runs`` are from `_read_oldest`, called when its committed events ended at the index ``stored``.
         """
         policy, now, first, size = topic.policy, self._store.now(), topic.first, topic.size
         needed = self.consumption.first_needed(topic)
@@ -408,6 +414,8 @@ class Retention:
         for run in runs:
             if run.end <= topic.first or run.end > stored:
                 continue
+            if is_cleared := run.end == topic.stored and bool(run.frames) and is_clear(run.frames[-1]):
+                run = run._replace(expires=run.at + (policy.age or math.inf))
             is_short = shortage is not None and shortage.bytes > size - topic.size and topic.size > shortage.min_size
             takes_awaited = shortage is not None and shortage.takes_awaited
             for_space = is_short and (run.end <= needed or takes_awaited)
@@ -421,6 +429,8 @@ class Retention:
             if end < run.end:
                 if is_kept or (is_short and run.end > needed):
                     self.consumption.on_awaited(topic)
+                if is_cleared:
+                    self._cleared.add(topic.name)
                 self._schedule_check(topic, run)
                 break
         else:
@@ -473,6 +483,14 @@ class Retention:
             self._later = sorted((at, name) for name, at in self._due.items())
         else:
             heapq.heappush(self._later, (due, topic.name))
+
+
+def _read_oldest(store: StoreReader, name: str, first: int, stored: int) -> list[StoredRun]:
+    """Read the headers of a topic's oldest rows, and the frames of its newest if that may clear the last value."""
+    return [
+        store.rows_at({name: run.start}, 1).get(name) or run if run.end == stored and may_have_clears(run) else run
+        for run in store.oldest(name, first, MAX_RUNS_PER_STEP)
+    ]
 
 
 def _byte_limit(topic: StoredTopic) -> float:

@@ -11,11 +11,22 @@ from broker.hub.store import BLOCK_BYTES, SequenceRow, StoredRun, TopicRow, Writ
 from broker.protocol.codec import decode
 from broker.protocol.topics.retention import RetentionPolicy, ttl_of
 
-__all__ = ["MAX_RUN_BYTES", "SequenceChanges", "StoredTopic", "Tail", "any_expires", "by_ttl"]
+__all__ = [
+    "MAX_RUN_BYTES",
+    "SequenceChanges",
+    "StoredTopic",
+    "Tail",
+    "any_expires",
+    "by_ttl",
+    "is_clear",
+    "may_have_clears",
+]
 
 MAX_RUN_BYTES: Final = BLOCK_BYTES
 """Maximum bytes of consecutive events that are stored as one database row, and so the most that one damaged row loses.
 A row for each event would cost a third of the speed and of the space."""
+MAX_EXPIRY_ERROR: Final = 1.0
+"""Seconds by which a row with ``ttl=0`` may expire after its commit, because a hub estimates a shared log's clock."""
 
 SequenceChanges = dict[tuple[str, str, str], SequenceRow | int]
 """By topic, publisher and epoch, a sequence's new row or, if it is forgotten, the index of its newest event."""
@@ -146,6 +157,17 @@ class StoredTopic:
         if self.stored < self.next:  # a ttl starts at the commit, so only one of 0 has passed
             return all(ttl != 0 for *_, ttl in by_ttl([self.tail.newest_frame()]))
         return self.first < self.next and not 0 < self.expires <= now
+
+
+def may_have_clears(run: StoredRun) -> bool:
+    """Return whether a row's header allows that `is_clear` holds for some of its events."""
+    return 0 < run.expires < run.at + MAX_EXPIRY_ERROR
+
+
+def is_clear(frame: bytes) -> bool:
+    """Return whether an encoded event clears its topic's last value: its payload is None and its ttl is 0."""
+    _, detail, meta = decode(frame)
+    return detail is None and ttl_of(meta or {}) == 0
 
 
 def any_expires(frames: list[bytes]) -> bool:

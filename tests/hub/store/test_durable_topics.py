@@ -178,8 +178,8 @@ async def test_last_values_and_times_to_live(tmp_path, on_disk):
     async def look(hub):
         got, verdict = await read(hub, "state.*", "last")
         assert (sorted(got), verdict) == (["a3", "b2"], "complete")
-        assert await read(hub, "state.c") == (["c1"], "lost([1, 1])")
-        assert await repair(hub, cleared, 1, 1) == [(1, 1, "expired")]
+        assert await read(hub, "state.c") == (["c1", None], "complete")
+        assert await repair(hub, cleared, 1, 1) == [None]
 
     async with a_hub(data=tmp_path if on_disk else None) as hub:
         await publish_all(hub, "state.a", ["a1"])

@@ -76,7 +76,7 @@ async def test_only_the_default_age_spares_a_last_value_and_only_until_the_next(
         await retention_has_run(hub)
         await publish_all(hub, "t.burst", ["new"])
         await publish_all(hub, "t.apart", [None], ttl=0)
-        await until(lambda: (retained(hub, "t.burst"), retained(hub, "t.apart")) == (1, 0))
+        await until(lambda: (retained(hub, "t.burst"), retained(hub, "t.apart")) == (1, 1))
         assert await last_values(hub, "t.*") == ["new"]
 
 
