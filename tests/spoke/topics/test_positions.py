@@ -12,7 +12,7 @@ from broker import connect
 from broker.events import Event
 from broker.protocol.topics.positions import WATERMARKS_KEY
 from tests.rig import TIMEOUT, a_hub, details, spokes, take
-from tests.spoke.topics.rig import INCARNATION, A, E, FakeHub, T, read
+from tests.spoke.topics.rig import HUB, INCARNATION, A, E, FakeHub, T, read
 
 B, F = "b" * 64, "1" * 16
 
@@ -106,3 +106,15 @@ async def test_the_older_of_two_programs_with_one_key_publishes_while_the_consum
         await older.publish(T, 3)
         await older.flush(TIMEOUT)
         assert (await consume(reader, since, 9))[0] == [2, 3]
+
+
+@pytest.mark.parametrize("is_omitted", [False, True])
+async def test_a_resumed_subscription_tells_the_hub_the_newest_epoch(is_omitted):
+    hub = FakeHub()
+    subscription = hub.subscribe(since={T: {A: (F, 9)}, WATERMARKS_KEY: {HUB: (INCARNATION, 1)}}, replied=False)
+    if is_omitted:
+        hub.reply([T, A, F, 10, 9])
+        subscription.handshake.on_starts([(T, A, E, 2)], 0.0)
+    else:
+        hub.reply([T, A, E, 2, 1], [T, A, F, 10, 9])
+    assert subscription.asks(exact=True)[0][T] == {A: (F, 9)}
