@@ -241,7 +241,7 @@ class Cluster:
         A hub that has departed is added again only if it is the sender.
         """
         base, overrides = _parse_generations(detail)
-        hubs = [Ticket.at(address) for address in detail["hubs"]][:MAX_HUBS]
+        hubs = [Ticket.at(address) for address in detail["hubs"]][: MAX_HUBS + 1]  # the list includes this hub
         admins = _parse_admins(detail)
         topics = {
             topic: max(self.generation(topic), overrides.get(topic, base)) for topic in (*self._overrides, *overrides)

@@ -10,7 +10,7 @@ import pytest
 from broker import SpokeOptions, connect
 from broker import _gossip_ext as ext
 from broker.hub.cluster import joining, peers
-from broker.hub.cluster_state import Cluster
+from broker.hub.cluster_state import MAX_HUBS, Cluster
 from broker.protocol.ticket import Ticket
 from tests.discovery.rig import FakeResolver, address_of, port_of
 from tests.hub.access.test_reload import reload
@@ -125,6 +125,13 @@ def test_only_a_hub_itself_replaces_its_stored_addresses():
         sender: Ticket(sender, ("10.0.0.2:1",)),
         third: Ticket(third, ("10.0.0.1:1",), hosts=("hub:1",)),
     }
+
+
+def test_a_hub_learns_of_all_others_in_a_full_cluster():
+    sender, own, *rest = ids = [ext.node_id(bytes([n]) * 32) for n in range(MAX_HUBS + 1)]
+    cluster = Cluster.load(None, own, Random(1))
+    cluster.merge({"base": 1, "kept": {}, "hubs": [{"id": one, "addrs": ["127.0.0.1:1"]} for one in ids]}, sender)
+    assert list(cluster.others) == [sender, *rest]
 
 
 async def test_a_healthy_cluster_lists_no_dial_as_disconnected(tmp_path):
