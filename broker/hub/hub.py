@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import errno
 import logging
+import os
 import secrets
 from collections import Counter
 from collections.abc import Callable, Coroutine
@@ -508,8 +509,15 @@ class Hub:
         if config.data is None:
             return load(config.key) if config.key else secrets.token_bytes(32)
         self._stack.enter_context(claim_data_dir(config.data))
-        secret = load_or_create(config.key or key_path(config.data))
-        saved_state = read_state(config.data)
+        path, saved_state = config.key or key_path(config.data), read_state(config.data)
+        if saved_state.node_id is not None and not os.path.exists(path):
+            raise ConfigError(
+                f"{config.data} belongs to the hub {str(saved_state.node_id)[:10]}, but the key file {path} "
+                "is missing or cannot be read\n"
+                "restore that hub's key or pass it with --key, or give a new hub a directory of its own",
+                key="data",
+            )
+        secret = load_or_create(path)
         node_id = ext.node_id(secret)
         if saved_state.node_id not in (None, node_id):
             raise ConfigError(

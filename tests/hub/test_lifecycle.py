@@ -188,6 +188,16 @@ async def test_a_data_directory_stays_with_its_hub(tmp_path: Path) -> None:
         assert hub.node_id == first
 
 
+@pytest.mark.parametrize("key", [None, "mistyped.key"])
+async def test_a_missing_key_is_named_and_not_replaced(tmp_path: Path, key: str | None) -> None:
+    async with a_hub(data=tmp_path):
+        (tmp_path / "hub.key").unlink()
+    with pytest.raises(ConfigError, match=f"{key or 'hub.key'} is missing"):
+        async with a_hub(data=tmp_path, key=key and tmp_path / key):
+            pass
+    assert not (tmp_path / (key or "hub.key")).exists()
+
+
 async def test_a_stopped_hub_is_unreachable() -> None:
     async with a_hub() as hub:
         ticket = hub.ticket
