@@ -29,6 +29,8 @@ ANSWER_LIFE: Final = 3.0
 """Seconds for which the last answer of a slow sentinel still counts."""
 STRAGGLER_TIMEOUT: Final = 0.1
 """Seconds for which the other sentinels' answers are awaited once one has named a primary."""
+PRIORITY_INTERVAL: Final = 2.0
+"""Seconds between two questions to Sentinel for the replicas' priorities."""
 
 Address = tuple[str, int]
 
@@ -73,6 +75,9 @@ class Sentinels:
         """The latest answer on each of those connections, however old."""
         self._primary: Address | None = None
         self._polling: asyncio.Task[None] | None = None
+        self.priorities: list[int] = []
+        """The ``replica-priority`` of each running replica, in ascending order."""
+        self._priorities_due = -math.inf
 
     @property
     def endorsed_at(self) -> float:
@@ -161,9 +166,21 @@ class Sentinels:
                 replicas=int(fields[b"num-slaves"]),
                 sentinels=int(fields[b"num-other-sentinels"]) + 1,
             )
+            if asked_at >= self._priorities_due:
+                self._priorities_due = asked_at + PRIORITY_INTERVAL
+                await self._ask_priorities(connection)
             return answer
         except (RedisError, OSError, ValueError, TypeError, LookupError) as error:
             await connection.disconnect(nowait=True)
             if isinstance(error, ResponseError) and "unknown command" in str(error):
                 return ResponseError("this server is not a sentinel")
             return error
+
+    async def _ask_priorities(self, connection: Any) -> None:
+        with contextlib.suppress(ResponseError):  # an ACL may allow only the commands that find the primary
+            async with asyncio.timeout(ANSWER_TIMEOUT):
+                await connection.send_command("SENTINEL", "REPLICAS", self._name, check_health=False)
+                rows = [dict(zip(one[::2], one[1::2], strict=True)) for one in await connection.read_response()]
+            # Sentinel lists removed replicas for ever, and shows the default priority until it has a replica's INFO.
+            running = (one for one in rows if one[b"master-host"] != b"?" and b"s_down" not in one[b"flags"])
+            self.priorities = sorted(int(one[b"slave-priority"]) for one in running)

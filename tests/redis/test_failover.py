@@ -246,6 +246,27 @@ def url_of(sentinel):
     return f"redis+sentinel://:{PASSWORD}@127.0.0.1:{sentinel.port}/m?sentinel_password={PASSWORD}"
 
 
+@pytest.mark.parametrize(("priorities", "warnings"), [((10, 100), 1), ((10, 10), 0)])
+def test_unequal_priorities_are_logged_unless_all_replicas_confirm(
+    replicas, opened, request, caplog, priorities, warnings
+):
+    for replica, priority in zip(replicas, priorities, strict=True):
+        replica.client.config_set("replica-priority", priority)
+    url = url_of(request.getfixturevalue("sentinel"))
+    opened(url, hub="other", replicas=2).load()
+    assert "replica-priority" not in caplog.text
+    (store := opened(url)).load()
+    write_each(store, RUNS)
+    assert caplog.text.count("replica-priority") == warnings
+
+
+def test_a_sentinel_need_not_list_its_replicas(server, sentinel, opened):
+    sentinel.client.execute_command("ACL", "SETUSER", "default", "-sentinel|replicas")
+    (store := opened(url_of(sentinel))).load()
+    write_each(store, RUNS)
+    assert stored(server) == len(RUNS)
+
+
 def test_commits_go_on_without_replicas_only_while_the_sentinels_back_the_primary(
     server, replicas, sentinel, opened, monkeypatch
 ):

@@ -94,6 +94,7 @@ class Committer:
             if settings:
                 self._check_settings(settings[0])
                 self._check_failover(status)
+                self._check_priorities()
             if reply[0] == DONE:
                 await self._wait_for_replicas(connection)
         self._checks, self.is_failing = checks, was_failing and reply[0] != DONE
@@ -183,6 +184,16 @@ class Committer:
         else:
             return
         self._warn_once(f"loses acknowledged events if it fails over while its primary is cut off: {advice}")
+
+    def _check_priorities(self) -> None:
+        """Warn if Sentinel, which ranks by priority before offset, may promote a replica that lacks a commit."""
+        priorities = self._server.sentinels.priorities if self._server.sentinels else []
+        if len(set(priorities)) > 1 and (self.replicas.configured or 0) < len(priorities):
+            self._warn_once(
+                "can lose acknowledged events in a failover, because Sentinel promotes a preferred replica even if it "
+                f"is behind: give every Redis server the same `replica-priority` (the replicas have {priorities}), "
+                f"or set `store.replicas = {len(priorities)}`"
+            )
 
     def _warn_once(self, text: str) -> None:
         if text not in self._warnings:
