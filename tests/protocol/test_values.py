@@ -152,3 +152,10 @@ for value in (text, {"a": [{"b": text}]}, Model(text=text), dataclasses.make_dat
     command = ["bash", "-c", 'ulimit -d 524288; exec "$0" -c "$1"', sys.executable, program]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.stdout.split() == [*["MemoryError"] * 5, "NotJson", "encoded"], done
+
+
+@pytest.mark.slow
+def test_so_does_one_whose_buffer_would_fit_without_the_value_itself():
+    program = "from broker.protocol.values import dumps; dumps('x' * 200_000_000)"
+    command = ["bash", "-c", 'ulimit -c 0 -d 2250000; exec "$0" -c "$1"', sys.executable, program]
+    assert "MemoryError" in subprocess.run(command, capture_output=True, text=True, check=False).stderr
