@@ -15,6 +15,7 @@ from broker.hub.gossip.uplink import HubUplink
 from broker.hub.sessions import Sessions
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
 from broker.protocol.messages import AckMessage
 from broker.protocol.registration import GossipAddress
@@ -74,8 +75,8 @@ class SwarmContext:
     """Yields the NodeIds that may link with a connection in any swarm."""
     send_head_to_hubs: Callable[[str, str, str, int], None]
     """Sends the newest sequence number of a topic, publisher and epoch to the other hubs, which may have missed it."""
-    is_catching_up: Callable[[str], bool]
-    """Returns whether another hub replays a topic to this one, or has offered to."""
+    is_catching_up: Callable[[TopicState], bool]
+    """Returns whether another hub replays a topic to this one, or may be about to."""
     sessions: Sessions
     topics: Topics
     subscriptions: SubscriptionTable

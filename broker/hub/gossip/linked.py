@@ -15,6 +15,7 @@ from itertools import count
 from typing import Final
 
 from broker.hub.component import Component, Scheduler
+from broker.hub.gossip.catch_up import TIMEOUT
 from broker.hub.gossip.context import SwarmContext
 from broker.hub.gossip.link_replay import LinkReplay, ReplayStep
 from broker.hub.gossip.ordering import OrderedIngress
@@ -64,9 +65,10 @@ class _Link:
 
     max_frame_bytes: int
     takes_replays: bool
+    announces_until: float
+    """The deadline for that hub's first offers, or 0 once it has made them all."""
     is_ready: bool = False
     """Whether that hub has read this one's registration, which events and heads could otherwise overtake."""
-    has_announced: bool = False
     connected: frozenset[str] = frozenset()
     """The hubs from which that hub is known to get events directly."""
     heads: dict[tuple[str, str, str], int] = field(default_factory=dict)
@@ -105,7 +107,8 @@ class LinkedTopics(Component):
     @property
     def awaits_offers(self) -> bool:
         """Whether a hub that has connected is still announcing its topics."""
-        return any(link.takes_replays and not link.has_announced for link in self._links.values())
+        now = self._context.clock.monotonic
+        return any(link.takes_replays and now() < link.announces_until for link in self._links.values())
 
     # -- topics
 
@@ -142,8 +145,9 @@ class LinkedTopics(Component):
     def on_hub_connected(self, hub: Session) -> None:
         """Note a hub that takes events over its link."""
         if LINKED_TOPICS in hub.registration.capabilities and not hub.closing:
+            deadline = self._context.clock.monotonic() + TIMEOUT
             takes_replays = HUB_REPLAY in hub.registration.capabilities
-            self._links[hub.peer] = _Link(self._context.sessions.link_frame_limit(hub), takes_replays)
+            self._links[hub.peer] = _Link(self._context.sessions.link_frame_limit(hub), takes_replays, deadline)
         for topic in list(self._repairing):
             topic.on_hub_connected(self._context.clock.monotonic())
 
@@ -172,7 +176,7 @@ class LinkedTopics(Component):
     def on_hub_announced(self, peer: int) -> None:
         """Note that another hub has sent the heads of all its topics."""
         if link := self._links.get(peer):
-            link.has_announced = True
+            link.announces_until = 0.0
 
     def announce_all(self, peer: int) -> None:
         """Send another hub the heads of all topics whose events cross its link."""

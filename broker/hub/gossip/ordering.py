@@ -99,7 +99,8 @@ class OrderedIngress(IngressHandler):
         key, now = (publisher, epoch), self._clock.monotonic()
         check_seq(first + len(frames) - 1, 1)
         items = [(key, seq, frame) for seq, frame in enumerate(frames, first)]
-        self._accept_ordered(key, list(self.sequences.on_run(self.topic, *key, first, items, now)), now)
+        ready = list(self.sequences.on_run(self.topic, *key, first, items, now))
+        self._accept_ordered(key, ready or (items if first in self._recoverable(key)[:1] else []), now)
         self._ack_waiting(key)
         self._touch()
 
@@ -174,7 +175,7 @@ class OrderedIngress(IngressHandler):
     def repair_gaps(self, now: float) -> None:
         """Send the requests for missing events that are due, and give up on events that have been missing
         for too long."""
-        sequences, is_catching_up = self.sequences, self._context.is_catching_up(self.topic)
+        sequences, is_catching_up = self.sequences, self._context.is_catching_up(self.state)
         for repair in sequences.due_repairs(now):
             key = repair.publisher, repair.epoch
             is_replayed = is_catching_up and self.state.publishers.get(key) not in self._context.sessions
@@ -217,9 +218,16 @@ class OrderedIngress(IngressHandler):
                 yield *key, first, last
 
     def unreceived(self) -> tuple[Span, ...]:
-        """Return for each sequence with gaps the range from its first missing event to its last."""
+        """Return for each sequence the range from the first to the last event that a replay could still supply."""
         gaps = (list(self.gaps_in((*key, 1, known))) for key, known in self.heads_beyond_ring().items())
-        return tuple((*one[0][:3], one[-1][3]) for one in gaps if one)
+        tails = [(*key, seqs[0], seqs[-1]) for key in self.state.announced if (seqs := self._recoverable(key))]
+        return (*((*one[0][:3], one[-1][3]) for one in gaps if one), *tails)
+
+    def _recoverable(self, key: Key) -> range:
+        """Return a sequence's newest events if they were given up, as when the only hub that has them was away."""
+        if key not in self.state.announced or self._cluster.shares_store or not self._tail_is_lost(key):
+            return range(0)
+        return range(max(self.state.ring.newest(*key), self._outdated.get(key, 0)) + 1, self.newest_known(key) + 1)
 
     def mark_lost(self, key: Key, first: int, last: int) -> None:
         """Give up on a range of events that nobody has any more, and deliver the events that waited behind it."""

@@ -31,6 +31,7 @@ from broker.protocol.gossip.references import EventId, EventReferences, Frame, s
 from broker.protocol.messages import ReplayMessage
 from broker.protocol.topics.order import with_mark
 from broker.protocol.topics.positions import Origin, check_seq
+from broker.protocol.wire import HUB_REPLAY
 
 __all__ = ["SwarmOwner", "TopicSwarm"]
 
@@ -277,7 +278,7 @@ class TopicSwarm(OrderedIngress):
             self.references.add_batch(self.topic, publisher, epoch, first, frames)
         ordered: list[Item] = []
         is_local = self._cluster.has_other_hubs and self.membership.publisher_connection(publisher) is not None
-        if not (is_local or requested) and self._context.is_catching_up(self.topic):
+        if self._cluster.has_other_hubs and not (is_local or requested) and self._awaits_replay():
             self.on_gossiped_head(publisher, epoch, last)  # the link brings these events after the replay
             return len(frames)
         for start, run in runs:
@@ -294,6 +295,11 @@ class TopicSwarm(OrderedIngress):
         self._ack_waiting(key)
         self._touch()
         return len(frames)
+
+    def _awaits_replay(self) -> bool:
+        """Return whether gossip must not overtake a replay. An earlier release may send its events in no other way."""
+        capabilities = (hub.registration.capabilities for hub in map(self._context.sessions.get, self.hubs) if hub)
+        return self._context.is_catching_up(self.state) and all(HUB_REPLAY in one for one in capabilities)
 
     def _is_valid_run(self, publisher: str, epoch: str, first: int, run: list[bytes]) -> bool:
         """Return whether consecutive events are all valid JSON, and match the size and hash that a signed gossip

@@ -121,7 +121,7 @@ class SwarmManager(Component, TopicListener):
             message_bytes=self.message_bytes,
             acquaintances=self._acquaintances,
             send_head_to_hubs=lambda *head: self.linked.send_head(HeadMessage(*head)),
-            is_catching_up=lambda topic: topic in self.catch_ups,
+            is_catching_up=self._is_catching_up,
             sessions=sessions,
             topics=topics,
             subscriptions=subscriptions,
@@ -223,6 +223,9 @@ class SwarmManager(Component, TopicListener):
             with contextlib.suppress(TopicError):
                 state = self.topics.open(topic)
         return state.ingress if state is not None and isinstance(state.ingress, OrderedIngress) else None
+
+    def _is_catching_up(self, state: TopicState) -> bool:
+        return state.topic in self.catch_ups or (self.linked.orders(state) and self.linked.awaits_offers)
 
     def is_behind(self, topic: str) -> bool:
         """Return whether this hub waits for another hub's events on a topic, or to hear whether there are any."""

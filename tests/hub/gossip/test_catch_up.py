@@ -92,6 +92,7 @@ class Linked(Fleet):
             for author, seq in heads.items():
                 self.send_message(hub, "topic.head", topic="a", author=author, epoch=EPOCH, seq=seq)
             self.step(hub, "offer")
+            self.send_message(hub, "hub.history", step="told")
 
     def last_step(self, hub):
         return next((one["detail"] for one in reversed(self.received(hub, HUB_REPLAY))), None)
@@ -148,8 +149,23 @@ def test_an_event_that_retention_has_removed_is_not_appended_when_its_publisher_
     assert hub.origins() == [(Q, 1), (moved, 2)]
 
 
-def test_gossip_does_not_overtake_a_replay():
+def test_the_rest_of_a_replay_that_was_given_up_is_fetched_at_the_next_offer():
+    hub = Linked()
+    hub.offer({P: 2, Q: 1})
+    hub.send(FIRST, [event(P, 1)])
+    hub.run(4 * REPLAY_TIMEOUT, 1.0)
+    assert hub.received(MEMBERS[0], "topic.lost")
+    hub.offer({P: 2, Q: 1})
+    assert hub.last_step(FIRST)["spans"] == [[P, EPOCH, 2, 2], [Q, EPOCH, 1, 1]]
+    hub.send(FIRST, [event(Q, 1), event(P, 2)])
+    assert hub.origins() == [(P, 1), (Q, 1), (P, 2)]
+
+
+def test_neither_gossip_nor_an_early_repair_overtakes_a_replay():
     hub = Linked(topics={"carriers": {"a": "gossip"}})
+    hub.send_message(FIRST, "topic.head", topic="a", author=Q, epoch=EPOCH, seq=1)
+    hub.run(2.0, 0.5)
+    assert not hub.received(FIRST, "topic.repair")
     hub.offer({P: 1})
     hub.router.swarms.gossiped(hub.swarm.id, Q, EPOCH, 1, [event(Q, 1)])
     hub.send(FIRST, [event(P, 1), event(Q, 1)])
