@@ -151,7 +151,7 @@ class CatchUps(Component):
     def _drop_offer(self, one: _CatchUp, peer: int) -> None:
         if peer == next(iter(one.offers), None):
             one.source = None
-            self._resume(one)  # no other hub may have these events
+            self._resume(one)
         one.offers.pop(peer, None)
 
     def _answer(self, peer: int, message: ReplayStep) -> None:
@@ -162,6 +162,8 @@ class CatchUps(Component):
         if self._heard_at.pop(session.peer, None) is not None:
             self._answers.pop(session.peer, None)
             for one in self._topics.values():
+                if one.source == session.peer:
+                    one.pause = None  # its events are still missing, and come in order with the next replay
                 self._drop_offer(one, session.peer)
 
     def flush(self, now: float) -> float | None:

@@ -135,6 +135,16 @@ def test_a_replay_waits_for_an_event_that_its_hub_no_longer_has(other):
     assert hub.origins() == [(P, 1), (P, 2), (Q, 1)][other != "has it" :]
 
 
+def test_a_waiting_page_is_fetched_again_if_its_link_breaks():
+    hub = Linked()
+    hub.offer({P: 2, Q: 1})
+    hub.step(FIRST, "page", spans=[[P, EPOCH, 1, 1]])
+    hub.send(FIRST, [event(P, 2), event(Q, 1)])
+    hub.disconnect(FIRST)
+    hub.run(0.1)
+    assert hub.last_step(SECOND)["spans"] == [[P, EPOCH, 1, 2], [Q, EPOCH, 1, 1]]
+
+
 def test_an_event_that_retention_has_removed_is_not_appended_when_its_publisher_resends_it():
     hub, moved = Linked(), node(PUBLISHER)
     hub.offer({moved: 1, Q: 1})
