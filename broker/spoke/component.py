@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from broker.protocol.registration import Registration
 
-__all__ = ["Acceptor", "Component", "ConnectedHub", "Control", "HubRefusal", "merge_controls"]
+__all__ = [
+    "Acceptor",
+    "Component",
+    "ConnectedHub",
+    "Control",
+    "HubRefusal",
+    "WaitPublished",
+    "merge_controls",
+    "nothing_published",
+]
+
+WaitPublished = Callable[[Sequence[str]], Awaitable[None]]
+"""Waits until the hub has acknowledged or refused the spoke's events so far on the topics that match some patterns."""
 
 Acceptor = Callable[[int, str], None]
 """A function that takes over an incoming connection, given its id and the peer's NodeId. The connection's frames
@@ -97,3 +109,7 @@ def _chain(first: Control, second: Control) -> Control:
         second(detail)
 
     return both
+
+
+async def nothing_published(patterns: Sequence[str]) -> None:
+    """The `WaitPublished` of a spoke without a publisher."""

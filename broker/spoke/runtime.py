@@ -157,15 +157,16 @@ class SpokeRuntime:
             withdraw=lambda topic: self.swarms.withdraw(topic),
             ask_members=lambda gap: self.members.request(gap),
             arriving=lambda: self.swarms.arriving(),
+            wait_published=lambda patterns: self.deferred.wait_published(patterns),
         )
         self.swarms: SpokeSwarms = SpokeSwarms(link, self.subscriptions, lambda: self.publisher)
         self.publisher: Publisher = Publisher(link, self.swarms, caller=self.owner.caller)
-        self.deferred = DeferredEvents(self.owner, link, self.publisher)
+        self.deferred: DeferredEvents = DeferredEvents(self.owner, link, self.publisher)
         self.datagrams = SpokeDatagrams(link, self.subscriptions)
         self.repairs = RepairResponder(link, self.swarms, self.publisher)
         self.members: PeerRepair = PeerRepair(link, self.swarms, self.repairs)
-        self.groups = Memberships(link, listeners.pipeline)
-        self.log = LogSubscriptions(link)
+        self.groups = Memberships(link, listeners.pipeline, self.deferred.wait_published)
+        self.log = LogSubscriptions(link, self.deferred.wait_published)
         self.reporter = Reporter(link, self.subscriptions, lambda: self.publisher.published)
         self.subscriptions.observer = self.reporter
         self.presence = PresenceAnnouncer(link, self.calls, presence)

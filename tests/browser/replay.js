@@ -1,6 +1,7 @@
 // Replays the histories from test_verdicts.py to broker.js, with a fake socket and fake timers.
 async histories => {
-  let socket, tick, redial, asked;
+  let socket, tick, redial, asked, warnings;
+  console.warn = () => warnings++;
   window.WebSocket = class {
     constructor() { socket = this; }
     close() {}
@@ -19,7 +20,7 @@ async histories => {
     say({ type: "hub.register", detail: { maxFrameBytes: 1 << 20, capabilities: hub === "syncs" ? ["topic.sync"] : [] } });
   }
   for (const steps of JSON.parse(histories)) {
-    asked = [];
+    [asked, warnings] = [[], 0];
     const connecting = connect(undefined, { token: "t" });
     up("h");
     const hub = await connecting, all = [], words = [], read = [];
@@ -30,10 +31,12 @@ async histories => {
       if (step === "down") socket.onclose({ code: 1006 });
       if (step === "up") { redial(); up(what); }
       if (step === "wait") for (let second = 0; second < what; second++) tick();
+      if (all.some(one => one.verdict === "unknown" && !one.why)) throw new Error("unknown without a why");
+      if (warnings !== all.filter(one => one.why && one.why !== "refused").length) throw new Error(`${warnings} warnings of unknown`);
       words.push(all.map(one => one.verdict));
     }
     hub.close();
-    for (const one of all) read.push((await Array.fromAsync(one)).map(event => event.detail));
+    for (const one of all) read.push((one.why === "refused" ? [] : await Array.fromAsync(one)).map(event => event.detail));
     results.push({ words, read, asked: asked.map(one => [one.since, one.again]) });
   }
   return JSON.stringify(results);

@@ -161,7 +161,7 @@ async def test_invalid_use_raises_errors_and_keeps_the_connection(page, site):
             "Array.fromAsync(window.denied = hub.subscribe('secret'))": "ACCESS_DENIED",
         }.items():
             assert await run(page, f"try {{ await {code}; }} catch (e) {{ return e.code; }}") == error, code
-        assert await page.evaluate("denied.verdict") == "pending"
+        assert await page.evaluate("[denied.verdict, !!denied.why]") == ["pending", True]
         await subscribe(page)
         await run(page, r"await hub.publish('t.a', ['\\ud800', 1e20]);")
         await wait_for_value(page, "[got, events.verdict]", [[["\\ud800", 1e20]], "complete"])

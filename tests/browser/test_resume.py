@@ -102,6 +102,7 @@ async def test_the_verdict_says_what_a_resumed_page_has_missed(page, site, tmp_p
         await join(page, site, hub)
         await run(page, OPEN, saved)
         await wait_for_value(page, "[events.verdict, events.why.includes('another hub')]", ["unknown", True])
+        assert await run(page, "events.settle(); return events.verdict") == "unknown"  # also while it is pending
         for code in (
             "hub.subscribe('t.*', { carrier: 'log', since: { log: given.log.replace('AAAA', 'AAAB') } })",
             "hub.subscribe('t.*', { carrier: 'log', since: 7 })",
@@ -115,4 +116,4 @@ async def test_a_refused_subscription_to_the_log_fails(page, site):
     async with hub_for(site, access={"default": ["none"], "scopes": {"none": {}}}) as hub:
         await join(page, site, hub)
         await run(page, OPEN + READ)
-        await wait_for_value(page, "[window.end?.code, events.verdict]", ["ACCESS_DENIED", "pending"])
+        await wait_for_value(page, "[window.end?.code, events.verdict]", ["ACCESS_DENIED", "unknown"])

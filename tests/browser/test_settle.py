@@ -6,7 +6,8 @@ import pytest
 
 from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
 from tests.browser.test_broker_js import READ, joined, publish
-from tests.rig import cut
+from tests.rig import cut, until
+from tests.spoke.topics.test_settle import throttling
 
 pytestmark = [*IN_A_BROWSER, pytest.mark.parametrize("carrier", [None, "log"])]
 
@@ -51,3 +52,23 @@ async def test_settle_outlasts_a_reconnect_and_ends_with_the_subscription(page, 
 
         closing = "stall(); const settled = events.settle({ timeout: Infinity }); events.close(); return await settled;"
         assert await run(page, closing) == "pending"
+
+
+async def test_settle_covers_the_events_of_the_page_itself(page, site, tmp_path, carrier):
+    async with joined(page, site, data=tmp_path):
+        assert await run(page, SUBSCRIBE + SETTLE, carrier) == "complete"
+        burst = "for (let n = 0; n < 900; n++) hub.publish('t.a', n);"  # more than may be in flight
+        count = "await events.settle({ timeout: 30e3 }); await new Promise(go => setTimeout(go)); return got.length;"
+        assert await run(page, burst + count) == 900
+
+
+async def test_settle_covers_what_the_hub_holds_back_also_after_a_reconnect(page, site, tmp_path, carrier):
+    async with joined(page, site, data=tmp_path) as (hub, python):
+        assert await run(page, SUBSCRIBE + SETTLE, carrier) == "complete"
+        with throttling(hub, "t.a"):
+            await python.publish("t.a", 0)
+            await until(lambda: hub.router.throttle.bytes)
+            cut(hub, "page")
+            assert await run(page, "return await events.settle({ timeout: 700 })") == "pending"
+        assert await run(page, SETTLE) in ("complete", "repaired(1)")
+        await wait_for_value(page, "got", [0])

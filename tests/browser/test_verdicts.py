@@ -71,6 +71,7 @@ class History:
 
     def did(self, step, what=None):
         self.steps.append([step, what])
+        assert all(one.why for one in self.all if one.verdict == "unknown")
         self.words.append([one.verdict for one in self.all])
 
     def say(self, type, detail):
@@ -213,6 +214,13 @@ async def test_a_late_start_reported_before_the_subscribe_reply_stays_unknown(pa
 async def test_unknown_history_that_the_hub_reports_unprompted(page, site):
     gap = ["say", {"type": "topic.begin", "detail": {"gap": "forgot"}}]
     assert await verdicts_after(page, site, [], gap) == ["complete", "unknown"]
+    gaps = (["say", {"type": "topic.begin", "detail": {"gap": "forgot", "topics": [topic]}}] for topic in "ut")
+    assert await verdicts_after(page, site, [], *gaps) == ["complete", "complete", "unknown"]
+
+
+async def test_a_revoked_subscription_is_unknown(page, site):
+    error = {"type": "hub.error", "detail": {"code": "ACCESS_DENIED", "message": "refused", "about": "t"}}
+    assert await verdicts_after(page, site, [], ["say", error]) == ["complete", "unknown"]
 
 
 async def test_a_gap_does_not_age_while_its_repair_may_be_on_the_way(page, site):

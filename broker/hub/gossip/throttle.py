@@ -1,8 +1,8 @@
 """The ingress throttle, which holds a topic's incoming events for as long as bursts.py says.
 
-What a stream has been given cannot be taken back. A burst therefore waits here, before the ring, unacknowledged and
-invisible to subscribers, as if it were still in transit. It is released as fast as the streams or the topic's swarm
-take it. Events from other hubs wait here too. Nothing is dropped.
+What a stream has been given cannot be taken back. A burst therefore waits here, before the ring, unacknowledged, as
+if it were still in transit. Only a subscriber that settles is told of it. It is released as fast as the streams or the
+topic's swarm take it. Events from other hubs wait here too. Nothing is dropped.
 
 The store's log keeps each publisher's order across topics. So while events of a stored topic are held, the publisher's
 later events on other stored topics wait behind them.
@@ -102,6 +102,7 @@ class IngressThrottle(Component, IngressHandler):
         if waiting is not None and state.stored and (waiting.behind or waiting.topic != state.topic):
             waiting.behind.append((self._clock.monotonic() + MAX_ORDER_WAIT, state.topic, event))
             waiting.counts[state.topic] += 1
+            state.queued.setdefault((publisher, epoch), set()).add(seq)
             self.bytes += len(frame)
             self._bursts.on_held(state, frame)
         elif not self._admit(state, event, [frame]):
@@ -150,6 +151,7 @@ class IngressThrottle(Component, IngressHandler):
             waiting.counts[topic] -= 1
             self.bytes -= len(event.frame)
             state = self._topics.get_or_open_internal(topic)
+            _discard(state.queued, event)
             state.credit -= len(event.frame)
             self._admit(state, event, [])
             self._topics.schedule_flush()
@@ -224,10 +226,7 @@ class IngressThrottle(Component, IngressHandler):
         while queue and released < capacity:
             event = queue.popleft()
             released += len(event.frame)
-            seqs = backlog.state.throttled.get(key := (publisher, event.epoch), set())
-            seqs.discard(event.seq)
-            if not seqs:
-                backlog.state.throttled.pop(key, None)
+            _discard(backlog.state.throttled, event)
             self._deliver(backlog.state, event)
         if queue:
             backlog.queues[publisher] = queue
@@ -261,3 +260,10 @@ class IngressThrottle(Component, IngressHandler):
         del self._backlogs[backlog.state.topic]
         self._release_fairly(backlog, list(backlog.queues), math.inf)
         backlog.state.credit = credit
+
+
+def _discard(held: dict[tuple[str, str], set[int]], event: _Event) -> None:
+    if seqs := held.get(key := (event.publisher, event.epoch)):
+        seqs.discard(event.seq)
+        if not seqs:
+            del held[key]

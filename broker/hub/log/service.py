@@ -8,10 +8,11 @@ reader ever delays a publisher.
 from __future__ import annotations
 
 import itertools
+import math
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 from broker.errors import TopicError
@@ -57,6 +58,11 @@ MAX_IDLE_PATTERNS: Final = 1_024
 return. Beyond it the older half is released, and the tokens issued until then say `unknown`."""
 CLUSTER_CHECK_INTERVAL: Final = 1.0
 """Seconds between checks whether events at other hubs fail to reach the readers' topics."""
+HELD_CHECK_INTERVAL: Final = 0.05
+"""Seconds between checks whether the hub has accepted the events for which requests for the log's end wait."""
+
+_Head = tuple[str, tuple[str, str], int]
+"""A topic, a (publisher, epoch), and a sequence number."""
 
 
 @dataclass(slots=True)
@@ -100,6 +106,9 @@ class LogService(Component, StoreListener):
         self._idle_patterns: dict[str, None] = {}
         self._cut_off: set[LogReader] = set()
         """The readers that have been told that events of another hub do not reach them."""
+        self._cluster_due = -math.inf
+        self._held: dict[LogReader, tuple[int, list[_Head]]] = {}
+        """The requests for the log's end that wait for events which the hub knows of, and has not accepted yet."""
         self.controls = {LogOpen.TYPE: self._on_open, LogCredit.TYPE: self._on_credit, LogClose.TYPE: self._on_close}
         losses.add_listener(self)
         self._store.add_listener(self)
@@ -155,9 +164,25 @@ class LogService(Component, StoreListener):
         if connection and (reader := self._readers.get(connection.readers.get(request.id, 0))):
             reader.credit += request.credit
             if request.sync > reader.sync:
-                reader.sync = request.sync
-                self._sync(reader)
+                states = self._topics.matching(reader.patterns)
+                heads = [(one.topic, *head) for one in states for head in one.awaited().items()]
+                self._sync_after(reader, request.sync, heads)
             self._wake(reader)
+
+    def _sync_after(self, reader: LogReader, sync: int, heads: list[_Head]) -> None:
+        """Take up a request for the log's end, or keep it waiting if there are ``heads`` to wait for."""
+        if heads:
+            self._held[reader] = sync, heads
+        else:
+            self._held.pop(reader, None)
+            reader.sync = sync
+            self._sync(reader)
+            self._wake(reader)
+
+    def _is_awaited(self, head: _Head) -> bool:
+        topic, key, seq = head
+        state = self._topics.by_name.get(topic)
+        return state is not None and state.ring.newest(*key) < seq <= state.awaited().get(key, 0)
 
     def _sync(self, reader: LogReader) -> None:
         """Have a reader's latest request for the log's end answered once the events accepted so far are committed."""
@@ -202,6 +227,7 @@ class LogService(Component, StoreListener):
         reader = self._readers.pop(serial)
         connection.reads.waiting.pop(reader, None)
         self._searches.pop(reader, None)
+        self._held.pop(reader, None)
         self._cut_off.discard(reader)
         session.log_patterns -= len(reader.patterns)
         for pattern in self._index.remove_peer(serial):
@@ -283,11 +309,20 @@ class LogService(Component, StoreListener):
             self._wake(reader)
 
     def flush(self, now: float) -> float | None:
+        if self._held:
+            return now + HELD_CHECK_INTERVAL
         return now + CLUSTER_CHECK_INTERVAL if self._readers and self._cluster.has_other_hubs else None
 
     def tick(self, now: float) -> None:
-        for reader in self._readers.values():
-            self._check_cluster(reader)
+        is_awaited = cache(self._is_awaited)
+        for reader, (sync, heads) in list(self._held.items()):
+            while heads and not is_awaited(heads[-1]):
+                heads.pop()
+            self._sync_after(reader, sync, heads)
+        if now >= self._cluster_due or not self._held:
+            self._cluster_due = now + CLUSTER_CHECK_INTERVAL
+            for reader in self._readers.values():
+                self._check_cluster(reader)
 
     def _check_cluster(self, reader: LogReader) -> None:
         if reader not in self._cut_off and (reason := self._missing.reason(reader.patterns)):

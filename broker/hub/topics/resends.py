@@ -89,7 +89,7 @@ class Resends:
         state, key = self._registry.by_name.get(gap.topic), (gap.publisher, gap.epoch)
         if state is None or peer not in self._lagging.supports_pending:
             return False
-        is_throttled = gap.first > state.ring.newest(*key) and gap.first in state.throttled.get(key, ())
+        is_throttled = gap.first > state.ring.newest(*key) and state.is_held(key, gap.first)
         if is_throttled or (peer in state.gossip_subscribers and state.ingress.is_under_way(key, gap.first, gap.last)):
             self._lagging.send_now(peer, [PendingMessage(*gap).frame()])
             return True

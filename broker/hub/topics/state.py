@@ -158,6 +158,7 @@ class TopicState:
         "published",
         "published_bytes",
         "publishers",
+        "queued",
         "replicated",
         "resends",
         "ring",
@@ -213,6 +214,8 @@ class TopicState:
         lack of outgoing bandwidth (gossip/throttle.py)."""
         self.throttled: dict[tuple[str, str], set[int]] = {}
         """The sequence numbers of the events that wait in the ingress throttle, by (publisher, epoch)."""
+        self.queued: dict[tuple[str, str], set[int]] = {}
+        """The same for the events that wait there behind their publisher's throttled events on another topic."""
         self.gossip_subscribers: set[int] = set()
         """The subscribers that receive the topic by gossip, so that the hub does not send them each event directly."""
         self.swarm_first = False
@@ -302,6 +305,30 @@ class TopicState:
             begins, newest = rows[key][2:] if key in rows else (_first_seq(since), 0)
             rows[key] = SequenceStart(*key, begins, max(known, newest))
         return list(rows.values())
+
+    def is_held(self, key: tuple[str, str], seq: int) -> bool:
+        """Return whether an event waits in the ingress throttle."""
+        return seq in self.throttled.get(key, ()) or seq in self.queued.get(key, ())
+
+    def with_held(self, rows: Iterable[SequenceStart], *, is_shared: bool) -> list[SequenceStart]:
+        """Extend publishers' ranges of sequence numbers by the events that wait in the ingress throttle.
+
+        ``is_shared`` means that other hubs may still bring a new sequence's earlier events.
+        """
+        extended = {(row.publisher, row.epoch): row for row in rows}
+        for key, seqs in (*self.throttled.items(), *self.queued.items()):
+            if (last := max(seqs)) > (newest := self.ring.newest(*key)):
+                first = newest + 1 if newest or is_shared or not self.ingress.is_direct else min(seqs)
+                row = extended.get(key) or SequenceStart(*key, first, last)
+                extended[key] = row._replace(newest=max(row.newest, last))
+        return list(extended.values())
+
+    def awaited(self) -> dict[tuple[str, str], int]:
+        """Return the newest number of each sequence that has events in the ingress throttle, or in or behind a gap."""
+        heads = dict(self.ingress.heads_beyond_ring())
+        for key, seqs in (*self.throttled.items(), *self.queued.items()):
+            heads[key] = max(heads.get(key, 0), max(seqs))
+        return heads
 
     def without_unsent(self, rows: Sequence[SequenceStart]) -> Sequence[SequenceStart]:
         """Shorten publishers' ranges of sequence numbers to exclude the events that a publisher has announced but never

@@ -63,6 +63,12 @@ UNKNOWN_HISTORY_REASONS: Final = {
 """Explanations of why a subscription cannot tell whether it missed events (the verdict ``unknown``), keyed by the
 reason code in the ``gap`` field of ``topic.begin``."""
 
+_OWN_REASONS: Final = {
+    "start": "the subscription could not learn where a publisher's sequence starts",
+    "forgotten": "the subscription has met more publishers than it can remember",
+}
+"""Explanations of the causes of ``unknown`` that the subscription finds itself, keyed by `Sequences.doubt`."""
+
 T = TypeVar("T")
 
 
@@ -182,6 +188,17 @@ class Handshake(Generic[T]):
         another stream, and may arrive later."""
         return self.unknown_reason == UNKNOWN_HISTORY_REASONS["refused"]
 
+    @property
+    def lasting_reason(self) -> str:
+        """The reason why the verdict can never be ``complete`` again, or an empty string."""
+        return self.unknown_reason or _OWN_REASONS.get(self._sequences.doubt, "")
+
+    def why(self, *, connected: bool, paused: bool) -> str:
+        """Return the reason for the verdict ``unknown``, also if that only lasts until parked gaps are repaired."""
+        if self.lasting_reason or not self._sequences.parked_summary.forgotten:
+            return self.lasting_reason
+        return _OWN_REASONS["forgotten"] if self.status(connected=connected, paused=paused) == "unknown" else ""
+
     def accepts(self, topic: str) -> bool:
         """Return whether the subscription knows where it starts in ``topic``, and so may take its events."""
         if self.phase is Phase.UNCONFIRMED:
@@ -212,7 +229,7 @@ class Handshake(Generic[T]):
             self.verdicts(),
             self._sequences.parked_summary,
             pending=self.is_pending(connected=connected, paused=paused),
-            unsure=bool(self.unknown_reason),
+            unsure=bool(self.lasting_reason),
         )
 
     def subscribe_position(self, *, exact: bool = False) -> tuple[Any, bool]:

@@ -21,7 +21,7 @@ from broker.protocol.groups.messages import (
 from broker.protocol.groups.policy import NO_POLICY, GroupPolicy
 from broker.protocol.topics.times import StartTime
 from broker.protocol.wire import GROUPS_CAPABILITY
-from broker.spoke.component import Component, ConnectedHub
+from broker.spoke.component import Component, ConnectedHub, WaitPublished, nothing_published
 from broker.spoke.groups.subscription import GroupSubscription
 from broker.spoke.handlers.pipeline import Pipeline
 from broker.spoke.link.link import Link
@@ -39,8 +39,8 @@ class Memberships(Component):
     ``received`` counts the events delivered to them.
     """
 
-    def __init__(self, link: Link, pipeline: Pipeline) -> None:
-        self._link, self.pipeline = link, pipeline
+    def __init__(self, link: Link, pipeline: Pipeline, wait_published: WaitPublished = nothing_published) -> None:
+        self._link, self.pipeline, self.wait_published = link, pipeline, wait_published
         self._hub: ConnectedHub | None = None
         self._subscriptions: dict[str, GroupSubscription] = {}
         self._closed = self.draining = False

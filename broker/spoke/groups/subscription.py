@@ -26,6 +26,7 @@ from broker.runtime.clock import Alarm, Clock, Timer
 from broker.runtime.cpython import exit_in_progress
 from broker.runtime.owner_loop import OwnerLoop
 from broker.runtime.signals import Stopped
+from broker.spoke.component import WaitPublished
 from broker.spoke.handlers.events import EventHandler
 from broker.spoke.handlers.executor_work import ExecutorWork
 from broker.spoke.handlers.pipeline import Next, Pipeline
@@ -94,6 +95,7 @@ class GroupOwner(Protocol):
     to the hub."""
 
     pipeline: Pipeline
+    wait_published: WaitPublished
 
     def begin(self, subscription: GroupSubscription) -> None: ...
     def end(self, subscription: GroupSubscription) -> None: ...
@@ -264,6 +266,8 @@ class GroupSubscription:
     async def settle(self, timeout: float = 5.0) -> str:
         """Poll the hub until the consumer group has no more events waiting, also if it has lost some.
 
+        This covers the events that this spoke has published on the group's topics, unless the hub refuses them.
+
         Args:
             timeout: Seconds to wait.
         Returns:
@@ -271,6 +275,8 @@ class GroupSubscription:
         """
         with suppress(TimeoutError, Closed):
             async with asyncio.timeout(timeout):
+                if not self._last_verdict:
+                    await self._owner.wait_published(self.patterns)
                 await self.stored(None)
                 while self.member.has_backlog or self.verdict == "pending":
                     await asyncio.sleep(SETTLE_POLL_INTERVAL)

@@ -15,7 +15,7 @@ from broker.protocol.log.messages import LOG_CAPABILITY, LogBatch, LogClose, Log
 from broker.protocol.log.progress import LogProgress
 from broker.protocol.messages import MAX_PATTERNS_PER_MESSAGE
 from broker.protocol.topics.verdict import Summary
-from broker.spoke.component import Component, ConnectedHub
+from broker.spoke.component import Component, ConnectedHub, WaitPublished, nothing_published
 from broker.spoke.link.link import Link
 from broker.spoke.topics.foreign_subscription import Foreign
 from broker.spoke.topics.loss_log import LossLog
@@ -60,12 +60,12 @@ class LogSubscription(Readable):
     def summary(self) -> Summary:
         return _summary(self.progress)
 
-    def _status(self) -> str:
+    def _status(self, *, pending: bool = False) -> str:
         if self.progress.unknown_reason:  # never hidden by `pending`, because positions() has passed it already
             return "unknown"
         if self.progress.lost:
             return f"lost({self.progress.lost})"
-        if not (self._is_settled() or self._failure):
+        if (pending or not self._is_settled()) and not self._failure:
             return "pending"
         return "unknown" if self.why else "complete"
 
@@ -108,6 +108,8 @@ class LogSubscription(Readable):
         progress = self.progress
         progress.on_read(progress.received - len(self._unread))
         self._unread.add(events := Interleaved(progress.on_batch(batch)), batch.size)
+        if batch.gap:
+            self._loss_log.on_unknown(progress.unknown_reason)
         if batch.lost:
             self._loss_log.on_lost(batch.why[:16])
             self._loss_log.schedule(self._owner.clock)
@@ -156,8 +158,8 @@ class LogSubscriptions(Component):
     ``received`` counts the events delivered to them.
     """
 
-    def __init__(self, link: Link) -> None:
-        self._link, self.clock = link, link.clock
+    def __init__(self, link: Link, wait_published: WaitPublished = nothing_published) -> None:
+        self._link, self.clock, self.wait_published = link, link.clock, wait_published
         self._hub: ConnectedHub | None = None
         self._subscriptions: dict[str, LogSubscription] = {}
         self._ids = itertools.count(1)
@@ -207,6 +209,7 @@ class LogSubscriptions(Component):
         self._hub = hub
         for subscription in list(self._subscriptions.values()):
             self._open(subscription)
+            subscription._ask_again()
 
     def on_hub_disconnected(self) -> None:
         self._hub = None

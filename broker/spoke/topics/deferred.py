@@ -11,7 +11,7 @@ import asyncio
 import logging
 import threading
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -21,6 +21,7 @@ import orjson
 from broker.errors import BrokerError, CallTimeout, EventTooLarge
 from broker.protocol.text import format_count
 from broker.protocol.topics.patterns import check_topic
+from broker.protocol.topics.trie import TopicTrie
 from broker.protocol.values import dumps
 from broker.runtime.owner_loop import NotStarted, OwnerLoop
 from broker.spoke.component import Component
@@ -113,6 +114,17 @@ class DeferredEvents(Component):
             raise CallTimeout(
                 f"{format_count(len(self.queue), 'event')} from other threads still queued after {timeout} s"
             )
+
+    async def wait_published(self, patterns: Sequence[str]) -> None:
+        """Wait until the hub has acknowledged or refused the events so far on matching topics, queued ones included."""
+        wanted = TopicTrie()
+        for pattern in patterns:
+            wanted.add(pattern)
+        with self._lock:
+            queued = {one.topic for one in self.queue}
+        if any(map(wanted.patterns_matching, queued)):
+            await self.wait(None)
+        await self._publisher.wait_for_topics(wanted.patterns_matching)
 
     def _start(self) -> asyncio.Task[None] | None:
         with self._lock:

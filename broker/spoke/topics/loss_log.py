@@ -1,6 +1,6 @@
-"""Warnings about the events that a subscription has lost.
+"""Warnings about the events that a subscription has lost, or may have missed.
 
-Not every program checks its verdict, and a listener has none, so losses are also logged.
+Not every program checks its verdict, and a listener has none, so ``lost`` and ``unknown`` are also logged.
 """
 
 from __future__ import annotations
@@ -44,6 +44,13 @@ class LossLog:
         """The number of events skipped since the last warning because they exceed the spoke's frame limit."""
         self._hub_reason = ""
         """The hub's reason code for the events that it most recently reported as lost, if it gave one."""
+        self._is_unknown = False
+
+    def on_unknown(self, why: str) -> None:
+        """Warn once that the subscription may have missed events, unless ``why`` is empty."""
+        if why and not self._is_unknown:
+            self._is_unknown, patterns = True, ", ".join(self._patterns[:MAX_LISTED_PATTERNS])
+            log.warning("the subscription to %s may have missed events (verdict unknown): %s", patterns, why)
 
     def on_paused(self) -> None:
         """Record that the subscription's queue is full, which is the likely cause of any loss that follows."""

@@ -40,7 +40,7 @@ from broker.protocol.topics.times import NO_TIMES, StartTime
 from broker.protocol.topics.trie import TopicTrie
 from broker.protocol.wire import BEGIN, GROUPS_CAPABILITY, PENDING, SINCE_TIME, STARTS, SYNC, CloseCode
 from broker.runtime.clock import Alarm, Clock, SystemClock
-from broker.spoke.component import Component, ConnectedHub, HubRefusal
+from broker.spoke.component import Component, ConnectedHub, HubRefusal, WaitPublished, nothing_published
 from broker.spoke.topics.subscription import Observer, Policy, Subscription
 from broker.spoke.topics.unread import copy_events, copy_value
 
@@ -97,6 +97,7 @@ class SubscriptionManager(Component):
         withdraw: Called with each topic of a subscription that asked for gossip and has ended.
         ask_members: Requests a repair from other swarm members while there is no hub; returns whether it did.
         arriving: Returns the topic, publisher, epoch and number of the events whose chunks are still arriving.
+        wait_published: Waits until the hub has this spoke's events on the topics that match some patterns.
     """
 
     def __init__(
@@ -108,8 +109,9 @@ class SubscriptionManager(Component):
         withdraw: Callable[[str], None] = lambda _topic: None,
         ask_members: Callable[[Repair], bool] = lambda _repair: False,
         arriving: Callable[[], Iterable[tuple[str, str, str, int]]] = tuple,
+        wait_published: WaitPublished = nothing_published,
     ) -> None:
-        self._arriving, self._withdraw = arriving, withdraw
+        self._arriving, self._withdraw, self.wait_published = arriving, withdraw, wait_published
         self._send, self.clock, self.swarm, self.ask_members = send, clock, swarm, ask_members
         self._all: dict[Subscription, None] = {}
         self._count = 0
@@ -329,6 +331,7 @@ class SubscriptionManager(Component):
                 subscription.resumed(now, anew=True)
                 subscription._expect_replay(self._gossiped(subscription))
             self._subscribe_from_position(subscription)
+            subscription._ask_again()
         self._update_pauses([pattern for one in self._all if one.paused for pattern in one.patterns])
         self._with_gaps.update(self._all)
         self._schedule_repairs()
@@ -498,7 +501,7 @@ class SubscriptionManager(Component):
             named = [one for name in message.topics or () for one in self._all_matching(name)]
             affected = self._all if message.topics is None else named
             for subscription in affected if requester is None else [requester]:
-                subscription.handshake.on_unknown_history(gap)
+                subscription.doubts(gap)
         for row in rows:
             topic, start = row[0], SequenceStart(*row[1:])
             for subscription in self.matching(topic):
@@ -611,7 +614,7 @@ class SubscriptionManager(Component):
             self._subscribe(subscription, {**fields, "settle": True} if settle else fields, patterns)
             return
         had_start = subscription.handshake.has_start
-        subscription.handshake.on_legacy_hub()
+        subscription.without_marks()
         # A subscription from now on that has seen no publisher yet is due everything that was sent meanwhile.
         positions = subscription.known(self.frame_bytes // 2) if had_start else {}
         self._subscribe(subscription, {"since": positions or subscription.since}, patterns)

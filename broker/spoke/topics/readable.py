@@ -42,8 +42,8 @@ class Readable(ABC):
     """Holds a subscription's unread events and datagrams, and hands them to one reader at a time.
 
     Args:
-        owner: The component that connects the subscription with the hub. This class calls its ``begin``, ``end`` and
-            ``resubscribe``.
+        owner: The component that connects the subscription with the hub. This class calls its ``begin``, ``end``,
+            ``resubscribe`` and ``wait_published``.
     """
 
     _loss_log: LossLog
@@ -66,6 +66,8 @@ class Readable(ABC):
         self._waiter: asyncio.Future[None] | None = None
         self._settling: list[asyncio.Future[None]] = []
         """The futures of the :meth:`settle` calls that are waiting until no event is outstanding."""
+        self._publishing: set[asyncio.Timeout] = set()
+        """The timeouts of the :meth:`settle` calls that still wait for the hub to take the spoke's own events."""
         self._registering: asyncio.Future[None] | None = None
         self._last_verdict = "complete"
 
@@ -155,6 +157,9 @@ class Readable(ABC):
     async def settle(self, timeout: float = 5.0) -> str:
         """Ask the hub which events exist, and wait until each has arrived or is known to be lost.
 
+        This covers the events that this spoke has published on the subscribed topics, unless the hub refuses them,
+        which is left for ``flush`` to report. It also covers those that the hub holds back during a burst.
+
         This does not read events. If more are due than the queue holds, another task must read them meanwhile.
 
         Args:
@@ -164,16 +169,28 @@ class Readable(ABC):
         """
         if self._ended or self.only_datagrams:
             return self.verdict
-        if self.tag:
-            self._owner.resubscribe(self)
-        else:
+        if not self.tag:
             log.warning("%s`await events.settle()`", NOT_STARTED)
         settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._settling.append(settled)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
-                await settled
-        return self.verdict
+        self._publishing.add(limit := asyncio.timeout(timeout))
+        try:
+            with suppress(TimeoutError):
+                async with limit:
+                    await self._owner.wait_published(self.patterns)
+                    self._publishing.remove(limit)
+                    self._settling.append(settled)
+                    self._ask_again()
+                    await settled
+            return self._verdict(pending=limit in self._publishing)
+        finally:
+            self._publishing.discard(limit)
+            if settled in self._settling:
+                self._settling.remove(settled)
+
+    def _ask_again(self) -> None:
+        """Ask the hub which events exist, if :meth:`settle` waits. The reply to a plain subscribe covers fewer."""
+        if self._settling and self.tag and not self._ended:
+            self._owner.resubscribe(self)
 
     @property
     def verdict(self) -> str:
@@ -189,11 +206,14 @@ class Readable(ABC):
         The value no longer changes once the subscription has ended, and is never ``complete`` if the hub refused it.
         Datagrams are not covered, so a subscription to datagrams only is always ``unknown``.
         """
-        return self._last_verdict if self._ended else self._status()
+        return self._verdict(pending=False)
+
+    def _verdict(self, *, pending: bool) -> str:
+        return self._last_verdict if self._ended else self._status(pending=pending)
 
     @property
     def why(self) -> str:
-        """The reason why the :attr:`verdict` can never be ``complete`` again, as a sentence; empty if there is none.
+        """The reason for the :attr:`verdict` ``unknown``, as a sentence; empty if there is none.
 
         It is also given while ``lost`` or ``pending`` hides the verdict ``unknown``.
         """
@@ -253,7 +273,10 @@ class Readable(ABC):
         """End the subscription. The queued events can still be read; after them, ``error`` is raised if given."""
         if not self._ended:
             self._error = None if error is None else self._on_failed(error)
-            self._last_verdict, self._ended = self._status(), True
+            self._last_verdict, self._ended = self._status(pending=bool(self._publishing)), True
+            for limit in self._publishing:
+                if not limit.expired():
+                    limit.reschedule(0)
             self.wake()
             self._loss_log.flush()
 
@@ -283,8 +306,8 @@ class Readable(ABC):
         finally:
             self._waiter = None
 
-    def _status(self) -> str:
-        """Return the verdict of a subscription that has not ended."""
+    def _status(self, *, pending: bool = False) -> str:
+        """Return the verdict of a subscription that has not ended. ``pending`` means that further events are due."""
         raise NotImplementedError
 
     def _is_registered(self) -> bool:

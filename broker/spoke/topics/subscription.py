@@ -35,6 +35,7 @@ from broker.protocol.topics.sequence import Sequences
 from broker.protocol.topics.times import StartTime, unix_time_warning
 from broker.protocol.topics.verdict import Repair, Summary, Verdict
 from broker.runtime.clock import Clock
+from broker.spoke.component import WaitPublished
 from broker.spoke.topics.loss_log import LossLog
 from broker.spoke.topics.readable import Policy, Readable
 from broker.spoke.topics.unread import Interleaved, estimate_size
@@ -76,6 +77,7 @@ class SubscriptionOwner(Protocol):
     """The services that a subscription needs from its spoke. `SubscriptionManager` implements them."""
 
     clock: Clock
+    wait_published: WaitPublished
     swarm: Callable[[str], Awaitable[None]]
     """Joins the gossip swarm of a topic, and returns once this spoke receives from it."""
 
@@ -264,12 +266,13 @@ class Subscription(Readable):
 
     @property
     def why(self) -> str:
-        return self.handshake.unknown_reason
+        why = self.handshake.why(connected=self._owner.connected, paused=self._paused)
+        return why or ("datagrams have no sequence numbers, so losses cannot be noticed" if self.only_datagrams else "")
 
-    def _status(self) -> str:
+    def _status(self, *, pending: bool = False) -> str:
         if self.only_datagrams:
             return "unknown"
-        return self.handshake.status(connected=self._owner.connected, paused=self._paused)
+        return self.handshake.status(connected=self._owner.connected, paused=self._paused or pending)
 
     def positions(self) -> dict[str, dict[str, tuple[str, int]]]:
         return self._checkpoints.positions(self._read_total, self._first_unread())
@@ -297,6 +300,10 @@ class Subscription(Readable):
         while self._order is not None and (run := self._order.take_next()):
             self._receive_runs([run], self._owner.clock.monotonic())
         Readable.wake(self)  # for each batch, so without the cost of super()
+
+    def _log_unknown(self) -> None:
+        if not (self.only_datagrams or self.handshake.is_refused):  # the first is by choice, and the second raises
+            self._loss_log.on_unknown(self.handshake.lasting_reason)
 
     def _is_registered(self) -> bool:
         handshake = self.handshake
@@ -407,6 +414,8 @@ class Subscription(Readable):
 
     def _next_local_seq(self, topic: str) -> tuple[str, int]:
         """Assign an epoch and sequence number locally to the next event of a topic whose events arrive without them."""
+        if not self._unsequenced:
+            self.doubts("old")
         if len(self._unsequenced) >= MAX_UNSEQUENCED_TOPICS and topic not in self._unsequenced:
             self._unsequenced.clear()
             self._unsequenced_epoch += 1
@@ -499,6 +508,8 @@ class Subscription(Readable):
                 self._order.on_listed((topic, row.publisher, row.epoch), row.newest)
             self._deliver(ready)
             self.observer.on_change((topic, row.publisher, row.epoch))
+            if self._sequences.doubt:
+                self._log_unknown()
 
     def answered(self, mark: HubWatermark, named: set[tuple[str, str, str]], now: float, *, gap: bool) -> None:
         """Handle the end of the hub's reply to a subscribe or resume request.
@@ -517,6 +528,7 @@ class Subscription(Readable):
     def sent(self, mark: HubWatermark, now: float, durable: Mapping[str, bool] | None = None) -> None:
         """Handle the hub's notice that it has sent all events up to ``mark``, a hub-wide counter (watermark) from which
         the subscription can later resume. ``durable`` is the field of `BeginMessage`."""
+        self._log_unknown()  # arriving events may have displaced a sequence
         self._checkpoints.note(mark, now)
         if (checkpoint := self.handshake.on_watermark(mark, now)) is not None:
             covers = None if durable is None else partial(all_durable, durable)
@@ -541,6 +553,7 @@ class Subscription(Readable):
             self._loss_log.on_lost(why)
             self._deliver(self._sequences.on_lost(topic, author, epoch, first, last, now))
             self._loss_log.schedule(self._owner.clock)
+            self._log_unknown()
             self.observer.on_change((topic, author, epoch))
 
     def resumed(self, now: float, *, anew: bool) -> None:
@@ -568,6 +581,7 @@ class Subscription(Readable):
             for _, run in groupby(self._sequences.expire(now), _sequence_key):
                 self._deliver(list(run))
             self._loss_log.schedule(self._owner.clock)
+            self._log_unknown()
         repairs = self._sequences.due_repairs(now, unlimited=not connected)
         if self._order is None:
             return repairs
@@ -681,11 +695,13 @@ class Subscription(Readable):
     def doubts(self, gap: str) -> None:
         """Record that the hub cannot tell whether events were missed. ``gap`` is the hub's reason code."""
         self.handshake.on_unknown_history(gap)
+        self._log_unknown()
 
     def without_marks(self) -> None:
         """Record that the hub is too old to report where a subscription starts, so that the delivery status (verdict)
         can no longer be ``complete``."""
         self.handshake.on_legacy_hub()
+        self._log_unknown()
 
 
 def _sequence_key(event: Event) -> tuple[str, str, str]:

@@ -226,18 +226,25 @@ const unknownReason = gap => ({
 }[gap] ?? (["no_gossip", "no_swarm", "not_copied", "missed"].includes(gap) ? "events at another hub do not reach this one"
   : "the hub no longer knows which events were missed"));
 
+// Give a reader its first reason for the verdict "unknown". It is logged, because a listener has no verdict.
+function doubt(reader, why) {
+  if (!reader.why) console.warn(`broker.js: the subscription to ${reader.patterns.slice(0, 5).join(", ")} may have missed events (verdict unknown): ${why}`);
+  reader.why ||= why;
+}
+const UNKNOWN_START = "the subscription could not learn where a publisher's sequence starts";
+const matcher = patterns => new RegExp(`^(${patterns.map(one => one.replaceAll(".", "\\.").replaceAll("*", "[^.]+").replace(">", ".+")).join("|")})$`);
+
 // An async iterable of events. It follows the rules of broker/protocol/topics/sequence.py, for delivery by stream only.
 class Subscription {
   why = ""; lost = 0; repaired = 0; datagramsDropped = 0;
   #queue = new Queue(); #sequences = new Map(); #withGaps = new Set(); #pendingTags = new Set();
-  #held = 0; #link; #since; #watermarks; #match; #uncertain; #evicted; #finalVerdict;
+  #held = 0; #settling = 0; #link; #since; #watermarks; #match; #unknownHistory; #evicted; #finalVerdict;
   constructor(link, patterns, since) {
     if (since?.log) throw failure("VALIDATION_ERROR", 'a subscription that starts at saved positions needs carrier: "log"');
     if (since != null && !["start", "last"].includes(since) && !(Number.isSafeInteger(since) && since >= 0)) {
       throw failure("VALIDATION_ERROR", `since must be "start", "last" or a sequence number, not ${String(since)}`);
     }
-    const regex = one => one.replaceAll(".", "\\.").replaceAll("*", "[^.]+").replace(">", ".+");
-    this.#match = new RegExp(`^(${patterns.map(regex).join("|")})$`);
+    this.#match = matcher(patterns);
     [this.#link, this.patterns, this.#since] = [link, patterns, since];
   }
   get verdict() {
@@ -247,17 +254,21 @@ class Subscription {
       return `lost(${ranges.map(([a, b]) => `[${a}, ${b}]`).concat(more ? `${more} more` : []).join(", ")})`;
     }
     if (this.#isPending()) return "pending";
-    if (this.why || this.#uncertain || this.#evicted) return "unknown";
+    if (this.why) return "unknown";
     return this.repaired ? `repaired(${this.repaired})` : "complete";
   }
   #isPending() { return !this.#link.live() || this.#pendingTags.size || this.paused || this.#withGaps.size; }
   async settle({ timeout = SETTLE_TIMEOUT } = {}) {
-    const deadline = Date.now() + timeout;
-    if (!this.#watermarks) await this.#link.until(() => this.#finalVerdict || this.#watermarks, deadline); // the hub must confirm the start first
-    if (this.#finalVerdict || !this.#watermarks) return this.verdict;
+    if (this.#finalVerdict) return this.verdict;
+    const deadline = Date.now() + timeout, isPublished = this.#link.published(this.#match);
+    const mayAsk = () => this.#watermarks && isPublished(); // the hub must confirm the start first
+    if (!mayAsk()) await this.#link.until(() => this.#finalVerdict || mayAsk(), deadline);
+    if (this.#finalVerdict || !mayAsk()) return this.lost || this.#finalVerdict === "unknown" ? this.verdict : "pending";
     this.#subscribe({ settle: true });
     this.#link.pause(); // the hub treats a subscribe as a resume
+    this.#settling++;
     await this.#link.until(() => this.#finalVerdict || !this.#isPending(), deadline);
+    this.#settling--;
     return this.verdict;
   }
   async *[Symbol.asyncIterator]() {
@@ -285,6 +296,12 @@ class Subscription {
     this.#link.leave(this);
     this.#link.recheck();
   }
+  _onRefused(error) {
+    this.why ||= error.message;
+    if (this.#watermarks) this.#pendingTags.clear();
+    this.#finalVerdict ??= this.verdict;
+    this._end(error);
+  }
   #request(type, detail) {
     const tag = random();
     this.#pendingTags.add(tag);
@@ -294,6 +311,7 @@ class Subscription {
     this.#pendingTags.clear();
     for (const one of this.#withGaps) one.waited = 0;
     this.#subscribe();
+    if (this.#settling) this.#subscribe({ settle: true }); // only this reply covers what the hub holds back
   }
   #subscribe(more) {
     const again = !!this.#watermarks;
@@ -304,7 +322,10 @@ class Subscription {
     if (!this.#match.test(topic)) return;
     const key = `${topic} ${author} ${epoch}`, all = this.#sequences, known = all.get(key);
     const one = known ?? new Sequence({ topic, author, epoch }, this.#evicted ? firstSeen : start, !!this.#watermarks);
-    if (all.set(key, one).size > MAX_SEQUENCES) this.#evicted = all.delete(all.keys().next().value);
+    if (all.set(key, one).size > MAX_SEQUENCES) {
+      this.#evicted = all.delete(all.keys().next().value);
+      doubt(this, "the subscription has met more publishers than it can remember");
+    }
     change(one, known);
     this.#deliver(one);
   }
@@ -348,12 +369,16 @@ class Subscription {
     this.lost += size(gone);
     if (gone.length) this.#link.reportError(failure("LOST", `${size(gone)} events of ${one.of.topic} were lost`));
   }
-  _onBegin({ at, tag, mark, gap, asked, more }, hub) {
+  _onBegin({ at, tag, mark, gap, topics, asked, more }, hub) {
     const answer = this.#pendingTags.has(tag), startConfirmed = !!this.#watermarks;
-    if (gap && (answer || !tag)) this.why ||= unknownReason(gap);
+    if (gap && (answer || (!tag && (topics?.some(one => this.#match.test(one)) ?? true)))) {
+      this.#unknownHistory = true;
+      if (gap === "refused") this.why ||= "the hub has refused a pattern"; // its error follows
+      doubt(this, unknownReason(gap));
+    }
     if (!answer && (!startConfirmed || (tag && at))) return;
     // If the history is unknown, a sequence may have begun earlier than this hub reports.
-    const missed = startConfirmed && (!!this.why || (!answer && this.#pendingTags.size > 0));
+    const missed = startConfirmed && (!!this.#unknownHistory || (!answer && this.#pendingTags.size > 0));
     for (const [topic, author, epoch, first, newest] of at ?? []) {
       this.#update({ topic, author, epoch }, newest + 1, (one, known) => {
         if (!known) {
@@ -361,7 +386,7 @@ class Subscription {
           if (!answer || !startConfirmed) one.past = newest;
         } else if (one.assumed && (asked || !missed)) {
           one.confirmStart(first);
-          this.#uncertain ||= missed && one.start > 1;
+          if (missed && one.start > 1) doubt(this, UNKNOWN_START);
         }
         if (answer && gap !== "life" && !one.gaps.length) one.waited = -Infinity; // the hub replays it unprompted
         one.extendTo(newest);
@@ -385,7 +410,7 @@ class Subscription {
         for (const [from, to] of ranges) this.#link.send("topic.repair", { ...one.of, from, to });
         round.requests += ranges.length;
       } else if (one.waited >= REPAIR_TIMEOUT) {
-        if (one.assumed && gaps[0]?.[0] === one.start) { one.confirmStart(gaps[0][1] + 1); this.#uncertain = true; }
+        if (one.assumed && gaps[0]?.[0] === one.start) { one.confirmStart(gaps[0][1] + 1); doubt(this, UNKNOWN_START); }
         this.#markLost(one, 1, one.requestedUpTo);
         one.waited = 0;
         this.#deliver(one);
@@ -427,7 +452,7 @@ class LogSubscription {
   #used = 0; #freed = 0; // bytes of credit that have not been given back, and those of them that the page has read
   #newest; #taken; // the last entry that was queued, and the last that the page took; each knows the position after it
   #sync = 0; // the number of the latest request for the log's end on this connection
-  #link; #token; #head; #finalVerdict;
+  #settling = 0; #link; #token; #head; #finalVerdict;
   constructor(link, patterns, since) {
     const start = since?.log ?? since ?? "now";
     if (typeof start !== "string" || !(["now", "start", "last"].includes(start) || Token.isValid(start))) {
@@ -439,9 +464,9 @@ class LogSubscription {
   }
   get verdict() {
     if (this.#finalVerdict) return this.#finalVerdict;
-    if (this.lost) return this.why ? "unknown" : `lost(${this.lost})`;
-    if (this.#isPending()) return "pending";
-    return this.why ? "unknown" : "complete";
+    if (this.why) return "unknown"; // never hidden by "pending", because positions() has passed it already
+    if (this.lost) return `lost(${this.lost})`;
+    return this.#isPending() ? "pending" : "complete";
   }
   #isPending() {
     const hasReachedHead = this.#token?.get("offset") >= this.#head && !this.#token.get("values");
@@ -449,10 +474,18 @@ class LogSubscription {
   }
   async settle({ timeout = SETTLE_TIMEOUT } = {}) {
     if (this.#finalVerdict) return this.verdict;
+    const deadline = Date.now() + timeout, isPublished = this.#link.published(matcher(this.patterns));
+    if (!isPublished()) await this.#link.until(() => this.#finalVerdict || isPublished(), deadline);
+    if (this.#finalVerdict || !isPublished()) return this.verdict.replace("complete", "pending");
+    this.#askForHead();
+    this.#settling++;
+    await this.#link.until(() => this.#finalVerdict || !this.#isPending(), deadline);
+    this.#settling--;
+    return this.verdict;
+  }
+  #askForHead() {
     this.#head = undefined;
     this.#link.send("topic.log.credit", { id: this.#id, credit: 0, sync: ++this.#sync });
-    await this.#link.until(() => this.#finalVerdict || !this.#isPending(), Date.now() + timeout);
-    return this.verdict;
   }
   positions() { return { log: this.#taken.position() }; }
   async *[Symbol.asyncIterator]() {
@@ -472,23 +505,29 @@ class LogSubscription {
     this._end(error);
     this.#queue.discard();
   }
+  #onRefused(error) {
+    this.#finalVerdict ??= this.lost ? this.verdict : "unknown";
+    this.why ||= error.message;
+    this._end(error);
+  }
   _end(error) {
-    this.#finalVerdict ??= error && !this.lost ? "pending" : this.verdict;
+    this.#finalVerdict ??= error ? this.verdict.replace("complete", "pending") : this.verdict;
     this.#queue.end(error);
     this.#link.leaveLog(this, this.#id);
     this.#link.recheck();
   }
   _onConnect() {
-    if (!this.#link.hubHas("log/1")) return this._end(failure("NOT_KEPT", 'this hub is too old for carrier "log"; upgrade it'));
+    if (!this.#link.hubHas("log/1")) return this.#onRefused(failure("NOT_KEPT", 'this hub is too old for carrier "log"; upgrade it'));
     const log = this.#newest.position(), since = log === "now" ? null : ["start", "last"].includes(log) ? log : { log };
     [this.#text, this.#head, this.#sync, this.#used, this.#freed] = ["", undefined, 0, this.#used - this.#freed, 0];
     this.#link.send("topic.log.open", { id: this.#id, topics: this.patterns, credit: LOG_WINDOW - this.#used, since });
+    if (this.#settling) this.#askForHead();
   }
   _onBatch({ id, token, text = "", more, size = 0, last, lost = 0, why, gap, sync, head = 0, code }) {
     if (id !== this.#id) return;
     if (code) {
       const error = failure(code, `the hub has refused the subscription: ${why}`);
-      this._end(error);
+      this.#onRefused(error);
       return this.#link.reportError(error);
     }
     this.#text += text;
@@ -502,7 +541,7 @@ class LogSubscription {
     this.#newest.position = () => token;
     [this.#text, this.#used, this.lost] = ["", this.#used + size, this.lost + lost];
     if (sync === this.#sync) this.#head = head;
-    if (gap) this.why ||= unknownReason(gap);
+    if (gap) doubt(this, unknownReason(gap));
     if (lost) this.#link.reportError(failure("LOST", `${lost} events of ${this.patterns.join(", ")} were lost`));
   }
 }
@@ -532,6 +571,10 @@ class Hub extends EventTarget {
       this.#conditions.add(check);
       check();
     }),
+    published: match => { // returns a check whether the hub has acknowledged or refused the events so far on some topics
+      const ends = [...this.#outboxes].filter(([topic]) => match.test(topic)).map(([topic, box]) => [topic, box, box.seq]);
+      return () => ends.every(([topic, box, seq]) => box.acked >= seq || this.#outboxes.get(topic) !== box);
+    },
     recheck: () => this.#conditions.forEach(check => check()),
     pause: () => {
       const all = [...this.#subscriptions];
@@ -912,7 +955,7 @@ class Hub extends EventTarget {
       case "hub.error": {
         const { about, code, action = "subscribe" } = detail;
         if (action === "publish" && code !== "LIMIT") this.#rejectOutbox(about, error());
-        if (action === "subscribe") for (const one of all) if (one.patterns.includes(about)) one._end(error());
+        if (action === "subscribe") for (const one of all) if (one.patterns.includes(about)) one._onRefused(error());
         this.#link.reportError(error());
       }
     }
