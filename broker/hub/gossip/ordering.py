@@ -220,7 +220,8 @@ class OrderedIngress(IngressHandler):
     def unreceived(self) -> tuple[Span, ...]:
         """Return for each sequence the range from the first to the last event that a replay could still supply."""
         gaps = (list(self.gaps_in((*key, 1, known))) for key, known in self.heads_beyond_ring().items())
-        tails = [(*key, seqs[0], seqs[-1]) for key in self.state.announced if (seqs := self._recoverable(key))]
+        allowed = (key for key in self.state.announced if self._context.directory.may_publish(key[0], self.topic))
+        tails = [(*key, seqs[0], seqs[-1]) for key in allowed if (seqs := self._recoverable(key))]
         return (*((*one[0][:3], one[-1][3]) for one in gaps if one), *tails)
 
     def _recoverable(self, key: Key) -> range:
