@@ -15,7 +15,16 @@ from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.protocol.topics.cursor import RingSequence
 
-__all__ = ["SeekTarget", "SequenceKey", "TimeStart", "seek", "seek_indexes", "seek_sequence", "seek_time"]
+__all__ = [
+    "SeekTarget",
+    "SequenceKey",
+    "TimeStart",
+    "seek",
+    "seek_indexes",
+    "seek_nearby",
+    "seek_sequence",
+    "seek_time",
+]
 
 SequenceKey = tuple[str, str, str]
 """A topic, a publisher and an epoch."""
@@ -76,17 +85,38 @@ def _after_watermarks(
     return {name: low for name, (low, _) in bounds.items()}
 
 
-def seek_sequence(store: StoreReader, key: SequenceKey, first: int, last: int, watermark: int) -> tuple[int, bool]:
+def seek_nearby(
+    store: StoreReader, topics: Mapping[str, tuple[int, int, int]], watermark: int
+) -> dict[SequenceKey, int]:
+    """Return the number at which each sequence continues that has an event shortly before a watermark.
+
+    ``topics`` has, by topic, a lower and an upper bound for the watermark's index, and the number of events to examine.
+    """
+    lows = {name: (watermark, low) for name, (low, _, _) in topics.items()}
+    indexes = _after_watermarks(store, lows, {name: high for name, (_, high, _) in topics.items()})
+    return {
+        (name, run.publisher, run.epoch): run.last + 1
+        for name, (*_, count) in topics.items()
+        for run in store.oldest(name, max(0, indexes[name] - count), count)
+        if run.watermark < watermark
+    }
+
+
+def seek_sequence(
+    store: StoreReader, key: SequenceKey, first: int, last: int, watermark: int
+) -> tuple[int, bool, bool]:
     """Find the first of a sequence's stored events ``first`` to ``last`` that arrived after a watermark.
 
     Returns:
-        Its number, and whether the store shows that no earlier event came after the watermark too.
+        Its number, whether the store has earlier events of the sequence, and whether it shows that no removed event
+        came after the watermark too.
     """
     rows = store.find(*key, first, 1)
     if rows and rows[0].watermark < watermark:
-        return _bisect(store, key, rows[0].last + 1, last, lambda run: run.events * (run.watermark < watermark)), True
+        found = _bisect(store, key, rows[0].last + 1, last, lambda run: run.events * (run.watermark < watermark))
+        return found, True, True
     found = min(rows[0].first, last + 1) if rows else last + 1
-    return found, found <= first or any(row.watermark < watermark for row in store.oldest(key[0], 0, 1))
+    return found, False, found <= first or any(row.watermark < watermark for row in store.oldest(key[0], 0, 1))
 
 
 def _bisect(

@@ -4,24 +4,31 @@ Such a subscriber has every event from before its watermark. The ring shows whic
 that, unless the event has left the ring. Then the store does, since each row holds its watermark. If retention
 has removed the event too, the sequence's record of its latest removals does. That record is bounded and not stored, so
 it may fail, and the subscriber is then told that it may have lost more than it can count.
+
+Positions that are not marked as compact name every publisher, but perhaps only one of its epochs.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from broker.hub.history.seek import SequenceKey, seek_sequence
+from broker.hub.history.seek import SequenceKey, seek_nearby, seek_sequence
+from broker.hub.store import StoreReader
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.state import TopicState
 from broker.protocol.topics.cursor import RingSequence
 
-__all__ = ["Continuations", "find_continuations"]
+__all__ = ["Continuations", "find_continuations", "find_unnamed_epochs"]
 
 MAX_SEARCHES: Final = 128
 """Maximum number of sequences that one store query searches, so that commits need not wait long."""
+NEARBY_PER_SEARCH, MAX_NEARBY = 4, 4_096
+"""The events before a watermark whose headers are read first: for each sequence to search, and at most for one topic.
+That finds the publishers that were active then, each of which would otherwise take about seven reads."""
 
 _Search = tuple[SequenceKey, RingSequence, TopicState, int]
 """A sequence whose events up to a number were committed, some of them perhaps after the watermark."""
@@ -70,20 +77,78 @@ def find_continuations(
     for state in stored if searches else ():  # any sequence may continue while the store is searched
         for one in state.ring.sequences.all():
             found.firsts.setdefault((state.topic, one.publisher, one.epoch), one.newest + 1)
+    _search(store, searches, watermark, found, then)
+
+
+def find_unnamed_epochs(
+    store: TopicStore,
+    states: Iterable[TopicState],
+    watermark: int,
+    firsts: dict[SequenceKey, int],
+    then: Callable[[], None],
+) -> None:
+    """Add to ``firsts`` where the sequences of restarted publishers continue after ``watermark``, and call ``then``.
+
+    A sequence gets no entry if the ring shows that, or if nothing does. In doubt it starts at its beginning.
+    """
+    searches = list[_Search]()
+    for state in states:
+        sequences = state.ring.sequences.all() if state.stored else []
+        epochs, after = Counter(one.publisher for one in sequences), state.ring.index_after_watermark(watermark)
+        for one in sequences:
+            if epochs[one.publisher] == 1 or one.newest_index < after or one.stored < one.first:
+                continue
+            key = state.topic, one.publisher, one.epoch
+            if one.stored == one.newest and one.watermark < watermark:  # ``after`` was only a lower bound
+                firsts[key] = one.newest + 1
+            elif one.last_evicted_index >= 0 and not (one.indexes and one.indexes[0] < after):
+                searches.append((key, one, state, one.stored))
+
+    def finish(found: Continuations) -> None:
+        for key in found.unsure:
+            del firsts[key]
+        then()
+
+    _search(store, searches, watermark, Continuations(firsts), finish)
+
+
+def _search(
+    store: TopicStore,
+    searches: list[_Search],
+    watermark: int,
+    found: Continuations,
+    then: Callable[[Continuations], None],
+) -> None:
+    """Add to ``found`` where the store shows that some sequences continue, and pass it to ``then``."""
+    unexamined, nearby = Counter(state for _, _, state, _ in searches), dict[SequenceKey, int]()
 
     def search_next() -> None:
         some = [searches.pop() for _ in range(min(len(searches), MAX_SEARCHES))]
+        ranges = [(key, sequence.first, last) for key, sequence, _, last in some]
+        topics = {
+            state.topic: (state.ring.index_after_watermark(watermark), state.ring.stored, min(count, MAX_NEARBY))
+            for _, _, state, _ in some
+            if (count := NEARBY_PER_SEARCH * unexamined.pop(state, 0))
+        }
+
+        def read(reader: StoreReader) -> list[tuple[int, bool, bool]]:
+            nearby.update(seek_nearby(reader, topics, watermark))
+            return [
+                (nearby[key], True, True)
+                if nearby.get(key, 0) > first
+                else seek_sequence(reader, key, first, last, watermark)
+                for key, first, last in ranges
+            ]
+
         if some:
-            ranges = [(key, sequence.first, last) for key, sequence, _, last in some]
-            store.query(
-                lambda reader: [seek_sequence(reader, *one, watermark) for one in ranges], partial(finish, some)
-            )
+            store.query(read, partial(finish, some))
         else:
             then(found)
 
-    def finish(some: list[_Search], answers: list[tuple[int, bool]]) -> None:
-        for (key, sequence, state, _), (first, is_sure) in zip(some, answers, strict=True):
-            found.firsts[key] = first
+    def finish(some: list[_Search], answers: list[tuple[int, bool, bool]]) -> None:
+        for (key, sequence, state, _), (first, has_earlier, is_sure) in zip(some, answers, strict=True):
+            # Events that never reached the store may have been due after the watermark.
+            first = found.firsts[key] = first if has_earlier else min(first, sequence.removed + 1)
             if is_sure or (state.stored and state.stored.first <= state.ring.index_after_watermark(watermark)):
                 continue
             if (earlier := sequence.first_after_removed(watermark)) is None:

@@ -22,7 +22,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.backlog import Backlog
-from broker.hub.topics.compact_positions import Continuations, find_continuations
+from broker.hub.topics.compact_positions import Continuations, find_continuations, find_unnamed_epochs
 from broker.hub.topics.missing import MissingTopics
 from broker.hub.topics.omissions import Omission, StartRow
 from broker.hub.topics.ordered import reply_before_replay
@@ -77,13 +77,17 @@ class Replies:
         """Read from the store what the reply to a subscribe request needs, if anything, and call ``done``."""
         if isinstance(request.since, StartTime):
             self._look_up_time(request, request.since, done)
+        elif not isinstance(request.since, dict):
+            done()
         elif watermark := self._watermarks.compact_watermark(request.since):
 
             def found(continuations: Continuations) -> None:
-                request.continuations = continuations
+                request.continuations, request.firsts = continuations, continuations.firsts
                 done()
 
             find_continuations(self._store, self._registry.matching(request.patterns), watermark, found)
+        elif not request.resubscribe and (watermark := self._watermarks.watermark_of(request.since)):
+            find_unnamed_epochs(self._store, self._registry.matching(request.patterns), watermark, request.firsts, done)
         else:
             done()
 

@@ -35,6 +35,7 @@ class SubscribeRequest:
         refused: The request had further patterns, which were invalid, or refused by access control or a limit.
         found: By topic, the start that a look-up has found: its topic index, and the sequences' ranges from there on.
         continuations: Where sequences continue, if the subscriber's positions leave some out.
+        firsts: By topic, publisher and epoch, the first number after the watermark, if it was looked up.
         gap: The reason code of unknown history, if a look-up has found some.
     """
 
@@ -51,6 +52,7 @@ class SubscribeRequest:
     refused: bool
     found: dict[str, tuple[int, list[SequenceStart]]] = field(default_factory=dict)
     continuations: Continuations | None = None
+    firsts: dict[tuple[str, str, str], int] = field(default_factory=dict)
     gap: str = ""
 
     @property

@@ -217,8 +217,7 @@ class Watermarks:
         for state in states:
             position = self.start_position(state, since)
             starts = position.beginnings(state, changed_only=resubscribe, among=listed.get(state))
-            if continuations:
-                firsts = continuations.firsts
+            if firsts := request.firsts:
                 starts = [one._replace(first=firsts.get((state.topic, *one[:2]), one.first)) for one in starts]
             if state in unlisted:
                 starts = [one for one in starts if not _may_have_returned(state, one)]
