@@ -236,7 +236,7 @@ class SwarmMessages(Component):
         swarms = self._swarms
         swarm, key = swarms.by_topic.get(topic), (publisher, epoch)
         if session.is_hub and not swarms.directory.may_publish(publisher, topic):
-            self._note_refused(topic, publisher, epoch, seq)
+            self._note_refused(session, topic, publisher, epoch, seq)
             return
         if session.peer in swarms.linked and (swarm is None or session.peer not in swarm.hubs):
             if ingress := swarms.ingress_for(session.peer, topic):
@@ -324,21 +324,20 @@ class SwarmMessages(Component):
         if origin is None:
             return
         if not swarms.directory.may_publish(origin.publisher, topic):
-            self._note_refused(topic, *origin)
+            self._note_refused(session, topic, *origin)
         elif (ingress := swarms.ingress_for(session.peer, topic)) is not None:
             accept = partial(self.accept_relayed, session, topic, origin, frame)
             relay = partial(self._throttle.relay, ingress.state, session.peer, origin, frame, accept)
             if not swarms.catch_ups.holds(session.peer, topic, len(frame), relay):
                 relay()
 
-    def _note_refused(self, topic: str, publisher: str, epoch: str, seq: int) -> None:
-        """Record as missing the events that another hub has accepted from a publisher that this one has revoked.
+    def _note_refused(self, hub: Session, topic: str, publisher: str, epoch: str, seq: int) -> None:
+        """Record as missing the events that another hub has accepted from a publisher that this one refuses.
 
-        Hubs reload their rules one by one. A sequence that this hub never accepted stays unknown to its subscribers.
+        Hubs reload their rules one by one, so the events may yet be repaired. Otherwise they are reported as lost.
         """
-        state = self._topics.by_name.get(topic)
-        if state and isinstance(state.ingress, OrderedIngress) and state.ring.newest(publisher, epoch):
-            state.ingress.on_head(publisher, epoch, seq)
+        if (ingress := self._swarms.ingress_for(hub.peer, topic)) is not None:
+            ingress.on_head(publisher, epoch, seq)
 
     def accept_relayed(self, session: Session, topic: str, origin: Origin, frame: bytes) -> None:
         """Accept an event from another hub that has passed the ingress throttle."""

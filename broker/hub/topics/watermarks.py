@@ -219,6 +219,8 @@ class Watermarks:
             starts = position.beginnings(state, changed_only=resubscribe, among=listed.get(state))
             if firsts := request.firsts:
                 starts = [one._replace(first=firsts.get((state.topic, *one[:2]), one.first)) for one in starts]
+            if request.settle:
+                starts = state.with_held(starts, is_shared=self._cluster.has_other_hubs)
             if state in unlisted:
                 starts = [one for one in starts if not _may_have_returned(state, one)]
             rows += [[state.topic, *one] for one in self._lagging.rows_for(state, peer, starts)]
