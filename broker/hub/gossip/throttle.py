@@ -36,6 +36,8 @@ SWARM_POLL_INTERVAL: Final = 0.02
 MAX_ORDER_WAIT: Final = 20.0
 """The most seconds for which a publisher's events wait behind its throttled events on another stored topic. Those are
 then released unthrottled, so the order still holds."""
+RELAYED: Final = ""
+"""The one queue of a topic's events from other hubs, whose order no shared log would restore."""
 
 _Accept = Callable[[], None] | None
 
@@ -128,10 +130,11 @@ class IngressThrottle(Component, IngressHandler):
         if backlog is None:
             self._deliver(state, event)
             return False
-        backlog.queues.setdefault(publisher, deque()).append(event)
+        is_relayed = event.accept is not None and self._swarms.linked.orders(state)
+        backlog.queues.setdefault(RELAYED if is_relayed else publisher, deque()).append(event)
         backlog.state.throttled.setdefault((publisher, event.epoch), set()).add(event.seq)
         self.bytes += len(frame)
-        if state.stored:
+        if state.stored and not is_relayed:
             self.waiting.setdefault(publisher, _Waiting(state.topic)).topic = state.topic
         return True
 
@@ -252,9 +255,10 @@ class IngressThrottle(Component, IngressHandler):
             if any(matches(publisher, topic) for topic in {topic for _, topic, *_ in waiting.behind}):
                 self._advance(publisher, math.inf)
         for topic, backlog in self._backlogs.items():
-            self._release_fairly(
-                backlog, [publisher for publisher in backlog.queues if matches(publisher, topic)], math.inf
-            )
+            matching = {name for name in backlog.queues if name != RELAYED and matches(name, topic)}
+            if any(name not in backlog.queues and matches(name, topic) for name, _ in backlog.state.throttled):
+                matching.add(RELAYED)
+            self._release_fairly(backlog, [name for name in backlog.queues if name in matching], math.inf)
 
     def _close_backlog(self, backlog: _Backlog, credit: int) -> None:
         del self._backlogs[backlog.state.topic]

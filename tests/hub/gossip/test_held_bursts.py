@@ -127,3 +127,13 @@ def test_a_stopping_hub_accepts_the_burst_of_a_publisher_that_has_closed():
     fleet = after_exit()
     fleet.router.stop()
     assert len(fleet.router.topics.by_name["a"].ring) == 1
+
+
+def test_another_hubs_publishers_keep_their_order_in_the_throttle():
+    fleet, later = in_cluster(), node(202)
+    relay(fleet, *range(1, 21), size=100_000)
+    fleet.send(HUB, [event(later, 1)])
+    fleet.join()
+    fleet.run_until(lambda: fleet.confirm() or 20 in fleet.gossiped())
+    fleet.run(0.2)
+    assert fleet.gossiped()[-2:] == [20, 1]
