@@ -136,6 +136,10 @@ class OrderedIngress(IngressHandler):
     def _before_append(self, key: Key, items: list[Item], now: float) -> None:
         """Handle events that are in order and about to be appended."""
 
+    def on_accepted_earlier(self, key: Key, seq: int) -> None:
+        now = self._clock.monotonic()
+        self._accept_ordered(key, self.sequences.begin_after(self.topic, *key, seq, now), now)
+
     def newest_known(self, key: Key) -> int:
         """Return the newest sequence number that the hub knows to exist for a publisher and epoch."""
         verdict = self.sequences.verdict(self.topic, *key)
@@ -248,7 +252,8 @@ class OrderedIngress(IngressHandler):
     def _tail_is_lost(self, key: Key) -> bool:
         """Return whether the newest known events of a publisher and epoch have been marked as lost."""
         verdict = self.sequences.verdict(self.topic, *key)
-        return verdict is not None and not verdict.missing and verdict.known > self.state.ring.newest(*key)
+        accepted = self.state.ring.newest(*key) or self.state.forgotten.get(key, 0)
+        return verdict is not None and not verdict.missing and verdict.known > accepted
 
     def ack_lost_tail(self, key: Key, peer: int) -> None:
         """Acknowledge a publisher's newest events if they are marked as lost, so that its connection ``peer`` stops

@@ -274,6 +274,9 @@ class Backlog(LaggingSubscribers):
         if state.stored:
             state.changed_sequences |= dict.fromkeys(state.ring.sequences.evicted)
             self._store.mark_changed(state.stored)
+            for one in state.ring.sequences.evicted:
+                if state.publishers.get(key := (one.publisher, one.epoch)) in self._sessions:
+                    state.forgotten[key] = one.newest
         super().announce_forgotten_sequences(state)
 
     def feed(self, state: TopicState, peer: int) -> bool:

@@ -88,6 +88,9 @@ class IngressHandler:
         """Handle a (re)connected publisher's announcement that it can resend its events from sequence number ``first``
         on, and has sent those up to ``gossiped`` by gossip."""
 
+    def on_accepted_earlier(self, key: tuple[str, str], seq: int) -> None:
+        """Handle the news that the topic has had a sequence's events up to ``seq``, so they are not missing."""
+
     def on_events_expected(self, key: tuple[str, str], seq: int) -> None:
         """Handle the announcement that the (publisher, epoch) ``key`` has published up to sequence number ``seq``,
         which the hub has not received yet."""
@@ -148,6 +151,7 @@ class TopicState:
         "credit",
         "durable",
         "fan_out_set",
+        "forgotten",
         "gossip_bytes",
         "gossip_subscribers",
         "held_back",
@@ -193,6 +197,8 @@ class TopicState:
         self.publishers: dict[tuple[str, str], int] = {}
         """By (publisher, epoch), the connection that last published those events, and so gets their
         acknowledgements."""
+        self.forgotten: dict[tuple[str, str], int] = {}
+        """The newest stored number of those in ``publishers`` whose sequence is forgotten, and may yet continue."""
         self.announced: dict[tuple[str, str], tuple[int, int, int]] = {}
         """The sequence numbers of each reconnected publisher that has announced events which the hub has not all
         received yet, by (publisher, epoch).
@@ -233,7 +239,8 @@ class TopicState:
         large enough for every connection that a hub can have, because a publisher without an entry would wait in vain.
         """
         if len(self.publishers) >= MAX_LAGGING and key not in self.publishers:
-            self.publishers.pop(next(iter(self.publishers)))
+            del self.publishers[oldest := next(iter(self.publishers))]
+            self.forgotten.pop(oldest, None)
         self.publishers[key] = peer
 
     def expire(self, now: float) -> None:

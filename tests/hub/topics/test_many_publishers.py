@@ -1,11 +1,15 @@
 """Replays and saved positions on durable topics that have had more publishers than the hub remembers."""
 
 import json
+import time
+from contextlib import AsyncExitStack
 
 import pytest
 
 from broker import SpokeOptions, connect
+from broker.hub.gossip.ordering import OrderedIngress
 from broker.protocol.topics import sequence_table
+from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import TIMEOUT, a_hub, a_peer, cut, details, spokes, take, until
 
 pytestmark = pytest.mark.slow
@@ -19,6 +23,15 @@ def short_memory(monkeypatch):
     monkeypatch.setattr(sequence_table, "MAX_CURRENT_SEQUENCES", 2)
     monkeypatch.setattr(sequence_table, "MAX_IDLE_SEQUENCES", 2)
     monkeypatch.setattr(sequence_table, "EVICTION_BATCH", 1)
+
+
+@pytest.fixture(params=["sqlite", pytest.param("redis", marks=pytest.mark.system)])
+def engine(request, tmp_path):
+    if request.param == "sqlite":
+        yield "sqlite"
+    else:
+        with RedisServer(tmp_path / "redis", *DURABLE) as server:
+            yield server.url
 
 
 async def publish_once_each(hub, numbers, padding=""):
@@ -77,3 +90,30 @@ async def test_a_subscriber_that_does_not_wait_for_unlisted_events_is_told_of_un
         peer.send("__subscribe", {"topics": ["jobs"], "since": "start", "tag": "1"})
         reply = await peer.receive("topic.begin", tag="1")
         assert (reply["gap"], reply["mark"][1]) == ("unlisted", 0)
+
+
+@pytest.mark.parametrize(("carrier", "restarts"), [("gossip", True), ("auto", True), ("auto", False)])
+async def test_a_swarm_does_not_fetch_the_stored_events_of_a_forgotten_publisher(engine, tmp_path, carrier, restarts):
+    config = {"data": tmp_path, "store": {"engine": engine}, "topics": {**SMALL, "carriers": {"jobs": carrier}}}
+    async with AsyncExitStack() as stack:
+        hub = await stack.enter_async_context(a_hub(**config))
+        async with spokes(hub.ticket, "service") as (service,):
+            old = await service.publish("jobs", "old", confirm=True)
+            async with a_peer(hub.ticket) as peer:  # each epoch stands for one run of a publisher
+                for number in range(24):
+                    meta = {"author": peer.endpoint.node_id, "epoch": f"{number:016x}", "seq": 1}
+                    peer.send("jobs", number, meta=meta)
+                await until(lambda: hub.router.store.topics["jobs"].stored == 25)
+            await service.publish("other", "commits what is forgotten", confirm=True)
+            if restarts:
+                await stack.aclose()
+                hub = await stack.enter_async_context(a_hub(**config))
+            state = hub.router.topics.by_name["jobs"]
+            assert not state.ring.newest(service.node_id, old.epoch)
+            await until(lambda: (service.node_id, old.epoch) in state.publishers)
+            if not state.ingress.is_direct:  # as when another publisher has a gap
+                OrderedIngress.repair_gaps(state.ingress, time.monotonic())
+            await service.publish("jobs", "new", carrier="gossip", confirm=True)
+            async with service.subscribe("jobs", since="start", carrier="log") as events:
+                assert details(await take(events, 26)) == ["old", *range(24), "new"]
+                assert await events.settle(TIMEOUT) == "complete"
