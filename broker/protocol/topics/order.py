@@ -91,6 +91,8 @@ class GossipOrder:
         """The topics that take no event until the hub replays them, each with the request's tag once it is sent."""
         self._listed: dict[str, dict[Key, int]] = {}
         """By topic, the newest number of each sequence that the hub is replaying."""
+        self._gone: dict[Key, int] = {}
+        """For sequences with waiting runs, the highest number that the hub has reported as lost."""
 
     def on_request(self, tag: str, patterns: Sequence[str]) -> None:
         """Record that a request to replay some patterns from the subscription's positions was sent."""
@@ -110,6 +112,15 @@ class GossipOrder:
         elif newest >= self._sequences.next_seq(key):
             self._listed.setdefault(key[0], {})[key] = newest
 
+    def on_lost(self, lost: Repair) -> list[Repair]:
+        """Record that the hub no longer has some events, and return the ranges of them that do not wait here.
+
+        The hub reports one sequence at a time, so those that are here go on waiting for their predecessors.
+        """
+        if (key := lost[:3]) in self._held:
+            self._gone[key] = max(lost.last, self._gone.get(key, 0))
+        return list(self._split_around_held(lost, after=0))
+
     def is_next(self, run: GossipRun) -> bool:
         """Return whether the subscription has all that is known to come before a run."""
         topic, next_seq = run.key[0], self._sequences.next_seq
@@ -117,7 +128,10 @@ class GossipOrder:
             return run.last < next_seq(run.key)
         if run.previous is not None and next_seq((topic, *run.previous[:2])) <= run.previous.seq:
             return False
-        return all(key == run.key or next_seq(key) > seq for key, seq in self._listed.get(topic, {}).items())
+        return (
+            all(key == run.key or next_seq(key) > seq for key, seq in self._listed.get(topic, {}).items())
+            or run.first <= self._gone.get(run.key, 0)  # the replay leaves it out
+        )
 
     def hold(self, run: GossipRun) -> None:
         """Keep a run that is not next, if there is room. Otherwise it is repaired like any missing event."""
@@ -148,14 +162,19 @@ class GossipOrder:
         *_, run = heappop(self._held[key])
         if not self._held[key]:
             del self._held[key]
+            self._gone.pop(key, None)
         self._bytes_left += run.cost
         return run
 
     def without_held(self, repair: Repair) -> Iterator[Repair]:
         """Split a request for missing events around the runs that only wait for those."""
+        return self._split_around_held(repair, after=repair.first)
+
+    def _split_around_held(self, repair: Repair, after: int) -> Iterator[Repair]:
+        """Yield the parts of a range that are in no waiting run which begins after the number ``after``."""
         first = repair.first
         for *_, run in sorted(self._held.get(repair[:3], ())):
-            if repair.first < run.first <= repair.last:
+            if after < run.first <= repair.last:
                 if first < run.first:
                     yield repair._replace(first=first, last=run.first - 1)
                 first = max(first, run.last + 1)

@@ -50,6 +50,17 @@ def test_an_unmarked_event_waits_until_the_replay_of_other_sequences_has_arrived
     assert order.take_next() == run(ANN, 1)
 
 
+def test_a_waiting_event_that_the_hub_has_lost_waits_for_its_predecessor_but_not_for_the_replay():
+    sequences = Sequences("start")
+    order = GossipOrder(sequences, 10_000)
+    sequences.on_start(*BOB, 1, 2, 0.0)
+    order.on_listed(BOB, 2)
+    order.hold(waiting := run(ANN, 1, previous=Origin(*BOB[1:], 1)))
+    assert (order.on_lost(Repair(*ANN, 1, 2)), order.take_next()) == ([Repair(*ANN, 2, 2)], None)
+    sequences.on_lost(*BOB, 1, 1, 0.0)
+    assert order.take_next() == waiting
+
+
 @pytest.mark.parametrize("connected", [True, False])
 def test_events_stop_waiting_for_a_hub_that_does_not_answer_but_without_one_not_for_a_predecessor(connected):
     sequences = Sequences("start")

@@ -17,12 +17,12 @@ TOPIC = "config"
 
 
 @asynccontextmanager
-async def fleet(mode, **config):
+async def fleet(mode, retention=None, **config):
     """Yield a hub, a device with its reader, and a function with which two workers publish versions in turns.
 
     ``mode`` is "stream", "gossip" (publishers are members) or "hub" (the hub feeds the swarm, as with ``auto``).
     """
-    topics = {"carrier": "auto" if mode == "hub" else mode}
+    topics = {"carrier": "auto" if mode == "hub" else mode, "retention": retention or {}}
     async with a_hub(topics=topics, **config) as hub, AsyncExitStack() as stack:
         device, other, *workers = await stack.enter_async_context(spokes(hub.ticket, "device", "other", "w0", "w1"))
 
@@ -114,6 +114,21 @@ async def test_a_member_that_has_missed_events_catches_up_in_the_hubs_order(mode
                     assert details(await take(other, 1)) == [[6, ""]]
         await publish(7)
         assert await versions(reader, 6) == [1, 3, 4, 5, 6, 7]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", [2, 3])
+async def test_waiting_events_that_retention_has_removed_keep_the_hubs_order(first, tmp_path):
+    async with fleet("hub", {TOPIC: {"events": 1}}, data=tmp_path) as (hub, device, reader, publish):
+        with missing_gossip(device) as missed, patch.object(hub.router.lagging, "try_send", return_value=False):
+            await publish(*range(first, first + 6))
+            await until(lambda: len(missed) == 6 and hub.router.topics.by_name[TOPIC].stored.first == 7)
+        for batch in missed[1:]:
+            swarms_of(device).accept_batch(*batch.args)
+        hub.router.lagging.on_drained(*hub.router.sessions.by_node[device.node_id])
+        await until(lambda: len(reader.details) == 6)
+        assert [version for version, _ in reader.details] == [1, *range(first + 1, first + 6)]
+        assert await reader.events.settle(TIMEOUT) == "lost([2, 2])"
 
 
 @pytest.mark.slow
