@@ -18,6 +18,7 @@ from typing import Any, Protocol
 from broker.protocol.topics.patterns import matches
 from broker.protocol.topics.sequence import Sequences, Since, Verdict
 from broker.protocol.topics.tracker import REPAIR_WAITS
+from tests.sim.order_checker import OrderChecker
 from tests.sim.resume_checker import ResumeChecker
 from tests.sim.verdict_checker import SubscribeReply, VerdictChecker
 from tests.sim.world import Failure, World
@@ -87,6 +88,8 @@ class SubscriptionRecord:
     """The connection on which ``first_reply`` was sent."""
     reply: SubscribeReply | None = None
     """The hub's latest reply before the start was confirmed. Events that a hub accepts after it are due."""
+    served_by: set[str] = field(default_factory=set)
+    """The hubs that have replied to the subscription."""
     replied_on: int = 0
     """The connection on which the subscription last received a reply."""
     small_table: bool = False
@@ -156,8 +159,8 @@ class Checker:
         """Time at which each host was banned. Set only in runs in which no fault can delay the ban."""
         self.accepted: dict[Key, dict[int, float]] = {}
         """Time at which any hub first accepted each event."""
-        self.accepted_by: dict[str, int] = {}
-        """Number of events accepted by each hub process."""
+        self.accepted_by: dict[str, list[tuple[Key, int]]] = {}
+        """The events that each hub process has accepted, in order."""
         self.stored: dict[Key, set[int]] = {}
         self.forgotten_sequences: set[Key] = set()
         """Sequences that the hub forgot while their events were still stored. Such events reach all subscriptions of a
@@ -172,6 +175,7 @@ class Checker:
         """Events that reached a hub and may be held there behind a gap."""
         self.verdicts = VerdictChecker(world, self.published_at, self.accepted)
         self.resumes: ResumeChecker | None = None
+        self.order = OrderChecker()
         self.records: list[SubscriptionRecord] = []
         self.by_tag: dict[tuple[str, str], SubscriptionRecord] = {}
         self.may_be_late = False
@@ -196,7 +200,7 @@ class Checker:
         key = (topic, publisher, epoch)
         if seq > self.newest.get(key, 0):
             raise Failure(f"{hub} accepted {_describe(key)} {seq}, which was never published")
-        self.accepted_by[hub] = self.accepted_by.get(hub, 0) + 1
+        self.accepted_by.setdefault(hub, []).append((key, seq))
         self.verdicts.by_process[hub].on_accepted(key, seq)
         accepted = self.accepted.setdefault(key, {})
         self.count("taken")
@@ -240,12 +244,15 @@ class Checker:
         self.by_tag[spoke, tag] = record
         return record
 
-    def on_subscribe_reply(self, spoke: str, tag: str, incarnation: str, number: int, conn: int) -> None:
+    def on_subscribe_reply(self, hub: str, spoke: str, tag: str, incarnation: str, number: int, conn: int) -> None:
         """Record that a hub replies to a subscribe request with the watermark ``(incarnation, number)``.
 
         The spoke repeats the request until a reply arrives, and starts from the reply that it receives.
         """
-        if (record := self.by_tag.get((spoke, tag))) is not None and not record.sub.begun:
+        if (record := self.by_tag.get((spoke, tag))) is None:
+            return
+        record.served_by.add(hub)
+        if not record.sub.begun:
             record.reply = self.verdicts.reply(incarnation, number)
             record.due.clear()
             if not record.sub.placed and record.first_reply_conn != conn:

@@ -356,7 +356,7 @@ class RecordedWatermarks(Watermarks):
             and (one := self._checker.by_tag.get((spoke, name)))
         ):
             one.interrupted = True
-        self._checker.on_subscribe_reply(spoke, name, self._losses.incarnation, self.number, peer)
+        self._checker.on_subscribe_reply(self._hub.host, spoke, name, self._losses.incarnation, self.number, peer)
 
 
 class RecordedCalls(CallTable):

@@ -123,17 +123,22 @@ class RecordedPublication(Publication):
     """A `Publication` that reports published, acknowledged and evicted events to the checker."""
 
     checker: Checker
+    hub: Callable[[], str | None]
+    """Callback that names the hub to which the publisher is connected."""
 
     def publish(self, detail: Any, *args: Any, **extra_meta: Any) -> bytes:
         seq, frame = self.next_seq, super().publish(detail, *args, **extra_meta)
         self.checker.on_published((self.topic, self.publisher, self.epoch), seq, detail)
+        self.checker.order.on_published((self.topic, self.publisher, self.epoch), seq, self.hub())
         return frame
 
     def ack(self, seq: int) -> int:
         before = self.acked
         settled = super().ack(seq)
         if settled:
-            self.checker.on_acknowledged((self.topic, self.publisher, self.epoch), self.acked, before)
+            key = self.topic, self.publisher, self.epoch
+            self.checker.on_acknowledged(key, self.acked, before)
+            self.checker.order.on_acknowledged(key, range(before + 1, self.acked + 1), self.hub())
         return settled
 
     def resume(self, acked_seq: int) -> ResumeResult:

@@ -1,6 +1,7 @@
 """Checks what a subscription gets after it resumes from saved positions at one hub with a persistent store.
 
-These checks hold whatever the verdict is: ``unknown`` excuses no skipped event that the store still has.
+These checks hold whatever the verdict is: ``unknown`` excuses no skipped event that the store still has. They
+leave out a subscription that has moved to another hub, whose store does not know its watermark.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class ResumeChecker:
 
     def on_read(self, record: SubscriptionRecord, key: Key, seq: int) -> None:
         """Check that no predecessor has read an event, unless the hub lost it in a crash and was sent it again."""
-        if not any(seq in one.read.get(key, ()) for one in _predecessors(record)):
+        if _has_moved(record) or not any(seq in one.read.get(key, ()) for one in _predecessors(record)):
             return
         if not any((key, seq) in history.accepted_twice for history in self._verdicts.histories.values()):
             raise Failure(f"{record.name}: {key[0]} {seq} of s{int(key[1], 16)} was read before the resume")
@@ -36,7 +37,7 @@ class ResumeChecker:
     def check_final(self, record: SubscriptionRecord) -> None:
         """Check that every due event of a topic that keeps all its events was read, and that no event which was read
         is reported as lost."""
-        if record.reply is None:
+        if record.reply is None or _has_moved(record):
             return
         history, earlier = self._verdicts.histories[record.reply.incarnation], _predecessors(record)
         first = earlier[-1] if earlier else record
@@ -70,6 +71,10 @@ def _claims_all_losses(record: SubscriptionRecord, key: Key) -> bool:
         is_admitted = record.sub.verdict.endswith(("unknown", "perhaps more)"))
         return verdict is not None and not (verdict.unsure and is_admitted)
     return not record.sub.handshake.unknown_reason
+
+
+def _has_moved(record: SubscriptionRecord) -> bool:
+    return len(record.served_by.union(*(one.served_by for one in _predecessors(record)))) > 1
 
 
 def _has_watermark(record: SubscriptionRecord) -> bool:

@@ -28,6 +28,7 @@ from tests.sim.scenario import (
     WITH_GROUPS,
     WITH_LOG,
     WITH_RESUMES,
+    WITH_TURNS,
     Action,
     HubSpec,
     Scenario,
@@ -79,8 +80,10 @@ class Run:
         self.specs = {one.name: one for one in scenario.spokes}
         self.node_ids = {one.name: f"{int(one.name[1:]):064x}" for one in scenario.spokes}
         self.names = {node_id: name for name, node_id in self.node_ids.items()}
-        self.hub_ids = {name: f"{0xB000 + int(name[1:]):064x}" for name in ("h1", "h2")}
+        self.hub_ids = {name: f"{0xB000 + int(name[1:]):064x}" for name in ("h1", "h2", "h3")}
         self.hubs: dict[str, SimHub] = {}
+        self.stored_before: dict[str, list[tuple[Key, int]]] = {}
+        """For each hub process, the events that its predecessors have stored, in order."""
         self.joining: set[str] = set()
         self.last_hub: dict[str, str] = {}
         """NodeId of the hub to which each spoke last connected."""
@@ -100,7 +103,7 @@ class Run:
         scoped = self.scenario.scoped
         scopes = SCOPES if scoped else {}
         nodes = {self.node_ids[one.name]: one.scopes for one in self.scenario.spokes} if scoped else {}
-        self.hubs[name] = SimHub(
+        hub = self.hubs[name] = SimHub(
             self.gossip,
             name if incarnation == 1 else f"{name}r{incarnation}",
             self.hub_ids[name],
@@ -113,8 +116,9 @@ class Run:
             cluster=cluster,
             disk=self._new_disk(name),
         )
+        self.stored_before[hub.name] = list(hub.disk.ever) if hub.disk else []
         if self.groups:
-            self.groups.hub_started(self.hubs[name])
+            self.groups.hub_started(hub)
 
     def _new_disk(self, name: str) -> Disk | None:
         if (spec := self.scenario.hub_spec.disk) is None:
@@ -475,8 +479,9 @@ class Run:
                 self.call_checker.on_caller_gone(spoke.name)
         self.checker.check_final(self)
         for hub in self.hubs.values():
-            hub.check_metrics(self.checker.accepted_by.get(hub.name, 0))
+            hub.check_metrics(len(self.checker.accepted_by.get(hub.name, ())))
         self._check_hubs_agree()
+        self._check_turns()
         self._check_last_values()
         if self.groups:
             self.groups.check_final()
@@ -524,6 +529,14 @@ class Run:
                         first, second = (f"{seq} of {self.names[key[1]]}" for key, seq in (before, after))
                         raise Failure(f"{one.name}: read {first} before {second}, unlike the hub's order")
                 self.checker.count("subscriptions in the hub's order")
+
+    def _check_turns(self) -> None:
+        """Check that every hub process has kept the order of what was published in turn at one hub."""
+        if not WITH_TURNS <= self.scenario.seed < WITH_GROUPS:
+            return
+        for name, events in self.checker.accepted_by.items():
+            if turns := self.checker.order.check(name, [*self.stored_before[name], *events]):
+                self.checker.count(f"turns kept at {name.partition('r')[0]}", turns)
 
     def _check_hubs_agree(self) -> None:
         """Check that all hubs of the cluster know each sequence up to the same number, as received or as lost."""

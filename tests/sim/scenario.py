@@ -31,6 +31,10 @@ WITH_DEPARTURES = 1_400_000
 """First seed, up to `WITH_RESUMES`, in which all subscriptions start when the publishers seem to have departed."""
 WITH_RESUMES = 1_500_000
 """First seed, up to `WITH_GROUPS`, in which publishers restart often and subscribers resume from saved positions."""
+WITH_TURNS = 1_800_000
+"""First of those seeds in which one thing happens at a time, so that subscribers resume while publishers are quiet."""
+WITH_LATE_HUBS = 1_900_000
+"""First of the seeds with turns in which further hubs join late, and miss events while they are away."""
 WITH_GROUPS = 2_000_000
 """First seed with consumer groups. These runs have a single hub with a persistent store."""
 WITH_LOG = 3_000_000
@@ -44,9 +48,20 @@ WITH_BURSTS = 500_000
 """First seed in which bursts make the delivery mode ``auto`` move a topic to gossip and back, up to `WITH_DISKS`."""
 WITH_LAST_VALUES = 900_000
 """First seed, up to `WITH_DISKS`, in which publishers take turns and all subscriptions start at the last value."""
-KINDS = (0, WITH_BURSTS, WITH_LAST_VALUES, WITH_DISKS, WITH_DEPARTURES, WITH_RESUMES, WITH_GROUPS, WITH_LOG)
+KINDS = (
+    0,
+    WITH_BURSTS,
+    WITH_LAST_VALUES,
+    WITH_DISKS,
+    WITH_DEPARTURES,
+    WITH_RESUMES,
+    WITH_TURNS,
+    WITH_LATE_HUBS,
+    WITH_GROUPS,
+    WITH_LOG,
+)
 """The first seed of each kind of scenario."""
-LAST_VALUE_SEEDS = tuple(WITH_LAST_VALUES + one for one in (3, 5, 8, 25, 29, 31, 36, 43, 55, 74, 262))
+LAST_VALUE_SEEDS = tuple(WITH_LAST_VALUES + one for one in (3, 5, 8, 25, 29, 31, 36, 43, 55, 74, 104, 262))
 """Runs with overflowing queues, pauses, second subscriptions, congested replies and overwritten rings."""
 RARE_SEEDS = {
     702: "a forgotten publisher restarts before lagging subscribers are told",
@@ -54,8 +69,7 @@ RARE_SEEDS = {
     2719: "a spoke that leaves one swarm queries only that topic",
     3168: "gossip loses the very last event and all its heads",
 }
-FAILING_SEEDS = {900_104: 'retention makes a since="last" subscriber read two publishers out of order'}
-PINNED_SEEDS = {*LAST_VALUE_SEEDS, *RARE_SEEDS, *FAILING_SEEDS}
+PINNED_SEEDS = {*LAST_VALUE_SEEDS, *RARE_SEEDS}
 """Seeds that were chosen for what happens in their runs, which `_with_fleet` would change."""
 TICKETS = (("h1",), ("h1", "h2"), ("h2", "h1"))
 
@@ -222,7 +236,11 @@ def _draw_kind(seed: int) -> Scenario:
         return _draw_bursts(seed)
     if WITH_DEPARTURES <= seed < WITH_RESUMES:
         return _draw_departures(seed)
-    if WITH_RESUMES <= seed < WITH_GROUPS:
+    if WITH_LATE_HUBS <= seed < WITH_GROUPS:
+        return _with_late_hubs(random.Random(f"late hubs/{seed}"), _draw_turns(seed))
+    if WITH_TURNS <= seed < WITH_LATE_HUBS:
+        return _draw_turns(seed)
+    if WITH_RESUMES <= seed < WITH_TURNS:
         return _with_returns(random.Random(f"returns/{seed}"), _draw_resumes(seed))
     one = _with_churn(random.Random(f"more/{seed}"), _draw_base(seed))
     rng = random.Random(f"realm/{seed}")
@@ -501,6 +519,76 @@ def _draw_resumes(seed: int) -> Scenario:
         actions=tuple(sorted(actions, key=lambda one: one.at)),
         length=length + 1.0,
     )
+
+
+def _draw_turns(seed: int) -> Scenario:
+    """Generate a scenario in which s3 to s5 publish in turn and restart with their keys, and s1 and s2 resume."""
+    rng = random.Random(f"turns/{seed}")
+    topics, publishers = ("t.a", "t.b")[: rng.randint(1, 2)], ("s3", "s4", "s5")[: rng.randint(2, 3)]
+    carrier: Any = rng.choice(("stream", "auto", "auto", "gossip"))
+    at, actions = 1.0, list[Action]()
+
+    def then(seconds: float, kind: str, who: str, *args: Any) -> None:
+        nonlocal at
+        actions.append(Action(at, kind, who, args))
+        at += seconds
+
+    for phase in range(rng.randint(3, 4)):
+        for who in rng.choices(publishers, k=rng.choice((2, 5)) if phase else 6):
+            if rng.random() < (0.15 if phase else 0.5):
+                then(0.6, "depart", who)
+            then(rng.choice((0.05, 0.6)), "publish", who, rng.choice(topics), rng.choice((1, 1, 3, 12)), 0)
+        at += rng.choice((0.0, 2.0, 2.0))
+        for who in rng.choices(("s1", "s2"), k=rng.randint(1, 3)):
+            then(rng.choice((0.5, 3.0, 3.0)), "crash", who, 0.1, 0.0, True)
+            if rng.random() < 0.2:
+                then(0.1, "settle", who)
+        if rng.random() < 0.7:  # the last one to resume misses what follows
+            then(0.0, "crash", who, 6.0, 0.0, True)
+        if rng.random() < 0.4:
+            then(2.0, *rng.choice((("restart", "h1", 0.1), ("crash", "h1", 0.1, 0.1, False))))
+    subs = {
+        name: (SubSpec(patterns=("t.>",), since=rng.choice((None, "start")), covered=rng.choice((1, 64, 64))),)
+        for name in ("s1", "s2")
+    }
+    retention = rng.choice(((), (), ((">", {"events": 5}),)))
+    return Scenario(
+        seed=seed,
+        lossless=False,
+        profile=replace(_draw_profile(rng), loss=0.0),
+        hub_spec=HubSpec(
+            events=rng.choice((3, 10_000)),
+            carrier=carrier,
+            gossips=True,
+            disk=DiskSpec(seconds=rng.choice((0.001, 0.05)), fails=0.0, retention=retention),
+        ),
+        spokes=tuple(
+            SpokeSpec(name=it, subs=subs.get(it, ()), gossips=rng.random() < 0.8) for it in (*subs, *publishers)
+        ),
+        actions=tuple(actions),
+        length=at + 1.0,
+    )
+
+
+def _with_late_hubs(rng: random.Random, one: Scenario) -> Scenario:
+    """Add one or two hubs to a scenario, which join late, and may then be stopped, killed or cut off."""
+    actions = list(one.actions)
+    for hub in ("h2", "h3")[: rng.choice((1, 1, 2))]:
+        joined = rng.choice((0.0, rng.uniform(0.0, one.length), one.length - 0.5))
+        actions.append(Action(joined, "join", hub, ("h1",)))
+        for _ in range(rng.randint(0 if joined else 1, 2)):
+            at, away = rng.uniform(joined, one.length), rng.choice((2.0, 8.0, 20.0))
+            outages = (
+                [Action(at, "restart", hub, (away,))],
+                [Action(at, "crash", hub, (away, rng.choice((0.1, 4.0)), False))],
+                [Action(at, "partition", "net", (away, (hub,))), Action(at, "cut", hub, (0.0, 0.1))],
+            )
+            actions += rng.choice(outages)
+    if rng.random() < 0.5:  # the first hub stays up, so that no spoke moves and all events are published there
+        actions = [it for it in actions if it.who != "h1"]
+        if rng.random() < 0.3:
+            one = replace(one, hub_spec=replace(one.hub_spec, disk=None))
+    return replace(one, actions=tuple(sorted(actions, key=lambda it: it.at)))
 
 
 def _draw_departures(seed: int) -> Scenario:

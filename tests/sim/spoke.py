@@ -156,7 +156,9 @@ class SimSpoke(Process):
 
         def publication(topic: str, publisher: str, epoch: str, given: PublicationLimits) -> Any:
             limits = replace(given, unacked_events=self.spec.unacked, retained_events=self.spec.retained)
-            return self._recorders["Publication"](topic, publisher, epoch, limits)
+            recorded = self._recorders["Publication"](topic, publisher, epoch, limits)
+            recorded.hub = lambda: link.connection and link.connection.hub.host
+            return recorded
 
         self.publisher = Publisher(link, self.swarms, publication=publication)
         self.repairs = RepairResponder(link, self.swarms, self.publisher, open_batch=open_batch)

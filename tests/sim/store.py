@@ -20,8 +20,8 @@ class Disk(MemoryStore):
     def __init__(self, spec, rng, checker):
         super().__init__(persistent=True)
         self._spec, self._rng, self._checker = spec, rng, checker
-        self.ever = set()
-        """The ``(key, seq)`` of every event that was ever committed."""
+        self.ever = {}
+        """The ``(key, seq)`` of every event that was ever committed, in order within each topic."""
 
     def opened_by(self, process):
         self._process, self._free_at, self._steps = process, 0.0, []
@@ -36,7 +36,7 @@ class Disk(MemoryStore):
         self._checker.forgotten_sequences.update(key for key, row in batch.sequences.items() if row is None)
         for run in batch.runs:
             key, numbers = (run.topic, run.publisher, run.epoch), range(run.first, run.last + 1)
-            self.ever.update((key, seq) for seq in numbers)
+            self.ever |= dict.fromkeys((key, seq) for seq in numbers)
             self._checker.stored.setdefault(key, set()).update(numbers)
             self._checker.count("stored", run.events)
 

@@ -8,7 +8,7 @@ subscriptions must report an unknown history. The verdicts of single sequences a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from broker.protocol.topics.positions import WATERMARKS_KEY
@@ -60,7 +60,7 @@ class HubHistory:
             self.index[key, seq] = len(self.log)
             self.log.append((key, seq))
 
-    def on_restored(self, stored: set[tuple[Key, int]], is_durable: Callable[[str], object]) -> None:
+    def on_restored(self, stored: Container[tuple[Key, int]], is_durable: Callable[[str], object]) -> None:
         self.unstored |= {at for at, event in enumerate(self.log) if is_durable(event[0][0]) and event not in stored}
 
     def on_watermark(self, number: int, *, waiting: bool) -> SentBounds:
