@@ -98,7 +98,10 @@ class VerdictChecker:
         if not record.covers(key[0]) or record.reply is None or at in history.unstored:
             return False
         if record.before is not None:
-            clean = bool(record.before.sub.handshake.unknown_reason) and at < self._resumed_from(record, history)
+            clean = bool(record.before.sub.handshake.unknown_reason) and (
+                at < self._resumed_from(record, history)
+                or seq < min(record.first(key), _unsure_start(record.before, key))
+            )
             return not clean and not record.before.settled(key, seq) and self.is_due(record.before, history, at)
         if record.since == "start":
             return True
@@ -151,3 +154,9 @@ class VerdictChecker:
             if seq not in record.arrived.get(key, ()) and self.is_due(record, history, at):
                 raise Failure(f"{record.name}: is {status}, but {key[0]} {seq} of s{int(key[1], 16)} never arrived")
         record.checked_up_to = sent
+
+
+def _unsure_start(record: SubscriptionRecord, key: Key) -> int:
+    """Return the number before which a subscription has said that it may have lost events of a sequence, or 0."""
+    verdict = record.sequences.verdict(*key)
+    return verdict.start if verdict is not None and verdict.unsure else 0
