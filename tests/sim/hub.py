@@ -31,6 +31,8 @@ from broker.hub.topics.watermarks import Listed, Watermarks
 from broker.hub.wiring import Factories, HubRouter
 from broker.keys import HubState
 from broker.protocol.calls.table import CallEnded, CallTable, Effect
+from broker.protocol.codec import decode
+from broker.protocol.messages import LostMessage
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.topics.positions import WATERMARKS_KEY
 from broker.protocol.topics.sequence_table import SequenceTableLimits
@@ -50,6 +52,7 @@ __all__ = ["SimHub"]
 
 REPLAY = b'"since":"start"'
 LOG_OPEN_PREFIX = b'{"type":"topic.log.open"'
+LOST_PREFIX = b'{"type":"topic.lost"'
 REPAIR_PREFIX = b'{"type":"topic.repair"'
 
 
@@ -221,6 +224,9 @@ class SimHub(Process):
                 self._checker.count("rewinds")
             if any(frame.startswith(LOG_OPEN_PREFIX) for frame in frames):
                 self._log_readers.add(connection.id)
+            if len(self.cluster.others) > 1 and self.router.sessions.is_hub(connection.id):
+                for lost in (LostMessage.read(decode(one).detail) for one in frames if one.startswith(LOST_PREFIX)):
+                    self._checker.order.on_denied(lost.range[:3], range(lost.a, lost.b + 1))
             self.run(self.router.frames, connection.id, frames)
             self.run(self.router.batch_done, 1)
 

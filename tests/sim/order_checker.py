@@ -1,7 +1,7 @@
 """Checks that events which were published in turn at one hub have that order at every hub.
 
 Two events of a topic are *in turn* if a hub acknowledged the first before the second was published at that hub.
-Only what the publishers saw decides that.
+`on_resent` and `on_denied` record the two exceptions that docs/reference/guarantees.md makes.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ class OrderChecker:
         self._steps = count()
         self._published: dict[tuple[Key, int], tuple[str | None, int]] = {}
         self._acknowledged: dict[tuple[Key, int], int] = {}
+        self._denied: set[tuple[Key, int]] = set()
 
     def on_published(self, key: Key, seq: int, hub: str | None) -> None:
         self._published[key, seq] = hub, next(self._steps)
@@ -34,17 +35,32 @@ class OrderChecker:
             if hub is not None and self._published[key, seq][0] == hub:
                 self._acknowledged[key, seq] = next(self._steps)
 
+    def on_resent(self, key: Key, numbers: range) -> None:
+        """Exempt acknowledged events that their publisher sends again, because its new hub lacks them."""
+        for seq in numbers:
+            self._acknowledged.pop((key, seq), None)
+
+    def on_denied(self, key: Key, numbers: range) -> None:
+        """Record that one of three hubs told another that it lacks events. These need no order among themselves."""
+        self._denied.update((key, seq) for seq in numbers)
+
     def check(self, who: str, events: Iterable[tuple[Key, int]]) -> int:
-        """Check the order in which ``who`` has some events. Return how often another sequence took its turn."""
-        latest: dict[tuple[str | None, str], tuple[Key, int]] = {}
+        """Check the order in which ``who`` has some events. Return how many pairs of two sequences were in turn."""
+        latest: dict[tuple[str | None, str], dict[tuple[Key, bool], int]] = {}
         turns = 0
         for event in filter(self._acknowledged.__contains__, events):
-            (hub, published), topic = self._published[event], event[0][0]
-            before = latest.setdefault((hub, topic), event)
-            if self._acknowledged[event] < self._published[before][1]:
-                first, second = (f"{seq} of s{int(key[1], 16)} (epoch {key[2][:4]})" for key, seq in (before, event))
-                raise Failure(f"{who}: has {topic} {first} before {second}, unlike their turns at {hub}")
-            if published > self._published[before][1]:
-                turns += before[0] != event[0] and self._acknowledged[before] < published
-                latest[hub, topic] = event
+            (key, seq), (hub, published), is_denied = event, self._published[event], event in self._denied
+            earlier = latest.setdefault((hub, key[0]), {})
+            for (other, was_denied), number in earlier.items():
+                if other == key or (is_denied and was_denied):
+                    continue
+                if self._acknowledged[event] < self._published[other, number][1]:
+                    pair = f"{_describe(other, number)} before {_describe(key, seq)}"
+                    raise Failure(f"{who}: has {key[0]} {pair}, unlike their turns at {hub}")
+                turns += self._acknowledged[other, number] < published
+            earlier[key, is_denied] = seq
         return turns
+
+
+def _describe(key: Key, seq: int) -> str:
+    return f"{seq} of s{int(key[1], 16)} (epoch {key[2][:4]})"

@@ -143,6 +143,8 @@ class RecordedPublication(Publication):
 
     def resume(self, acked_seq: int) -> ResumeResult:
         found = super().resume(acked_seq)
+        resent = range(max(acked_seq + 1, self.first), self.acked + 1)
+        self.checker.order.on_resent((self.topic, self.publisher, self.epoch), resent)
         self.check()
         return found
 

@@ -28,7 +28,6 @@ from tests.sim.scenario import (
     WITH_GROUPS,
     WITH_LOG,
     WITH_RESUMES,
-    WITH_TURNS,
     Action,
     HubSpec,
     Scenario,
@@ -532,7 +531,7 @@ class Run:
 
     def _check_turns(self) -> None:
         """Check that every hub process has kept the order of what was published in turn at one hub."""
-        if not WITH_TURNS <= self.scenario.seed < WITH_GROUPS:
+        if len(self.hubs) == 1:
             return
         for name, events in self.checker.accepted_by.items():
             if turns := self.checker.order.check(name, [*self.stored_before[name], *events]):
