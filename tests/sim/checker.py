@@ -201,6 +201,7 @@ class Checker:
         if seq > self.newest.get(key, 0):
             raise Failure(f"{hub} accepted {_describe(key)} {seq}, which was never published")
         self.accepted_by.setdefault(hub, []).append((key, seq))
+        self.order.on_accepted(key, seq, hub.partition("r")[0])
         self.verdicts.by_process[hub].on_accepted(key, seq)
         accepted = self.accepted.setdefault(key, {})
         self.count("taken")

@@ -109,6 +109,8 @@ class Gossip:
         """The highest number of each sequence that was published to a swarm."""
         self.unordered: set[tuple[tuple[str, str, str], int]] = set()
         """The events that were published to a swarm by their own publisher, and so have no place in the hub's order."""
+        self.heard_by: dict[tuple[tuple[str, str, str], int], set[str]] = {}
+        """The hubs that those events have reached through the swarm."""
 
     def count(self, what: str, more: int = 1) -> None:
         self.counts[what] = self.counts.get(what, 0) + more
@@ -435,6 +437,9 @@ class SimSwarm:
             self.endpoint.trace(
                 f"{self.topic}: batch {first}..{first + len(frames) - 1} of {author[-4:]} by {signer[-4:]}"
             )
+            if signer == author and (host := self.endpoint.process.host).startswith("h"):
+                for seq in range(first, first + len(frames)):
+                    self.gossip.heard_by.setdefault(((self.topic, author, epoch), seq), set()).add(host)
             whole = [self._assemble((author, epoch, seq), one) for seq, one in enumerate(frames, first)]
             events = in_parts(whole) if self._parts else whole
             self._notify(lambda to: to.gossiped(self.id, author, epoch, first, events))

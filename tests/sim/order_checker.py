@@ -1,12 +1,12 @@
 """Checks that events which were published in turn at one hub have that order at every hub.
 
 Two events of a topic are *in turn* if a hub acknowledged the first before the second was published at that hub.
-`on_resent` and `on_denied` record the two exceptions that docs/reference/guarantees.md makes.
+Each exemption is a row of the table of orders in docs/reference/guarantees.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import count
 from typing import TYPE_CHECKING
 
@@ -25,14 +25,19 @@ class OrderChecker:
         self._steps = count()
         self._published: dict[tuple[Key, int], tuple[str | None, int]] = {}
         self._acknowledged: dict[tuple[Key, int], int] = {}
+        self._accepted: set[tuple[Key, int, str]] = set()
         self._denied: set[tuple[Key, int]] = set()
 
     def on_published(self, key: Key, seq: int, hub: str | None) -> None:
         self._published[key, seq] = hub, next(self._steps)
 
+    def on_accepted(self, key: Key, seq: int, hub: str) -> None:
+        self._accepted.add((key, seq, hub))
+
     def on_acknowledged(self, key: Key, numbers: range, hub: str | None) -> None:
+        """Record the end of some events' turns. An event is exempt if it still waits at the hub behind a gap."""
         for seq in numbers:
-            if hub is not None and self._published[key, seq][0] == hub:
+            if (key, seq, hub) in self._accepted and self._published[key, seq][0] == hub:
                 self._acknowledged[key, seq] = next(self._steps)
 
     def on_resent(self, key: Key, numbers: range) -> None:
@@ -44,8 +49,11 @@ class OrderChecker:
         """Record that one of three hubs told another that it lacks events. These need no order among themselves."""
         self._denied.update((key, seq) for seq in numbers)
 
-    def check(self, who: str, events: Iterable[tuple[Key, int]]) -> int:
-        """Check the order in which ``who`` has some events. Return how many pairs of two sequences were in turn."""
+    def check(self, who: str, events: Iterable[tuple[Key, int]], heard_by: Mapping[tuple[Key, int], set[str]]) -> int:
+        """Check the order in which ``who`` has some events. Return how many pairs of two sequences were in turn.
+
+        ``heard_by`` has the hubs that an event reached by its publisher's gossip. At another hub, it may overtake.
+        """
         latest: dict[tuple[str | None, str], dict[tuple[Key, bool], int]] = {}
         turns = 0
         for event in filter(self._acknowledged.__contains__, events):
@@ -58,7 +66,8 @@ class OrderChecker:
                     pair = f"{_describe(other, number)} before {_describe(key, seq)}"
                     raise Failure(f"{who}: has {key[0]} {pair}, unlike their turns at {hub}")
                 turns += self._acknowledged[other, number] < published
-            earlier[key, is_denied] = seq
+            if heard_by.get(event, set()) <= {hub}:
+                earlier[key, is_denied] = seq
         return turns
 
 

@@ -534,7 +534,7 @@ class Run:
         if len(self.hubs) == 1:
             return
         for name, events in self.checker.accepted_by.items():
-            if turns := self.checker.order.check(name, [*self.stored_before[name], *events]):
+            if turns := self.checker.order.check(name, [*self.stored_before[name], *events], self.gossip.heard_by):
                 self.checker.count(f"turns kept at {name.partition('r')[0]}", turns)
 
     def _check_hubs_agree(self) -> None:

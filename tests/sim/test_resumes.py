@@ -3,7 +3,7 @@
 import pytest
 
 from tests.sim.mutations import RESUME_BUGS
-from tests.sim.scenario import WITH_DEPARTURES, WITH_RESUMES, draw
+from tests.sim.scenario import WITH_DEPARTURES, WITH_RESUMES, WITH_TURNS, draw
 from tests.sim.shrink import find_failure
 
 pytestmark = pytest.mark.slow
@@ -14,6 +14,11 @@ SEEDS = (120, 23, 3, 5, *range(200))
 
 def test_no_stored_event_is_skipped_or_read_twice():
     assert [find_failure(draw(WITH_RESUMES + seed)) for seed in range(30)] == [None] * 30
+
+
+@pytest.mark.parametrize("seed", [1, 7, 50, 94])
+def test_a_resume_repeats_nothing_of_a_restarted_publisher_that_was_quiet(seed):
+    assert find_failure(draw(WITH_TURNS + seed)) is None
 
 
 def test_subscriptions_that_are_not_told_of_departed_publishers_get_what_is_due():
