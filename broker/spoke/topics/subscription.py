@@ -549,9 +549,12 @@ class Subscription(Readable):
         """Record a publisher's events with sequence numbers ``first`` to ``last`` as lost, and deliver those that were
         held back behind them. ``why`` is the hub's reason code, if any."""
         if self.handshake.accepts(topic):
-            self._receive_runs(self._order.take_through((topic, author, epoch), last) if self._order else (), now)
+            lost = Repair(topic, author, epoch, first, last)
             self._loss_log.on_lost(why)
-            self._deliver(self._sequences.on_lost(topic, author, epoch, first, last, now))
+            for part in [lost] if self._order is None else self._order.on_lost(lost):
+                self._deliver(self._sequences.on_lost(*part, now))
+            if self._order is not None:
+                self.wake()  # what has waited comes before the stream's next event
             self._loss_log.schedule(self._owner.clock)
             self._log_unknown()
             self.observer.on_change((topic, author, epoch))
