@@ -342,11 +342,15 @@ class BurstChooser(Component, TopicListener):
     # -- measuring the uplink
 
     def _may_measure(self, part: _Part, now: float) -> bool:
-        """Return whether a measurement is cheap. Events cannot be cut, so a large one may take seconds for one copy."""
+        """Return whether a measurement is worth its time, which is free while a swarm forms.
+
+        Events cannot be cut, so a large one may take seconds for one copy.
+        """
         if part.choice == "measure":
             return True
         is_small = 2 * part.largest * part.stream_ratio < Ramp(self._uplink, 1, 0, 0, now).window(now)
-        return self._may_pause and part.largest <= RAMP_BYTES and (is_small or not self._is_formed(part, now))
+        may_pay = is_small and part.subscribers <= policy.LARGE_SWARM
+        return self._may_pause and part.largest <= RAMP_BYTES and (may_pay or not self._is_formed(part, now))
 
     def _prepare_ramp(self, part: _Part, now: float) -> None:
         """List a topic's subscribers for a measurement, and let its swarm form meanwhile."""

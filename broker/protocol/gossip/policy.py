@@ -67,6 +67,8 @@ MAX_STREAM_WAIT: Final = 2.0
 """The longest that events wait for the streams to carry earlier ones."""
 SWARM_RATE: Final = 500_000.0
 """The rate at which a swarm is expected to reach its members, and which a site's line is expected to have."""
+LARGE_SWARM: Final = 250
+"""The subscribers above which that beats streams through 1 Gbit/s, so that a ready swarm waits for no measurement."""
 HOP_TIME: Final = 0.25
 """The time by which each level of a swarm's tree is expected to delay a burst."""
 FORMING_TIME: Final = 1.2

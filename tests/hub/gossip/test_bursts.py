@@ -10,6 +10,7 @@ import pytest
 
 from broker.config import TopicsConfig
 from broker.hub.gossip.bursts import RAMP_BYTES
+from broker.protocol.gossip import policy
 from broker.protocol.wire import COMPRESSED_STREAMS
 from tests.fuzz.endpoint import FakeEndpoint
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, Fleet, node
@@ -176,6 +177,19 @@ def test_no_more_than_a_bounded_part_of_a_burst_enters_the_ring_to_measure():
         fleet.send_burst()
     fleet.run(0.5)
     assert RAMP_BYTES / 2 < fleet.router.bursts.paused_bytes < 1.1 * RAMP_BYTES
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_a_large_swarm_that_is_ready_waits_for_no_measurement(is_large, monkeypatch):
+    monkeypatch.setattr(policy, "LARGE_SWARM", len(MEMBERS) - is_large)
+    fleet = Broadcast(SLOW)
+    fleet.send_burst(events=1, size=10)
+    fleet.run(2.0, step=0.05)
+    fleet.join_all()
+    fleet.run(2.0, step=0.05)
+    fleet.send_burst()
+    fleet.run(0.1)
+    assert bool(fleet.gossiped()) == is_large
 
 
 def test_a_small_ring_is_not_used_to_measure():
