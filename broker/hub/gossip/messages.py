@@ -272,10 +272,10 @@ class SwarmMessages(Component):
             )
 
     def _on_replay(self, session: Session, detail: Any) -> None:
-        swarms, peer = self._swarms, session.peer
+        swarms, peer, message = self._swarms, session.peer, ReplayStep.read(detail)
         if peer not in swarms.linked:
             self._sessions.deny_hub_message(session, ReplayStep.TYPE)
-        elif (message := ReplayStep.read(detail)).step in ("want", "decline"):
+        elif message.step in ("want", "decline"):
             swarms.linked.on_answer(peer, message)
         else:
             ingress = swarms.ingress_for(peer, message.topic)
