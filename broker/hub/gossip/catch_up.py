@@ -11,6 +11,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -19,6 +20,7 @@ from broker.hub.gossip.context import SwarmContext
 from broker.hub.gossip.link_replay import ReplayStep
 from broker.hub.gossip.ordering import OrderedIngress
 from broker.hub.session import Session
+from broker.hub.store.stored_topic import REPLACED
 from broker.hub.topics.lagging import MAX_READ_BYTES, Span
 from broker.hub.topics.state import TopicState
 from broker.protocol.topics.sequence import MAX_REPAIR_REQUESTS, MAX_TRACKERS
@@ -59,12 +61,23 @@ class _CatchUp:
     patience: float = TIMEOUT
 
 
+@dataclass(slots=True)
+class _End:
+    """The ``end`` of a replay, and what its chunks say that their sender had."""
+
+    state: TopicState
+    message: ReplayStep
+    had: dict[tuple[str, str], int] = field(default_factory=dict)
+
+
 class CatchUps(Component):
     """Answers other hubs' offers to replay a topic, and follows those replays."""
 
     def __init__(self, context: SwarmContext, scheduler: Scheduler) -> None:
         self._context, self._sessions, self._scheduler = context, context.sessions, scheduler
         self._topics: dict[str, _CatchUp] = {}
+        self._ends: dict[tuple[int, str], _End] = {}
+        """By hub and topic, the ends that wait for more chunks, or for their events to pass the ingress throttle."""
         self._heard_at: dict[int, float] = {}
         self._answers: dict[int, deque[bytes]] = {}
         """By hub, the answers that wait for room in its queue. A hub waits for one before it sends more of a topic."""
@@ -80,6 +93,11 @@ class CatchUps(Component):
             self._answer(peer, ReplayStep(message.topic, message.id, "decline"))
             return
         one = self._topics.setdefault(message.topic, _CatchUp(ingress.state, now))
+        if message.step == "end":
+            end = self._ends.setdefault((peer, message.topic), _End(ingress.state, message))
+            end.had = end.had if end.message.id == message.id and len(end.had) < MAX_TRACKERS else {}
+            end.had.update(((publisher, epoch), seq) for publisher, epoch, seq in message.had)
+            end.state, end.message = ingress.state, message
         if message.step != "page":
             self._drop_offer(one, peer)
             if message.step == "offer":
@@ -93,6 +111,8 @@ class CatchUps(Component):
             if message.spans:
                 one.pause = one.pause or _Pause(2 * MAX_READ_BYTES + self._sessions.max_frame_bytes)
                 one.pause.lacking += message.spans[: MAX_TRACKERS - len(one.pause.lacking)]
+        if message.step == "end":
+            self._finish(peer, message.topic)
         self._advance(one, now)
 
     def holds(self, peer: int, topic: str, size: int, accept: Callable[[], None]) -> bool:
@@ -143,6 +163,29 @@ class CatchUps(Component):
                 ingress.request_from_all(key, first, last)
         return not lacking
 
+    def _finish(self, peer: int, topic: str) -> None:
+        """Withdraw the last value if an event that will not come has replaced it at the replaying hub."""
+        end = self._ends[peer, topic]
+        state, ring, ingress, last = end.state, end.state.ring, end.state.ingress, end.message.last
+        if end.message.more or state.throttled or state.queued:
+            return
+        del self._ends[peer, topic]
+        if self._context.topics.by_name.get(topic) is not state or not isinstance(ingress, OrderedIngress):
+            return
+        newest = ring.origin_before(ring.next_index)
+        if last is None or newest is None or newest.seq > end.had.get(newest[:2], 0):
+            return
+        is_lost = ring.newest(*last[:2]) < last[2] and not any(ingress.gaps_in((*last, last[2])))
+        if is_lost or (newest == last and end.message.value == "replaced"):
+            state.replaced = ring.next_index
+            if state.stored:  # the commit of the newest event sets ``expires``
+                self._context.store.when_stored(partial(self._store_replaced, state))
+
+    def _store_replaced(self, state: TopicState) -> None:
+        if state.is_replaced and state.stored and self._context.store.topics.get(state.topic) is state.stored:
+            state.stored.expires = REPLACED
+            self._context.store.mark_changed(state.stored)
+
     def _resume(self, one: _CatchUp) -> None:
         pause, one.pause, one.progress_at = one.pause, None, self._context.clock.monotonic()
         for accept in pause.events if pause else ():
@@ -161,6 +204,7 @@ class CatchUps(Component):
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         if self._heard_at.pop(session.peer, None) is not None:
             self._answers.pop(session.peer, None)
+            self._ends = {key: end for key, end in self._ends.items() if key[0] != session.peer or not end.message.more}
             for one in self._topics.values():
                 if one.source == session.peer:
                     one.pause = None  # its events are still missing, and come in order with the next replay
@@ -170,8 +214,10 @@ class CatchUps(Component):
         for peer, frames in self._answers.items():
             while frames and not self._sessions.is_congested(peer, 0):
                 self._sessions.queue(peer, frames.popleft())
-        return now + CHECK_INTERVAL if self._topics or any(self._answers.values()) else None
+        return now + CHECK_INTERVAL if self._topics or self._ends or any(self._answers.values()) else None
 
     def tick(self, now: float) -> None:
+        for peer, topic in list(self._ends):
+            self._finish(peer, topic)
         for one in list(self._topics.values()):
             self._advance(one, now)

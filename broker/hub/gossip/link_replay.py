@@ -23,7 +23,11 @@ MAX_WITHHELD_BYTES: Final = 1024 * 1024
 
 
 class ReplayStep(Schema):
-    """The ``hub.replay`` message. ``spans`` are the events that its sender lacks."""
+    """The ``hub.replay`` message. ``spans`` are the events that its sender lacks.
+
+    An ``end`` describes the sender's topic at the offer: the newest event that it ``had`` of each sequence, which of
+    them came ``last``, and whether that was still its last ``value``.
+    """
 
     TYPE = HUB_REPLAY
     topic: str
@@ -31,11 +35,14 @@ class ReplayStep(Schema):
     step: Literal["offer", "want", "decline", "page", "end"]
     spans: tuple[tuple[Name, Name, Seq, Seq], ...] = ()
     expired: tuple[tuple[Name, Name, Seq, Seq], ...] = ()
+    had: tuple[tuple[Name, Name, Seq], ...] = ()
+    last: tuple[Name, Name, Seq] | None = None
+    value: Literal["kept", "gone", "replaced"] = "gone"
     more: Flag = False
 
     def chunks(self, max_bytes: int) -> list[bytes]:
-        detail = self.to_json() | {"spans": list(self.spans), "expired": list(self.expired)}
-        return split_message(self.TYPE, detail, max_bytes, cut=("spans", "expired"), first=MORE)
+        lists = {name: list(getattr(self, name)) for name in ("spans", "expired", "had")}
+        return split_message(self.TYPE, self.to_json() | lists, max_bytes, cut=tuple(lists), first=MORE)
 
 
 class LinkReplay:
@@ -45,6 +52,18 @@ class LinkReplay:
         self.state, self._store, self.id, self._max_frame_bytes = state, store, id, max_frame_bytes
         self._index: int | None = None
         self._end = state.ring.next_index
+        had = tuple(
+            (one.publisher, one.epoch, one.newest) for one in state.ring.sequences.all() if one.newest_index >= 0
+        )
+        last = state.ring.origin_before(self._end)
+        self.ending = ReplayStep(
+            state.topic,
+            id,
+            "end",
+            had=had,
+            last=last and last[:3],
+            value="kept" if state.has_last(store.now()) else "replaced" if state.is_replaced else "gone",
+        )
         self.wanted: dict[Key, range] = {}
         self.withheld: list[bytes] | None = []
         """None if they are incomplete, so that another replay must follow."""

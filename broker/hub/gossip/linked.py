@@ -305,7 +305,7 @@ class LinkedTopics(Component):
 
     def _end_replay(self, peer: int, link: _Link, replay: LinkReplay, *, is_closing: bool = False) -> None:
         """Send what has waited for a replay, or else offer the next one, unless the topic is closing."""
-        del link.replays[topic := replay.state.topic]
+        del link.replays[replay.state.topic]
         link.turns.pop(replay, None)
         link.ending.pop(replay, None)
         if replay.withheld is None:
@@ -315,8 +315,8 @@ class LinkedTopics(Component):
         if replay.withheld is None and not is_closing:
             self._offer(peer, link, replay.state)
         else:
-            end = ReplayStep(topic, replay.id, "end").frame()
-            self._context.lagging.send_in_order(peer, [*(replay.withheld or ()), end])
+            end = replay.ending.chunks(link.max_frame_bytes)
+            self._context.lagging.send_in_order(peer, [*(replay.withheld or ()), *end])
 
     def on_drained(self, conn: int) -> None:
         """Do nothing but cause a flush, which sends the heads that a full link did not take."""

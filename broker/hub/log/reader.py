@@ -19,7 +19,7 @@ from broker.hub.history.cursor import MISSING, REMOVED, LogCursor, LostRange, pa
 from broker.hub.history.losses import LogStart
 from broker.hub.store import LogPage, StoredRun
 from broker.hub.store.blocks import frames_in_order
-from broker.hub.store.stored_topic import StoredTopic
+from broker.hub.store.stored_topic import REPLACED, StoredTopic
 from broker.protocol.log.token import Token
 
 __all__ = ["Batch", "LogReader"]
@@ -166,6 +166,7 @@ class LogReader:
                 or index < max(row.start, topic.first)
                 or offset not in row.offsets
                 or 0 < row.expires <= now
+                or topic.expires == REPLACED
             ):
                 continue
             for value, reason in sift(part_of(row, index, index + 1), now, self._largest):

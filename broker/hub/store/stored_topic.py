@@ -13,6 +13,7 @@ from broker.protocol.topics.retention import RetentionPolicy, ttl_of
 
 __all__ = [
     "MAX_RUN_BYTES",
+    "REPLACED",
     "SequenceChanges",
     "StoredTopic",
     "Tail",
@@ -27,6 +28,8 @@ MAX_RUN_BYTES: Final = BLOCK_BYTES
 A row for each event would cost a third of the speed and of the space."""
 MAX_EXPIRY_ERROR: Final = 1.0
 """Seconds by which a row with ``ttl=0`` may expire after its commit, because a hub estimates a shared log's clock."""
+REPLACED: Final = 1.0
+"""A topic's ``expires`` if its newest event is no last value, because another hub had one after it."""
 
 SequenceChanges = dict[tuple[str, str, str], SequenceRow | int]
 """By topic, publisher and epoch, a sequence's new row or, if it is forgotten, the index of its newest event."""

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from broker import _gossip_ext as ext
 from broker.hub.metrics.metrics import TopicCounters
-from broker.hub.store.stored_topic import StoredTopic
+from broker.hub.store.stored_topic import REPLACED, StoredTopic
 from broker.protocol.codec import encode
 from broker.protocol.messages import HeadMessage, LostMessage
 from broker.protocol.topics.cursor import RingSequence
@@ -163,6 +163,7 @@ class TopicState:
         "published_bytes",
         "publishers",
         "queued",
+        "replaced",
         "replicated",
         "resends",
         "ring",
@@ -213,6 +214,8 @@ class TopicState:
         self.stored: StoredTopic | None = None
         self.changed_sequences: dict[RingSequence, None] = {}
         """The sequences of a stored topic whose rows the next commit must write or delete."""
+        self.replaced = -1
+        """The log position at which another hub had an event that this one will not get, if any."""
         self.durable = False
         """Whether the topic's acknowledged events are in a store that survives a restart."""
         self.credit = 0
@@ -251,6 +254,16 @@ class TopicState:
         if self.stored and self.stored.expiring <= now:
             self.stored.expiring = math.inf
             self.ring.leave_to_store(self.ring.stored)
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the newest event is no last value, because another hub had one after it."""
+        stored, end = self.stored, self.ring.next_index
+        return self.replaced == end or bool(stored and stored.expires == REPLACED and stored.stored == end)
+
+    def has_last(self, now: float) -> bool:
+        """Return whether the topic has a last value."""
+        return not self.is_replaced and (self.stored.has_last(now) if self.stored else self.ring.next_index > 0)
 
     def expected_ranges(self) -> list[SequenceStart]:
         """Return the ranges of sequence numbers that reconnected publishers have announced but not fully resent yet.

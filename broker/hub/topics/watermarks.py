@@ -178,7 +178,7 @@ class Watermarks:
     def start_position(self, state: TopicState, since: Any) -> StartPosition:
         """Translate the ``since`` of a subscribe request into a start position on one topic."""
         if since == "last":
-            has_last = state.stored.has_last(self._store.now()) if state.stored else state.ring.next_index > 0
+            has_last = state.has_last(self._store.now())
             settled = (
                 state.stored.settled_end if state.stored and self._store.has_other_hubs() else state.ring.next_index
             )

@@ -1,0 +1,58 @@
+"""Without Redis, a hub that catches up serves no value that is outdated at the hub from which it has it."""
+
+import pytest
+
+from broker import connect
+from tests.hub.gossip.fleet import PUBLISHER, node
+from tests.hub.gossip.rig import EPOCH, event
+from tests.hub.gossip.test_catch_up import FIRST, Linked, P, Q
+from tests.hub.gossip.test_unshared import joined
+from tests.rig import TIMEOUT, a_hub, spokes, until
+
+
+async def caught_up(hub):
+    await until(lambda: "t" in hub.router.topics.by_name and not hub.router.swarms.is_behind("t"))
+
+
+async def read(hub, since="last", **options):
+    """Return the payloads that a new subscription to "t" starts with, and its verdict."""
+    async with connect(hub.ticket) as spoke, spoke.subscribe("t", since=since, **options) as events:
+        verdict = str(await events.settle(timeout=TIMEOUT))
+        return [(await anext(events)).detail for _ in range(events.queued)], verdict
+
+
+@pytest.mark.slow
+async def test_a_value_that_an_expired_event_has_replaced_is_not_the_last(tmp_path):
+    async with a_hub(data=tmp_path / "first") as first, spokes(first.ticket, "p", "q") as [p, q]:
+        await p.publish("t", "old", confirm=True)
+        await q.publish("t", "new", ttl=0.001, confirm=True)
+        async with joined(first, tmp_path) as second:
+            await caught_up(second)
+            assert await read(second) == await read(first) == ([], "complete")
+    async with a_hub(data=tmp_path / "second") as second, connect(second.ticket) as spoke:
+        assert (await read(second))[0] == (await read(second, carrier="log"))[0] == []
+        assert (await read(second, "start"))[0] == ["old"]
+        await spoke.publish("t", "newest", confirm=True)
+        assert (await read(second))[0] == ["newest"]
+
+
+@pytest.mark.parametrize(
+    ("case", "expected"),
+    [("expired", []), ("replaced there", []), ("still missing", [(P, 1)]), ("published here", [(node(PUBLISHER), 1)])],
+)
+def test_only_a_value_that_the_other_hub_has_seen_replaced_is_withdrawn(case, expected):
+    hub, old, new = Linked(), [P, EPOCH, 1], [Q, EPOCH, 1]
+    hub.offer({P: 1, Q: 1})
+    hub.step(FIRST, "page", expired=[] if case == "still missing" else [[*new, 1]])
+    hub.send(FIRST, [event(P, 1)])
+    if case == "published here":
+        hub.publish()
+    if case == "replaced there":
+        hub.step(FIRST, "end", had=[old], last=old, value="replaced")
+    else:
+        hub.step(FIRST, "end", had=[old], last=new, more=True)
+        hub.step(FIRST, "end", had=[new], last=new)
+    hub.connect(late := PUBLISHER + 1)
+    hub.subscribe(late, since="last")
+    hub.run(0.1)
+    assert hub.origins(late) == expected
