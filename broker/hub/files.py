@@ -104,6 +104,8 @@ class FileSearch:
             return
         heads = [(span.newest_index, Origin(*key, span.newest)) for key, span in spans.items()]
         positions = {one.publisher: (one.epoch, one.seq) for _, one in heads} if query.positions else None
+        if state is not None:  # a newer file that this hub cannot get may have replaced those before it
+            heads = [] if state.is_replaced else [head for head in heads if head[0] >= state.replaced]
         # Events that have arrived since the commit are not searched, and may have ended the wait for another hub.
         is_behind = was_behind or self._is_behind(query.topic)
         # Senders need time to return to a hub that has just started.

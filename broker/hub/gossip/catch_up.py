@@ -164,7 +164,7 @@ class CatchUps(Component):
         return not lacking
 
     def _finish(self, peer: int, topic: str) -> None:
-        """Withdraw the last value if an event that will not come has replaced it at the replaying hub."""
+        """Give up on banned publishers, and withdraw the last value if an event that will not come has replaced it."""
         end = self._ends[peer, topic]
         state, ring, ingress, last = end.state, end.state.ring, end.state.ingress, end.message.last
         if end.message.more or state.throttled or state.queued:
@@ -172,13 +172,20 @@ class CatchUps(Component):
         del self._ends[peer, topic]
         if self._context.topics.by_name.get(topic) is not state or not isinstance(ingress, OrderedIngress):
             return
+        directory = self._context.directory
+        for key in ingress.heads_beyond_ring():
+            if directory.is_banned(key[0]) and end.had.get(key, 0) > ring.newest(*key):
+                ingress.mark_lost(key, ring.newest(*key) + 1, end.had[key])
         newest = ring.origin_before(ring.next_index)
-        if last is None or newest is None or newest.seq > end.had.get(newest[:2], 0):
+        if last is None or (ring.next_index and not (newest and newest.seq <= end.had.get(newest[:2], 0))):
             return
-        is_lost = ring.newest(*last[:2]) < last[2] and not any(ingress.gaps_in((*last, last[2])))
+        may_come = directory.may_publish(last[0], topic) and any(ingress.gaps_in((*last, last[2])))
+        is_lost = ring.newest(*last[:2]) < last[2] and not may_come
         if is_lost or (newest == last and end.message.value == "replaced"):
+            if is_lost or state.replaced != ring.next_index:
+                state.lost_value = {last[:2]: last[2]} if end.message.value == "kept" else {}
             state.replaced = ring.next_index
-            if state.stored:  # the commit of the newest event sets ``expires``
+            if state.stored and newest:  # the commit of the newest event sets ``expires``
                 self._context.store.when_stored(partial(self._store_replaced, state))
 
     def _store_replaced(self, state: TopicState) -> None:

@@ -157,6 +157,7 @@ class TopicState:
         "held_back",
         "ingress",
         "lagging",
+        "lost_value",
         "paused",
         "pending",
         "published",
@@ -216,6 +217,8 @@ class TopicState:
         """The sequences of a stored topic whose rows the next commit must write or delete."""
         self.replaced = -1
         """The log position at which another hub had an event that this one will not get, if any."""
+        self.lost_value: dict[tuple[str, str], int] = {}
+        """That event's number by its sequence, if it was still that hub's last value."""
         self.durable = False
         """Whether the topic's acknowledged events are in a store that survives a restart."""
         self.credit = 0

@@ -56,3 +56,25 @@ def test_only_a_value_that_the_other_hub_has_seen_replaced_is_withdrawn(case, ex
     hub.subscribe(late, since="last")
     hub.run(0.1)
     assert hub.origins(late) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("banned", ["older", "newer"])
+async def test_a_ban_brings_back_no_older_file_and_delays_no_newer_one(tmp_path, banned):
+    async with a_hub(data=tmp_path / "first") as first:
+        for version in ("older", "newer"):
+            (tmp_path / "file").write_text(version)
+            async with connect(first.ticket) as sender:
+                await sender.send_file("t", tmp_path / "file")
+                node_id = sender.node_id
+            if version == banned:
+                first.router.admission.ban(node_id)
+        async with joined(first, tmp_path) as second, connect(second.ticket) as device:
+            await caught_up(second)
+            assert await read(second, None) == ([], "complete")
+            if banned == "older":
+                assert await read(second) == await read(first)
+                assert not (await device.receive_file("t", tmp_path / "file", timeout=TIMEOUT)).changed
+            else:
+                assert await read(second) == ([], "lost([1, 1])")
+                assert not (await device.call("hub.files", {"topic": "t"}))["transfers"]
