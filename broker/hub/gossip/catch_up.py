@@ -35,6 +35,8 @@ TIMEOUT: Final = sum(REPAIR_WAITS)
 REQUEST_INTERVAL: Final = 2.0
 """Seconds between requests for the events that a replay lacks. It is also their timeout once one has passed."""
 CHECK_INTERVAL: Final = 0.05
+MAX_EXPIRIES: Final = 65_536
+"""The most replayed events of a topic whose expiry times wait for a commit. The ttl of further ones starts again."""
 
 
 @dataclass(slots=True)
@@ -108,12 +110,21 @@ class CatchUps(Component):
                 ingress.mark_outdated((publisher, epoch), last)
             for publisher, epoch, first, last in message.expired:
                 ingress.mark_lost((publisher, epoch), first, last)
+            self._note_expiries(one.state, message)
             if message.spans:
                 one.pause = one.pause or _Pause(2 * MAX_READ_BYTES + self._sessions.max_frame_bytes)
                 one.pause.lacking += message.spans[: MAX_TRACKERS - len(one.pause.lacking)]
         if message.step == "end":
             self._finish(peer, message.topic)
         self._advance(one, now)
+
+    def _note_expiries(self, state: TopicState, page: ReplayStep) -> None:
+        store = self._context.store
+        for publisher, epoch, first, last, left in page.expiring if store.policy_for(page.topic, required=True) else ():
+            if self._context.directory.may_publish(publisher, page.topic):
+                seqs = range(max(first, state.ring.newest(publisher, epoch) + 1), last + 1)
+                origins = ((publisher, epoch, seq) for seq in seqs[: MAX_EXPIRIES - len(state.expiries)])
+                state.expiries |= dict.fromkeys(origins, store.now() + left / 1000)
 
     def holds(self, peer: int, topic: str, size: int, accept: Callable[[], None]) -> bool:
         """Return whether an event from a hub has to wait. If so, ``accept`` is called in its turn."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final, Literal
@@ -25,6 +26,8 @@ MAX_WITHHELD_BYTES: Final = 1024 * 1024
 class ReplayStep(Schema):
     """The ``hub.replay`` message. ``spans`` are the events that its sender lacks.
 
+    A ``page`` lists its events that have a ttl as ``expiring``, with the milliseconds that they have left.
+
     An ``end`` describes the sender's topic at the offer: the newest event that it ``had`` of each sequence, which of
     them came ``last``, and whether that was still its last ``value``.
     """
@@ -35,13 +38,14 @@ class ReplayStep(Schema):
     step: Literal["offer", "want", "decline", "page", "end"]
     spans: tuple[tuple[Name, Name, Seq, Seq], ...] = ()
     expired: tuple[tuple[Name, Name, Seq, Seq], ...] = ()
+    expiring: tuple[tuple[Name, Name, Seq, Seq, Number], ...] = ()
     had: tuple[tuple[Name, Name, Seq], ...] = ()
     last: tuple[Name, Name, Seq] | None = None
     value: Literal["kept", "gone", "replaced"] = "gone"
     more: Flag = False
 
     def chunks(self, max_bytes: int) -> list[bytes]:
-        lists = {name: list(getattr(self, name)) for name in ("spans", "expired", "had")}
+        lists = {name: list(getattr(self, name)) for name in ("spans", "expired", "expiring", "had")}
         return split_message(self.TYPE, self.to_json() | lists, max_bytes, cut=tuple(lists), first=MORE)
 
 
@@ -89,8 +93,13 @@ class LinkReplay:
         state, ring, index = self.state, self.state.ring, self._index
         state.expire(self._store.now())
         firsts = {one: seqs[0] for key, seqs in self.wanted.items() if (one := ring.sequences.get(*key))}
-        ring_start = ring.first_index
-        stored = [(one.publisher, one.epoch, seq) for one, seq in firsts.items() if seq < ring.oldest_seq(one)]
+        has_ttls = state.stored and state.stored.expiring < math.inf  # only the store knows when they end
+        ring_start = ring.stored if has_ttls else ring.first_index
+        stored = [
+            (one.publisher, one.epoch, seq)
+            for one, seq in firsts.items()
+            if seq < (one.stored + 1 if has_ttls else ring.oldest_seq(one))
+        ]
 
         def read_store(store: StoreReader) -> list[StoredRun]:
             starts = (run.start for origin in stored for run in store.find(state.topic, *origin, 1))
@@ -112,6 +121,7 @@ class LinkReplay:
         """Build a page from the runs that were read. If there are none, the replay goes on at the index ``end``."""
         ring, now = self.state.ring, self._store.now()
         frames, lacking, expired = list[bytes](), list[Span](), list[Span]()
+        expiring: list[tuple[str, str, int, int, int]] = []
 
         def pass_to(key: Key, last: int, spans: list[Span]) -> range:
             seqs = self.wanted.get(key, range(0))
@@ -130,7 +140,9 @@ class LinkReplay:
                     pass_to(key, part.last, expired if reason == "expired" else lacking)
                 elif seqs := pass_to(key, part.last, []):
                     frames += part.frames[seqs.start - part.first : seqs.stop - part.first]
+                    if part.expires:
+                        expiring.append((*key, seqs[0], seqs[-1], math.ceil(1000 * (part.expires - now))))
         self._index = runs[-1].end if runs else end
         self.wanted = {key: seqs for key, seqs in self.wanted.items() if seqs and self._index < self._end}
-        page = ReplayStep(self.state.topic, self.id, "page", tuple(lacking), tuple(expired))
+        page = ReplayStep(self.state.topic, self.id, "page", tuple(lacking), tuple(expired), tuple(expiring))
         then([*page.chunks(self._max_frame_bytes), *frames], bool(lacking))

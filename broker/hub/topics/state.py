@@ -150,6 +150,7 @@ class TopicState:
         "counters",
         "credit",
         "durable",
+        "expiries",
         "fan_out_set",
         "forgotten",
         "gossip_bytes",
@@ -219,6 +220,8 @@ class TopicState:
         """The log position at which another hub had an event that this one will not get, if any."""
         self.lost_value: dict[tuple[str, str], int] = {}
         """That event's number by its sequence, if it was still that hub's last value."""
+        self.expiries: dict[tuple[str, str, int], float] = {}
+        """By origin, when the events expire whose ttl began at another hub, until they are committed here."""
         self.durable = False
         """Whether the topic's acknowledged events are in a store that survives a restart."""
         self.credit = 0

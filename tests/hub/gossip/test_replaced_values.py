@@ -1,8 +1,12 @@
 """Without Redis, a hub that catches up serves no value that is outdated at the hub from which it has it."""
 
+import asyncio
+from collections import Counter
+
 import pytest
 
 from broker import connect
+from broker.hub.store.timeline import Timeline
 from tests.hub.gossip.fleet import PUBLISHER, node
 from tests.hub.gossip.rig import EPOCH, event
 from tests.hub.gossip.test_catch_up import FIRST, Linked, P, Q
@@ -78,3 +82,27 @@ async def test_a_ban_brings_back_no_older_file_and_delays_no_newer_one(tmp_path,
             else:
                 assert await read(second) == ([], "lost([1, 1])")
                 assert not (await device.call("hub.files", {"topic": "t"}))["transfers"]
+
+
+@pytest.mark.slow
+async def test_a_ttl_does_not_start_again_at_a_hub_that_catches_up(tmp_path, monkeypatch):
+    ages, now = Counter(), Timeline.__call__
+    monkeypatch.setattr(Timeline, "__call__", lambda self: now(self) + ages[self])
+
+    def age(hub, seconds):
+        ages[hub.router.swarms.context.store.now] += seconds
+
+    async def expiries(hub):
+        store, rows = hub.router.swarms.context.store, asyncio.get_running_loop().create_future()
+        store.when_stored(lambda: store.query(lambda reader: reader.oldest("t", 0, 10), rows.set_result))
+        return [row.expires - store.now() for row in await rows for _ in range(row.events)]
+
+    async with a_hub(data=tmp_path / "first") as first, connect(first.ticket) as spoke:
+        for number in range(2):
+            await spoke.publish("t", number, ttl=3_600, confirm=True)
+            age(first, 1_000)
+        async with joined(first, tmp_path) as second:
+            await caught_up(second)
+            assert await expiries(second) == pytest.approx([1_600, 2_600], abs=100)
+            age(second, 2_700)
+            assert await read(second) == ([], "complete")
