@@ -154,6 +154,13 @@ class OrderedIngress(IngressHandler):
         """
         return {(publisher, epoch): known for publisher, epoch, known in self.sequences.heads_with_gaps()}
 
+    def live_starts(self) -> dict[Key, int]:
+        may_publish = self._context.directory.may_publish
+        return {
+            key: 1 + (min(known, self._outdated.get(key, 0)) if may_publish(key[0], self.topic) else known)
+            for key, known in self.heads_beyond_ring().items()
+        }
+
     def read_beyond_ring(self, publisher: str, epoch: str, first: int, last: int) -> RangeResult:
         """Read a publisher's out-of-order events between ``first`` and ``last``, for a subscriber that requests them.
 

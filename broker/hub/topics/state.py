@@ -107,6 +107,10 @@ class IngressHandler:
         topic's ring buffer yet."""
         return {}
 
+    def live_starts(self) -> dict[tuple[str, str], int]:
+        """Return where a new live subscriber starts in the sequences whose missing events are known to be old."""
+        return {}
+
     def read_beyond_ring(self, publisher: str, epoch: str, first: int, last: int) -> RangeResult:
         """Return those of a publisher's events ``first`` to ``last`` that this handler holds and has not yet appended
         to the topic's ring buffer."""

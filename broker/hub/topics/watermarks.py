@@ -219,6 +219,8 @@ class Watermarks:
             starts = position.beginnings(state, changed_only=resubscribe, among=listed.get(state))
             if firsts := request.firsts:
                 starts = [one._replace(first=firsts.get((state.topic, *one[:2]), one.first)) for one in starts]
+            if since is None and not (resubscribe or request.settle) and (live := state.ingress.live_starts()):
+                starts = [one._replace(first=max(one.first, live.get(one[:2], 0))) for one in starts]
             if since == "last" and state.is_replaced:
                 starts = [one._replace(first=state.lost_value.get(one[:2], one.first)) for one in starts]
             if request.settle:

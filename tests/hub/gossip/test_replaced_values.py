@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 from broker import connect
+from broker.hub.gossip.ordering import OrderedIngress
 from broker.hub.store.timeline import Timeline
 from tests.hub.gossip.fleet import PUBLISHER, node
 from tests.hub.gossip.rig import EPOCH, event
@@ -106,3 +107,19 @@ async def test_a_ttl_does_not_start_again_at_a_hub_that_catches_up(tmp_path, mon
             assert await expiries(second) == pytest.approx([1_600, 2_600], abs=100)
             age(second, 2_700)
             assert await read(second) == ([], "complete")
+
+
+@pytest.mark.slow
+async def test_a_live_subscriber_does_not_lose_what_was_removed_before_it_began(tmp_path, monkeypatch):
+    monkeypatch.setattr(OrderedIngress, "request_from_all", lambda *_: asked.set())  # as if a third hub were away
+    asked, topics = asyncio.Event(), {"ring_events": 16, "retention": {"t": False}}
+    async with a_hub(data=tmp_path / "first", topics=topics) as first, connect(first.ticket) as publisher:
+        for number in range(18):
+            await publisher.publish("t", number, confirm=True)
+        async with joined(first, tmp_path) as second, spokes(second.ticket, "p", "q") as [p, q]:
+            await until(asked.is_set)
+            async with p.subscribe("t") as live, q.subscribe("t", since="start") as replay:
+                await live.wait_registered()
+                monkeypatch.undo()
+                assert (await live.settle(TIMEOUT)).startswith(("complete", "repaired"))
+                assert await replay.settle(TIMEOUT) == "lost([1, 2])"
