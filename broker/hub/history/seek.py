@@ -20,6 +20,7 @@ __all__ = [
     "SequenceKey",
     "TimeStart",
     "seek",
+    "seek_gaps",
     "seek_indexes",
     "seek_nearby",
     "seek_sequence",
@@ -38,6 +39,19 @@ class SeekTarget:
     """The watermark from which the subscriber resumes, with a lower bound for the matching topic index."""
     first_seqs: dict[tuple[str, str], int] = field(default_factory=dict)
     """The sequence number at which the subscriber starts, by (publisher, epoch)."""
+    expected: dict[tuple[str, str], int] = field(default_factory=dict)
+    """The first number that is due of each sequence, if the store may never have got it. These are no starts."""
+
+
+def seek_gaps(store: StoreReader, targets: Mapping[str, SeekTarget]) -> list[tuple[int, StoredRun]]:
+    """Return each ``expected`` number that the store lacks, with the header of its sequence's next row."""
+    return [
+        (first, run._replace(frames=[]))
+        for name, target in targets.items()
+        for key, first in target.expected.items()
+        for run in store.find(name, *key, first, 1)[:1]
+        if run.first > first
+    ]
 
 
 def seek(

@@ -20,7 +20,7 @@ from broker.hub.store.stored_topic import MAX_RUN_BYTES, StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.replay import Replay
-from broker.hub.topics.state import ReadBatch, TopicState
+from broker.hub.topics.state import ReadBatch, TopicState, lost_frame
 from broker.hub.topics.stored_frames import StoredFrames, frames_for_range
 from broker.protocol.topics.cursor import Cursor, RingSequence
 from broker.protocol.topics.patterns import SubscriptionTable
@@ -187,6 +187,8 @@ class Backlog(LaggingSubscribers):
         ring, replay = state.ring, self._connection(peer).by_topic.get(state)
         if replay:
             replay.add(state)
+            if not (state.ingress.is_direct or self._store.has_other_hubs()):
+                self._anticipate_gaps(replay, state, since, after or 0)
         if not ring.durable:
             return
         if since == "start" or (since is None and watermark is None):
@@ -206,6 +208,23 @@ class Backlog(LaggingSubscribers):
             elif after is not None and after < ring.first_index:
                 target = replay.target(state)
                 target.watermark = min((watermark, after), target.watermark or (watermark, after))
+
+    def _anticipate_gaps(self, replay: Replay, state: TopicState, since: RingSince, after: int) -> None:
+        """Have a replay begin by reporting the events that this hub has given up, as when another had removed them."""
+        ring, sequences = state.ring, state.ring.sequences.all()
+        if state.stored and sum(one.newest - one.removed for one in sequences) > ring.next_index - state.stored.first:
+            received = {} if since is None else ring.received_up_to(since)
+            for one in sequences:
+                if one.newest_index >= after and (first := max(one.removed, received.get(one, 0)) + 1) < one.newest:
+                    replay.target(state).expected[one.publisher, one.epoch] = first
+        tails = [
+            (*key, *lost)
+            for key, (_, _, last) in (state.announced.items() if since == "start" else ())
+            if ring.newest(*key) < last and state.publishers.get(key) not in self._sessions
+            for lost in state.ingress.read_beyond_ring(*key, ring.newest(*key) + 1, last)[1]
+        ]
+        if tails and self.try_send(replay.peer, [lost_frame(state.topic, *span) for span in tails]):  # or else it asks
+            self.count_lost(state, replay.peer, tails)
 
     def _wake(self, replay: Replay) -> None:
         if not self.ready:

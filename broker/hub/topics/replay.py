@@ -17,8 +17,8 @@ from itertools import chain
 from operator import itemgetter
 from typing import Final
 
-from broker.hub.history.seek import SeekTarget, seek
-from broker.hub.store import BLOCK_BYTES, BLOCK_OFFSETS, LogPage, PlainPage
+from broker.hub.history.seek import SeekTarget, seek, seek_gaps
+from broker.hub.store import BLOCK_BYTES, BLOCK_OFFSETS, LogPage, PlainPage, StoredRun
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.lagging import MAX_READ_BYTES, LaggingSubscribers
@@ -136,7 +136,7 @@ class Replay:
     def _seek(self, then: Callable[[], None]) -> None:
         head, members = self._store.head, self._reading
         targets = {
-            topic.name: SeekTarget(target.watermark, dict(target.first_seqs))
+            topic.name: SeekTarget(target.watermark, dict(target.first_seqs), dict(target.expected))
             for topic, (state, _) in members.items()
             if (target := self._targets.get(state))
         }
@@ -147,16 +147,29 @@ class Replay:
             if cursor.index < topic.stored or topic.name in targets
         }
 
-        def found(starts: dict[str, tuple[int, int | None]]) -> None:
+        def found(result: tuple[dict[str, tuple[int, int | None]], list[tuple[int, StoredRun]]]) -> None:
+            starts, gaps = result
             for topic, (state, cursor) in members.items():
                 index, offset = starts.get(topic.name, (cursor.index, None))
                 if index < min(cursor.index, ends[topic]):
                     state.ring.move_cursor(self.peer, index, from_store=True)
                 self._offsets[state] = head if offset is None else min(offset, head)
                 self._targets.pop(state, None)
+            if gaps:
+                self._report_gaps(gaps)
             then()
 
-        self._store.query(lambda store: seek(store, indexes, targets), found)
+        self._store.query(lambda store: (seek(store, indexes, targets), seek_gaps(store, targets)), found)
+
+    def _report_gaps(self, gaps: list[tuple[int, StoredRun]]) -> None:
+        """Report the gaps before unread rows as lost. The subscriber would hold those rows back while others pass."""
+        members, frames = {topic.name: one for topic, one in self._reading.items()}, list[bytes]()
+        for first, run in gaps:
+            if run.topic in members and run.start >= members[run.topic][1].index:
+                span = run.publisher, run.epoch, first, run.first - 1
+                self._lagging.count_lost(members[run.topic][0], self.peer, [span])
+                frames.append(lost_frame(run.topic, *span))
+        self._lagging.send_in_order(self.peer, frames)
 
     def _read_page(self, then: Callable[[], None]) -> None:
         store, offsets, members, count = self._store, self._offsets, self._reading, len(self._reading)
