@@ -194,7 +194,7 @@ class OrderedIngress(IngressHandler):
                 sequences.expect(*repair)
             else:
                 self._request(key, repair.first, repair.last)
-        for item in sequences.expire(now):
+        for item in self._give_up(sequences.expire, now):
             self._accept_ordered(item[0], [item], now)
         for key in [(verdict.author, verdict.epoch) for verdict in sequences.take_changed()]:
             self._announce_lost_tail(key)
@@ -244,9 +244,16 @@ class OrderedIngress(IngressHandler):
     def mark_lost(self, key: Key, first: int, last: int) -> None:
         """Give up on a range of events that nobody has any more, and deliver the events that waited behind it."""
         now = self._clock.monotonic()
-        self._accept_ordered(key, self.sequences.on_lost(self.topic, *key, first, last, now), now)
+        self._accept_ordered(key, self._give_up(self.sequences.on_lost, self.topic, *key, first, last, now), now)
         self._announce_lost_tail(key)
         self._touch()
+
+    def _give_up(self, step: Callable[..., list[Item]], *arguments: object) -> list[Item]:
+        """Run a step that may declare events lost. Log readers are told, since another hub's log may have had them."""
+        before, ready = self.sequences.never_arrived, step(*arguments)
+        if self.sequences.never_arrived > before and self._cluster.has_other_hubs and not self._cluster.shares_store:
+            self._topics.record_gap(self.state)
+        return ready
 
     def close_gaps(self) -> None:
         """Mark the open gaps as lost, so that the events behind them are delivered: their publishers are waiting for an

@@ -1,4 +1,4 @@
-"""Neither removed events nor a publisher's move disturb the order of a hub that catches up."""
+"""What readers get at a hub that joined after retention had removed events."""
 
 import pytest
 
@@ -28,3 +28,18 @@ async def test_a_replay_reports_at_once_what_was_removed_before_its_hub_joined(t
             await check(second)
     async with a_hub(data=tmp_path / "second", topics=topics) as second:
         await check(second)
+
+
+@pytest.mark.slow
+async def test_a_log_that_lacks_the_start_of_a_sequence_is_not_complete(tmp_path):
+    topics = {"retention": {"t": {"events": 3}}}
+    async with a_hub(data=tmp_path / "first", topics=topics) as first:
+        async with connect(first.ticket) as spoke:
+            for number in range(6):
+                await spoke.publish("t", number, confirm=True)
+        await until(lambda: first.router.store.topics["t"].first == 3)
+        async with joined(first, tmp_path, topics=topics) as second, connect(second.ticket) as spoke:
+            await until(lambda: (topic := second.router.store.topics.get("t")) and topic.stored == 3)
+            async with spoke.subscribe("t", since="start", carrier="log") as events:
+                assert details(await take(events, 3)) == [3, 4, 5]
+                assert await events.settle(TIMEOUT) == "unknown"
