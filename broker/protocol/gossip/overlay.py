@@ -34,7 +34,7 @@ from dataclasses import dataclass, field, replace
 from itertools import count, islice
 from typing import Any, Final, Literal, NamedTuple
 
-from broker.protocol.gossip.policy import FORMING_PATIENCE, FORMING_PAUSE
+from broker.protocol.gossip.policy import FORMING_PATIENCE, FORMING_PAUSE, MIN_MEMBERS, MIN_SUBSCRIBERS
 from broker.protocol.gossip.progress import Lagging
 from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, Node, Sample, Topology
 from broker.protocol.messages import Mode, Place, SwarmStateMessage
@@ -57,6 +57,8 @@ ANSWER_TIMEOUT: Final = 10.0
 """Seconds that a member has to answer an invitation, which may be queued behind its stream."""
 LINK_TIMEOUT: Final = 3.0
 """Seconds that a member which has its invitation gets to link with its parent and to join."""
+STALLED_TIME: Final = 1.5 * LINK_TIMEOUT
+"""Seconds without progress after which a new swarm that hardly anybody has joined makes no further attempts."""
 MIN_INVITATION_INTERVAL: Final = 1.0
 """The least seconds between the hub's answers to one spoke's requests for an invitation."""
 MAX_JOIN_ATTEMPTS: Final = 3
@@ -744,7 +746,8 @@ class Overlay:
         )
         has_moved = member.linked and member.place is not None and member.place.parent != parent.id
         # Unlinked behind such a router, it would fail with any parent but one with a public address, which come first.
-        member.attempts += MAX_JOIN_ATTEMPTS if member.changes_ports and not member.has_linked else not has_moved
+        is_hopeless = member.changes_ports or (member in self._founders and self._has_stalled(now))
+        member.attempts += MAX_JOIN_ATTEMPTS if is_hopeless and not member.has_linked else not has_moved
         self._timers.set(now + LINK_TIMEOUT, self._check, member)
         if member.attempts >= MAX_JOIN_ATTEMPTS:
             self._suspend(member, now)
@@ -758,6 +761,11 @@ class Overlay:
             self._founders.update([member] if is_founder else [])
         else:
             self._blame(member, now, parent.id)
+
+    def _has_stalled(self, now: float) -> bool:
+        """Return whether a new swarm has stopped with hardly a member. More dials would only load the relay."""
+        joined = len(self._topology.nodes) - len(self._joining)
+        return len(self) >= MIN_SUBSCRIBERS and joined < MIN_MEMBERS and now > self._formed_at + STALLED_TIME
 
     def _suspend(self, member: Member, now: float, *, slow: bool = False) -> None:
         if member.joined_generation and now > member.joined_at + REJOIN_BACKOFF[-1]:
