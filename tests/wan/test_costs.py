@@ -1,6 +1,7 @@
 """What a broadcast costs in bytes on networks that are bad for gossip, and what a swarm costs while it is idle."""
 
 import asyncio
+import re
 import statistics
 
 import pytest
@@ -85,7 +86,8 @@ async def test_slow_downlinks_leave_the_swarm_and_the_others_stay(lab):
     await publisher.publish(TOPIC, count=800, size=4_000, rate=40, flush=False)
     assert await fleet.wait(800, hosts=healthy)
     reports = await fleet.report()
-    assert {reports[host].carriers[TOPIC] for host in slow} == {"stream"}
+    moved = re.findall(r"host-(\d+) .* is now served by stream", lab.read_log())  # they try again after a backoff
+    assert set(slow) <= set(map(int, moved))
     assert sum(reports[host].carriers[TOPIC] == "gossip" for host in healthy) >= 12
     assert min(len(reports[host].deliveries) for host in slow) > 140  # half of what their lines can carry
 
