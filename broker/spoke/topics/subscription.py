@@ -528,7 +528,8 @@ class Subscription(Readable):
     def sent(self, mark: HubWatermark, now: float, durable: Mapping[str, bool] | None = None) -> None:
         """Handle the hub's notice that it has sent all events up to ``mark``, a hub-wide counter (watermark) from which
         the subscription can later resume. ``durable`` is the field of `BeginMessage`."""
-        self._log_unknown()  # arriving events may have displaced a sequence
+        if self._sequences.doubt or self.handshake.unknown_reason:  # arriving events may have displaced a sequence
+            self._log_unknown()
         self._checkpoints.note(mark, now)
         if (checkpoint := self.handshake.on_watermark(mark, now)) is not None:
             covers = None if durable is None else partial(all_durable, durable)
