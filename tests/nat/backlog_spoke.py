@@ -7,6 +7,7 @@ again and again, and reports every answer.
 
 import asyncio
 import json
+import secrets
 import sys
 import time
 from pathlib import Path
@@ -30,7 +31,7 @@ async def source(spoke) -> None:
     while not go.exists():  # noqa: ASYNC110 - a file has no event
         await asyncio.sleep(0.05)
     for _ in range(500 if role == "backlog" else 10_000):
-        await spoke.publish(topic, "x" * (4_000 if role == "backlog" else 200), carrier="stream")
+        await spoke.publish(topic, secrets.token_urlsafe(3_000 if role == "backlog" else 150), carrier="stream")
         await asyncio.sleep(0 if role == "backlog" else 0.002)
 
 
