@@ -223,7 +223,7 @@ class TopicState:
         self.replaced = -1
         """The log position at which another hub had an event that this one will not get, if any."""
         self.lost_value: dict[tuple[str, str], int] = {}
-        """That event's number by its sequence, if it was still that hub's last value."""
+        """By its sequence, the number of another hub's last value that this hub will not get."""
         self.expiries: dict[tuple[str, str, int], float] = {}
         """By origin, when the events expire whose ttl began at another hub, until they are committed here."""
         self.durable = False
@@ -234,7 +234,7 @@ class TopicState:
         self.throttled: dict[tuple[str, str], set[int]] = {}
         """The sequence numbers of the events that wait in the ingress throttle, by (publisher, epoch)."""
         self.queued: dict[tuple[str, str], set[int]] = {}
-        """The same for the events that wait there behind their publisher's throttled events on another topic."""
+        """The sequence numbers of the events that wait behind their publisher's throttled events on another topic."""
         self.gossip_subscribers: set[int] = set()
         """The subscribers that receive the topic by gossip, so that the hub does not send them each event directly."""
         self.swarm_first = False

@@ -68,13 +68,13 @@ MAX_STREAM_WAIT: Final = 2.0
 SWARM_RATE: Final = 500_000.0
 """The rate at which a swarm is expected to reach its members, and which a site's line is expected to have."""
 LARGE_SWARM: Final = 250
-"""The subscribers above which that beats streams through 1 Gbit/s, so that a ready swarm waits for no measurement."""
+"""The subscribers above which gossip beats streams through 1 Gbit/s, so a ready swarm waits for no measurement."""
 HOP_TIME: Final = 0.25
 """The time by which each level of a swarm's tree is expected to delay a burst."""
 FORMING_TIME: Final = 1.2
 """The time that a new swarm is expected to need, including a second attempt to pass NAT routers."""
 SMALL_SWARM: Final = 16
-"""The members below which that time shrinks in proportion, since it is less likely that one of them is slow to join."""
+"""The members below which `FORMING_TIME` shrinks in proportion, since one that is slow to join is less likely."""
 JOIN_BYTES: Final = 4_000
 """The bytes that the hub sends to take one member into one swarm."""
 FORMING_PATIENCE: Final = (1.0, 10.0)
