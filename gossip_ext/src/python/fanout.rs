@@ -25,6 +25,11 @@ pub struct Frames(pub SharedFrames);
 /// and Python objects may outlive both.
 type Members = HashMap<u64, Weak<Link>>;
 
+/// Returns whether a member's connection has not ended.
+fn is_live(link: &Weak<Link>) -> bool {
+    link.upgrade().is_some_and(|link| !link.is_gone())
+}
+
 /// A fan-out set: connections that all receive the same frames.
 #[pyclass(frozen, module = "broker._gossip_ext")]
 #[derive(Debug)]
@@ -42,10 +47,10 @@ impl Group {
         }
     }
 
-    /// Locks the members, after removing the connections that have ended.
+    /// Locks the members, after removing the connections that have ended. That visits every member.
     fn live_members(&self) -> MutexGuard<'_, Members> {
         let mut members = lock(&self.members);
-        members.retain(|_, link| link.upgrade().is_some_and(|link| !link.is_gone()));
+        members.retain(|_, link| is_live(link));
         members
     }
 
@@ -93,7 +98,14 @@ impl Group {
     fn add(&self, conn: u64) -> bool {
         match self.core.link(conn) {
             Some(link) if !link.is_gone() => {
-                self.live_members().insert(conn, Arc::downgrade(&link));
+                let mut members = lock(&self.members);
+                // Ended connections go before the table grows. With room for as many again, that is rare.
+                if members.len() == members.capacity() {
+                    members.retain(|_, link| is_live(link));
+                    let live = members.len();
+                    members.reserve(live);
+                }
+                members.insert(conn, Arc::downgrade(&link));
                 true
             }
             _ => false,
@@ -101,7 +113,10 @@ impl Group {
     }
 
     fn remove(&self, conn: u64) -> bool {
-        self.live_members().remove(&conn).is_some()
+        lock(&self.members)
+            .remove(&conn)
+            .as_ref()
+            .is_some_and(is_live)
     }
 
     fn members(&self) -> Vec<u64> {
@@ -113,7 +128,7 @@ impl Group {
     }
 
     fn __contains__(&self, conn: u64) -> bool {
-        self.live_members().contains_key(&conn)
+        lock(&self.members).get(&conn).is_some_and(is_live)
     }
 
     fn datagram(&self, py: Python<'_>, payload: &[u8]) -> (usize, usize) {
