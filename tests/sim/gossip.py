@@ -110,7 +110,7 @@ class Gossip:
         self.unordered: set[tuple[tuple[str, str, str], int]] = set()
         """The events that were published to a swarm by their own publisher, and so have no place in the hub's order."""
         self.heard_by: dict[tuple[tuple[str, str, str], int], set[str]] = {}
-        """The hubs that those events have reached through the swarm."""
+        """By event, the hubs that it has reached through a swarm."""
 
     def count(self, what: str, more: int = 1) -> None:
         self.counts[what] = self.counts.get(what, 0) + more
@@ -437,7 +437,7 @@ class SimSwarm:
             self.endpoint.trace(
                 f"{self.topic}: batch {first}..{first + len(frames) - 1} of {author[-4:]} by {signer[-4:]}"
             )
-            if signer == author and (host := self.endpoint.process.host).startswith("h"):
+            if (host := self.endpoint.process.host).startswith("h"):
                 for seq in range(first, first + len(frames)):
                     self.gossip.heard_by.setdefault(((self.topic, author, epoch), seq), set()).add(host)
             whole = [self._assemble((author, epoch, seq), one) for seq, one in enumerate(frames, first)]

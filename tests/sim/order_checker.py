@@ -52,7 +52,7 @@ class OrderChecker:
     def check(self, who: str, events: Iterable[tuple[Key, int]], heard_by: Mapping[tuple[Key, int], set[str]]) -> int:
         """Check the order in which ``who`` has some events. Return how many pairs of two sequences were in turn.
 
-        ``heard_by`` has the hubs that an event reached by its publisher's gossip. At another hub, it may overtake.
+        ``heard_by`` has the hubs that an event reached by gossip. At another hub than its publisher's, it may overtake.
         """
         latest: dict[tuple[str | None, str], dict[tuple[Key, bool], int]] = {}
         turns = 0
