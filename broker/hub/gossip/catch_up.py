@@ -8,7 +8,7 @@ docs/decisions/0051-catching-up-between-hubs.md gives the reasons.
 from __future__ import annotations
 
 import logging
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -37,6 +37,8 @@ REQUEST_INTERVAL: Final = 2.0
 CHECK_INTERVAL: Final = 0.05
 MAX_EXPIRIES: Final = 65_536
 """The most replayed events of a topic whose expiry times wait for a commit. The ttl of further ones starts again."""
+MAX_ANSWER_BYTES: Final = 32 * 1024 * 1024
+"""The most bytes of answers that wait for one hub. Beyond that its link is closed, and it offers again on the next."""
 
 
 @dataclass(slots=True)
@@ -83,6 +85,7 @@ class CatchUps(Component):
         self._heard_at: dict[int, float] = {}
         self._answers: dict[int, deque[bytes]] = {}
         """By hub, the answers that wait for room in its queue. A hub waits for one before it sends more of a topic."""
+        self._answer_bytes = Counter[int]()
 
     def __contains__(self, topic: str) -> bool:
         return topic in self._topics
@@ -217,11 +220,14 @@ class CatchUps(Component):
 
     def _answer(self, peer: int, message: ReplayStep) -> None:
         frames = message.chunks(self._sessions.link_frame_limit(self._sessions[peer]))
-        self._answers.setdefault(peer, deque()).extend(frames)
+        if self._answer_bytes[peer] <= MAX_ANSWER_BYTES:
+            self._answer_bytes[peer] += sum(map(len, frames))
+            self._answers.setdefault(peer, deque()).extend(frames)
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         if self._heard_at.pop(session.peer, None) is not None:
             self._answers.pop(session.peer, None)
+            del self._answer_bytes[session.peer]
             self._ends = {key: end for key, end in self._ends.items() if key[0] != session.peer or not end.message.more}
             for one in self._topics.values():
                 if one.source == session.peer:
@@ -229,8 +235,12 @@ class CatchUps(Component):
                 self._drop_offer(one, session.peer)
 
     def flush(self, now: float) -> float | None:
-        for peer, frames in self._answers.items():
+        for peer, frames in list(self._answers.items()):
+            if frames and self._answer_bytes[peer] > MAX_ANSWER_BYTES:
+                frames.clear()
+                self._sessions.close_slow_consumer(peer, "it does not read the answers to its offers of replays")
             while frames and not self._sessions.is_congested(peer, 0):
+                self._answer_bytes[peer] -= len(frames[0])
                 self._sessions.queue(peer, frames.popleft())
         return now + CHECK_INTERVAL if self._topics or self._ends or any(self._answers.values()) else None
 

@@ -201,3 +201,13 @@ def test_after_a_full_link_new_events_follow_the_replay_of_what_is_retained(room
         hub.step(FIRST, "want", step["id"], spans=spans if step["step"] == "offer" else [])
     assert list(dict.fromkeys(hub.origins(FIRST))) == hub.origins()[1:]
     assert hub.last_step(FIRST)["step"] == "end"
+
+
+def test_a_hub_that_offers_and_never_reads_is_disconnected(monkeypatch):
+    monkeypatch.setattr("broker.hub.gossip.catch_up.MAX_ANSWER_BYTES", 2_000)
+    hub = Linked()
+    monkeypatch.setattr(hub.router.sessions, "is_congested", lambda peer, _: peer == FIRST)
+    for id in range(100):
+        hub.step(FIRST, "offer", id)
+        hub.step(SECOND, "offer", id)
+    assert [one.peer for one in hub.router.sessions.hubs() if not one.closing] == [SECOND]
