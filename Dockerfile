@@ -1,4 +1,4 @@
-# A container image that runs any `broker` command, such as a hub or a testbed node. docs/operate/deployment.md is its manual.
+# A container image that runs any `broker` command, such as a hub or a testbed node. docs/operate/docker.md is its manual.
 #
 # Both base images are arguments, so that this also works on machines that cannot pull (tests/testbed/images.sh).
 # BuildKit is not needed: Compose 1.29 uses the old builder.

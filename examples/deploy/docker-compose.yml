@@ -1,11 +1,22 @@
-# One hub for production. It admits only its administrator and the clients that were invited (docs/operate/deployment.md).
+# A closed hub for production, and a relay for devices whose network blocks UDP (docs/operate/deployment.md).
 #
 #   echo HUB_HOST=hub.example.org > .env
 #   docker compose up -d --wait
 
+x-confined: &confined
+  image: ${BROKER_IMAGE:-iroh-broker:local}
+  tmpfs: [/tickets]
+  restart: unless-stopped
+  stop_grace_period: 30s
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  mem_limit: ${HUB_MEMORY:-2g}
+  logging: {driver: json-file, options: {max-size: 10m, max-file: "5"}}
+
 services:
   hub:
-    image: ${BROKER_IMAGE:-iroh-broker:local}
+    <<: *confined
     command:
       - hub
       - --config=/etc/broker/hub.toml
@@ -13,6 +24,7 @@ services:
       - --ticket-file=/data/hub.ticket
       - --bind=0.0.0.0:4433
       - --http=0.0.0.0:9464
+      - --relay=@/relay/relay.ticket
       - --advertise=${HUB_HOST:?set HUB_HOST to the name or address at which clients reach this machine}:${HUB_PORT:-4433}
     ports:
       - "${HUB_BIND:-0.0.0.0}:${HUB_PORT:-4433}:4433/udp"
@@ -21,14 +33,24 @@ services:
     volumes:
       - data:/data
       - ./config:/etc/broker:ro  # the directory, so that a reload sees a file that an editor has replaced
-    tmpfs: [/tickets]
-    restart: unless-stopped
-    stop_grace_period: 30s
-    read_only: true
-    cap_drop: [ALL]
-    security_opt: ["no-new-privileges:true"]
-    mem_limit: ${HUB_MEMORY:-2g}
-    logging: {driver: json-file, options: {max-size: 10m, max-file: "5"}}
+      - relay:/relay:ro
+    depends_on: {relay: {condition: service_healthy}}
+
+  relay:
+    <<: *confined
+    command:
+      - relay
+      - --data=/data
+      - --bind=0.0.0.0:${RELAY_PORT:-3340}
+      - --http=0.0.0.0:9465
+      - --name=${HUB_HOST}
+    ports:
+      - "${HUB_BIND:-0.0.0.0}:${RELAY_PORT:-3340}:${RELAY_PORT:-3340}/tcp"
+      - "${HUB_BIND:-0.0.0.0}:${RELAY_PORT:-3340}:${RELAY_PORT:-3340}/udp"
+      - "${METRICS_BIND:-127.0.0.1}:${RELAY_METRICS_PORT:-9465}:9465"
+    volumes:
+      - relay:/data
 
 volumes:
   data:
+  relay:

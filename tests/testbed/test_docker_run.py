@@ -210,7 +210,7 @@ def test_the_image_has_the_redis_client_certificates_and_bytecode(start):
 
 
 def test_the_fixture_in_the_manual_gives_a_hub(tmp_path):
-    page = "docs/operate/deployment.md"
+    page = "docs/operate/docker.md"
     [block] = [one for one in parse(page, (ROOT / page).read_text()) if one.tag == "python"]
     (tmp_path / "test_hub.py").write_text(block.text.replace("iroh-broker:local", built_images()["BROKER_IMAGE"]))
     assert "1 passed" in run(sys.executable, "-m", "pytest", "--rootdir", str(tmp_path), str(tmp_path))
