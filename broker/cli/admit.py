@@ -20,11 +20,12 @@ from broker.cli.options import (
     client_command,
     split_commas,
 )
-from broker.cli.output import LineWriter, print_stderr, warn_unanswered
+from broker.cli.output import LineWriter, note, print_stderr, warn_unanswered
 from broker.cli.running import run
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import ExecutionFailed, UsageError
 from broker.protocol.access.invites import invite_id, is_invite_id
+from broker.protocol.relay_ticket import without_pin
 from broker.protocol.text import format_count
 from broker.protocol.ticket import Ticket
 from broker.protocol.url import HubUrl
@@ -89,9 +90,11 @@ async def _invite(common: ClientOptions, ticket: str, page: HubUrl | None, input
         raise ExecutionFailed("the hub is of a release that has no --uses; upgrade it first")
     if warning := answer.get("warning"):
         print_stderr(logging.WARNING, [f"warning: {warning}"])
-    shown = answer["ticket"]
+    made = Ticket.decode(shown := answer["ticket"])
     if page is not None:
-        shown = answer["link"] = page.invite_link(Ticket.decode(shown).secret or "")
+        shown = answer["link"] = page.invite_link(made.secret or "")
+    elif not common.json:
+        note(f"this invite leads to {', '.join((*made.hosts, *made.addrs, *map(without_pin, made.relays)))}")
     if common.json:
         await writer.json(answer)
     elif not writer.terminal:

@@ -476,13 +476,15 @@ def _quoting_advice(table: str, parts: list[str], value: Any) -> str | None:
 def _suggestion(key: str, last_part: str, model: type[Table]) -> str:
     """Return a hint for an unknown dotted config key: the current name of the most similar known key, if
     there is one, and the valid keys of a retention rule or scope."""
+    known = {spelling: leaf for leaf, _ in _leaf_fields(model) for spelling in spellings(model, leaf)}
+    if last_part in known:
+        return f"; if you mean the top-level key {last_part}, move it above the first table"
     for parent, entry_model in ENTRY_MODELS.items():
         if key.startswith(f"{parent}."):
             # Compare only the last part: the long common prefix would make every key look similar.
             near = difflib.get_close_matches(last_part, entry_model.model_fields, n=1)
             valid = f"valid keys are {', '.join(entry_model.model_fields)}"
             return f"; did you mean {key.removesuffix(last_part)}{near[0]}? The {valid}" if near else f"; the {valid}"
-    known = {spelling: leaf for leaf, _ in _leaf_fields(model) for spelling in spellings(model, leaf)}
     tables = {spelling.partition(".")[0]: leaf.partition(".")[0] for spelling, leaf in known.items() if "." in leaf}
     candidates = known | tables
     near = difflib.get_close_matches(key, candidates, n=1)

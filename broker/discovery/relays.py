@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from broker.discovery.address_book import combine
 from broker.errors import ConfigError
-from broker.protocol.ticket import Ticket
+from broker.protocol.ticket import MAX_RELAYS, Ticket
 from broker.runtime.files import read_whole
 
-__all__ = ["all_on_loopback", "leaves_loopback", "needs_new_endpoint", "plan_endpoint", "read_authorities"]
+__all__ = [
+    "all_on_loopback",
+    "leaves_loopback",
+    "needs_new_endpoint",
+    "plan_endpoint",
+    "read_authorities",
+    "with_relays",
+]
 
 
 def read_authorities(path: Path | str | None, *, key: str = "relay_ca") -> bytes | None:
@@ -47,6 +55,11 @@ def plan_endpoint(ticket: Ticket | None, own_relays: Iterable[str]) -> tuple[lis
         return ["0.0.0.0:0", "[::]:0"], relays
     needs_v6 = any(address.startswith("[") for address in addrs) or any(hub.hosts for hub in hubs)
     return ["127.0.0.1:0", "[::1]:0"] if needs_v6 else ["127.0.0.1:0"], relays
+
+
+def with_relays(hub: Ticket, own_relays: Sequence[str]) -> Ticket:
+    """Return a hub's ticket with the spoke's own relays added, since the hub may have got one after the ticket."""
+    return hub if hub.url else combine(hub, Ticket(hub.node_id, relays=tuple(own_relays)[:MAX_RELAYS]))
 
 
 def leaves_loopback(bound_for: Ticket, ticket: Ticket, own_relays: Iterable[str]) -> bool:

@@ -10,10 +10,11 @@ from typing import Final
 
 from broker import _gossip_ext as ext
 from broker.config import HubConfig
+from broker.discovery.relays import all_on_loopback
 from broker.discovery.resolver import ResolveError, resolve
 from broker.protocol.registration import MAX_ADDRS
 from broker.protocol.ticket import is_host
-from broker.runtime.binding import warn_of_unbound_family
+from broker.runtime.binding import bound_addresses, warn_of_unbound_family
 
 __all__ = ["AdvertisedAddresses", "watch_addresses"]
 
@@ -51,10 +52,13 @@ class AdvertisedAddresses:
         found = [address for address in endpoint.addrs() if address not in self._bound]
         return list(dict.fromkeys((*self._current()[: MAX_ADDRS - bool(found)], *found)))[:MAX_ADDRS]
 
-    def warn_of_unbound_families(self, endpoint: ext.Endpoint) -> None:
-        """Log a warning for each advertised entry that leads only to an IP family that the endpoint has not bound."""
+    def warn_if_unbound(self, endpoint: ext.Endpoint) -> None:
+        """Log a warning for each advertised entry that leads to none of the endpoint's sockets."""
         for entry, addresses in self._entries.items():
             warn_of_unbound_family(endpoint, entry, addresses)
+            if all_on_loopback(bound_addresses(endpoint), ()) and not all_on_loopback(addresses or (entry,), ()):
+                message = "advertise: the hub listens only on loopback; to be reached at %s, add --bind 0.0.0.0:%s"
+                log.warning(message, entry, entry.rpartition(":")[2])
 
     async def refresh(self) -> None:
         """Resolve the host names. One that fails keeps its last addresses, and is logged once."""

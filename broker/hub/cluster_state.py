@@ -25,7 +25,7 @@ from broker.protocol.access.bans import MAX_VERSION
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import HUB_TOPIC_PREFIXES
 from broker.runtime.files import write_atomically
-from broker.runtime.identity import check_node_ids, load_or_create, save
+from broker.runtime.identity import check_node_ids, load_server_key, save
 
 __all__ = ["CLUSTER_IS_FULL", "MAX_ADMINS", "MAX_HUBS", "MAX_OVERRIDES", "Cluster", "can_be_dialled", "parse_address"]
 
@@ -102,7 +102,7 @@ class Cluster:
         if data is None:
             return cls(rng.randbytes(32), hub)
         restored = (data / KEY_FILE).exists()
-        secret = load_or_create(data / KEY_FILE)
+        secret = load_server_key(data / KEY_FILE, data)
         return cls(secret, hub, path=data / STATE_FILE, restored=restored, **_read(data / STATE_FILE))
 
     @classmethod
@@ -116,7 +116,7 @@ class Cluster:
             return cls(secret, hub)
         path = data / STATE_FILE
         if (data / KEY_FILE).exists():
-            stored = cls(load_or_create(data / KEY_FILE), hub, path=path, restored=True, **_read(path))
+            stored = cls(load_server_key(data / KEY_FILE, data), hub, path=path, restored=True, **_read(path))
             if stored.secret == secret:
                 return stored
             if stored.others:

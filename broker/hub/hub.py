@@ -71,7 +71,7 @@ from broker.runtime.cert_file import warn_of_unusable_cert_file
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import attach
 from broker.runtime.files import describe_error, write_atomically
-from broker.runtime.identity import load, load_or_create
+from broker.runtime.identity import load, load_server_key
 from broker.runtime.memory import memory_limit
 from broker.runtime.tasks import in_background
 from broker.transport.combined import CombinedTransport
@@ -341,7 +341,7 @@ class Hub:
         addrs = partial(self._advertised.addrs, endpoint)
         self._stack.callback(endpoint.close, CLOSE_TIMEOUT)
         endpoint.admit(open=False, allow=[], deny=[], draining=True)  # peers retry until there is a router
-        self._advertised.warn_of_unbound_families(endpoint)
+        self._advertised.warn_if_unbound(endpoint)
         self.node_id = endpoint.node_id
         if not self._stack.enter_context(claim_node_id(self.node_id)):
             log.warning(
@@ -517,7 +517,7 @@ class Hub:
                 "restore that hub's key or pass it with --key, or give a new hub a directory of its own",
                 key="data",
             )
-        secret = load_or_create(path)
+        secret = load_server_key(path, config.data)
         node_id = ext.node_id(secret)
         if saved_state.node_id not in (None, node_id):
             raise ConfigError(
@@ -534,7 +534,7 @@ class Hub:
         directory, which the first start creates. Anyone who can read that directory can administer the cluster."""
         config, admins = self.config, []
         if config.data is not None:
-            admins.append(ext.node_id(load_or_create(admin_key_path(config.data))))
+            admins.append(ext.node_id(load_server_key(admin_key_path(config.data), config.data)))
             cluster.set_admin(admins[0], SystemClock().time())
         if config.cluster.secret is not None:
             admins.append(ext.node_id(ClusterSecret(cluster.secret).admin_key()))

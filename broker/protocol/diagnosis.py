@@ -17,6 +17,7 @@ from broker.protocol.dial_findings import (
     names_a_cause,
     read_hub_refusal,
     read_relay_refusal,
+    udp_advice,
 )
 
 __all__ = [
@@ -407,8 +408,8 @@ def _admission(seen: Observations, hub: HubTest) -> Finding:
         return finding("failed", "is not connected to the relay, or is silent", advice)
     if seen.relays or names_a_cause(hub.findings):
         return finding("failed", "not reached by any address or relay", "see the findings above")
-    advice = "check that the hub runs and that the ticket is its current one; behind NAT it needs a relay"
-    return finding("failed", "not reached at any address", advice)
+    advice = f"check that the hub runs and that the ticket is its current one; {udp_advice(hub.findings)}"
+    return finding("failed", "not reached at any address", advice.removesuffix("; "))
 
 
 def _path(seen: Observations, hub: HubTest) -> Finding:

@@ -16,6 +16,8 @@ from enum import StrEnum, auto
 from itertools import takewhile
 from typing import Final, Literal, NamedTuple
 
+from broker.protocol.address import is_private
+
 __all__ = [
     "ADDRESS_WORDING",
     "DialFinding",
@@ -31,6 +33,7 @@ __all__ = [
     "read_findings",
     "read_hub_refusal",
     "read_relay_refusal",
+    "udp_advice",
     "unanswered",
     "with_advice",
 ]
@@ -125,6 +128,8 @@ class RefusalReason(NamedTuple):
 
     is_about_origin: bool
     is_about_invite: bool
+    is_about_name: bool
+    """Whether the invite refuses the spoke's name, because that is malformed or taken."""
     is_unlisted: bool
     """Whether the NodeId is not on the hub's allow list."""
     awaits_invite: bool
@@ -136,6 +141,7 @@ def read_hub_refusal(reason: str) -> RefusalReason:
     return RefusalReason(
         is_about_origin="web.origins" in reason,
         is_about_invite="invite" in reason,
+        is_about_name="a device's name must" in reason or "but the name " in reason,
         is_unlisted="allow list" in reason,
         awaits_invite="brings no unspent invite" in reason,
     )
@@ -224,6 +230,19 @@ def unanswered(findings: Sequence[DialFinding], within: str = "") -> str:
         return f"the hub was not reached{within}: {describe(findings[at:])} ({describe(findings[:at])})"
     text = describe(findings)
     return f"the hub did not answer{within}: {text}" if text else f"the hub did not answer{within}"
+
+
+def udp_advice(findings: Sequence[DialFinding]) -> str:
+    """Return what to check if a hub on another machine is silent and has no relay, and otherwise an empty string."""
+    tried = [one for one in findings if one.fact in ADDRESS_WORDING and not one.subject.startswith(("127.", "[::1]"))]
+    silent = [one.subject for one in tried if one.fact in (Fact.NO_REPLY, Fact.REJECTED)]
+    if not silent or facts_of(findings) & {*RELAY_WORDING, Fact.LOOKUP_FAILED, Fact.LOOKUP_PENDING}:
+        return ""
+    port = min(silent, key=lambda one: bool(is_private(one))).rpartition(":")[2]
+    firewalls = f"firewalls must admit UDP port {port}"
+    if all(is_private(one.subject) for one in tried):
+        return f"{firewalls}; the hub has only private addresses, so behind NAT it needs --advertise or a relay"
+    return f"{firewalls}; a network without UDP needs a relay or a wss:// URL"
 
 
 def with_advice(text: str, findings: Sequence[DialFinding], question: str) -> str:

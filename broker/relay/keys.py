@@ -12,7 +12,7 @@ from broker import _gossip_ext as ext
 from broker.errors import ConfigError
 from broker.protocol.relay_ticket import encode_relay_ticket
 from broker.runtime.files import describe_error, write_atomically
-from broker.runtime.identity import load_or_create
+from broker.runtime.identity import load_server_key
 from broker.runtime.x509 import Party, certificate_pem, private_key_pem
 
 __all__ = ["RelayKeys"]
@@ -47,8 +47,8 @@ class RelayKeys:
                 key="data",
             ) from None
         self._directory = directory
-        self._pin_secret = load_or_create(directory / PIN_KEY_FILE)
-        self._hubs_secret = load_or_create(directory / HUBS_KEY_FILE)
+        self._pin_secret = load_server_key(directory / PIN_KEY_FILE, directory)
+        self._hubs_secret = load_server_key(directory / HUBS_KEY_FILE, directory)
         self.pin = ext.node_id(self._pin_secret)
         """The public key of the relay's own certificate."""
         self.hub_key = ext.node_id(self._hubs_secret)

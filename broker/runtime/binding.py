@@ -27,7 +27,7 @@ CLOSE_TIMEOUT: Final = 1.0
 """Seconds to wait for an endpoint that lacks one of its addresses to release the other."""
 ADVICE: Final = {
     errno.EADDRINUSE: "another process uses that port; choose another, or 0 for a free one",
-    errno.EADDRNOTAVAIL: "this machine has no such address",
+    errno.EADDRNOTAVAIL: "this machine has no such address; behind NAT, bind 0.0.0.0 and give it as --advertise",
     errno.EAFNOSUPPORT: "this machine does not support that IP family",
     errno.EACCES: "ports below 1024 require root or CAP_NET_BIND_SERVICE",
 }
@@ -120,7 +120,12 @@ def _with_port(addresses: Iterable[str], port: int) -> list[str]:
 
 
 def _create_with_all(create: EndpointFactory, addresses: list[str]) -> ext.Endpoint:
-    endpoint = create(bind=addresses)
+    try:
+        endpoint = create(bind=addresses)
+    except BindError as error:
+        if error.__cause__ is None:
+            _probe(addresses[0])  # raises with `ADVICE`
+        raise
     families = set(map(ip_family, bound_addresses(endpoint)))
     for address in addresses:
         if ip_family(address) not in families:

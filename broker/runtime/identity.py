@@ -22,7 +22,7 @@ from broker.protocol.access.login import secret_of
 from broker.protocol.values import as_utf8
 from broker.runtime.files import StrPath, describe_error, write_atomically
 
-__all__ = ["check_node_ids", "create", "load", "load_or_create", "save"]
+__all__ = ["check_node_ids", "create", "load", "load_or_create", "load_server_key", "save"]
 
 log = logging.getLogger("broker.keys")
 
@@ -121,6 +121,21 @@ def load_or_create(path: StrPath) -> bytes:
             if not os.path.exists(path):  # otherwise another process has just created it
                 raise
     return load(path)
+
+
+def load_server_key(path: Path, data: Path) -> bytes:
+    """Do what `load_or_create` does, for a hub or relay with the data directory ``data``.
+
+    Kubernetes gives a volume's group access to its files at each mount. That access is removed from a key in the
+    directory, if this user owns the key and nobody else has access.
+    """
+    with contextlib.suppress(OSError):  # a missing file, or a read-only mount
+        found = path.lstat()
+        is_own = stat.S_ISREG(found.st_mode) and found.st_uid == os.geteuid() and path.parent.samefile(data)
+        if is_own and found.st_mode & stat.S_IRWXG and not found.st_mode & stat.S_IRWXO:
+            path.chmod(found.st_mode & stat.S_IRWXU)
+            log.warning("group %d had access to the identity file %s; now only its owner has", found.st_gid, path)
+    return load_or_create(path)
 
 
 def save(path: StrPath, secret: bytes) -> None:

@@ -15,6 +15,7 @@ from broker.protocol.dial_findings import (
     is_turned_away,
     may_pass,
     names_a_cause,
+    udp_advice,
     unanswered,
     with_advice,
 )
@@ -53,6 +54,14 @@ def refusal(reason: str) -> DialFinding:
 )
 def test_the_peer_is_suspected_only_if_nothing_else_explains_the_failure(findings, advice):
     assert with_advice("text", findings, "running?") == f"text{advice}"
+
+
+def test_a_silent_hub_gets_advice_that_fits_its_addresses():
+    assert "--advertise" in udp_advice([NOBODY, SILENT])
+    public = udp_advice([NOBODY, SILENT, DialFinding(Fact.NO_REPLY, "203.0.113.7:4433")])
+    assert [words in public for words in ("UDP port 4433", "wss://", "--advertise")] == [True, True, False]
+    for other in ([CLOSED], [NO_ROUTE], [SILENT, WORKS], [DialFinding(Fact.NO_REPLY, "127.0.0.1:1")]):
+        assert not udp_advice([NOBODY, *other])
 
 
 def test_only_some_refusals_may_pass():

@@ -26,7 +26,9 @@ def test_a_will_of_the_wrong_type():
 
 async def test_a_secret_of_the_wrong_type_is_not_shown():
     async with a_hub() as hub:
-        with pytest.raises(TypeError, match=r"^secret must be a key of 32 bytes, not str$"):
+        with pytest.raises(
+            TypeError, match=r"^secret must be a key of 32 bytes, not str; use broker.keys.load\(FILE\)$"
+        ):
             async with connect(hub.ticket, secret="abc"):
                 pass
 

@@ -60,6 +60,7 @@ cache."""
 
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]+")
 _TOPIC: Final = re.compile(r"[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*")
+_PATTERN: Final = re.compile(r"(?:(?:[A-Za-z0-9_-]+|\*)\.)*(?:[A-Za-z0-9_-]+|[*>])")
 _STRICTNESS: Final[dict[str, int]] = {"disconnect": 0, "drop_oldest": 1, "block": 2}
 
 
@@ -120,7 +121,9 @@ def _check_token(token: str, name: str, kind: str, code: str) -> None:
     if not token:
         raise TopicError(f"{kind} {name!r} has an empty token (a dot at an end, or two together)", code=code)
     if not _TOKEN.fullmatch(token):
-        raise TopicError(f"{token!r} in {kind} {name!r}: use only letters, digits, '_' and '-'", code=code)
+        ours = name.strip("/").translate(str.maketrans("/+#", ".*>"))  # from MQTT's syntax
+        hint = f"; did you mean {ours!r}?" if (_PATTERN if kind == "pattern" else _TOPIC).fullmatch(ours) else ""
+        raise TopicError(f"{token!r} in {kind} {name!r}: use only letters, digits, '_' and '-'{hint}", code=code)
 
 
 def matches(pattern: str, topic: str) -> bool:

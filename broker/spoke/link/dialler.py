@@ -21,6 +21,7 @@ from typing import Final, NamedTuple, Protocol
 
 from broker.discovery.connector import Connector
 from broker.discovery.member_list import MemberListError, fetch_members
+from broker.discovery.relays import with_relays
 from broker.discovery.routes import NetworkReader, NetworkWatch
 from broker.discovery.ticket_file import POLL_INTERVAL
 from broker.errors import Closed, ConnectError, ConnectionLost, Unreachable
@@ -357,6 +358,7 @@ class HubDialler:
             self._dial_counts[ticket.node_id] += 1
             try:
                 limit = max(LONG_DIAL_TIMEOUT, 3 * timeout) if is_long else timeout
+                ticket = with_relays(ticket, link.options.relays)
                 # A hub's successor often has its address, and a search would interrupt the other dials.
                 link.connector.dial(token, ticket, limit, search=is_listed or is_long, hub_link=True)
             except ValueError as error:

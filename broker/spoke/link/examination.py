@@ -18,7 +18,7 @@ from typing import Any, Final, cast
 
 from broker import _gossip_ext as ext
 from broker.discovery.member_list import MemberListError, fetch_members
-from broker.discovery.relays import plan_endpoint
+from broker.discovery.relays import plan_endpoint, with_relays
 from broker.discovery.resolver import ResolveError, resolve
 from broker.monitoring.certificates import not_after
 from broker.protocol.codec import encode
@@ -58,7 +58,7 @@ async def examine(ticket: Ticket, secret: bytes | None, options: SpokeOptions) -
     """
     key, options = secret or ext.generate_secret(), replace(options, gossip=False, direct=False)
     ticket, member_lists = await _with_present_hubs(ticket, options)
-    hubs = (ticket, *ticket.others)
+    hubs = [with_relays(hub, options.relays) for hub in (ticket, *ticket.others)]
     urls = [] if ticket.url else plan_endpoint(ticket, options.relays)[1]
     with _open(key, options, ticket) as visitor:
         endpoint = visitor.bound.endpoint

@@ -14,6 +14,7 @@ from broker.protocol.dial_findings import (
     may_pass,
     names_a_cause,
     read_hub_refusal,
+    udp_advice,
     unanswered,
     with_advice,
 )
@@ -33,6 +34,7 @@ __all__ = [
 ADMISSION_CODES = (CloseCode.NOT_ADMITTED, CloseCode.BANNED, CloseCode.KICKED)
 PROTOCOL_ERROR_CODES = range(CloseCode.EMPTY_FRAME, CloseCode.BAD_MESSAGE + 1)
 QUESTION: Final = "is it running, and is the ticket its current one?"
+NAME_ADVICE: Final = "to give this program a name of its own, use --spoke-name (--name for serve), or Spoke(NAME)"
 MAX_IMPATIENT_WAIT: Final = 10.0
 """The longest wait for a connection, in seconds, that a relay's refusal ends early. A program that waits longer is
 taken to wait for an operator too."""
@@ -82,7 +84,8 @@ class FailureLog:
 def unreachable_error(findings: Sequence[DialFinding], timeout: float | None = None) -> Unreachable:
     """Build the error for a hub that has not answered, within ``timeout`` seconds if those have ended the wait."""
     within = "" if timeout is None else f" within {round(timeout, 1) or round(timeout, 2):g} s"
-    return Unreachable(with_advice(unanswered(findings, within), findings, QUESTION))
+    text, advice = with_advice(unanswered(findings, within), findings, QUESTION), udp_advice(findings)
+    return Unreachable(f"{text} ({advice})" if advice else text)
 
 
 def is_refusal(code: int | None, *, registered: bool) -> bool:
@@ -108,7 +111,10 @@ def refusal_error(code: int | None, reason: str, node_id: str, *, has_invite: bo
     """Build the Refused error for a hub's close code and reason, with advice if the spoke was not admitted."""
     text, refusal = f"the hub refused this spoke: {refusal_text(code, reason, node_id)}", read_hub_refusal(reason)
     if code in ADMISSION_CODES and not refusal.is_about_origin:
-        text += f" (code {code}); its NodeId is {node_id}: ask whoever runs the hub to admit it"
+        text += f" (code {code}); its NodeId is {node_id}: "
+        text += NAME_ADVICE if refusal.is_about_name else "ask whoever runs the hub to admit it"
+        if code == CloseCode.NOT_ADMITTED and not has_invite:
+            text += ", or use an admitted key, as with --key DATA/admin.key on the hub's machine"
         # A hub with no unspent invite refuses before it sees this one. Otherwise its reason is about the invite.
         if has_invite and code == CloseCode.NOT_ADMITTED and not refusal.is_about_invite:
             text += ". The ticket's invite may be spent or expired; if an earlier run has used it, give that run's key"
