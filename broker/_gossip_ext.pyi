@@ -696,6 +696,9 @@ class Voucher:
     ) -> None:
         """Replace the lists. The relays disconnect the NodeIds for which the hub no longer vouches."""
 
+    def add(self, members: Sequence[str]) -> None:
+        """Add members, without visiting the others."""
+
     def take_refused(self) -> list[tuple[str, int]]:
         """Return and clear up to 64 NodeIds for which the hub has declined to vouch, each with its answer's code
         (gossip_ext/src/wire/vouch.rs)."""

@@ -41,6 +41,7 @@ fn membership(members: &[String], banned: &[String], invites: &Invites) -> Resul
         members: node_set(members)?,
         banned: node_set(banned)?,
         invites: invites.collect::<Result<_>>()?,
+        replacements: 0,
     })
 }
 
@@ -73,8 +74,15 @@ impl Voucher {
     }
 
     fn update(&self, members: Vec<String>, banned: Vec<String>, invites: Invites) -> Result<()> {
-        self.membership
-            .send_replace(membership(&members, &banned, &invites)?);
+        let mut new = membership(&members, &banned, &invites)?;
+        new.replacements = self.membership.borrow().replacements + 1;
+        self.membership.send_replace(new);
+        Ok(())
+    }
+
+    fn add(&self, members: Vec<String>) -> Result<()> {
+        let added = node_set(&members)?;
+        self.membership.send_modify(|all| all.members.extend(added));
         Ok(())
     }
 

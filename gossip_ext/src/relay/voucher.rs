@@ -189,6 +189,7 @@ impl Session {
         home_changed: &mut watch::Receiver<()>,
     ) -> Option<()> {
         self.keep_alive().await?;
+        let mut replacements = 0;
         let mut expiry = tokio::time::interval(POLL_INTERVAL);
         expiry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -199,7 +200,10 @@ impl Session {
                     changed.ok()?;
                     let membership = membership.borrow_and_update();
                     self.changes.extend(self.vouched.changed_holders(&membership, unix_time()));
-                    self.changes.extend(self.vouched.changed_members(&membership));
+                    if replacements != membership.replacements {
+                        replacements = membership.replacements;
+                        self.changes.extend(self.vouched.changed_members(&membership));
+                    }
                 }
                 _ = expiry.tick(), if self.vouched.has_holders() => {
                     self.changes.extend(self.vouched.changed_holders(&membership.borrow(), unix_time()));

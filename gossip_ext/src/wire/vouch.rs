@@ -163,6 +163,8 @@ pub struct Membership {
     pub banned: HashSet<Node>,
     /// Each invite with its expiry in Unix seconds, or with `None` if it is spent, and its number of uses.
     pub invites: HashMap<InviteHash, (Option<f64>, usize)>,
+    /// How often the lists have been replaced. While that stays the same, nobody has ceased to be a member.
+    pub replacements: u64,
 }
 
 impl Membership {
