@@ -46,7 +46,7 @@ HELP = {"help_option_names": ["-h", "--help"]}
 
 PANELS = {
     **dict.fromkeys(("hub", "relay", "demo", "serve", "bridge"), "Run"),
-    **dict.fromkeys(("call", "pub", "sub", "send", "receive", "ls"), "Use"),
+    **dict.fromkeys(("call", "pub", "sub", "send", "receive", "receipts", "ls"), "Use"),
     **dict.fromkeys(("group", "purge", "invite", "withdraw", "assign", "ban", "unban", "kick", "forget"), "Administer"),
     **dict.fromkeys(("bench", "check", "doctor", "monitoring", "store", "key", "ticket", "lab"), "Tools"),
 }
@@ -54,6 +54,7 @@ PANELS = {
 MODULES = {
     **dict.fromkeys(("invite", "withdraw", "assign", "ban", "unban", "kick", "forget"), "admit"),
     **dict.fromkeys(("send", "receive"), "files"),
+    "receipts": "pub_receipts",
 }
 """The modules that do not have the name of their command."""
 

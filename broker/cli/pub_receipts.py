@@ -1,7 +1,8 @@
-"""The option ``--receipts``: waits until the subscribers confirm some events, and prints those that have not."""
+"""``broker receipts`` and the option ``--receipts``: wait for the subscribers, and print who lacks the events."""
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from dataclasses import asdict, dataclass
 from typing import Annotated, Final
@@ -9,13 +10,14 @@ from typing import Annotated, Final
 import typer
 
 from broker import Published, Spoke
-from broker.cli.options import ClientOptions
+from broker.cli.options import ClientOptions, TicketArgument, client_command
 from broker.cli.output import Columns, LineWriter, table
+from broker.cli.running import run
 from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_topic
 from broker.spoke import Receipts
 
-__all__ = ["MaxOffline", "ReceiptWait"]
+__all__ = ["MaxOffline", "ReceiptWait", "receipts"]
 
 MaxOffline = Annotated[
     float | None,
@@ -30,6 +32,38 @@ PARTIAL: Final = {
     "restarted": "the hub has just restarted without a complete list, so subscribers may still be reconnecting",
     "forgotten": "a hub has forgotten offline subscribers that may have had this topic; try a shorter --max-offline",
 }
+LEFT_OUT: Final = {"offline": "offline for longer than --max-offline", "closed": "without a key that closed normally"}
+
+
+@client_command
+def receipts(
+    ticket: TicketArgument,
+    topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The topic of the file or event.")],
+    wait: Annotated[float, typer.Option(metavar="S", min=0.0, help="Wait up to S seconds until all have it.")] = 0.0,
+    max_offline: Annotated[
+        float | None, typer.Option(metavar="S", min=0.0, help="Ignore subscribers offline for S seconds or longer.")
+    ] = None,
+    *,
+    common: ClientOptions,
+) -> int:
+    """Show who lacks a topic's newest file or event. Status 1 if any subscriber does, or if none has it."""
+    check_topic(topic)
+
+    async def main() -> int:
+        async with common.connect(ticket, "broker receipts") as spoke:
+            found = await spoke.receipts(topic, timeout=wait, max_offline=max_offline)
+        if common.plain(writer := LineWriter()):
+            await _print_receipts(writer, found, plain=True, newest=found.newest, received=found.received)
+        elif (one := found.newest) is None:
+            lacks = "may have a newer file or event at another hub" if found.partial else "has no whole file or event"
+            await writer.text(f"{topic} {lacks}")
+        else:
+            what = f"{one.size:,} bytes, SHA-256 {one.sha256}" if one.sha256 else f"event {one.last}"
+            await writer.text(f"{topic}: {what}, from {one.author[:10]}")
+            await _print_receipts(writer, found, plain=False)
+        return 0 if found.complete else 1
+
+    return run(main())
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +79,8 @@ class ReceiptWait:
     def from_options(cls, topic: str, receipts: float | None, max_offline: float | None) -> ReceiptWait | None:
         if receipts is None and max_offline is not None:
             raise UsageError("--max-offline needs --receipts")
+        if math.isnan(receipts or 0) or math.isnan(max_offline or 0):
+            raise UsageError("--receipts and --max-offline need a number of seconds, not nan")
         return None if receipts is None else cls(topic, receipts, max_offline)
 
     async def check(self, spoke: Spoke) -> None:
@@ -61,7 +97,7 @@ class ReceiptWait:
         return 0 if receipts.complete else 1
 
 
-async def _print_receipts(writer: LineWriter, receipts: Receipts, *, plain: bool) -> None:
+async def _print_receipts(writer: LineWriter, receipts: Receipts, *, plain: bool, **fields: object) -> None:
     """Print how many subscribers confirmed the published events, and which did not: as one JSON line if ``plain``, else
     as text and a table."""
     missing = [asdict(one) for one in receipts.missing]
@@ -69,10 +105,12 @@ async def _print_receipts(writer: LineWriter, receipts: Receipts, *, plain: bool
         counts = Counter(one.status for one in receipts.subscribers)
         summary = {"complete": receipts.complete, "partial": receipts.partial, "counts": counts, "missing": missing}
         unanswered = {"unanswered": receipts.unanswered} if receipts.unanswered else {}
-        await writer.json({"event": "receipts", **summary, **unanswered})
+        await writer.json({"event": "receipts", **summary, "left_out": receipts.left_out, **unanswered, **fields})
         return
     expected = len(receipts.received) + len(missing)
     line = f"received by {len(receipts.received):,} of {expected:,} subscribers" if expected else "no subscribers"
+    for reason, count in receipts.left_out.items():
+        line += f"; left out {count:,} {LEFT_OUT.get(reason, reason)}"
     if receipts.unanswered:
         line += f"; the list may be incomplete: these hubs did not answer: {', '.join(receipts.unanswered)}"
     elif receipts.partial is not None:

@@ -1,6 +1,7 @@
 """The operation ``hub.files``, which finds a topic's newest file among its events (protocol/files.py).
 
 It only reads. Without it, a receiver would have to download all that the topic retains to find that file.
+Receipts, coverage and retention use the same search, so that all mean the same file.
 """
 
 from __future__ import annotations
@@ -18,21 +19,24 @@ from broker.hub.access.admission import Admission
 from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster_queries import Row
 from broker.hub.store import StoreReader
+from broker.hub.store.retention import FILES_SHARE
 from broker.hub.store.shared_store import SharedStore
+from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.state import TopicState
 from broker.protocol.codec import decode
-from broker.protocol.files import FileList, Found, Transfer, find_transfers
+from broker.protocol.files import FileList, Found, Newest, Piece, Searched, Transfer, find_transfers
 from broker.protocol.messages import Name, Schema, Seq
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.topics.positions import Origin
-from broker.protocol.topics.ring import Ring
 from broker.runtime.clock import Clock
 
 __all__ = ["FileSearch"]
 
 MAX_PENDING: Final = 256
 """The most calls of ``hub.files`` that wait for the store. Further callers try again."""
+
+_Heads = list[tuple[int, Origin]]
 
 
 class _FilesQuery(Schema):
@@ -64,10 +68,13 @@ class FileSearch:
         operations: HubOperations,
         clock: Clock,
         is_behind: Callable[[str], bool],
+        on_query: Callable[[str, str], None],
     ) -> None:
-        self._is_behind = is_behind
+        self._is_behind, self._on_query = is_behind, on_query
+        self._refreshing: set[str] = set()
         self._config, self._topics, self._store, self._admission = config, topics, store, admission
         self._clock, self._started_at, self._pending = clock, clock.monotonic(), 0
+        store.retention.find_file = self._find_kept
         operations.add(FileList.TYPE, "Find the newest file that was sent to a topic", self._answer)
 
     def _answer(self, input: Any, caller: str) -> Future[Row]:
@@ -78,64 +85,158 @@ class FileSearch:
         permissions = self._admission.permissions_of(caller)
         if not (permissions.may("subscribe", query.topic) or permissions.may("publish", query.topic)):
             raise AccessDenied(f"the files of {query.topic!r} are only for NodeIds that may publish or subscribe to it")
+        self._on_query(caller, query.topic)
+        return self._when_stored(query.topic, partial(self._search, query))
+
+    def _when_stored(self, topic: str, search: Callable[[Future[Row], bool], None]) -> Future[Row]:
+        """Once the store is current, call ``search`` with the answer and whether the hub was catching up."""
         if self._pending >= MAX_PENDING:
             raise ExecutionFailed(f"too many calls of {FileList.TYPE} wait for the store; try again", retryable=True)
         self._pending += 1
         answer = Future[Row]()
         answer.add_done_callback(self._on_answered)
-        state, store = self._topics.get(query.topic), self._store
+        state, store = self._topics.get(topic), self._store
         # Subscribers receive an event before it is stored, and a commit also reads what other hubs have stored.
         is_unstored = state and state.stored and state.stored.stored < state.stored.next
-        is_unread = isinstance(store, SharedStore) and store.may_be_behind and store.policy_for(query.topic)
+        is_unread = isinstance(store, SharedStore) and store.may_be_behind and store.policy_for(topic)
         if (is_unstored or is_unread) and not store.failure:  # while it fails, only what it has can be found
-            store.when_stored(partial(self._search, query, answer, self._is_behind(query.topic)))
+            store.when_stored(partial(search, answer, self._is_behind(topic)))
         else:
-            self._search(query, answer)
+            search(answer, False)
         return answer
 
     def _on_answered(self, _answer: Future[Row]) -> None:
         self._pending -= 1
 
-    def _search(self, query: _FilesQuery, answer: Future[Row], was_behind: bool = False) -> None:
+    def _search(self, query: _FilesQuery, answer: Future[Row], was_behind: bool) -> None:
         state = self._topics.get(query.topic)
         spans = {} if state is None else _spans(state)
         if (after := query.after) and spans.get(after[:2], _Span(0, 0, 0)).newest < after[2]:
             answer.set_exception(ExecutionFailed(f"the hub does not have that event of {query.topic}", retryable=True))
             return
-        heads = [(span.newest_index, Origin(*key, span.newest)) for key, span in spans.items()]
-        positions = {one.publisher: (one.epoch, one.seq) for _, one in heads} if query.positions else None
-        if state is not None:  # a newer file that this hub cannot get may have replaced those before it
-            heads = [] if state.is_replaced else [head for head in heads if head[0] >= state.replaced]
+        positions = {key[0]: (key[1], span.newest) for key, span in spans.items()} if query.positions else None
         # Events that have arrived since the commit are not searched, and may have ended the wait for another hub.
         is_behind = was_behind or self._is_behind(query.topic)
+
+        def finish(transfers: list[Transfer], is_cut: bool) -> None:
+            files = FileList(tuple(transfers), is_cut, *self._limits(query.topic), positions, is_behind)
+            answer.set_result(files.to_json())
+
+        self._find(state, finish, expects_files=True)
+
+    def find_newest(self, topic: str) -> Future[Row]:
+        """Return a topic's ``newest`` file or event, or ``partial`` if another hub may have a newer one."""
+
+        def search(answer: Future[Row], was_behind: bool) -> None:
+            state = self._topics.get(topic)
+            if was_behind or self._is_behind(topic) or (state and state.is_replaced):
+                answer.set_result({"newest": None, "partial": "cluster"})
+            else:
+                self._find(state, lambda *_: answer.set_result({"newest": self.newest(topic), "partial": None}))
+
+        return self._when_stored(topic, search)
+
+    def newest(self, topic: str, *, or_sending: bool = False) -> Newest | None:
+        """Return a topic's newest file as of the last search or, if it is no topic of files, its newest event.
+
+        With ``or_sending``, return the newest event also if it may belong to a file that is still being sent.
+        """
+        if (state := self._topics.get(topic)) is None:
+            return None
+        found, end = state.searched, state.ring.next_index
+        if found.has_files and not (or_sending and (found.is_sending or found.end != end)):
+            return found.file
+        return (origin := state.ring.origin_before(end)) and Newest(*origin, origin.seq)
+
+    def is_newest(self, key: tuple[str, str, str]) -> bool:
+        """Return whether the sequence of a topic, publisher and epoch has the topic's newest file or event."""
+        if (state := self._topics.get(key[0])) is None:
+            return False
+        file, sequence = state.searched.file, state.ring.sequences.get(*key[1:])
+        has_file = file is not None and (file.author, file.epoch) == key[1:]
+        return has_file or (sequence is not None and sequence.newest_index == state.ring.next_index - 1)
+
+    def refresh(self, state: TopicState) -> bool:
+        """Search a topic again if it may have a new file. Return False until its first search has ended."""
+        if state.searched.end == state.ring.next_index or not _may_have_files(state):
+            return True
+        if state.topic not in self._refreshing:
+            self._refreshing.add(state.topic)
+            self._find(state, lambda *_: self._refreshing.remove(state.topic))
+        return state.searched.end >= 0
+
+    def _find(
+        self, state: TopicState | None, then: Callable[[list[Transfer], bool], None], *, expects_files: bool = False
+    ) -> None:
+        """Search a topic, remember the result, and pass that of `find_transfers` to ``then``."""
+        if state is None:
+            then([], False)
+            return
+        end = state.stored.stored if state.stored else state.ring.next_index
+        expects_files |= state.searched.has_files
+        heads, read = self._prepare(state)
+
+        def search(store: StoreReader | None) -> tuple[list[Transfer], bool]:
+            is_plain = not (expects_files or _ends_with_piece(heads, partial(read, store)))
+            return ([], False) if is_plain else find_transfers(heads, partial(read, store))
+
+        def finish(found: tuple[list[Transfer], bool]) -> None:
+            by_state = {one.state: one for one in found[0]}
+            file = state.searched.file if state.replaced < 0 else None  # devices keep a file that the hub has deleted
+            if one := by_state.get("finished"):
+                file = Newest(one.author, one.epoch, one.first, one.last, one.size, one.sha256)
+            has_files = bool(by_state) or (expects_files and not state.has_last(self._store.now()))
+            state.searched = Searched(end, has_files, file, "sending" in by_state)
+            then(*found)
+
+        if state.stored is None:
+            finish(search(None))
+        else:
+            self._store.query(search, finish)
+
+    def _find_kept(self, topic: StoredTopic) -> Callable[[StoreReader], int | None] | None:
+        """Return the read that finds where a topic's newest whole file begins, or an earlier one that is being sent."""
+        state, policy = self._topics.get(topic.name), topic.policy
+        if state is None or policy.until_acked or not _may_have_files(state):
+            return None
+        heads, read_from = self._prepare(state)
+
+        def fits(one: Transfer) -> bool:
+            return not (0 < policy.bytes < one.size * 4 // 3 or 0 < policy.events <= one.last - one.first)
+
+        def search(store: StoreReader) -> int | None:
+            read = partial(read_from, store)
+            transfers = find_transfers(heads, read)[0] if _ends_with_piece(heads, read) else []
+            starts = (read(one.origin(one.first)) for one in transfers if one.state != "stalled" and fits(one))
+            return min((start.topic_index for start in starts if start), default=None)
+
+        return search
+
+    def _prepare(self, state: TopicState) -> tuple[_Heads, Callable[[StoreReader | None, Origin], Found | None]]:
+        """Return where a search starts, and a function that reads an event from the store or, with None, the ring."""
+        spans, ring = _spans(state), state.ring
+        heads = [(span.newest_index, Origin(*key, span.newest)) for key, span in spans.items()]
+        # A newer file that this hub cannot get may have replaced those before it.
+        heads = [] if state.is_replaced else [head for head in heads if head[0] >= state.replaced]
         # Senders need time to return to a hub that has just started.
         now, max_age = self._store.now(), self._clock.monotonic() - self._started_at
 
         def read_store(store: StoreReader, origin: Origin) -> Found | None:
-            for run in store.find(query.topic, *origin, 1):
+            for run in store.find(state.topic, *origin, 1):
                 if max(run.first, oldest := spans[origin[:2]].oldest) <= origin.seq and not run.loss_reason(now):
                     detail = decode(run.frames[origin.seq - run.first]).detail
-                    return Found(run.start + origin.seq - run.first, detail, min(now - run.at, max_age), oldest)
+                    return Found(run.start + origin.seq - run.first, detail, min(now - run.at, max_age), oldest, run.at)
             return None
 
-        def read_ring(ring: Ring, origin: Origin) -> Found | None:
+        def read_ring(origin: Origin) -> Found | None:
             for frame in ring.read_range(*origin, origin.seq).frames:
                 event, sequence = decode(frame, Event), ring.sequences.get(*origin[:2])
-                age = now - (event.timestamp or now)  # a ring has no times of arrival
+                at = event.timestamp or now  # a ring has no times of arrival
                 index = ring.index_after({sequence: origin.seq - 1}) if sequence else 0
-                return Found(index, event.detail, min(age, max_age), spans[origin[:2]].oldest)
+                return Found(index, event.detail, min(now - at, max_age), spans[origin[:2]].oldest, at)
             return None
 
-        def finish(found: tuple[list[Transfer], bool]) -> None:
-            files = FileList(tuple(found[0]), found[1], *self._limits(query.topic), positions, is_behind)
-            answer.set_result(files.to_json())
-
-        if state is None:
-            finish(([], False))
-        elif state.stored is None:
-            finish(find_transfers(heads, partial(read_ring, state.ring)))
-        else:
-            self._store.query(lambda store: find_transfers(heads, partial(read_store, store)), finish)
+        return heads, lambda store, origin: read_ring(origin) if store is None else read_store(store, origin)
 
     def _limits(self, topic: str) -> tuple[int, int, str]:
         """Return the fields of a `FileList` that describe retention."""
@@ -146,8 +247,22 @@ class FileSearch:
                 "give it a rule in topics.retention"
             )
             return min(config.ring_bytes, config.log_bytes_total), config.ring_events, text
-        text = f"{retention.policies.describe(topic)}, and the whole store has room for {retention.capacity} bytes"
-        return int(min(policy.bytes or math.inf, retention.capacity)), policy.events, text
+        stored, room = self._store.topics.get(topic), retention.capacity
+        if not (policy.until_acked or retention.consumption.is_consumed(topic)):
+            others = self._store.size - (stored.size if stored else 0)
+            room = max(room - others, int(room * FILES_SHARE))
+        text = f"{retention.policies.describe(topic)}, and the whole store has room for {room} bytes"
+        return int(min(policy.bytes or math.inf, room)), policy.events, text
+
+
+def _may_have_files(state: TopicState) -> bool:
+    """Return False if a topic is known to have ordinary events without reading the store."""
+    ring = state.ring
+    return state.searched.has_files or ring.first_index == ring.next_index or b'"sha256"' in ring.newest_frame()
+
+
+def _ends_with_piece(heads: _Heads, read: Callable[[Origin], Found | None]) -> bool:
+    return bool(heads and (newest := read(max(heads)[1])) and Piece.of(newest.detail))
 
 
 def _spans(state: TopicState) -> dict[tuple[str, str], _Span]:

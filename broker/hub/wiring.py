@@ -393,8 +393,12 @@ class HubRouter(Router):
             has_independent_hubs=lambda: cluster.has_independent_hubs,
         )  # fmt: skip
         self.shortcuts: ShortcutGrants = ShortcutGrants(config, sessions, calls, self.introductions, metrics, scheduler)
+        files = FileSearch(
+            config.topics, topics.by_name, topic_store, admission, operations, clock, swarms.is_behind,
+            on_query=lambda node_id, topic: receipts.on_file_query(node_id, topic),
+        )  # fmt: skip
         receipts: ReceiptService = ReceiptService(
-            sessions, subscriptions, admission, queries, operations, listings, metrics, scheduler, clock,
+            sessions, subscriptions, files, admission, queries, operations, listings, metrics, scheduler, clock,
             restarted=saved_state.port is not None, file=roster, shared=shared_roster,
         )  # fmt: skip
         self.receipts = receipts
@@ -403,7 +407,6 @@ class HubRouter(Router):
         savings = GossipSavings(sessions, topics, swarms, self.bursts, clock)
         metrics.registry.register(savings)
         TopicHistory(topics.by_name, topic_store, admission, operations)
-        FileSearch(config.topics, topics.by_name, topic_store, admission, operations, clock, swarms.is_behind)
         health = Health(metrics.registry.collect, not_ready)
         broadcasts = Broadcasts(sessions, self.coverage, swarms, admission, clock, rng)
         self.watch = ConsoleWatch(

@@ -1,14 +1,18 @@
 """The events in which a file is sent, and the search for a topic's newest file.
 
 A file is cut into *pieces* of one size, which are consecutive events of one publisher. Together they are a *transfer*,
-which is *finished* when its last piece has reached the hub. A topic's newest file is the one that finished last.
+which is *finished* when its last piece has reached the hub. A topic's newest file is the one that finished last,
+unless a later one was sent while it was stalled.
 """
 
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
 from typing import Any, Final, Literal, NamedTuple
 
 from broker.errors import FrameError
@@ -16,7 +20,17 @@ from broker.protocol.messages import Flag, Id, Name, Number, Schema, Seq
 from broker.protocol.record import Record
 from broker.protocol.topics.positions import Origin
 
-__all__ = ["MAX_SENDING", "STALL_TIMEOUT", "FileList", "Found", "Piece", "Transfer", "find_transfers"]
+__all__ = [
+    "MAX_SENDING",
+    "STALL_TIMEOUT",
+    "FileList",
+    "Found",
+    "Newest",
+    "Piece",
+    "Searched",
+    "Transfer",
+    "find_transfers",
+]
 
 STALL_TIMEOUT: Final = 30.0
 """Seconds without a piece after which an unfinished transfer counts as stalled."""
@@ -64,6 +78,37 @@ class Transfer(Record):
         """Return the sequence number of the piece with the byte at ``offset``; beyond the end, that of the last."""
         return self.first + max(0, min(offset, self.size - 1)) // self.step
 
+    @property
+    def last(self) -> int:
+        return self.seq_at(self.size)
+
+    def origin(self, seq: int) -> Origin:
+        return Origin(self.author, self.epoch, seq)
+
+
+@dataclass(frozen=True, slots=True)
+class Newest:
+    """A topic's newest file or event: the events ``first`` to ``last`` of one publisher and epoch.
+
+    ``size`` and ``sha256`` are None unless it is a file.
+    """
+
+    author: str
+    epoch: str
+    first: int
+    last: int
+    size: int | None = None
+    sha256: str | None = None
+
+
+class Searched(NamedTuple):
+    """What the last search has found among a topic's events before the topic index ``end``."""
+
+    end: int = -1
+    has_files: bool = False
+    file: Newest | None = None
+    is_sending: bool = False
+
 
 class FileList(Schema):
     """The output of the operation ``hub.files``."""
@@ -99,6 +144,8 @@ class Found(NamedTuple):
     detail: Any
     age: float
     oldest: int
+    at: float
+    """When it arrived. Unlike ``age``, this is not limited by the hub's start."""
 
 
 def find_transfers(
@@ -114,13 +161,12 @@ def find_transfers(
     """
     # Newest first. The index of an event that has not been read is an upper bound.
     heap = sorted((-index, origin) for index, origin in heads)
-    events: dict[Origin, Found | None] = {}
+    read = cached = cache(read)
     unfinished, finished = list[Transfer](), list[Transfer]()
     began = 0  # the index of the newest file's first piece; a transfer that ended before that was given up
-    while heap and -heap[0][0] >= began and len(events) < MAX_READS:
+    while heap and -heap[0][0] >= began and cached.cache_info().currsize < MAX_READS:
         place, origin = heap[0]
-        found = events[origin] = events.get(origin) or read(origin)
-        if found is None or (finished and found.age >= STALL_TIMEOUT):
+        if (found := read(origin)) is None:
             break
         if found.topic_index < -place:
             heapq.heapreplace(heap, (-found.topic_index, origin))
@@ -131,9 +177,27 @@ def find_transfers(
         if piece is not None and first > 0:
             state: Any = "finished" if piece.is_last else "sending" if found.age < STALL_TIMEOUT else "stalled"
             transfer = Transfer(piece.sha256, piece.size, piece.step, *origin[:2], first, found.oldest, state)
-            if piece.is_last and not finished and (start := read(origin._replace(seq=first))):
-                began = start.topic_index
-            (finished if piece.is_last else unfinished).append(transfer)
-        if first > 1 and not finished:
+            if piece.is_last:
+                start = read(transfer.origin(first))
+                if not finished or (start and _is_overtaken(finished[0], start, found, read)):
+                    finished, began = [transfer], start.topic_index if start else 0
+                place = -start.topic_index if start else 0
+            elif state == "sending" or not finished:
+                unfinished.append(transfer)
+        if first > 1:
             heapq.heappush(heap, (place + 1, origin._replace(seq=first - 1)))
-    return [*finished[:1], *unfinished[:MAX_SENDING]], bool(heap) and not finished
+    return [*finished, *unfinished[:MAX_SENDING]], bool(heap) and not finished
+
+
+def _is_overtaken(transfer: Transfer, start: Found, end: Found, read: Callable[[Origin], Found | None]) -> bool:
+    """Return whether a finished transfer was stalled when a later file, from ``start`` to ``end``, began or ended."""
+
+    def index_of(seq: int) -> int:
+        return found.topic_index if (found := read(transfer.origin(seq))) else -1
+
+    def was_stalled_at(event: Found) -> bool:
+        seq = bisect_left(range(transfer.last), event.topic_index, transfer.first, key=index_of)
+        before, after = read(transfer.origin(seq - 1)), read(transfer.origin(seq))
+        return not (before and after) or after.at - before.at >= STALL_TIMEOUT
+
+    return index_of(transfer.first) < start.topic_index and (was_stalled_at(start) or was_stalled_at(end))

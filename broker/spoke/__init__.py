@@ -1,6 +1,7 @@
 """The client library. A spoke connects to a hub, offers and calls operations, and publishes and subscribes
 to topics."""
 
+from broker.protocol.files import Newest
 from broker.spoke.blocking.subscription import BlockingSubscription
 from broker.spoke.calls.client import Answer, Missing, RollCall
 from broker.spoke.calls.operations import Call
@@ -25,6 +26,7 @@ __all__ = [
     "Missing",
     "NamedSubscription",
     "Neighbour",
+    "Newest",
     "Outgoing",
     "Published",
     "Receipt",

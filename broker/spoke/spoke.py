@@ -817,23 +817,24 @@ class Spoke:
     async def receipts(
         self,
         topic: str,
-        event: Published,
+        event: Published | None = None,
         last: Published | None = None,
         *,
         timeout: float = 0.0,
         max_offline: float | None = None,
     ) -> Receipts:
-        """Ask the hub which subscribers have received an event that this spoke published.
+        """Ask the hub which subscribers have received an event or a file.
 
         A receipt means that the event reached the subscribing spoke, not that its program has processed it.
 
         Args:
             topic: The event's topic.
-            event: What :meth:`publish` returned.
+            event: What :meth:`publish` returned. None asks for the topic's newest file or event, whoever sent it.
             last: A later event on the topic. A subscriber then needs all events from ``event`` to ``last``.
             timeout: Seconds to wait for subscribers that are behind or offline, or for a first subscriber.
                 With 0 the current state is returned.
-            max_offline: Leave out subscribers that have been offline for this many seconds or longer. None is 24 hours.
+            max_offline: Leave out subscribers that have been offline for this many seconds or longer.
+                None is 24 hours with ``event``, and no limit without.
         Returns:
             The state of each subscriber, also after the timeout. Check ``complete``.
         Raises:
@@ -846,7 +847,7 @@ class Spoke:
             ask = partial(self.receipts, topic, event, last, timeout=timeout, max_offline=max_offline)
             return await self._owner.run(ask)
         self._check_open()
-        for argument, value in (("event", event), ("last", last or event)):
+        for argument, value in (("event", event), ("last", last or event)) if (event, last) != (None, None) else ():
             if not hasattr(value, "seq"):
                 raise WrongTypeError(f"{argument} must be the Published that publish() returned; got {value!r:.80}")
         return await fetch_receipts(

@@ -92,14 +92,14 @@ class Coverage(Component, Collector):
 
     def update(self, *, is_final: bool = False) -> None:
         """Apply what has changed since the last update. In the final one, each topic's target is its newest event."""
-        table, now, late = self._table, self._clock.monotonic(), set[str]()
+        table, files, now, late = self._table, self._receipts.files, self._clock.monotonic(), set[str]()
         searched = len(self._topics.by_name), self._handover.shares
         if self._receipts.update_listings() or searched != self._searched or now >= self._search_at:
             self._searched, self._search_at = searched, now + SEARCH_INTERVAL
             self._search()
         for topic, broadcast in table.topics.items():
             state = self._topics.by_name.get(topic)
-            if state and (newest := state.ring.origin_before(state.ring.next_index)):
+            if state and files.refresh(state) and ((newest := files.newest(topic)) or state.searched.has_files):
                 broadcast.observe(
                     newest, state.ring.next_index - 1, self._clock.time(), 0 if is_final else REPORT_GRACE
                 )
@@ -131,7 +131,8 @@ class Coverage(Component, Collector):
 
     def _is_omitted(self, topic: str, node_id: str, index: int) -> bool:
         state, omissions = self._topics.by_name.get(topic), self._omissions
-        peers = self._sessions.by_node.get(node_id, ())
+        receivers = self._receipts.file_receivers  # which are never too late for a file
+        peers = (peer for peer in self._sessions.by_node.get(node_id, ()) if not receivers.is_subscribed(peer, topic))
         return any(state and (one := omissions.get(state, peer)) and one.before > index for peer in peers)
 
     def collect(self) -> Iterator[Metric]:

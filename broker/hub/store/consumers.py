@@ -71,6 +71,8 @@ class Consumption:
         """The unprotected and the protected topics whose oldest stored row may be one that no group waits for."""
         self.awaited = SizeIndex()
         """The unprotected topics whose oldest stored row a group waits for."""
+        self.files = SizeIndex()
+        """The unprotected topics that begin with their newest file, unless a group is known to wait for it."""
         self._pinned: set[str] = set()
         """The protected topics whose oldest stored row a group waits for."""
         self._advanced: tuple[OrderedDict[str, None], ...] = OrderedDict(), OrderedDict()
@@ -91,7 +93,7 @@ class Consumption:
 
     def count_filled(self) -> int:
         """Return the number of topics that have stored events."""
-        return len(self.spare) + len(self.spare_protected) + len(self.awaited) + len(self._pinned)
+        return len(self.spare) + len(self.spare_protected) + len(self.awaited) + len(self.files) + len(self._pinned)
 
     def find_finished(self, *, protected: bool) -> str | None:
         """Return a protected or an unprotected topic that its groups have finished, or None."""
@@ -107,7 +109,8 @@ class Consumption:
         """Take note of a topic's new size. ``arriving`` is the size of an event that it is about to get."""
         name = topic.name
         if not topic.policy.until_acked:
-            (self.awaited if name in self.awaited else self.spare).put(name, topic.size)
+            index = self.awaited if name in self.awaited else self.files if name in self.files else self.spare
+            index.put(name, topic.size)
             return
         size = topic.size + topic.tail.bytes_from(topic.stored) + arriving
         self.protected_bytes += size - self.protected.get(name, 0)
@@ -122,7 +125,14 @@ class Consumption:
             self._pinned.add(topic.name)
         else:
             self.spare.discard(topic.name)
+            self.files.discard(topic.name)
             self.awaited.put(topic.name, topic.size)
+
+    def set_begins_with_file(self, topic: StoredTopic, has_file: bool) -> None:
+        """Take note whether a topic's oldest event is the first piece of its newest file."""
+        source, target = (self.spare, self.files) if has_file else (self.files, self.spare)
+        if source.discard(topic.name):
+            target.put(topic.name, topic.size)
 
     def is_pinned(self, topic: str) -> bool:
         """Return whether a protected topic cannot be trimmed until its groups advance."""
@@ -138,7 +148,7 @@ class Consumption:
     def forget(self, name: str) -> None:
         """Drop all knowledge of a deleted topic."""
         self.protected_bytes -= self.protected.pop(name, 0)
-        for index in (self.spare, self.spare_protected, self.awaited, self._pinned):
+        for index in (self.spare, self.spare_protected, self.awaited, self.files, self._pinned):
             index.discard(name)
         for names in self._advanced:
             names.pop(name, None)

@@ -7,6 +7,9 @@ topic) gives up a needed event only when its own ttl has passed; topics/holding.
 The default age *spares* a topic's newest event, its last value, for subscribers. Consumer groups lose it as if it were
 deleted.
 
+A topic's newest file is not deleted for the size of the unfinished transfers behind it, and goes for space only after
+ordinary events (docs/decisions/0053-the-newest-file.md).
+
 An event that clears a last value has expired from the start. While it is the topic's newest, it is still kept for
 the policy's age, for the subscribers that are away.
 """
@@ -32,12 +35,13 @@ from broker.protocol.topics.retention import RetentionPolicy
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 from broker.runtime.clock import Alarm, Clock
 
-__all__ = ["Retention"]
+__all__ = ["FILES_SHARE", "Retention"]
 
 log = logging.getLogger("broker.hub")
 
 T = TypeVar("T")
 _Space = int | RedisMemory | None
+_Read = tuple[list[list[StoredRun]], list[int | None], dict[str, StoredRun | None], _Space]
 
 CHECK_INTERVAL: Final = 1.0
 """Seconds between retention checks, and so the time for which a topic may exceed its limits."""
@@ -49,6 +53,8 @@ OTHER_SHARE: Final = 0.01
 """The share of the store that the other topics keep even if it has shrunk below what the protected ones hold."""
 SPARED_SHARE: Final = 0.1
 """The share of a full store beyond which spared last values are deleted before any newer event."""
+FILES_SHARE: Final = 0.5
+"""The share of a full store up to which the topics' newest files are deleted only after ordinary events."""
 HEADROOM_SHARE: Final = 0.9
 """The share of a byte limit from which protected topics lose acknowledged events, so that their publishers do not
 wait for that at the limit itself."""
@@ -91,13 +97,14 @@ class _Shortage:
     """The ``bytes`` that one retention check should free, and the ``topics`` to take them from, largest first.
 
     No topic is trimmed below ``min_size``, because larger ones go first. Events that a consumer group waits for are
-    deleted only with ``takes_awaited``.
+    deleted only with ``takes_awaited``, and a topic's newest file only with ``takes_files``.
     """
 
     bytes: int
     topics: list[str]
     min_size: int
     takes_awaited: bool
+    takes_files: bool
 
 
 class Retention:
@@ -114,6 +121,8 @@ class Retention:
         self._store, self._max_bytes, self._clock = store, max_bytes, clock
         self.policies, self.limits = policies, policies.limits
         self.consumption = Consumption(store.topics)
+        self.find_file: Callable[[StoredTopic], Callable[[StoreReader], int | None] | None] = lambda _: None
+        """Returns the read that finds the topic index from which a topic's files are kept, if it may have any."""
         self.capacity = max_bytes
         """The most bytes that the store may hold, given the free disk space at the last check."""
         self._full_at = math.inf
@@ -170,6 +179,8 @@ class Retention:
                 self._schedule_check(topic, run)
             else:
                 self._unread[topic.name] = None
+        if topic.name in self.consumption.files:  # its file may no longer be the newest
+            self._soon[topic.name] = None
         self._check_size(topic)
         self.wake(URGENT_INTERVAL if self.is_disk_short and self._store.size > self.capacity else None)
 
@@ -297,24 +308,26 @@ class Retention:
         shortage = self._find_shortage()
         names = shortage.topics if shortage else list(islice(self._soon, MAX_TOPICS_PER_STEP))
         selected = [(topics[name], topics[name].first, topics[name].stored) for name in names]
+        searches = [self.find_file(topics[name]) for name in names]
         unread = {name: topics[name] for name in islice(self._unread, MAX_FIRST_ROWS_PER_STEP)}
         firsts = {name: topic.first for name, topic in unread.items()}
         for name in unread:
             del self._unread[name]
 
-        def read(store: StoreReader) -> tuple[list[list[StoredRun]], dict[str, StoredRun | None], _Space]:
+        def read(store: StoreReader) -> _Read:
             oldest = [_read_oldest(store, topic.name, first, stored) for topic, first, stored in selected]
-            return oldest, store.rows_at(firsts, None) if firsts else {}, store.free_space(self.limits.free_bytes)
+            kept = [search(store) if search else None for search in searches]
+            return oldest, kept, store.rows_at(firsts, None) if firsts else {}, store.free_space(self.limits.free_bytes)
 
-        def on_read(found: tuple[list[list[StoredRun]], dict[str, StoredRun | None], _Space]) -> None:
-            oldest, first_rows, free = found
+        def on_read(found: _Read) -> None:
+            oldest, kept, first_rows, free = found
             self._reading = False
             for name, run in first_rows.items():
                 if topics.get(name) is unread[name]:
                     self._on_first_row(unread[name], run)
-            for (topic, _, stored), runs in zip(selected, oldest, strict=True):
+            for (topic, _, stored), runs, file in zip(selected, oldest, kept, strict=True):
                 if topics.get(topic.name) is topic and self.is_active:
-                    self._trim(topic, runs, stored, shortage)
+                    self._trim(topic, runs, stored, file, shortage)
             self._finish_step(free)
 
         self._reading, self._step_again = True, False
@@ -325,17 +338,23 @@ class Retention:
         topics, consumption = self._store.topics, self.consumption
         excess = self._store.size - max(self.capacity, consumption.protected_bytes + int(self.capacity * OTHER_SHARE))
         spared = self._spared.estimate_total() + TOPIC_OVERHEAD * len(self._spared) if excess > 0 else 0
+        files = sum(topics[name].size for name in consumption.files.largest_first()) if excess > 0 else 0
         for wanted, indexes in (
             (min(excess, spared - int(self.capacity * SPARED_SHARE)), [self._spared]),
             (self._protected_excess(), [consumption.spare_protected]),
+            (min(excess, files - int(self.capacity * FILES_SHARE)), [consumption.files]),
             (excess, [consumption.spare, consumption.spare_protected]),
+            (excess, [consumption.files]),
             (excess, [consumption.awaited]),
         ):
             if wanted > 0 and any(indexes):
                 names = [name for index in indexes for name in islice(index.largest_first(), MAX_TOPICS_PER_STEP)]
-                names = heapq.nlargest(MAX_TOPICS_PER_STEP, names, key=lambda name: topics[name].size)
+                takes_files = consumption.files in indexes  # one at a time, since a file is of no use once it is cut
+                names = heapq.nlargest(
+                    1 if takes_files else MAX_TOPICS_PER_STEP, names, key=lambda name: topics[name].size
+                )
                 takes_awaited = consumption.awaited in indexes or self._spared in indexes
-                return _Shortage(wanted, names, topics[names[0]].size // 2, takes_awaited)
+                return _Shortage(wanted, names, topics[names[0]].size // 2, takes_awaited, takes_files or takes_awaited)
         return None
 
     def _on_first_row(self, topic: StoredTopic, run: StoredRun | None) -> None:
@@ -403,10 +422,13 @@ class Retention:
                 *(overdue.total(), self._stored_at_start, _format_largest(overdue)),
             )
 
-    def _trim(self, topic: StoredTopic, runs: list[StoredRun], stored: int, shortage: _Shortage | None) -> None:
+    def _trim(
+        self, topic: StoredTopic, runs: list[StoredRun], stored: int, file: int | None, shortage: _Shortage | None
+    ) -> None:
         """Delete those of a topic's oldest stored events that exceed its retention policy or must go to free space.
 
-        ``runs`` are from `_read_oldest`, called when its committed events ended at the index ``stored``.
+        ``runs`` are from `_read_oldest`, called when its committed events ended at the index ``stored``. ``file``
+        is the result of `find_file` at that time.
         """
         policy, now, first, size = topic.policy, self._store.now(), topic.first, topic.size
         needed = self.consumption.first_needed(topic)
@@ -420,6 +442,12 @@ class Retention:
             takes_awaited = shortage is not None and shortage.takes_awaited
             for_space = is_short and (run.end <= needed or takes_awaited)
             reason, end = _verdict(topic, run, now, for_space=for_space, spares_last=self._spares_last(topic, run))
+            if (
+                file is not None
+                and reason in ("size", "room")
+                and not (for_space and shortage and shortage.takes_files)
+            ):
+                end = min(end, file)
             is_kept = policy.until_acked and end > needed and reason != "expired"
             if is_kept:
                 end = needed
@@ -438,6 +466,7 @@ class Retention:
                 self._soon[topic.name] = None
             elif topic.size:  # the engine has lost the topic's last rows
                 topic.size, topic.removed_offset = 0, topic.last_offset
+        self.consumption.set_begins_with_file(topic, topic.first == file)
         if shortage is not None:
             shortage.bytes -= size - topic.size
         if (topic.first, topic.size) != (first, size):

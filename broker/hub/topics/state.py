@@ -15,6 +15,7 @@ from broker import _gossip_ext as ext
 from broker.hub.metrics.metrics import TopicCounters
 from broker.hub.store.stored_topic import REPLACED, StoredTopic
 from broker.protocol.codec import encode
+from broker.protocol.files import Searched
 from broker.protocol.messages import HeadMessage, LostMessage
 from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.positions import RingSince, SequenceStart
@@ -173,6 +174,7 @@ class TopicState:
         "replicated",
         "resends",
         "ring",
+        "searched",
         "stored",
         "swarm_first",
         "throttled",
@@ -220,6 +222,8 @@ class TopicState:
         self.stored: StoredTopic | None = None
         self.changed_sequences: dict[RingSequence, None] = {}
         """The sequences of a stored topic whose rows the next commit must write or delete."""
+        self.searched = Searched()
+        """What hub/files.py knows of the topic's newest file."""
         self.replaced = -1
         """The log position at which another hub had an event that this one will not get, if any."""
         self.lost_value: dict[tuple[str, str], int] = {}

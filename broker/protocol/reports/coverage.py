@@ -1,7 +1,8 @@
 """The coverage of broadcast topics: which of a hub's subscribers have each topic's newest event, and which lack it.
 
 A subscriber's status is that of its receipt for the topic's *target*. On a quiet topic that is the newest event. On a
-busy one, whose newest event nobody has reported yet, it is an event that is some seconds old.
+busy one, whose newest event nobody has reported yet, it is an event that is some seconds old. On a topic of files it is
+the newest file.
 
 Only the subscribers for which something has changed are judged again, so a quiet fleet costs nothing. Times are Unix
 seconds, because they outlast the process.
@@ -15,9 +16,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from broker.protocol.files import Newest
 from broker.protocol.reports.departures import Visit
 from broker.protocol.reports.positions import PositionTable
-from broker.protocol.topics.positions import Origin
 from broker.protocol.topics.trie import TopicTrie
 
 __all__ = ["CLOSED", "MAX_TOPICS", "MISSING", "Broadcast", "CoverageTable", "Listing", "Standing"]
@@ -69,7 +70,7 @@ class Standing:
 class _Mark(NamedTuple):
     """An event, with its topic index, the time at which the hub noticed it, and the standing of those who have it."""
 
-    origin: Origin
+    events: Newest
     topic_index: int
     at: float
     received: Standing
@@ -90,17 +91,19 @@ class Broadcast:
     stale: set[str] = field(default_factory=set)
     """The NodeIds that must be judged again."""
 
-    def observe(self, newest: Origin, topic_index: int, now: float, grace: float) -> None:
+    def observe(self, newest: Newest | None, topic_index: int, now: float, grace: float) -> None:
         """Take note of the topic's newest event, and advance the target if that is due.
 
         A topic is busy while its target is less than twice ``grace`` old. A new event then waits ``grace`` seconds.
         """
+        if newest is None:
+            self.target = self.next_target = None
+            return
         before = self.target
         if self.next_target and not 0 <= now - self.next_target.at < grace:
             self.target, self.next_target = self.next_target, None
-        if self.target is None or (self.target.origin != newest and not self.next_target):
-            event = f"{newest.publisher[:8]} {newest.epoch} {newest.seq}"
-            mark = _Mark(newest, topic_index, now, Standing("received", event))
+        if self.target is None or (self.target.events != newest and not self.next_target):
+            mark = _Mark(newest, topic_index, now, _received(newest))
             if self.target and 0 <= now - self.target.at < 2 * grace:
                 self.next_target = mark
             else:
@@ -181,6 +184,10 @@ class CoverageTable:
         if (broadcast := self.topics.get(topic)) and broadcast.statuses.get(node_id) != "received":
             broadcast.stale.add(node_id)
 
+    def has_received(self, node_id: str, topic: str, events: Newest) -> bool:
+        """Return whether a subscriber's standing says that it has a topic's newest file or event."""
+        return self.standings.get(node_id, {}).get(topic) == _received(events)
+
     def release(self, node_id: str) -> dict[str, Standing]:
         """Stop counting a subscriber, and return its standings."""
         standings = self.standings.pop(node_id, {})
@@ -206,7 +213,7 @@ class CoverageTable:
         stale, broadcast.stale = broadcast.stale, set()
         if not stale or (target := broadcast.target) is None:
             return changed
-        key, seq = (topic, target.origin.publisher, target.origin.epoch), target.origin.seq
+        key = topic, target.events.author, target.events.epoch
         members, statuses, lacking = broadcast.members, broadcast.statuses, broadcast.lacking
         for node_id in stale:
             lacking.pop(node_id, None)
@@ -215,7 +222,7 @@ class CoverageTable:
                 continue
             standings = self.standings.setdefault(node_id, {})
             position, before = self._positions.get(node_id, key), standings.get(topic)
-            outcome = position.outcome(seq, seq) if position else None
+            outcome = position.outcome(target.events.first, target.events.last) if position else None
             if not position and is_omitted(node_id, target.topic_index):
                 outcome = "late"
             standing = target.received if outcome == "received" else _standing(before, outcome, listing, target)
@@ -229,6 +236,10 @@ class CoverageTable:
                     self.standings[node_id] = {name: one for name, one in standings.items() if name in self.topics}
         broadcast.counts, broadcast.missing = Counter(statuses.values()), sorted(lacking.values())
         return changed
+
+
+def _received(events: Newest) -> Standing:
+    return Standing("received", f"{events.author[:8]} {events.epoch} {events.last}")
 
 
 def _counted(listings: Iterable[Listing]) -> set[str]:

@@ -25,6 +25,7 @@ __all__ = [
     "Departure",
     "Departures",
     "Visit",
+    "is_unnamed",
     "widen",
 ]
 
@@ -54,6 +55,11 @@ class Visit:
     is_expected: bool = False
     is_keyless: bool = False
 
+    @property
+    def is_last(self) -> bool:
+        """Whether the subscriber has closed normally, and its NodeId has ended with it."""
+        return self.is_keyless and not self.is_expected
+
     def merged(self, other: Visit) -> Visit:
         """Return the later of two visits, extended to the earlier beginning."""
         return replace(max(self, other), began=min(self.began or other.began, other.began or self.began))
@@ -70,6 +76,11 @@ class Departure(NamedTuple):
     at: float
     expires: float
     visit: Visit = NO_VISIT
+
+
+def is_unnamed(node_id: str, name: str) -> bool:
+    """Return whether a subscriber has only the name that the hub or a command gives by default."""
+    return name in (node_id[:10], "broker sub", "broker receive")
 
 
 def widen(pattern: str) -> str:
@@ -223,7 +234,7 @@ class Departures:
     def _evict(self, node_id: str, pattern: str, now: float) -> None:
         departure = self._by_node[node_id][pattern]
         self._remove(node_id, pattern)
-        if departure.expires <= now:
+        if departure.expires <= now or (departure.visit.is_last and is_unnamed(node_id, departure.name)):
             return
         trace = widen(pattern) if node_id == FORGOTTEN else pattern
         at = max(departure.at, self._by_node.get(FORGOTTEN, {}).get(trace, departure).at)

@@ -20,6 +20,8 @@ MAX_POSITIONS: Final = 100_000
 receipts."""
 MAX_AGE: Final = 86_400.0
 """Seconds without a report after which a subscriber's positions are the first to be evicted from a full table."""
+SEARCHED_SUBSCRIBERS, SEARCHED_POSITIONS = 4, 16
+"""How far one eviction searches for a position that is not of a topic's newest event. The next goes on from there."""
 
 SequenceKey = tuple[str, str, str]
 """The topic, publisher and epoch that identify a sequence of events."""
@@ -68,11 +70,16 @@ class _Subscriber:
 
 
 class PositionTable:
-    """Stores which events each subscriber has reported as received from each publisher, and evicts the least recently
-    reported."""
+    """Stores which events each subscriber has reported as received from each publisher.
 
-    def __init__(self, capacity: int = MAX_POSITIONS) -> None:
-        self._capacity, self._size = capacity, 0
+    It evicts the least recently reported, and passes over the sequences for which ``is_newest`` returns that they have
+    their topic's newest file or event.
+    """
+
+    def __init__(
+        self, capacity: int = MAX_POSITIONS, is_newest: Callable[[SequenceKey], bool] = lambda _: False
+    ) -> None:
+        self._capacity, self._size, self._is_newest = capacity, 0, is_newest
         self._subscribers: OrderedDict[str, _Subscriber] = OrderedDict()
 
     def __len__(self) -> int:
@@ -126,8 +133,20 @@ class PositionTable:
         # A subscriber above its fair share evicts its own positions, so it cannot push out those of others.
         over_share = len(subscriber.positions) > max(1, self._capacity // len(self._subscribers))
         oldest = next(iter(self._subscribers))
-        self._evict(node_id if over_share and self._subscribers[oldest].reported_at > now - MAX_AGE else oldest)
+        victim = node_id if over_share and self._subscribers[oldest].reported_at > now - MAX_AGE else oldest
+        candidates = [victim, node_id, *islice(self._subscribers, SEARCHED_SUBSCRIBERS)]
+        self._evict(next((one for one in candidates if self._skip_newest(one, (node_id, key))), victim))
         return True
+
+    def _skip_newest(self, node_id: str, added: tuple[str, SequenceKey]) -> bool:
+        """Move a subscriber's positions that should stay to the back, and return whether another is now in front."""
+        positions = self._subscribers[node_id].positions
+        for key in list(islice(positions, SEARCHED_POSITIONS)):
+            if (node_id, key) != added and not self._is_newest(key):  # gossip can reach a subscriber before the hub
+                return True
+            positions.move_to_end(key)
+        self._subscribers.move_to_end(node_id)
+        return False
 
     def _evict(self, node_id: str) -> None:
         positions = self._subscribers[node_id].positions

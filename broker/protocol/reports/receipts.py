@@ -1,15 +1,21 @@
-"""Merges what several hubs know about one subscriber into its delivery receipt.
+"""Merges what several hubs know about one subscriber into its delivery receipt, and decides who is listed.
 
 A subscriber that has moved between hubs is listed by each. The result is the status that one hub would give it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
-__all__ = ["merge_receipts"]
+from broker.protocol.reports.departures import FORGOTTEN, is_unnamed
 
+__all__ = ["ANY_AGE", "merge_receipts", "select_receipts"]
+
+ANY_AGE: Final = 1e12
+"""The ``maxOffline`` that leaves nobody out. JSON has no infinity."""
 PRECEDENCE: Final = ("received", "missed", "behind", "unreported", "offline", "late")
 """The statuses of a receipt. Of those that the hubs give a subscriber, the first in this order applies."""
 
@@ -23,3 +29,24 @@ def merge_receipts(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         status = "missed"  # it is new only to the second hub, and may have been offline when the event was published
     latest = min(rows, key=lambda row: -1 if row["offline_for"] is None else row["offline_for"])
     return {**latest, "status": status}
+
+
+def select_receipts(rows: Collection[dict[str, Any]], max_offline: float) -> tuple[dict[str, Any], Counter[str]]:
+    """Return the rows to list by NodeId, and the number of the others by reason.
+
+    This removes the fields that only hubs exchange: ``connected_for``, and ``is_gone``, which marks a subscriber
+    without a key that closed normally before the events.
+    """
+    listed, left_out, youngest = dict[str, Any](), Counter[str](), dict[str, float]()
+    for row in rows:
+        youngest[row["name"]] = min(row.pop("connected_for", math.inf), youngest.get(row["name"], math.inf))
+    for row in rows:
+        node_id, name, offline_for = row["node_id"], row["name"], row["offline_for"]
+        is_gone = row.pop("is_gone", False) and row["status"] == "offline"
+        if is_gone and (is_unnamed(node_id, name) or youngest[name] <= offline_for):
+            left_out["closed"] += 1
+        elif offline_for is None or offline_for < max_offline:
+            listed[node_id] = row
+        elif node_id != FORGOTTEN:
+            left_out["offline"] += 1
+    return listed, left_out

@@ -159,17 +159,17 @@ class Blocking(ABC):
     def receipts(
         self,
         topic: str,
-        event: Published,
+        event: Published | None = None,
         last: Published | None = None,
         *,
         timeout: float = 0.0,
         max_offline: float | None = None,
     ) -> Receipts:
-        """Ask the hub which subscribers have received an event that this client or spoke published.
+        """Ask the hub which subscribers have received an event or a file.
 
         Args:
             topic: The event's topic.
-            event: What :meth:`publish` returned.
+            event: What :meth:`publish` returned. None asks for the topic's newest file or event, whoever sent it.
             last: A later event on the topic. A subscriber then needs all events from ``event`` to ``last``.
             timeout: Seconds to wait for subscribers, once there is a connection. With 0 the current state is returned.
             max_offline: Leave out subscribers that have been offline for this long, as for `Spoke.receipts`.

@@ -4,12 +4,17 @@ hub's ``hub.receipts`` operation."""
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
 
-from broker.errors import CallTimeout, ExecutionFailed, HubAway, OperationNotFound
+from broker.errors import CallTimeout, ExecutionFailed, HubAway, OperationNotFound, ValidationFailed
+from broker.protocol.files import Newest
 from broker.protocol.reports.message import RECEIPTS
+from broker.protocol.reports.receipts import ANY_AGE
+from broker.protocol.schema import validator
+from broker.protocol.topics.patterns import check_topic
 from broker.spoke.calls.client import CallClient
 from broker.spoke.reports.reporter import Reporter
 from broker.spoke.topics.publisher import Published
@@ -51,6 +56,11 @@ class Receipts:
     ``restarted`` (a hub crashed recently) or ``forgotten`` (a hub has dropped offline ones). None if it is whole."""
     unanswered: tuple[str, ...] = ()
     """The names of the cluster's hubs that did not answer, and whose subscribers the list therefore lacks."""
+    left_out: Mapping[str, int] = field(default_factory=dict, compare=False)
+    """The number of subscribers that are not listed, by reason: ``offline`` for ``max_offline`` or longer, or
+    ``closed`` normally without a key."""
+    newest: Newest | None = None
+    """The file or event that the receipts are for, if the caller named none. None also if the topic has none."""
 
     @property
     def received(self) -> list[Receipt]:
@@ -76,21 +86,27 @@ async def fetch_receipts(
     calls: CallClient,
     reporter: Reporter,
     topic: str,
-    first: Published,
-    last: Published,
+    first: Published | None,
+    last: Published | None,
     *,
     timeout: float,
     max_offline: float | None,
 ) -> Receipts:
-    """Poll the hub for which subscribers have received the events ``first`` to ``last``, until the answer is final or
-    ``timeout`` seconds pass."""
-    if not first.seq:
-        raise ValueError("a datagram has no receipts: publish with another carrier")
-    if last.epoch != first.epoch or last.seq < first.seq:
-        raise ValueError(f"last must be a later event of the same epoch: {last} does not follow {first}")
+    """Poll the hub for receipts, until the answer is final or ``timeout`` seconds pass.
+
+    They are for the events ``first`` to ``last`` or, without those, for the topic's newest file or event at the start.
+    """
     if not timeout >= 0:
         raise ValueError(f"timeout must be 0 or more seconds, not {timeout!r}")
-    query = {"topic": topic, "epoch": first.epoch, "seq": first.seq, "last": last.seq, "maxOffline": max_offline}
+    if max_offline == math.inf or (max_offline is None and first is None):
+        max_offline = ANY_AGE
+    query, newest = {"topic": topic, "maxOffline": max_offline}, None
+    if first is not None and last is not None:
+        if not first.seq:
+            raise ValueError("a datagram has no receipts: publish with another carrier")
+        if last.epoch != first.epoch or last.seq < first.seq:
+            raise ValueError(f"last must be a later event of the same epoch: {last} does not follow {first}")
+        query |= {"epoch": first.epoch, "seq": first.seq, "last": last.seq}
     now = asyncio.get_running_loop().time
     deadline, pause = now() + timeout, FIRST_POLL
     while True:
@@ -98,19 +114,35 @@ async def fetch_receipts(
             raise OperationNotFound(f"this hub does not support receipts ({RECEIPTS}): upgrade the hub")
         expired = now() >= deadline
         try:
-            if expired or _is_final(await _query_hub(calls, {**query, "summary": True})):
+            if "seq" not in query:
+                newest, partial = await _find_newest(calls, topic)
+                if newest is not None:
+                    query |= {"author": newest.author, "epoch": newest.epoch, "seq": newest.first, "last": newest.last}
+                    continue
+                if expired:
+                    return Receipts((), partial)
+            elif expired or _is_final(await _query_hub(calls, {**query, "summary": True})):
                 receipts, may_answer = await _all_pages(calls, query)
                 waits = may_answer or any(receipt.status in ("behind", "offline") for receipt in receipts.subscribers)
                 if expired or not waits:
-                    return receipts
+                    return replace(receipts, newest=newest)
         except CallTimeout:  # a hub that is busy with this very broadcast
             if now() >= deadline:
                 raise
-        except HubAway as error:
+        except (HubAway, ExecutionFailed) as error:
             if expired or not error.retryable:
                 raise
         await asyncio.sleep(min(pause, deadline - now()))
         pause = min(pause * 1.5, SLOWEST_POLL)
+
+
+async def _find_newest(calls: CallClient, topic: str) -> tuple[Newest | None, str | None]:
+    check_topic(topic)
+    try:
+        output = await _query_hub(calls, {"topic": topic})
+    except ValidationFailed:
+        raise OperationNotFound("this hub has receipts only for a given event: upgrade the hub") from None
+    return output["newest"] and validator(Newest).validate_python(output["newest"]), output["partial"]
 
 
 def _is_final(summary: Mapping[str, Any]) -> bool:
@@ -134,7 +166,8 @@ async def _all_pages(calls: CallClient, query: dict[str, Any]) -> tuple[Receipts
         unanswered.update(hub["name"] for hub in page.get("unanswered", ()))
         may_answer |= _hub_may_answer_later(page)
         if page["next"] is None:
-            return Receipts(tuple(subscribers), partial, tuple(sorted(unanswered))), may_answer
+            left_out = page.get("left_out", {})
+            return Receipts(tuple(subscribers), partial, tuple(sorted(unanswered)), left_out), may_answer
         if page["next"] <= after:
             raise ExecutionFailed(f"{RECEIPTS} returned the page after {after!r} twice; this is a fault of the hub")
         after = page["next"]

@@ -1,0 +1,82 @@
+"""Retention keeps a topic's newest file. tests/redis/test_files.py runs these tests on Redis."""
+
+import pytest
+
+from broker.errors import FileError
+from broker.hub.store import retention
+from tests.rig import until
+from tests.spoke.test_files import TOPIC, a_rig, content, pieces, publish
+
+pytestmark = pytest.mark.slow
+
+CAPACITY = 4_000_000
+
+
+@pytest.fixture(params=["memory", "sqlite"])
+def engine(request):
+    return {"engine": request.param}
+
+
+@pytest.fixture
+def start_hub(engine, tmp_path, monkeypatch):
+    monkeypatch.setattr(retention, "CHECK_INTERVAL", 0.01)
+    config = {"data": tmp_path / "data", "store": engine | {"bytes": CAPACITY}}
+    return lambda **rule: a_rig(tmp_path, topics={"retention": {">": True, TOPIC: {"age": 0} | rule}}, **config)
+
+
+async def fill(rig, prefix="sales", size=CAPACITY):
+    """Publish to topics that each stay smaller than a file, and wait until retention has made room."""
+    for number in range(size // 100_000):
+        await rig.other.publish(f"{prefix}.{number % 20}", "x" * 100_000, confirm=True)
+    await until(lambda: rig.hub.router.store.size <= CAPACITY)
+
+
+async def is_whole(rig, topic=TOPIC):
+    transfers = (await rig.other.call("hub.files", {"topic": topic}))["transfers"]
+    return any(one["state"] == "finished" and one["oldest"] <= one["first"] for one in transfers)
+
+
+async def test_a_full_store_takes_the_file_after_ordinary_events_and_before_awaited_ones(start_hub):
+    async with start_hub() as rig:
+        for seed in range(3):
+            await rig.send(content(seed, 1_000_000))
+            await fill(rig)
+            await rig.receive()
+            assert rig.path.read_bytes() == content(seed, 1_000_000)
+        with pytest.raises(FileError, match=r"(?s)was not sent.*has room for 2000000 bytes"):
+            await rig.send(content(3, 1_600_000))
+        async with rig.device.subscribe("jobs.*", group="workers") as jobs:
+            await jobs.settle()
+        await fill(rig, "jobs", 3_500_000)
+        assert not await is_whole(rig)
+        assert not any(rig.hub.router.store.topics[f"jobs.{number}"].first for number in range(20))
+
+
+async def test_files_keep_half_of_a_full_store(start_hub, tmp_path):
+    async with start_hub() as rig:
+        for size in (600_000, 800_000, 700_000):
+            (tmp_path / "file").write_bytes(content(1, size))
+            await rig.sender.send_file(f"files.{size}", tmp_path / "file")
+        await fill(rig)
+        assert [await is_whole(rig, f"files.{size}") for size in (600_000, 700_000, 800_000)] == [True, True, False]
+
+
+@pytest.mark.parametrize("rule", [{"bytes": 400_000}, {"events": 250}])
+async def test_abandoned_transfers_do_not_push_the_file_out_of_its_rule(start_hub, rule):
+    async with start_hub(**rule) as rig:
+        await publish(rig.sender, pieces(content(0)))
+        await publish(rig.sender, pieces(content(1)))
+        for seed in range(2, 6):
+            await publish(rig.other, pieces(content(seed))[:90])
+        await fill(rig)
+        stored = rig.hub.router.store.topics[TOPIC]
+        assert (stored.first, await is_whole(rig)) == (100, True)
+        await publish(rig.sender, pieces(content(6)))
+        await until(lambda: stored.size <= rule.get("bytes", 0) or stored.next - stored.first == rule.get("events"))
+        assert await is_whole(rig)
+
+
+async def test_a_file_is_deleted_at_the_age_of_its_rule(start_hub):
+    async with start_hub(age=0.2) as rig:
+        await publish(rig.sender, pieces(content(1, 5_000)))
+        await until(lambda: not rig.hub.router.store.topics[TOPIC].size)
