@@ -1,10 +1,8 @@
-"""``broker demo``: runs a hub, a few spokes that report this machine's live data, and a viewer that shows it.
+"""``broker demo``: broadcasts a configuration to a fleet, one of whose devices goes offline, returns and catches up.
 
-All of them run in one process, but each has its own endpoint and identity and uses the network as any program would.
-The measurements come from lab/host.py. The demo also sends a configuration by gossip to a fleet of spokes, and reports
-how many received it and how many bytes the hub sent.
-
-The output is live tables on a terminal, lines of text in a pipe, or lines of JSON with ``--json``.
+The hub and all spokes run in one process, but each has its own endpoint and identity and uses the network as any
+program would. A few more spokes report this machine's load (lab/host.py), so that there are other events and calls to
+look at. The text output follows the fleet, and ``--json`` also has a record for each of those events and calls.
 """
 
 from __future__ import annotations
@@ -12,27 +10,25 @@ from __future__ import annotations
 import asyncio
 import statistics
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass, field
-from itertools import count, cycle
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from itertools import cycle
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
 import typer
-from rich.console import Group
-from rich.live import Live
-from rich.table import Table
 from rich.text import Text
 
 from broker import Event, Spoke, Verdict, connect
 from broker.cli.logs import start_logging
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
-from broker.cli.output import LineWriter, dumps
+from broker.cli.output import LineWriter
 from broker.cli.running import exit_status, run, stop_signal, wait_for_either
 from broker.config import HubConfig
 from broker.errors import BindError, BrokerError, CallError
 from broker.lab.host import READINGS, cpu_usage, load, offer_readings
 from broker.runtime.tasks import cancel_and_wait, in_background
+from broker.spoke import Receipts
 
 if TYPE_CHECKING:
     from broker import Hub
@@ -49,18 +45,19 @@ BROADCAST_INTERVAL: Final = 3.0
 """Seconds between the demo's configuration broadcasts."""
 BROADCAST_TIMEOUT: Final = 10.0
 """Seconds that the demo waits for the gossip swarm to form, and for all subscribers to confirm one broadcast."""
-SWARM_POLL_INTERVAL: Final = 0.1
+OUTAGE_INTERVAL: Final = 5
+"""A device is offline for one in this many broadcasts, beginning with the second."""
+POLL_INTERVAL: Final = 0.1
 ROUTES: Final = [f"10.0.{subnet}.0/24" for subnet in range(200)]
 """The payload of the demo's broadcast: about 3 kB of made-up configuration."""
 
 MAX_LATENCY_SAMPLES = 1_000
-MAX_OUTPUT_CHARACTERS = 60
-REFRESH_PER_SECOND = 4
 
 
 def demo(
     spokes: Annotated[
-        int, typer.Option("--spokes", metavar="N", min=1, max=100, help="Number of reporting spokes.")
+        int,
+        typer.Option("--spokes", metavar="N", min=1, max=100, help="Number of spokes that report this machine's load."),
     ] = 3,
     seconds: Annotated[
         float | None,
@@ -80,7 +77,7 @@ def demo(
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
 ) -> int:
-    """Run a live demo: a hub, spokes that report this machine's load, and a gossip broadcast to a fleet."""
+    """Run a live demo: a broadcast to a fleet, in which one device goes offline, is named, and catches up."""
     start_logging(log_level or "warning", log_format or "text")
     return run(_demo(spokes, seconds, http, json))
 
@@ -91,7 +88,7 @@ async def _demo(count: int, seconds: float | None, http: str | None, json: bool)
     async with AsyncExitStack() as stack:
         stop = stack.enter_context(stop_signal())
         hub = await stack.enter_async_context(_hub(http))
-        view = stack.enter_context(_make_view(hub, writer, json))
+        view = (JsonView if json else TextView)(hub, writer)
         await view.begin()
         for number in range(1, count + 1):
             await stack.enter_async_context(_host(f"host-{number}", hub.ticket))
@@ -145,7 +142,7 @@ async def _run_viewer(hub: Hub, viewer: Spoke, view: View) -> None:
     broadcast."""
     async with viewer.subscribe("host.>", since="start") as events, asyncio.TaskGroup() as group:
         group.create_task(_call_in_turn(viewer, view))
-        group.create_task(_run_broadcast(hub, view.on_broadcast))
+        group.create_task(_run_broadcast(hub, view))
         async for event in events:
             await view.on_event(event, events.verdicts)
 
@@ -183,37 +180,43 @@ class Broadcast(NamedTuple):
         return self.gossip_bytes - self.hub_bytes
 
     def __str__(self) -> str:
-        saved = f"saved {self.saved_bytes / 1000:,.0f} kB" if self.saved_bytes > 0 else "saved nothing"
-        return (
-            f"{TOPIC} #{self.version}: {self.received} of {self.subscribers} received it, confirmed in "
-            f"{self.confirmed_ms:.0f} ms. So far gossip delivered {self.gossip_bytes / 1000:,.0f} kB; "
-            f"the hub sent {self.hub_bytes / 1000:,.0f} kB and {saved}"
-        )
+        saved = f"; gossip has saved the hub {self.saved_bytes / 1000:,.0f} kB" if self.saved_bytes > 0 else ""
+        return f"{TOPIC} #{self.version}: {self.received} of {self.subscribers} devices have it{saved}"
 
 
-async def _run_broadcast(hub: Hub, show: Callable[[Broadcast], Awaitable[None]]) -> None:
-    """Start the demo's fleet of subscriber spokes and broadcast a configuration to them until cancelled, calling
-    ``show`` with each result."""
+async def _run_broadcast(hub: Hub, view: View) -> None:
+    """Start the demo's fleet, and broadcast a configuration to it until cancelled."""
     operator, fleet = Spoke("operator"), [Spoke(f"device-{number}") for number in range(1, DEVICES + 1)]
     try:
         async with asyncio.TaskGroup() as group:
             for device in fleet:
-                device.start(hub.ticket)
-                group.create_task(_listen(device))
+                group.create_task(_listen(device, hub.ticket))
             operator.start(hub.ticket)
             await operator.wait_connected(BROADCAST_TIMEOUT)
             await _wait_for_swarm(hub)
-            for version in count(1):
-                await show(await _push(hub, operator, version))
+            for version, device in enumerate(cycle(fleet), 1):
+                if is_outage := version % OUTAGE_INTERVAL == 2:
+                    await device.close()
+                    await view.say(f"{device.name} is switched off")
+                began = time.perf_counter()
+                event = await operator.publish(TOPIC, {"version": version, "routes": ROUTES})
+                if is_outage:
+                    await view.on_missing(version, await operator.receipts(TOPIC, event, timeout=BROADCAST_INTERVAL))
+                    await asyncio.sleep(BROADCAST_INTERVAL)
+                    await view.say(f"{device.name} is switched on, and catches up")
+                    group.create_task(_listen(device, hub.ticket))
+                receipts = await operator.receipts(TOPIC, event, timeout=BROADCAST_TIMEOUT)
+                await view.on_broadcast(_result(hub, version, receipts, began))
                 await asyncio.sleep(BROADCAST_INTERVAL)
     finally:
         await asyncio.gather(*(spoke.close() for spoke in (operator, *fleet)))
 
 
-async def _listen(device: Spoke) -> None:
+async def _listen(device: Spoke, ticket: str) -> None:
+    device.start(ticket)
     with suppress(BrokerError):  # the receipts show a device that failed
         await device.wait_connected(BROADCAST_TIMEOUT)
-        async with device.subscribe(TOPIC, carrier="gossip") as events:
+        async with device.subscribe(TOPIC, since="last", carrier="gossip") as events:
             async for _ in events:
                 pass
 
@@ -225,13 +228,10 @@ async def _wait_for_swarm(hub: Hub) -> None:
     while _metric(hub, "broker_topic_subscribers", topic=TOPIC, carrier="gossip") < DEVICES:
         if time.monotonic() >= deadline:
             return
-        await asyncio.sleep(SWARM_POLL_INTERVAL)
+        await asyncio.sleep(POLL_INTERVAL)
 
 
-async def _push(hub: Hub, operator: Spoke, version: int) -> Broadcast:
-    began = time.perf_counter()
-    event = await operator.publish(TOPIC, {"version": version, "routes": ROUTES})
-    receipts = await operator.receipts(TOPIC, event, timeout=BROADCAST_TIMEOUT)
+def _result(hub: Hub, version: int, receipts: Receipts, began: float) -> Broadcast:
     return Broadcast(
         version=version,
         subscribers=len(receipts.received) + len(receipts.missing),
@@ -251,22 +251,14 @@ def _metric(hub: Hub, name: str, **labels: str) -> int:
 # The output.
 
 
-@dataclass(slots=True)
-class _CallStats:
-    calls: int = 0
-    failed: int = 0
-    seconds: list[float] = field(default_factory=list)
-    last: str = ""
-
-
 class View:
     """The base class of the demo's output formats. It counts events and calls, and subclasses display them."""
 
     def __init__(self, hub: Hub, writer: LineWriter) -> None:
         self._hub, self._writer = hub, writer
-        self._events: dict[str, int] = {}
-        self._latest: dict[str, Any] = {}
-        self._operations: dict[str, _CallStats] = {}
+        self._events = Counter[str]()
+        self._calls = self._failed_calls = 0
+        self._call_seconds = deque[float](maxlen=MAX_LATENCY_SAMPLES)
         self._verdicts: Sequence[Verdict] = ()
         self._broadcast: Broadcast | None = None
 
@@ -276,17 +268,20 @@ class View:
     async def on_event(self, event: Event, verdicts: Sequence[Verdict]) -> None:
         """Record, for the demo's display, a received event and the subscription's verdicts (its reports of whether
         events were missed)."""
-        self._events[event.type] = self._events.get(event.type, 0) + 1
-        self._latest[event.type] = event.detail
+        self._events[event.type] += 1
         self._verdicts = verdicts
 
     async def on_call(self, operation: str, seconds: float, output: Any) -> None:
         """Record a finished call for the demo's display. ``output`` is its result or its exception."""
-        row = self._operations.setdefault(operation, _CallStats())
-        row.calls += 1
-        row.failed += isinstance(output, Exception)
-        row.seconds = [*row.seconds[-MAX_LATENCY_SAMPLES:], seconds]
-        row.last = str(output) if isinstance(output, Exception) else dumps(output)[:-1].decode()
+        self._calls += 1
+        self._failed_calls += isinstance(output, Exception)
+        self._call_seconds.append(seconds)
+
+    async def say(self, text: str, style: str = "") -> None:
+        """Tell a human reader what is happening."""
+
+    async def on_missing(self, version: int, receipts: Receipts) -> None:
+        """Show which devices lack a broadcast."""
 
     async def on_broadcast(self, result: Broadcast) -> None:
         """Record the result of a gossip broadcast for the demo's display."""
@@ -297,13 +292,13 @@ class View:
         await self._writer.write(self._summary_line().encode() + b"\n")
 
     def summary(self) -> dict[str, Any]:
-        seconds = [one for row in self._operations.values() for one in row.seconds]
+        seconds = self._call_seconds
         return {
             "event": "summary",
             "spokes": len(self._events),
             "events": sum(self._events.values()),
-            "calls": sum(row.calls for row in self._operations.values()),
-            "failed_calls": sum(row.failed for row in self._operations.values()),
+            "calls": self._calls,
+            "failed_calls": self._failed_calls,
             "call_p50_ms": round(statistics.median(seconds) * 1000, 3) if seconds else None,
             "verdicts": sorted({verdict.status for verdict in self._verdicts}),
             "broadcast": self._broadcast and _broadcast_row(self._broadcast),
@@ -313,13 +308,9 @@ class View:
         s = self.summary()
         verdicts = ", ".join(s["verdicts"]) or "none"
         return (
-            f"{s['events']} events of {s['spokes']} spokes (verdicts: {verdicts}); "
+            f"Beside the broadcasts: {s['events']} events of {s['spokes']} spokes (verdicts: {verdicts}); "
             f"{s['calls']} calls, {s['failed_calls']} failed, p50 {s['call_p50_ms']} ms"
         )
-
-    def _addresses(self) -> list[str]:
-        http = self._hub.http_address
-        return [f"ticket   {self._hub.ticket}", f"metrics  http://{http}/metrics" if http else "metrics  off"]
 
 
 class JsonView(View):
@@ -344,80 +335,37 @@ class JsonView(View):
         await super().on_broadcast(result)
         await self._writer.json({"event": "broadcast", **_broadcast_row(result)})
 
+    async def on_missing(self, version: int, receipts: Receipts) -> None:
+        devices = {one.name: one.status for one in receipts.missing}
+        await self._writer.json({"event": "missing", "version": version, "devices": devices})
+
     async def end(self) -> None:
         await self._writer.json(self.summary())
 
 
-class LineView(View):
-    """Prints each event, call and broadcast of the demo as one line of text, for pipes and logs."""
+class TextView(View):
+    """Prints what happens to the fleet as lines of text."""
 
     async def begin(self) -> None:
-        await self._writer.write("\n".join([f"hub      {self._hub.node_id}", *self._addresses(), ""]).encode())
+        hub = self._hub
+        await self.say(f"hub      {hub.node_id}\nticket   {hub.ticket}\nmetrics  {hub.metrics_url or 'off'}")
+        if self._writer.terminal:  # the link makes its user an administrator
+            await self.say(f"console  {hub.console_link() or 'off'}")
+        await self.say("try      broker ls TICKET, broker sub TICKET 'host.>', broker call TICKET host.memory")
+        await self.say(f"\nBroadcasting a configuration to {DEVICES} devices. Ctrl-C ends the demo.", "bold")
 
-    async def on_event(self, event: Event, verdicts: Sequence[Verdict]) -> None:
-        await super().on_event(event, verdicts)
-        await self._writer.write(f"event  {event.type:<24} #{event.seq:<5} {dumps(event.detail).decode()}".encode())
+    async def say(self, text: str, style: str = "") -> None:
+        await self._writer.text(Text(text, style), wrap=False)
 
-    async def on_call(self, operation: str, seconds: float, output: Any) -> None:
-        await super().on_call(operation, seconds, output)
-        shown = self._operations[operation].last
-        await self._writer.write(f"call   {operation:<24} {seconds * 1000:5.2f} ms {shown:.200}\n".encode())
+    async def on_missing(self, version: int, receipts: Receipts) -> None:
+        have = f"{len(receipts.received)} of {len(receipts.subscribers)} devices have it"
+        names = "".join(f"; {one.name} is {one.status}" for one in receipts.missing)
+        await self.say(f"{TOPIC} #{version}: {have}{names}", "yellow")
 
     async def on_broadcast(self, result: Broadcast) -> None:
         await super().on_broadcast(result)
-        await self._writer.write(f"gossip {result}\n".encode())
-
-
-class LiveView(View):
-    """Shows the demo on a terminal, as tables that are redrawn when values change."""
-
-    def __init__(self, hub: Hub, writer: LineWriter) -> None:
-        super().__init__(hub, writer)
-        self.live = Live(get_renderable=self._draw, refresh_per_second=REFRESH_PER_SECOND)
-
-    async def begin(self) -> None:
-        # Print these once and unwrapped above the live tables, so that the ticket can be copied.
-        link = f"console  {self._hub.console_link() or 'off'}"
-        self.live.console.print(Text("\n".join([*self._addresses(), link, ""])), soft_wrap=True)
-
-    def _draw(self) -> Group:
-        hint = Text(
-            "broker ls TICKET, broker sub TICKET 'host.>', broker call TICKET host.memory; Ctrl-C ends", style="dim"
-        )
-        broadcast = Text.assemble(("Broadcast by gossip\n", "italic"), str(self._broadcast or "the swarm is forming"))
-        return Group(self._topics(), self._calls(), broadcast, hint)
-
-    def _topics(self) -> Table:
-        statuses = {verdict.topic: verdict.status for verdict in self._verdicts}
-        table = Table("topic", "events", "cpu %", "load", "verdict", title="Events", title_justify="left", expand=True)
-        for topic in sorted(self._events):
-            detail = self._latest[topic]
-            load = " ".join(f"{value:.2f}" for value in detail["load"])
-            table.add_row(topic, str(self._events[topic]), str(detail["cpu_percent"]), load, statuses.get(topic, ""))
-        return table
-
-    def _calls(self) -> Table:
-        table = Table(
-            "operation", "calls", "failed", "p50 ms", "output", title="Calls", title_justify="left", expand=True
-        )
-        for name, row in sorted(self._operations.items()):
-            p50 = f"{statistics.median(row.seconds) * 1000:.2f}"
-            table.add_row(name, str(row.calls), str(row.failed), p50, Text(row.last[:MAX_OUTPUT_CHARACTERS]))
-        return table
+        await self.say(str(result), "green" if result.received == result.subscribers else "yellow")
 
 
 def _broadcast_row(result: Broadcast) -> dict[str, Any]:
     return {**result._asdict(), "saved_bytes": result.saved_bytes}
-
-
-@contextmanager
-def _make_view(hub: Hub, writer: LineWriter, json: bool) -> Iterator[View]:
-    """Yield the view for the demo: JSON if requested, live tables on a terminal, and otherwise lines of text."""
-    if json:
-        yield JsonView(hub, writer)
-    elif not writer.terminal:
-        yield LineView(hub, writer)
-    else:
-        view = LiveView(hub, writer)
-        with view.live:
-            yield view

@@ -51,13 +51,22 @@ def test_a_demo_broadcasts_by_gossip_and_says_what_the_hub_saved(start: Start) -
     assert (demo.end(), demo.errors) == (130, "")
 
 
+def test_a_demo_names_an_offline_device_which_then_catches_up(start: Start) -> None:
+    demo = start("demo", "--spokes", 1, *FREE)
+    results = (line.decode() for line in demo.stdout if line.startswith(b"fleet.config"))
+    assert "#1: 20 of 20" in next(results)
+    assert "; device-2 is offline" in next(results)
+    assert "#2: 20 of 20" in next(results)
+    assert (demo.end(signal.SIGINT), demo.errors) == (130, "")
+
+
 def test_a_demo_in_a_pipe_is_plain() -> None:
     done = broker("demo", "--spokes", 1, "--seconds", 1.5, *FREE)
     assert (done.returncode, done.stderr) == (0, "")
     assert "\x1b" not in done.stdout
     lines = done.stdout.splitlines()
     assert [line.split()[0] for line in lines[:3]] == ["hub", "ticket", "metrics"]
-    assert any(line.startswith("event  host.host-1.load") for line in lines)
+    assert "#invite=" not in done.stdout
     assert lines[-1].endswith(" ms")
 
 
@@ -105,7 +114,7 @@ def test_a_demo_on_a_terminal() -> None:
     status, shown = on_terminal("demo", "--spokes", 2, "--seconds", 3, *FREE, env=environment())
     assert status == 0
     assert "\x1b[" in shown
-    for word in ("ticket", "hub1", "/metrics", "/#invite=", "host.host-2.load", "host.memory", "complete", "p50"):
+    for word in ("ticket", "hub1", "/metrics", "/#invite=", "20 devices", "complete", "p50"):
         assert word in shown
     assert "Traceback" not in shown
 
