@@ -21,8 +21,8 @@ ROOT = Path(__file__).resolve().parent.parent
 MAX_INIT_LINES = 60
 
 MUST_EXIST = {
-    "CHANGELOG.md", "CONTRIBUTING.md", "LICENSE", "LICENSE-APACHE", "LICENSE-MIT", "Makefile", "README.md",
-    "broker", "docs", "gossip_ext", "pyproject.toml", "tests",
+    "CHANGELOG.md", "CONTRIBUTING.md", "LICENSE", "LICENSE-APACHE", "LICENSE-CRATES", "LICENSE-MIT", "Makefile",
+    "README.md", "broker", "docs", "gossip_ext", "pyproject.toml", "tests",
 }  # fmt: skip
 MAY_EXIST = {
     ".ci", ".dockerignore", ".editorconfig", ".gitattributes", ".gitignore", "Dockerfile", "benchmarks",

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from scripts.notices import NOTICES, lock_digest
 from scripts.wheels import Repository, address_of, description
 from tests.install.environments import (
     check_installation,
@@ -49,7 +50,7 @@ def test_sdist_holds_what_a_build_needs_and_no_more(sdist: Path) -> None:
     with tarfile.open(sdist) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
     needed = {"pyproject.toml", "README.md", "gossip_ext/Cargo.lock", "gossip_ext/src/lib.rs", "broker/py.typed"}
-    assert sorted((needed | CONSOLE | {WAN_ROUTER}) - names) == []
+    assert sorted((needed | CONSOLE | {WAN_ROUTER, NOTICES.name}) - names) == []
     assert sorted(name for name in names if name.startswith("tests/") or name.endswith((".so", ".pyc"))) == []
 
 
@@ -112,7 +113,7 @@ def test_make_wheels_builds_packages_that_pypi_accepts(wheel: Path) -> None:
         assert source.extractfile(f"iroh_broker-{VERSION}/PKG-INFO").read().decode() == metadata
     assert {name.partition("/")[0] for name in names} == {"broker", f"iroh_broker-{VERSION}.dist-info"}
     assert {"broker/_gossip_ext.abi3.so", "broker/_gossip_ext.pyi", "broker/py.typed", *CONSOLE} <= set(names)
-    assert WAN_ROUTER in names
+    assert {WAN_ROUTER, f"iroh_broker-{VERSION}.dist-info/licenses/{NOTICES.name}"} <= set(names)
     assert f"Project-URL: Source, {REPOSITORY_URL}\n" in metadata
     assert f"]({REPOSITORY_URL}/blob/" in metadata
 
@@ -133,6 +134,16 @@ def test_the_wheel_works_on_the_newest_python_with_the_newest_dependencies(wheel
     install(python, wheel.as_uri(), *pinned_test_tools())
     check_installation(python, tmp_path)
     run_interpreter_tests(python, tmp_path / "tests")
+
+
+@pytest.mark.lint
+def test_the_licence_notices_are_those_of_the_locked_crates() -> None:
+    assert lock_digest() in NOTICES.read_text("utf-8")[:500], "Cargo.lock has changed: run `make notices`"
+
+
+def test_an_image_that_is_built_without_a_wheel_gets_the_licence_notices(tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "scripts/image_inputs.py", tmp_path], cwd=ROOT, check=True)
+    assert list(tmp_path.glob(f"package/*.dist-info/licenses/{NOTICES.name}"))
 
 
 def test_ci_runs_the_whole_suite_on_the_oldest_python() -> None:
