@@ -1,4 +1,4 @@
-"""The production Compose file and the systemd unit of docs/operate/deployment.md."""
+"""The production Compose file and the systemd units of docs/operate/deployment.md."""
 
 from __future__ import annotations
 
@@ -10,10 +10,13 @@ import shutil
 import subprocess
 import sys
 import urllib.request
+from dataclasses import replace
 from pathlib import Path
 
+import psutil
 import pytest
 
+from broker.protocol.ticket import Ticket
 from tests.ports import free_port
 from tests.testbed.testbed import BUILD_TIMEOUT, ROOT, built_images, current_compose, run, until
 
@@ -32,13 +35,17 @@ def test_the_compose_file_runs_a_closed_hub_that_keeps_its_clients_and_events(tm
     for path in (folder / "config", folder / "config/hub.toml"):
         path.chmod(0o755)  # whatever the checkout's umask
     metrics_port = free_port()
+    # An address of this machine that containers reach too, as the hub must reach its relay.
+    host = psutil.net_if_addrs()["docker0"][0].address
     env = {name: value for name, value in os.environ.items() if not name.startswith("COMPOSE_")} | {
         "COMPOSE_PROJECT_NAME": f"brokerdeploy{os.getpid()}",
         "COMPOSE_FILE": str(folder / "docker-compose.yml"),
         "BROKER_IMAGE": built_images()["BROKER_IMAGE"],
-        "HUB_HOST": "127.0.0.1",
-        "HUB_BIND": "127.0.0.1",
+        "HUB_HOST": host,
+        "HUB_BIND": host,
         "HUB_PORT": str(free_port()),
+        "RELAY_PORT": str(free_port()),
+        "RELAY_METRICS_PORT": str(free_port()),
         "METRICS_PORT": str(metrics_port),
     }
 
@@ -47,7 +54,7 @@ def test_the_compose_file_runs_a_closed_hub_that_keeps_its_clients_and_events(tm
 
     def up(*flags):
         compose("up", "-d", "--wait", *flags)
-        return compose("ps", "-q").strip()
+        return compose("ps", "-q", "hub").strip()
 
     try:
         container = up()
@@ -57,7 +64,8 @@ def test_the_compose_file_runs_a_closed_hub_that_keeps_its_clients_and_events(tm
         assert stranger.returncode != 0
         assert "admit" in stranger.stderr
         client("key", "new", key := tmp_path / "client.key")
-        assert client("pub", invite.strip(), "greetings", '"hello"', "--key", key).returncode == 0
+        only_relay = replace(Ticket.decode(invite.strip()), addrs=(), hosts=()).encode()
+        assert client("pub", only_relay, "greetings", '"hello"', "--key", key).returncode == 0
 
         assert run("docker", "port", container, "9464").split() == [f"127.0.0.1:{metrics_port}"]
         with urllib.request.urlopen(f"http://127.0.0.1:{metrics_port}/metrics", timeout=30) as page:
@@ -78,8 +86,9 @@ def test_the_compose_file_runs_a_closed_hub_that_keeps_its_clients_and_events(tm
         compose("down", "--volumes", "--timeout", "1")
 
 
-def test_systemd_accepts_the_unit_and_rates_it_as_confined(tmp_path):
-    unit = tmp_path / "broker-hub.service"
+@pytest.mark.parametrize("name", ["broker-hub.service", "broker-relay.service"])
+def test_systemd_accepts_the_unit_and_rates_it_as_confined(tmp_path, name):
+    unit = tmp_path / name
     unit.write_text((DEPLOY / unit.name).read_text().replace("/opt/broker/bin/broker", BROKER))
     verified = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
     assert (verified.returncode, [line for line in verified.stderr.splitlines() if unit.name in line]) == (0, [])
