@@ -45,8 +45,8 @@ def pub(
         str | None,
         typer.Argument(
             metavar="[DATA]",
-            help="The event's payload as JSON. Without DATA or --file, each line of a redirected stdin is an event; "
-            "otherwise the payload is null.",
+            help="The event's payload as JSON, or @FILE with it. Without DATA or --file, each line of a redirected "
+            "stdin is an event; otherwise the payload is null.",
         ),
     ] = None,
     file: Annotated[

@@ -224,7 +224,7 @@ class SpokeRuntime:
 
     @property
     def is_subscribing(self) -> bool:
-        """Whether the connected hub has yet to answer the subscription of an event handler."""
+        """Whether an event handler still waits for the connected hub's answer, or for its initial values."""
         return self.link.up and len(self.listeners.problems()) > len(self.listeners.refusals())
 
     def trouble(self) -> str | None:

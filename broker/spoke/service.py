@@ -16,6 +16,7 @@ from broker.runtime.graceful import HeldSignals, signals_cancel_first
 from broker.spoke.draining import LEAVE_TIMEOUT
 from broker.spoke.groups.presence import is_crash
 from broker.spoke.runtime import SpokeRuntime
+from broker.spoke.topics.listeners import START_WAIT
 
 __all__ = ["DRAIN_TIMEOUT", "Service"]
 
@@ -23,8 +24,6 @@ log = logging.getLogger("broker.spoke")
 
 DRAIN_TIMEOUT: Final = 10.0
 """Default seconds for which a service that is stopping waits for its handlers."""
-START_WAIT: Final = 3.0
-"""Seconds that a starting service waits to become ready, before the program goes on without it."""
 ABORT_TIMEOUT: Final = 1.0
 """Seconds that a service whose drain was interrupted has for cancelling its handlers and taking leave of the hub."""
 POLL_INTERVAL: Final = 0.005
@@ -96,7 +95,7 @@ class Service:
                 await self._stop(report)
 
     async def wait_subscribed(self) -> None:
-        """Wait until the spoke is connected and the hub has answered its handlers' subscriptions.
+        """Wait until the spoke is connected, and its handlers are subscribed and have had their initial values.
 
         This gives up silently after `START_WAIT` seconds, or as soon as it is clear that no hub will answer by then.
         """
@@ -106,7 +105,7 @@ class Service:
         with suppress(TimeoutError, ConnectError, Closed):
             async with asyncio.timeout(START_WAIT):
                 await runtime.link.wait_up(START_WAIT)
-                while runtime.is_subscribing:  # noqa: ASYNC110 - only at the start, for about one round trip
+                while runtime.is_subscribing:  # noqa: ASYNC110 - only at the start
                     await asyncio.sleep(POLL_INTERVAL)
 
     async def _set_up(self, stack: AsyncExitStack) -> None:

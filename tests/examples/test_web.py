@@ -14,6 +14,7 @@ import aiohttp
 import pytest
 
 from broker import connect
+from tests.docs.blocks import parse
 from tests.examples.web_rig import WEB, Deployment, until
 
 
@@ -166,3 +167,24 @@ async def test_the_examples_work_and_a_deploy_under_load_loses_no_accepted_order
     assert load.accepted - site.fulfilled() == set()
     assert group["dead"] == group["lost"] == 0
     assert without_hub == [503, 503]
+
+
+@pytest.mark.slow
+async def test_the_guides_subscriber_runs_in_the_workers_of_a_preloaded_server(site):
+    blocks = parse("guide", (WEB / "../../docs/programs/web-frameworks.md").read_text())
+    (site.folder / "flags.py").write_text(next(one.text for one in blocks if one.text.startswith("# flags.py")))
+    (site.folder / "gunicorn.conf.py").write_text("from flags import post_worker_init")
+    (site.folder / "preloaded.py").write_text(
+        "import flags\ndef application(_, start):\n    start('200 OK', [])\n    return [str(flags.values).encode()]"
+    )
+    await site.hub()
+    async with connect(f"@{site.folder}/hub.ticket") as admin:
+        event = await admin.publish("flags.sale", True, confirm=True)
+        server = await site.gunicorn()
+
+        async def both_have_it():
+            confirmed = (await admin.receipts("flags.sale", event)).received
+            return len(confirmed) == 2 and await site.get(server, "/") == (200, "{'flags.sale': True}")
+
+        await until(both_have_it)
+    assert await server.stop(SIGTERM) == 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import timedelta
 from typing import Any, Final, NamedTuple
 
 from broker.protocol.topics.patterns import contains, matches
@@ -100,6 +101,7 @@ def event_options(key: object, ttl: object, carrier: str) -> dict[str, Any]:
     Raises:
         ValueError: One of them is invalid, or is set for a datagram.
     """
+    ttl = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     meta = {name: value for name, value in (("key", key), ("ttl", ttl)) if value is not None}
     if key is not None and not (isinstance(key, str) and 0 < len(key) <= MAX_KEY_CHARS):
         raise ValueError(f"key must be a string of 1 to {MAX_KEY_CHARS} characters, not {key!r:.60}")

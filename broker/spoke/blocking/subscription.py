@@ -18,6 +18,7 @@ from broker.events import Event
 from broker.protocol.topics.sequence import Verdict
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.groups.subscription import GroupSubscription
+from broker.spoke.topics.readable import Readable
 from broker.spoke.topics.subscription import Subscription
 
 __all__ = ["BlockingSubscription"]
@@ -112,6 +113,8 @@ class BlockingSubscription:
         self.__exit__(None, None, None)
 
     def __enter__(self) -> Self:
+        if isinstance(self._events, Readable):
+            self._events._warn_if_ended()
         return self
 
     def __exit__(

@@ -17,7 +17,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from inspect import Parameter, Signature
 from types import SimpleNamespace
-from typing import Any, Literal, get_origin, get_type_hints, is_typeddict
+from typing import Any, Literal, get_origin, get_type_hints
 
 from pydantic_core import ValidationError
 
@@ -29,7 +29,7 @@ from broker.runtime.cpython import only_forwards_arguments
 from broker.runtime.user_types import IMPORT_LOCK
 from broker.spoke.handlers.executor_work import run_tracked
 from broker.spoke.handlers.function import HandlerFunction, add_thread_note, find_asyncio_use
-from broker.spoke.handlers.hints import alternatives, bound_keywords, is_dependent, names_class
+from broker.spoke.handlers.hints import admits, alternatives, bound_keywords, is_dependent, names_class
 from broker.spoke.handlers.pipeline import Call, InvalidPayload, Next, Pipeline
 from broker.spoke.handlers.stopping import has_timed_out, was_stopped
 from broker.spoke.handlers.threads import in_own_thread
@@ -251,9 +251,10 @@ def _payload_reader(function: HandlerFunction, parameter: Parameter, hint: Any) 
     """Return a function that validates an event's payload as ``hint``, or None if the parameter takes the Event."""
     kinds = [get_origin(one) or one for one in alternatives(hint)]
     if not kinds or not all(map(_is_model, kinds)):
-        if any(_is_model(kind) or is_typeddict(kind) for kind in kinds) and not names_class(hint, Event):
-            message = "%s: %s gets the Event, because %s is not a pydantic model, a dataclass or a union of them"
-            log.warning(message, function.name, parameter.name, hint)
+        # A decorator may pass something else.
+        if not any(admits(one, Event) for one in alternatives(hint)) and _passes_arguments_on(function.call):
+            message = "%s: %s gets the Event, because %s is not a pydantic model or a dataclass; use its .detail"
+            log.warning(message, function.name, parameter.name, inspect.formatannotation(hint))
         return None
     name = " or ".join(kind.__name__ for kind in kinds)
     with IMPORT_LOCK:

@@ -6,9 +6,9 @@ import inspect
 from collections.abc import Iterator
 from functools import partial
 from types import NoneType, UnionType
-from typing import Annotated, Any, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, Protocol, Union, get_args, get_origin
 
-__all__ = ["alternatives", "bound_keywords", "is_dependent", "names_class"]
+__all__ = ["admits", "alternatives", "bound_keywords", "is_dependent", "names_class"]
 
 
 def alternatives(hint: Any) -> Iterator[Any]:
@@ -27,6 +27,17 @@ def alternatives(hint: Any) -> Iterator[Any]:
 def names_class(hint: Any, kind: type) -> bool:
     """Return whether ``hint`` is ``kind`` or a subclass: alone, annotated, aliased, or in a union such as with None."""
     return any(kind in getattr(one, "__mro__", ()) for one in alternatives(hint))
+
+
+def admits(hint: Any, kind: type) -> bool:
+    """Return whether an instance of ``kind``, whose items have various types, may satisfy a hint that is no union."""
+    origin = get_origin(hint) or hint
+    if origin in (Any, inspect.Parameter.empty) or not isinstance(origin, type):
+        return origin is not Literal
+    if kind in origin.__mro__ or Protocol in origin.__mro__:
+        return True
+    is_base = dict not in origin.__mro__ and issubclass(kind, origin)  # a TypedDict refuses the check
+    return is_base and all(one in (Any, object, ...) for one in get_args(hint))
 
 
 def is_dependent(parameter: inspect.Parameter, hint: Any) -> bool:

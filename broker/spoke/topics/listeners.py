@@ -31,10 +31,12 @@ from broker.spoke.handlers.pipeline import Pipeline
 from broker.spoke.handlers.stopping import stop
 from broker.spoke.topics.subscription import Subscription
 
-__all__ = ["TopicListeners"]
+__all__ = ["START_WAIT", "TopicListeners"]
 
 log = logging.getLogger("broker.spoke")
 
+START_WAIT: Final = 3.0
+"""Seconds that a starting service waits to become ready, before the program goes on without it."""
 FIRST_RETRY_DELAY: Final = 1.0
 MAX_RETRY_DELAY: Final = 30.0
 """The bounds, in seconds, of the backoff between a refused handler's attempts to subscribe."""
@@ -65,6 +67,9 @@ class TopicListeners(Component):
         self._is_running = self._is_draining = False
         self._retries: dict[Runner, asyncio.Event] = {}
         """For each runner, the signal to subscribe again if its current attempt is refused."""
+        self._loading: list[Listener] = []
+        """The listeners with ``since="last"`` whose initial values the start still waits for."""
+        self._loading_deadline = 0.0
         self.unknown_backlogs: list[str] = []
         """The handlers that may have missed events in the last drain, because the hub did not say which exist."""
 
@@ -101,8 +106,9 @@ class TopicListeners(Component):
     # State, which any thread may read.
 
     def problems(self) -> list[str]:
-        """Describe each handler that receives no events, because it is refused or not yet subscribed."""
-        return [_describe(one) for one in self._unsubscribed()]
+        """Describe each handler that is refused, is not yet subscribed, or has not had its initial values."""
+        loading = {one.declared[0]: f"{one.declared[0]} has not had its initial values yet" for one in self._loading}
+        return list((loading | {one: _describe(one) for one in self._unsubscribed()}).values())
 
     def refusals(self) -> list[str]:
         """Describe each handler that the hub has refused."""
@@ -123,9 +129,20 @@ class TopicListeners(Component):
         for declared in self._declared:
             declared.refusal = ""
             self._start(declared)
+        self._loading = [one for one in self._runners if isinstance(one, Listener) and one.declared[0].since == "last"]
+        self._loading_deadline = self._clock.monotonic() + START_WAIT
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         self._retry_now()
+        if (now := self._clock.monotonic()) >= self._loading_deadline:  # the hub was away at the start
+            self._loading_deadline = now + START_WAIT
+        self._check_loading()
+
+    def _check_loading(self) -> None:
+        left = self._loading_deadline - self._clock.monotonic()
+        self._loading = [one for one in self._loading if left > 0 and self._is_running and not one.is_up_to_date()]
+        if self._loading:
+            self._clock.call_later(min(POLL_INTERVAL, left), self._check_loading)
 
     def on_drain_started(self) -> None:
         """Note that the spoke has begun to drain. The listeners go on receiving until `drain` is called."""
@@ -313,6 +330,10 @@ class Listener:
 
     def is_subscribed(self, _declared: Declared | None = None) -> bool:
         return (events := self._events) is not None and events._is_subscribed()
+
+    def is_up_to_date(self) -> bool:
+        """Return whether the handler has finished every event that the hub has announced."""
+        return self._events is not None and self._events._is_settled() and not self.busy()
 
     def busy(self) -> list[Declared]:
         """Return the handler if it is running or an event is queued for it."""

@@ -35,6 +35,7 @@ MAX_UNREAD_DATAGRAMS = 1_024
 """The most unread datagrams that a subscription holds: about one second's worth on a busy topic."""
 
 ONE_READER = "a subscription can have only one reader at a time; subscribe a second time for a second reader"
+ENTERED_AGAIN = "the subscription to %s has ended and receives nothing more; call subscribe() again for each block"
 NOT_STARTED = "this subscription has not been started: write `async with spoke.subscribe(...) as events:`, and then "
 
 
@@ -72,9 +73,14 @@ class Readable(ABC):
         self._last_verdict = "complete"
 
     async def __aenter__(self) -> Self:
+        self._warn_if_ended()
         self._owner.begin(self)
         self._entered = True
         return self
+
+    def _warn_if_ended(self) -> None:
+        if self._ended:
+            log.warning(ENTERED_AGAIN, ", ".join(self.patterns))
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
