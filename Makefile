@@ -133,7 +133,7 @@ setup-release: $(RELEASE_STAMP)  ## Do the same with the release build, which ru
 # --- What a person types -------------------------------------------------------------------------------------------
 
 .PHONY: demo
-demo: $(EXTENSION_STAMP)  ## Run a hub and spokes that publish this machine's load (ARGS="--spokes 5 --seconds 20")
+demo: $(EXTENSION_STAMP)  ## Broadcast to a fleet in which one device goes offline and catches up (ARGS="--seconds 20")
 	.venv/bin/broker demo $(ARGS)
 
 .PHONY: test test-rust test-python
@@ -271,6 +271,10 @@ dashboards: setup  ## Regenerate the dashboards and rules in grafana/, and docs/
 .PHONY: reference
 reference: setup  ## Regenerate the config, command and metric references in docs/reference/
 	.venv/bin/python -m scripts.reference
+
+.PHONY: notices
+notices:  ## Regenerate LICENSE-CRATES from gossip_ext/Cargo.lock
+	MAKEFLAGS= $(PYTHON) -m scripts.notices
 
 .PHONY: docs
 docs: setup $(DOCS_STAMP)  ## Build the documentation site: build/site/index.html

@@ -734,7 +734,7 @@ class Spoke:
         timeout: float | None = None,
         id: str | None = None,
         key: str | None = None,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         headers: Mapping[str, str] | None = None,
         confirm: bool = False,
     ) -> Published:
@@ -750,7 +750,7 @@ class Spoke:
             id: Copied to ``meta["id"]``. Ignored for datagrams.
             key: Ordering key. A consumer group processes events with the same key in order, also across topics. With
                 "auto", a topic that has had a key is sent to the hub by stream.
-            ttl: Seconds from arrival at the hub until the stored event expires.
+            ttl: Seconds, or a timedelta, from arrival at the hub until the stored event expires.
             headers: Strings to send with the event, which subscribers read as ``event.headers``; at most 8 KiB.
             confirm: Wait until the hub has acknowledged this event, and raise its refusal of this event only.
         Returns:
@@ -1102,7 +1102,8 @@ class Spoke:
     @overridable
     def ready(self) -> bool:
         """Whether the spoke can take all its work: it is connected and not draining, the hub is not silent and allows
-        its operations, and its event handlers are subscribed. :meth:`trouble` tells what is wrong."""
+        its operations, and its event handlers are subscribed. At the start, those with ``since="last"`` get up to 3 s
+        for their initial values. :meth:`trouble` tells what is wrong."""
         return self._not_ready() is None
 
     def trouble(self) -> str | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Mapping
+from datetime import timedelta
 from functools import partial
 from time import monotonic
 from typing import Any, Final, Protocol, TypeVar, cast, overload
@@ -125,7 +126,7 @@ class Blocking(ABC):
         timeout: float = PUBLISH_TIMEOUT,
         id: str | None = None,
         key: str | None = None,
-        ttl: float | None = None,
+        ttl: float | timedelta | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Published:
         """Publish an event, and wait until the hub has acknowledged it. On a durable topic it is then stored.
@@ -138,7 +139,7 @@ class Blocking(ABC):
                 while a slow link makes progress.
             id: An id of your choice, which subscribers read as ``event.id``.
             key: Ordering key. A consumer group processes events with the same key in order.
-            ttl: Seconds from arrival at the hub until the stored event expires.
+            ttl: Seconds, or a timedelta, from arrival at the hub until the stored event expires.
             headers: Strings to send with the event, which subscribers read as ``event.headers``.
         Returns:
             The event's epoch and sequence number; ``("", 0)`` for a datagram.
