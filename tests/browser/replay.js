@@ -1,6 +1,6 @@
 // Replays the histories from test_verdicts.py to broker.js, with a fake socket and fake timers.
-async histories => {
-  let socket, tick, redial, asked, warnings;
+async (histories, receipts) => {
+  let socket, tick, redial, asked, reports, warnings;
   console.warn = () => warnings++;
   window.WebSocket = class {
     constructor() { socket = this; }
@@ -8,6 +8,7 @@ async histories => {
     send(text) {
       const { type, detail } = JSON.parse(text);
       if (type === "__subscribe") asked.push(detail);
+      if (type === "topic.report") reports.push(detail);
     }
   };
   window.setInterval = action => void (tick = action);
@@ -17,11 +18,11 @@ async histories => {
   const say = message => socket.onmessage({ data: JSON.stringify(message) });
   function up(hub) {
     say({ type: "hub.challenge", detail: { nonce: "", hub } });
-    say({ type: "hub.register", detail: { maxFrameBytes: 1 << 20, capabilities: hub === "syncs" ? ["topic.sync"] : [] } });
+    say({ type: "hub.register", detail: { maxFrameBytes: 1 << 20, capabilities: hub === "syncs" ? ["topic.sync"] : ["reports/1"] } });
   }
   for (const steps of JSON.parse(histories)) {
-    [asked, warnings] = [[], 0];
-    const connecting = connect(undefined, { token: "t" });
+    [asked, reports, warnings] = [[], [], 0];
+    const connecting = connect(undefined, { token: "t", receipts });
     up("h");
     const hub = await connecting, all = [], words = [], read = [];
     for (const [step, what] of steps) {
@@ -37,7 +38,7 @@ async histories => {
     }
     hub.close();
     for (const one of all) read.push((one.why === "refused" ? [] : await Array.fromAsync(one)).map(event => event.detail));
-    results.push({ words, read, asked: asked.map(one => [one.since, one.again]) });
+    results.push({ words, read, reports, asked: asked.map(one => [one.since, one.again]) });
   }
   return JSON.stringify(results);
 }

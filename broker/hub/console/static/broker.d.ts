@@ -16,6 +16,8 @@ export interface ConnectOptions {
   token?: string;
   /** An Ed25519 key pair to log in with, in place of the one that the origin's pages share. */
   keyPair?: CryptoKeyPair;
+  /** Report which events have arrived, so that this client counts in receipts and coverage. Not with `observer`. */
+  receipts?: boolean;
   /** Leave this client out of receipts, so that publishers do not wait for a page that only watches. */
   observer?: boolean;
   /** Go on trying while no hub answers, instead of rejecting. */

@@ -12,6 +12,9 @@ const MAX_HEADERS_BYTES = 8192; // for all headers of a message, as JSON
 const MAX_PATTERNS = 10000; // of one subscription to the log
 const LOG_WINDOW = 4 << 20; // bytes of the log that the hub may send ahead of the page
 const MAX_REPAIR_REQUESTS = 256; // gaps that are requested together; the hub queues twice as many
+const MAX_REPORT_ROWS = 2048; // sequences that are reported together; the hub accepts twice as many in a second
+const MAX_ROW_BYTES = 2048, MAX_MESSAGE_ROWS = 512, MAX_ROW_RANGES = 16, MAX_ROW_SAMPLES = 8; // of a topic.report
+const REPORT_DELAY = 50, REPORT_INTERVAL = 2e3, REPORT_BURST = 4; // milliseconds after a change, and between reports after a burst
 const SYNC_TIMEOUT = 300e3; // milliseconds for which gaps wait for the hub to send what it has queued
 const REPAIR_SCHEDULE = [1, 2, 4, 8, 16, 30]; // ages of a gap, in seconds, at which a repair is requested
 const REPAIR_TIMEOUT = 32; // age of a gap, in seconds, at which its events are reported as lost
@@ -78,6 +81,7 @@ function withHeaders(event) {
 /** Connect to a hub, by default the one that served this file. broker.d.ts describes the whole API. */
 export async function connect(target = "ws", options = {}) {
   if (target === "") throw failure("VALIDATION_ERROR", "the hub's URL or ticket is empty");
+  if (options.receipts && options.observer) throw failure("VALIDATION_ERROR", "an observer is left out of receipts; pass either receipts or observer");
   const { signal } = options, isTicket = typeof target === "string" && TICKET.test(target);
   const route = isTicket ? await irohRoute(target, options) : webSocketRoute(target);
   const login = isTicket || options.token ? null : await identity(options.keyPair);
@@ -189,6 +193,19 @@ function withRange(ranges, [a, b]) {
   return [...without(ranges, a, b), [a, b]].sort((x, y) => x[0] - y[0]);
 }
 
+// What has happened to a sequence since its last report, for the hub's metrics.
+class Counts {
+  events = 0; bytes = 0; repaired = 0; lost = 0; latency = []; #timed = 0;
+  add(text, isRepaired, sentAt) {
+    this.events++;
+    this.bytes += utf8(text).length;
+    this.repaired += isRepaired;
+    if (!Number.isSafeInteger(sentAt) || sentAt < 0) return;
+    const slot = this.#timed++ < MAX_ROW_SAMPLES ? this.latency.length : Math.floor(Math.random() * this.#timed); // reservoir sampling
+    if (slot < MAX_ROW_SAMPLES) this.latency[slot] = Date.now() - sentAt;
+  }
+}
+
 // The events of one topic, publisher and epoch. Each sequence number from `start` to `top` is delivered, held back
 // behind a gap, in a gap, or lost. `assumed` means that the hub has not confirmed `start`.
 class Sequence {
@@ -196,6 +213,10 @@ class Sequence {
   lowestReceived = Infinity;
   past = 0; // numbers up to here are requested history, and do not count as repaired
   waited = 0; // seconds since the oldest gap opened; -Infinity while the hub is replaying by itself
+  history = 0; // numbers up to here were published before the subscription began
+  forgotten = 0; // lost ranges up to here are no longer in `lost`
+  unsure = false; // whether events before `start` may have been missed
+  counts = new Counts();
   constructor(of, start, assumed) {
     Object.assign(this, { of, start, assumed, top: start - 1 });
   }
@@ -214,6 +235,42 @@ class Sequence {
     if (this.next === this.start && first > this.start) this.fill(1, (this.start = first) - 1);
     this.assumed = false;
   }
+  position() { // returns [first, last, lost] for a report
+    const first = this.unsure ? 1 : this.start, last = this.next - 1;
+    const lost = within([[1, Math.max(this.forgotten, this.start - 1)], ...this.lost], first, last);
+    const oldest = lost.splice(0, lost.length - MAX_ROW_RANGES + 1);
+    return [first, last, oldest.length ? [[oldest[0][0], oldest.at(-1)[1]], ...lost] : lost];
+  }
+}
+
+// Tells the hub which events have arrived, for receipts. It follows the rules of broker/protocol/reports/tally.py.
+class Reporter {
+  #changed = new Map(); #allowedAt = -Infinity; #timer; #send; // #changed has each sequence's subscription
+  constructor(send) { this.#send = send; }
+  add(sequence, subscription) {
+    this.#changed.set(sequence, subscription);
+    this.#schedule();
+  }
+  forget(sequence) { this.#changed.delete(sequence); }
+  #schedule() {
+    this.#timer ??= setTimeout(() => {
+      this.#allowedAt = Math.max(this.#allowedAt, performance.now() - (REPORT_BURST - 1) * REPORT_INTERVAL) + REPORT_INTERVAL;
+      this.report();
+    }, Math.max(REPORT_DELAY, this.#allowedAt - performance.now()));
+  }
+  // Report the changed sequences, those with new events first. With `ending`, this is that subscription's last report.
+  report(ending) {
+    const due = [...this.#changed].filter(([, owner]) => !ending || owner === ending).sort(([a], [b]) => !a.counts.events - !b.counts.events);
+    const taken = due.slice(0, MAX_REPORT_ROWS), losses = {}; // several subscriptions may have lost the same events
+    this.#send(taken.map(([one]) => {
+      const { events, bytes, repaired, lost, latency } = one.counts, key = Object.values(one.of), counted = losses[key] ?? 0;
+      [one.counts, losses[key]] = [new Counts(), Math.max(lost, counted)];
+      return [...key, ...one.position(), [events, bytes, 0, 0, repaired, 0, losses[key] - counted], latency];
+    }));
+    for (const [one] of ending ? due : taken) this.forget(one);
+    if (!ending || !this.#changed.size) this.#timer = clearTimeout(this.#timer);
+    if (this.#changed.size) this.#schedule();
+  }
 }
 
 // Return the reason for the verdict "unknown", given the hub's code for it.
@@ -231,7 +288,6 @@ function doubt(reader, why) {
   if (!reader.why) console.warn(`broker.js: the subscription to ${reader.patterns.slice(0, 5).join(", ")} may have missed events (verdict unknown): ${why}`);
   reader.why ||= why;
 }
-const UNKNOWN_START = "the subscription could not learn where a publisher's sequence starts";
 const matcher = patterns => new RegExp(`^(${patterns.map(one => one.replaceAll(".", "\\.").replaceAll("*", "[^.]+").replace(">", ".+")).join("|")})$`);
 
 // An async iterable of events. It follows the rules of broker/protocol/topics/sequence.py, for delivery by stream only.
@@ -310,6 +366,7 @@ class Subscription {
   _onConnect() {
     this.#pendingTags.clear();
     for (const one of this.#withGaps) one.waited = 0;
+    for (const one of this.#sequences.values()) this.#link.reporter?.add(one, this); // this hub may lack earlier reports
     this.#subscribe();
     if (this.#settling) this.#subscribe({ settle: true }); // only this reply covers what the hub holds back
   }
@@ -322,7 +379,9 @@ class Subscription {
     if (!this.#match.test(topic)) return;
     const key = `${topic} ${author} ${epoch}`, all = this.#sequences, known = all.get(key);
     const one = known ?? new Sequence({ topic, author, epoch }, this.#evicted ? firstSeen : start, !!this.#watermarks);
+    if (!known && this.#evicted) one.unsure = true;
     if (all.set(key, one).size > MAX_SEQUENCES) {
+      this.#link.reporter?.forget(all.values().next().value);
       this.#evicted = all.delete(all.keys().next().value);
       doubt(this, "the subscription has met more publishers than it can remember");
     }
@@ -331,14 +390,15 @@ class Subscription {
   }
   #deliver(one) {
     for (; one.held[0]?.meta.seq < one.next; this.#held--) this.#queue.push(withHeaders(one.held.shift()));
+    this.#link.reporter?.add(one, this);
     if (one.gaps.length) this.#withGaps.add(one);
     else { this.#withGaps.delete(one); one.waited = 0; }
     if (this.paused || this.#queue.items.length < MAX_UNREAD) return;
     this.paused = true;
     this.#link.pause();
   }
-  _onEvent(event, ownCopy) {
-    const { seq } = event.meta;
+  _onEvent(event, ownCopy, text) {
+    const { seq, ts } = event.meta;
     if (this.#watermarks) this.#update({ ...event.meta, topic: event.type }, seq, one => {
       const missed = seq <= one.top && seq > one.past;
       if (seq <= one.top && !within(one.gaps, seq, seq).length) return;
@@ -346,7 +406,9 @@ class Subscription {
       one.lowestReceived = Math.min(one.lowestReceived, seq);
       if (this.#queue.items.length + (seq > one.next ? this.#held : 0) >= MAX_BUFFERED_EVENTS) return one.extendTo(seq);
       one.fill(seq, seq);
-      one.held.splice(one.held.findLastIndex(held => held.meta.seq < seq) + 1, 0, ownCopy());
+      const copy = ownCopy(); // the first subscription that takes the event gets the original, and counts it
+      if (this.#link.reporter && copy === event) one.counts.add(text, missed, seq > one.history ? ts : undefined);
+      one.held.splice(one.held.findLastIndex(held => held.meta.seq < seq) + 1, 0, copy);
       this.#held++;
       this.repaired += missed;
     });
@@ -363,9 +425,15 @@ class Subscription {
     const one = this.#sequences.get(`${topic} ${author} ${epoch}`);
     if (one) one.waited = Math.min(one.waited, 1);
   }
+  #doubtStart(one) {
+    one.unsure = true;
+    doubt(this, "the subscription could not learn where a publisher's sequence starts");
+  }
   #markLost(one, a, b) {
     const gone = one.fill(a, b);
-    one.lost = gone.reduce(withRange, one.lost).slice(-MAX_LOST_RANGES);
+    one.lost = gone.reduce(withRange, one.lost);
+    for (const [, end] of one.lost.splice(0, one.lost.length - MAX_LOST_RANGES)) one.forgotten = Math.max(one.forgotten, end);
+    one.counts.lost += size(without(gone, 1, one.history));
     this.lost += size(gone);
     if (gone.length) this.#link.reportError(failure("LOST", `${size(gone)} events of ${one.of.topic} were lost`));
   }
@@ -384,9 +452,10 @@ class Subscription {
         if (!known) {
           one.assumed = missed && first > 1;
           if (!answer || !startConfirmed) one.past = newest;
+          if (!startConfirmed) one.history = newest;
         } else if (one.assumed && (asked || !missed)) {
           one.confirmStart(first);
-          if (missed && one.start > 1) doubt(this, UNKNOWN_START);
+          if (missed && one.start > 1) this.#doubtStart(one);
         }
         if (answer && gap !== "life" && !one.gaps.length) one.waited = -Infinity; // the hub replays it unprompted
         one.extendTo(newest);
@@ -410,7 +479,7 @@ class Subscription {
         for (const [from, to] of ranges) this.#link.send("topic.repair", { ...one.of, from, to });
         round.requests += ranges.length;
       } else if (one.waited >= REPAIR_TIMEOUT) {
-        if (one.assumed && gaps[0]?.[0] === one.start) { one.confirmStart(gaps[0][1] + 1); doubt(this, UNKNOWN_START); }
+        if (one.assumed && gaps[0]?.[0] === one.start) { one.confirmStart(gaps[0][1] + 1); this.#doubtStart(one); }
         this.#markLost(one, 1, one.requestedUpTo);
         one.waited = 0;
         this.#deliver(one);
@@ -581,6 +650,7 @@ class Hub extends EventTarget {
       this.#sendUnwanted("topic.pause", all.flatMap(one => one.patterns), all.filter(one => !one.paused));
     },
     leave: one => {
+      this.#link.reporter?.report(one); // the hub ignores a report that follows the unsubscribe
       if (this.#subscriptions.delete(one)) this.#sendUnwanted("__unsubscribe", one.patterns, [...this.#subscriptions]);
       this.#link.pause();
     },
@@ -595,6 +665,8 @@ class Hub extends EventTarget {
     signal.onabort = () => clearInterval(ticker);
     on("visibilitychange", wake);
     on("pageshow", wake);
+    if (options.receipts) this.#link.reporter = new Reporter(rows => this.#sendReport(rows));
+    on("pagehide", () => this.#link.reporter?.report());
     // An open socket would keep the page out of the back/forward cache. This event follows pagehide and
     // visibilitychange, so the page's handlers of those can still publish.
     on("freeze", () => this.#maxFrameBytes && this.#onDisconnect("the page was suspended"));
@@ -898,6 +970,7 @@ class Hub extends EventTarget {
   }
   #registration() {
     const capabilities = ["topic.begin", "topic.pending", "hub.leaving", "hub.storing", ...(this.#options.observer ? ["observer"] : [])];
+    if (this.#options.receipts) capabilities.push("reports/1");
     return { name: this.#options.name, operations: [...this.#operations.values()], capabilities };
   }
   async #login({ nonce }, socket, needsStore) {
@@ -933,7 +1006,7 @@ class Hub extends EventTarget {
     [this.#lastReceivedAt, this.#waitingSince] = [now, null];
     let copies = 0;
     const ownCopy = () => (copies++ ? this.#link.parse(text) : message); // for each subscription that takes the event
-    if (message.meta?.seq) return all.forEach(one => one._onEvent(message, ownCopy));
+    if (message.meta?.seq) return all.forEach(one => one._onEvent(message, ownCopy, text));
     const call = this.#calls.get(id), answer = this.#runningHandlers.get(id);
     const error = () => failure(detail.code, detail.message, detail.details);
     switch (type) {
@@ -978,6 +1051,10 @@ class Hub extends EventTarget {
   }
   #write(text, socket = this.#socket) {
     if (socket.readyState === socket.OPEN) socket.send(text);
+  }
+  #sendReport(rows) {
+    const count = Math.min(MAX_MESSAGE_ROWS, Math.floor(this.#maxFrameBytes / MAX_ROW_BYTES) || 1);
+    while (rows.length && this.#link.hubHas("reports/1")) this.#send("topic.report", { clock: Date.now(), sequences: rows.splice(0, count) });
   }
   #sendUnwanted(type, patterns, others) {
     const topics = patterns.filter(pattern => !others.some(one => one.patterns.includes(pattern)));
