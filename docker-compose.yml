@@ -278,17 +278,17 @@ services:
     network_mode: service:hub1
     pid: service:hub1
     entrypoint: [tini, -s, --, python3, -m, broker]
-    command: [lab, havoc, hub1, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --rounds, "${CHAOS_ROUNDS:-0}", --scenario-file, /scenarios.toml, --shared, /targets]
+    command: [lab, havoc, hub1, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --rounds, "${CHAOS_ROUNDS:-0}", --scenario-file, /scenarios.toml, --shared, /targets, --output, /reports/hubs.json]
     environment: {BROKER_LAB_SCENARIOS: "${CHAOS_SCENARIOS:-}", BROKER_LAB_STRICT: "${CHAOS_STRICT:-0}"}
     healthcheck: {disable: true}
-    volumes: ["targets:/targets", "lines:/lines", {type: bind, source: "${CHAOS_FILE:-/dev/null}", target: /scenarios.toml, read_only: true}]
+    volumes: ["targets:/targets", "${CHAOS_REPORTS:-chaos-reports}:/reports", "lines:/lines", {type: bind, source: "${CHAOS_FILE:-/dev/null}", target: /scenarios.toml, read_only: true}]
     depends_on: {<<: *built, hub1: {condition: service_healthy}, hub2: {condition: service_healthy}}
 
   chaos2:
     <<: *chaos
     network_mode: service:hub2
     pid: service:hub2
-    command: [lab, havoc, hub2, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --rounds, "${CHAOS_ROUNDS:-0}", --scenario-file, /scenarios.toml, --shared, /targets]
+    command: [lab, havoc, hub2, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --rounds, "${CHAOS_ROUNDS:-0}", --scenario-file, /scenarios.toml, --shared, /targets, --output, /reports/hubs.json]
 
   # The profile `cluster`: interchangeable hubs on a Redis of their own, behind nginx, and nodes that connect through it
   # by WebSocket. `--scale cluster-hub=N` grows and shrinks it.
@@ -456,6 +456,7 @@ volumes:
   tickets:
   invites:
   targets:
+  chaos-reports:
   lines:
   relay:
   home-hub:

@@ -12,8 +12,8 @@ import signal
 import socket
 import tempfile
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -33,11 +33,12 @@ from broker.cli.options import (
     SpokeName,
     TicketArgument,
 )
-from broker.cli.output import LineWriter, note, table
+from broker.cli.output import LineWriter, dumps, note, table
 from broker.cli.running import exit_status, in_thread, run, stop_signal, until_stopped, wait_for_either
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_pattern, check_topic
+from broker.runtime.files import write_atomically
 from broker.runtime.tasks import in_background
 
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from broker.lab.process_lab import ProcessLab
     from broker.lab.rounds import Results, Rounds
     from broker.lab.scenario import Scenario
+    from broker.lab.summary import Summary
 
 __all__ = ["app"]
 
@@ -96,9 +98,10 @@ ScenarioFile = Annotated[
 Strict = Annotated[
     bool,
     typer.Option(
-        "--strict", envvar="BROKER_LAB_STRICT", help="Fail on warnings about your own scenarios and services."
+        "--strict", envvar="BROKER_LAB_STRICT", help="Fail on warnings, and if a scenario that you chose cannot be run."
     ),
 ]
+Output = Annotated[Path | None, typer.Option("--output", metavar="FILE", help="Also write a report as JSON.")]
 Seed = Annotated[int, typer.Option("--seed", metavar="N", help="Random seed that selects the affected spokes.")]
 
 
@@ -276,21 +279,28 @@ def chaos(
     seed: Seed = 1,
     listing: Annotated[bool, typer.Option("--list", help="List the scenarios without running them.")] = False,
     directory: Directory = DIRECTORY,
+    output: Output = None,
     json: Json = False,
 ) -> int:
     """Inject faults into a lab, and check that it recovers.
 
     If no lab is running, this starts a temporary one with 2 hubs and 6 spokes, and another for the NAT scenarios.
     """
-    from broker.lab.process_lab import STATE_FILE
+    from broker.lab.process_lab import STATE_FILE, ProcessLab
+    from broker.lab.summary import Summary
 
+    _write_report(None if listing else output)
     chosen = _select_scenarios(scenario, scenario_file, strict=strict)
     if listing:
         rows = [{"scenario": one.name, "text": one.text, "verdict": one.verdict} for one in chosen]
         return run(_show("Scenarios", ("scenario", "text", "verdict"), rows, json))
-    if (directory / STATE_FILE).exists():
-        return run(_run_on_existing_lab(chosen, scenario is None, seed, directory, json))
-    return run(_run_on_temporary_labs(chosen, seed, directory, json))
+    lab, skipped = ProcessLab.load(directory) if (directory / STATE_FILE).exists() else None, []
+    if lab and scenario is None:
+        nat = lab.internet is not None
+        reason = f"needs a lab {'without' if nat else 'with'} --nat"
+        skipped = [(one, f"{one.name} {reason}") for one in chosen if one.nat != nat and not one.built_in]
+        chosen = [one for one in chosen if one.nat == nat]
+    return run(_run_chaos(Summary(chosen, skipped, [], len(chosen)), lab, seed, directory, json, output))
 
 
 @app.command()
@@ -329,6 +339,7 @@ def havoc(
             help="Shared directory for Prometheus discovery and for running one scenario at a time.",
         ),
     ] = None,
+    output: Output = None,
     json: Json = False,
 ) -> int:
     """Repeatedly inject faults into a service of docker-compose.yml from inside its container, and check that the
@@ -337,8 +348,8 @@ def havoc(
     With --rounds, the exit status is 1 if a scenario failed.
     """
     from broker.lab.rounds import Rounds
-    from broker.lab.scenario import scenarios
 
+    _write_report(output)
     try:
         chosen = _select_scenarios(scenario, scenario_file, strict=strict, guest=guest)
         plan = Rounds(service, chosen, seed, prometheus, guest=guest)
@@ -346,10 +357,11 @@ def havoc(
         if shared and rounds and not guest:
             run(_fail_with_other_hub(shared, error))
         raise
-    if scenario or (scenario_file and scenarios(scenario_file)):  # most built-in ones cannot run here, which is no news
-        for reason in plan.skipped:
-            note(f"skipped: {reason}")
-    return run(_run_havoc(plan, rounds, rest, http, shared, json))
+    # Most built-in scenarios cannot run here, which is no news unless the user named them.
+    plan.skipped = [(one, reason) for one, reason in plan.skipped if scenario or not one.built_in]
+    for _, reason in plan.skipped:
+        note(f"skipped: {reason}")
+    return run(_run_havoc(plan, rounds, rest, http, shared, json, output))
 
 
 @app.command()
@@ -377,85 +389,90 @@ def _select_scenarios(
     return [known[name].model_copy(update={"strict": True} if strict else {}) for name in names or own or built_in]
 
 
-async def _run_on_existing_lab(
-    chosen: list[Scenario], only_matching: bool, seed: int, directory: Path, json: bool
+def _write_report(output: Path | None, summary: Summary | None = None) -> None:
+    """Write a run's report. Without a summary, it is that of a run that has not begun, and replaces an earlier one."""
+    from broker.lab.summary import Summary
+
+    try:
+        if output and output.exists() and not output.is_file():
+            raise UsageError(f"--output {output} is not a regular file; --json prints to stdout")
+        if output:  # both hubs' containers write it
+            write_atomically(output, dumps((summary or Summary([], [], [], math.inf)).to_json()))
+    except OSError as error:
+        raise UsageError(f"--output {output} cannot be written: {error.strerror}; --json prints to stdout") from None
+
+
+@contextmanager
+def _reporting(summary: Summary, output: Path | None) -> Iterator[None]:
+    """Print the summary of a run that ends normally, and write its report however it ends."""
+    try:
+        yield
+        for line in summary.lines():
+            note(line)
+    finally:
+        _write_report(output, summary)
+
+
+async def _run_chaos(
+    summary: Summary, lab: ProcessLab | None, seed: int, directory: Path, json: bool, output: Path | None
 ) -> int:
-    """Run fault injection scenarios on the running testbed in ``directory``, and return the exit status: 1 if any
-    failed.
-
-    With ``only_matching``, skip scenarios that need a lab with NAT if this one has none, and vice versa.
-    """
-    from broker.lab.process_lab import ProcessLab
-
-    lab = ProcessLab.load(directory)
-    nat = lab.internet is not None
-    matching = [one for one in chosen if not only_matching or one.nat == nat]
-    return 1 if await _run_scenarios(lab, matching, seed, json) else 0
-
-
-async def _run_on_temporary_labs(chosen: list[Scenario], seed: int, directory: Path, json: bool) -> int:
-    """Run fault injection scenarios on temporary testbeds, with and without NAT as needed, and return the exit status:
-    1 if any failed."""
-    from broker.lab.process_lab import build
-
-    failed = 0
-    for nat in dict.fromkeys(one.nat for one in chosen):
-        hubs = 1 if nat else 2
-        lab = build(directory, hubs=hubs, spokes=6, rate=10, size=0, calls=2, plain=False, nat=nat)
-        try:
-            failed += await _run_scenarios(lab, [one for one in chosen if one.nat == nat], seed, json)
-        finally:
-            lab.down()
-    return 1 if failed else 0
-
-
-async def _run_scenarios(lab: ProcessLab, chosen: list[Scenario], seed: int, json: bool) -> int:
-    """Run fault injection scenarios on a testbed in order, print their results, and return the number that failed."""
+    """Run the planned scenarios on ``lab``, or on temporary labs with and without NAT, and return the exit status."""
     from broker.lab.chaos import Chaos
     from broker.lab.faults import LabFaults
+    from broker.lab.process_lab import build
 
-    writer, failed = LineWriter(), 0
-    for one in chosen:
-        note(f"{one.name}: {one.text}")
-        stop = threading.Event()
-        runner = Chaos(LabFaults(lab, seed), one, lambda text: note(f"  {text}"), stop=stop)
-        failed += not await _report_result(await in_thread(runner.run, stop), writer, json)
-    return failed
+    async def run_on(lab: ProcessLab, chosen: Sequence[Scenario]) -> None:
+        for one in chosen:
+            note(f"{one.name}: {one.text}")
+            stop = threading.Event()
+            runner = Chaos(LabFaults(lab, seed), one, lambda text: note(f"  {text}"), stop=stop)
+            summary.results.append(await in_thread(runner.run, stop))
+            await _report_result(summary.results[-1], LineWriter(), json)
+
+    with _reporting(summary, output):
+        if lab:
+            await run_on(lab, summary.planned)
+        else:
+            for nat in dict.fromkeys(one.nat for one in summary.planned):
+                lab = build(directory, hubs=1 if nat else 2, spokes=6, rate=10, size=0, calls=2, plain=False, nat=nat)
+                try:
+                    await run_on(lab, [one for one in summary.planned if one.nat == nat])
+                finally:
+                    lab.down()
+    return 0 if summary.passed else 1
 
 
-async def _report_result(result: ScenarioResult, writer: LineWriter, json: bool) -> bool:
-    """Print a fault injection scenario's result, and return whether it passed."""
+async def _report_result(result: ScenarioResult, writer: LineWriter, json: bool) -> None:
+    """Print a fault injection scenario's result."""
     if json:
         await writer.json(result.row())
     else:
         passed = "passed with warnings" if result.warnings else "passed"
         note(f"{result.scenario}: {passed if result.passed else 'FAILED'}")
-    return result.passed
 
 
-async def _run_havoc(rounds: Rounds, count: int, rest: float, http: str, shared: Path | None, json: bool) -> int:
+async def _run_havoc(rounds: Rounds, count: int, rest: float, http: str, shared: Path | None, json: bool, output: Path | None = None) -> int:
     """Take part in ``count`` fault injection scenarios (0: without end) while serving metrics, and return the exit
     status: 1 if any failed."""
     from broker.lab.rounds import HUBS, Results, register_scrape_target
+    from broker.lab.summary import Summary
     from broker.monitoring.http import serve_http
 
-    with Results.join(shared, rounds.team) as results:
+    with (Results.join(shared, rounds.team) as results, _reporting(summary := Summary(rounds.scenarios, rounds.skipped, results.finished, count or math.inf), output)):
         try:
             await asyncio.to_thread(rounds.restore)
             async with serve_http(
                 http, registry=rounds.registry, not_ready=lambda: None, status=lambda: "broker lab havoc\n"
             ) as address:
                 with register_scrape_target(shared, rounds.service, address.rpartition(":")[2]):
-                    await _take_turns(rounds, results, count or math.inf, rest, shared, json)
+                    await _take_turns(rounds, results, summary.count, rest, shared, json)
             if shared and rounds.team == HUBS:
                 await _wait_for_other_hub(results)
         except asyncio.CancelledError:
             # Compose's --exit-code-from stops this container as soon as the other hub's has finished the run.
-            if results.refresh() < (count or math.inf):
+            if results.refresh() < summary.count:
                 raise
-        warned = f"; {results.warned} of the passed had warnings" if results.warned else ""
-        note(f"scenarios: {len(results.names) - results.failed} passed, {results.failed} failed{warned}")
-        return 1 if results.failed else 0
+    return 0 if summary.passed else 1
 
 
 async def _wait_for_other_hub(results: Results) -> None:
@@ -490,12 +507,12 @@ async def _take_turns(
     while finished < count:
         async with take_turn(shared):
             if results.refresh() == finished and await asyncio.to_thread(rounds.is_due):
-                stop = threading.Event()
-                if result := await in_thread(partial(rounds.run, results.names, note, stop), stop):
+                names, stop = [one.scenario for one in results.finished], threading.Event()
+                if result := await in_thread(partial(rounds.run, names, note, stop), stop):
                     results.append(result)
                     await _report_result(result, writer, json)
-        idle = idle + 1 if len(results.names) == finished else 0
-        finished = len(results.names)
+        idle = idle + 1 if len(results.finished) == finished else 0
+        finished = len(results.finished)
         if shared and math.isfinite(count) and idle > MAX_IDLE_POLLS:
             raise UsageError(
                 f"another hub than {rounds.service} has the most spokes, and nothing injects faults into it; "

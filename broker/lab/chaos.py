@@ -47,6 +47,8 @@ __all__ = [
 POLL_INTERVAL: Final = 0.5
 RECOVERY_TIMEOUT: Final = 120.0
 """Seconds within which a testbed must pass its checks, before and after a fault scenario."""
+STEADY_SECONDS: Final = 4.0
+"""Seconds for which a user's service must have worked before it counts as healthy. They cover two scrapes."""
 DIRECT_PATH_TIMEOUT: Final = 90.0
 """The further seconds that a testbed with NAT gets, for all spokes to find a direct (not relayed) path to their hub.
 
@@ -67,10 +69,11 @@ class ScenarioResult:
     passed: bool = True
     log: list[tuple[float, str]] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    not_checked: list[str] = field(default_factory=list)
 
     def row(self) -> dict[str, Any]:
         said = [f"{at:.1f} s: {text}" for at, text in self.log]
-        outcome = {"passed": self.passed, "warnings": self.warnings, "said": said}
+        outcome = {"passed": self.passed, "warnings": self.warnings, "not_checked": self.not_checked, "said": said}
         return {"scenario": self.scenario, "seed": self.seed, **outcome}
 
 
@@ -272,13 +275,16 @@ class Chaos:
                 self._result.warnings.append(text)
                 self.note(f"WARNING: {text}")
         if not found:
-            self.note(f"all checks pass {'afterwards' if before else 'before'}")
+            but = f", but {count} had nothing to check" if (count := len(self._result.not_checked)) else ""
+            self.note(f"all checks pass {'afterwards' if before else 'before'}{but}")
 
     def _find(self, before: float, mark: float) -> list[checks.Finding]:
-        """Run all checks once, and return what they find."""
+        """Run all checks once, record what they leave out, and return what they find."""
         (targets, spokes), prometheus = self._faults.expected_counts(), self._faults.prometheus
-        query = checks.query(self._scenario, before=before, mark=mark, hubs=targets - spokes, spokes=spokes)
+        times = {"before": before, "mark": mark, "lately": time.time() - STEADY_SECONDS}
+        query = checks.query(self._scenario, hubs=targets - spokes, spokes=spokes, **times)
         if not (rows := _query(prometheus, query)):
             return [checks.Finding(checks.ALL_SCRAPED, f"Prometheus at {prometheus} does not answer", False, True)]
         self._names |= {labels["instance"]: labels["spoke"] for labels, _ in _query(prometheus, "broker_lab_rate")}
+        self._result.not_checked = checks.not_checked(rows)
         return checks.findings(self._scenario, rows, self._names)

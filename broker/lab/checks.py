@@ -6,6 +6,7 @@ they do", so that a missing series is a finding. What a node should do follows f
 
 * ``$before``: the time just before the fault.
 * ``$mark``: the time at which every process had been scraped again. Only progress since then counts.
+* ``$lately``: a few seconds ago. What has worked since then counts as working.
 * ``$hubs``, ``$spokes``: how many of each the testbed has, without the user's services.
 """
 
@@ -19,7 +20,7 @@ from typing import Final, NamedTuple
 from broker.lab.node import GROUP
 from broker.lab.scenario import GUEST, Scenario
 
-__all__ = ["ALL_SCRAPED", "Check", "Finding", "findings", "query"]
+__all__ = ["ALL_SCRAPED", "Check", "Finding", "findings", "not_checked", "query"]
 
 
 class Check(NamedTuple):
@@ -76,6 +77,7 @@ SKIPPED: Final = f"sum by (node, instance, topic) {_growth('broker_lab_skipped_t
 LOST: Final = _growth("broker_spoke_events_lost_total", "$before")
 DROPPED: Final = _growth("broker_spoke_events_dropped_total", "$before")
 UNKNOWN: Final = _growth('broker_subscription_sequences{verdict="unknown"}', "$before")
+RECEIVED, RAISED = (f'broker_spoke_{name}_total{{node="guest"}}' for name in ("events_received", "handler_errors"))
 UNLESS_FORGOTTEN: Final = (
     f"unless on () ({RESTARTED.format('$before')} and {HUBS} unless broker_cluster_lease_held "
     "and on () vector($hubs) > 1)"
@@ -146,8 +148,7 @@ CHECKS: Final = (
     ),
     Check(
         "{who} has stopped receiving events",
-        f"({OBSERVER} and on () {PUBLISHERS} "
-        f'or changes(broker_spoke_events_received_total{{node="guest"}}[10s] @ $before) > 2) '
+        f"({OBSERVER} and on () {PUBLISHERS} or changes({RECEIVED}[10s] @ $before) > 2) "
         f"unless {_growth('broker_spoke_events_received_total', '$mark')} > 0",
         vital="observer",
     ),
@@ -161,6 +162,17 @@ CHECKS: Final = (
         "broker_coverage_missing_subscriber_seconds < time() - $before "
         'unless on (spoke) broker_lab_rate{node!="guest"}',
         applies=lambda scenario: not scenario.targets_guest,  # a killed service may return as another subscriber
+    ),
+    # The user's handlers. The first check gives them time to fail. After an exception, only further events clear them.
+    Check(
+        "{who} does not stay connected",
+        'broker_spoke_connected{node="guest"} == 1 '
+        f"unless (broker_spoke_connected @ $lately == 1 unless {RESTARTED.format('$lately')})",
+    ),
+    Check(
+        "the handlers of {who} raise exceptions; see its log",
+        f"{_growth(RAISED, '$lately')} > 0 "
+        f"or {_growth(RAISED, '$before')} > 0 unless on (instance) {_growth(RECEIVED, '$lately')} > 0",
     ),
     # Calls and jobs.
     Check(
@@ -199,6 +211,23 @@ CHECKS: Final = (
     ),
 )
 
+SUBJECTS: Final = {
+    "events, because no node publishes steadily": PUBLISHERS,
+    "the broadcast, because lab.broadcast has no steady publisher or no reader": (
+        f'broker_lab_subscribed{{topic="lab.broadcast"}} and on (topic) {TOPICS}'
+    ),
+    "gossip, because no subscriber was receiving by it": (
+        f'broker_topic_subscribers{{carrier="gossip"}} > 0 and on (topic) {TOPICS}'
+    ),
+    "the observer's verdicts, because it is not running": OBSERVER,
+    "calls, because no node calls steadily": CALLERS,
+    "jobs, because they have no steady publisher, no worker or no shared store": WORKERS,
+    "your service's handlers, because no guest reported an event after the recovery": (
+        f"{_growth(RECEIVED, '$mark')} > 0"
+    ),
+}
+"""What the checks can have left out, each with a query that is empty if they have."""
+
 
 def query(scenario: Scenario, **placeholders: float) -> str:
     """Return one query for all checks of a scenario, so that they see the same scrapes. It always has a result."""
@@ -207,7 +236,13 @@ def query(scenario: Scenario, **placeholders: float) -> str:
         for number, check in enumerate(CHECKS)
         if check.applies(scenario)
     ]
+    parts += [f'label_replace(absent({one}), "lacks", "{text}", "", "")' for text, one in SUBJECTS.items()]
     return Template(" or ".join(["vector(1)", *parts])).substitute(placeholders)
+
+
+def not_checked(rows: Iterable[tuple[dict[str, str], float]]) -> list[str]:
+    """Return what the checks have left out, and why, given the result of :func:`query`."""
+    return [labels["lacks"] for labels, _ in rows if "lacks" in labels]
 
 
 def findings(

@@ -222,6 +222,7 @@ class _Run:
 
     async def _collect(self) -> list[NodeRecord]:
         """Return the nodes' verdicts and ledgers. Asking the hub for a verdict is traffic, so it comes last."""
+        self._lab.wan.configure(self._hosts, loss=0)  # the measurement is over, and loss would leave verdicts pending
         verdicts = await self._ask(lambda fleet: fleet.settle(SETTLE_SECONDS + 4 * self._plan.delay))
         progress = await self._ask(Fleet.progress)
         reports = await self._ask(Fleet.report)

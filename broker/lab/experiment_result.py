@@ -156,12 +156,14 @@ def find_failures(plan: Plan, result: Result) -> Iterator[str]:
 
 
 def find_warnings(result: Result) -> Iterator[str]:
-    """Yield a sentence for each way in which this machine, and not the emulated network, limited a carrier."""
+    """Yield a sentence for each way in which this machine limited a carrier, or a check was left out."""
     if result.cpu_limited:
         processes = ", ".join(f"{name} for {seconds:.1f}s" for name, seconds in result.cpu_limited.items())
         yield f"this machine's CPU was a limit ({processes}), which inflates the latencies"
     if result.overruns:
         yield f"this machine's CPU was too slow for the emulated network, which dropped {result.overruns:,} packets"
+    if not result.delivery.late and (pending := result.delivery.verdicts.get("pending")):
+        yield f"{pending:,} of the nodes got no final verdict in time, so only the events that they read were checked"
 
 
 def to_json(plan: Plan, results: Sequence[Result]) -> dict[str, Any]:

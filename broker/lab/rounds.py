@@ -15,6 +15,7 @@ import tempfile
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import asdict
 from pathlib import Path
 from typing import IO, Final
 
@@ -61,19 +62,19 @@ class Rounds:
         self.restore = faults.restore
         """A function that undoes all faults injected into the service, including those left by an earlier run that was
         killed during a scenario."""
-        self._scenarios: list[Scenario] = []
-        self.skipped: list[str] = []
-        """The reason for each chosen scenario that cannot be run from this container."""
+        self.scenarios: list[Scenario] = []
+        self.skipped: list[tuple[Scenario, str]] = []
+        """The chosen scenarios that cannot be run from this container, each with the reason."""
         for one in chosen:
             try:
                 faults.check(one if guest else one.for_hub(service))
             except UsageError as error:
-                self.skipped.append(str(error))
+                self.skipped.append((one, str(error)))
             else:
-                self._scenarios.append(one)
-        if not self._scenarios:
-            raise UsageError(self.skipped[-1] if self.skipped else "no scenario was given")
-        for one in self._scenarios:
+                self.scenarios.append(one)
+        if not self.scenarios:
+            raise UsageError(self.skipped[-1][1] if self.skipped else "no scenario was given")
+        for one in self.scenarios:
             self._active.labels(one.name)
             for judgement in ("passed", "failed"):
                 self._ended.labels(one.name, judgement)
@@ -86,8 +87,8 @@ class Rounds:
     def draw(self, finished: Sequence[str]) -> Scenario:
         """Return the fault scenario to run after those named in ``finished``. All scenarios run once, in a seeded
         random order, before any repeats."""
-        cycle, index = divmod(len(finished), len(self._scenarios))
-        order = random.Random(f"{self._seed} {self.service} {cycle}").sample(self._scenarios, len(self._scenarios))
+        cycle, index = divmod(len(finished), len(self.scenarios))
+        order = random.Random(f"{self._seed} {self.service} {cycle}").sample(self.scenarios, len(self.scenarios))
         done = finished[len(finished) - index :]
         return min(order, key=lambda one: done.count(one.name))
 
@@ -118,9 +119,8 @@ class Results:
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file, self._offset = file, 0
-        self.names: list[str] = []
-        """The names of the finished scenarios, in order, as of the last :meth:`refresh`."""
-        self.failed = self.warned = 0
+        self.finished: list[ScenarioResult] = []
+        """The results in order, as of the last :meth:`refresh`."""
         self.members = 0
         """The number of containers that have joined the run, including those that have left it."""
 
@@ -150,7 +150,7 @@ class Results:
 
     def append(self, result: ScenarioResult) -> None:
         """Record a finished scenario for the whole team."""
-        self._write("result", result.scenario, result.passed, bool(result.warnings))
+        self._write("result", asdict(result))
         self.refresh()
 
     def refresh(self) -> int:
@@ -163,11 +163,9 @@ class Results:
                     self.members += 1
                 case ["error", text]:
                     raise UsageError(text)
-                case ["result", name, passed, warned]:
-                    self.names.append(name)
-                    self.failed += not passed
-                    self.warned += passed and warned
-        return len(self.names)
+                case ["result", fields]:
+                    self.finished.append(ScenarioResult(**fields))
+        return len(self.finished)
 
 
 @contextmanager

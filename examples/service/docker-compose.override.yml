@@ -28,9 +28,9 @@ services:
     cap_drop: [ALL]
     cap_add: [NET_ADMIN, KILL, DAC_OVERRIDE]
     entrypoint: [tini, -s, --, python3, -m, broker]
-    command: [lab, havoc, mine, --guest, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --rounds, "${CHAOS_ROUNDS:-0}", --scenario-file, /scenarios.toml, --shared, /targets]
+    command: [lab, havoc, mine, --guest, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --rounds, "${CHAOS_ROUNDS:-0}", --scenario-file, /scenarios.toml, --shared, /targets, --output, /reports/mine.json]
     environment: {BROKER_LAB_SCENARIOS: "${GUEST_SCENARIOS:-}", BROKER_LAB_STRICT: "${CHAOS_STRICT:-0}"}
     healthcheck: {disable: true}
-    volumes: ["targets:/targets", "lines:/lines", {type: bind, source: "${GUEST_FILE:-/dev/null}", target: /scenarios.toml, read_only: true}]
+    volumes: ["targets:/targets", "${CHAOS_REPORTS:-chaos-reports}:/reports", "lines:/lines", {type: bind, source: "${GUEST_FILE:-/dev/null}", target: /scenarios.toml, read_only: true}]
     tmpfs: [/tmp, /data, /tickets]
     depends_on: {tools: {condition: service_completed_successfully}, mine: {condition: service_started}}

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from broker.cli import main
 from broker.cli.lab import _run_havoc
 from broker.errors import UsageError
 from broker.lab.chaos import OtherHubChosen, ScenarioResult
@@ -163,7 +164,8 @@ def test_results_are_shared_within_a_team_until_its_last_member_leaves(tmp_path:
         with Results.join(tmp_path, "hubs") as second, Results.join(tmp_path, "mine") as other:
             second.append(ScenarioResult("cut-hub", 1, warnings=["guest is down"]))
             assert (first.refresh(), second.refresh(), other.refresh()) == (2, 2, 0)
-            assert (first.names, first.failed, second.failed, first.warned) == (["kill-hub", "cut-hub"], 1, 1, 1)
+            assert first.finished == second.finished
+            assert [(one.passed, one.warnings) for one in first.finished] == [(False, []), (True, ["guest is down"])]
     with Results.join(tmp_path, "hubs") as later:
         assert later.refresh() == 0
 
@@ -204,7 +206,7 @@ async def test_both_hubs_containers_end_with_the_status_of_all_rounds(
 ) -> None:
     assert await asyncio.gather(_havoc("hub1", names, tmp_path), _havoc("hub2", names, tmp_path)) == [status, status]
     records = map(json.loads, (tmp_path / "results-hubs").read_text().splitlines())
-    assert sorted(record[1] for record in records if record[0] == "result") == sorted(names)
+    assert sorted(record[1]["scenario"] for record in records if record[0] == "result") == sorted(names)
 
 
 async def test_the_other_container_takes_over_if_the_spokes_have_moved(busiest: list[str], tmp_path: Path) -> None:
@@ -238,6 +240,37 @@ async def test_an_error_in_one_container_is_the_error_of_both(tmp_path: Path) ->
 async def test_a_container_does_not_wait_forever_for_the_other_hubs(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="start both chaos1 and chaos2"):
         await _havoc("hub1", SUPPORTED, tmp_path)
+
+
+@pytest.mark.usefixtures("busiest")
+@pytest.mark.parametrize(("flags", "status"), [((), 0), (("--strict",), 1)])
+def test_a_chosen_scenario_that_cannot_run_is_reported_and_fails_a_strict_run(tmp_path, capfd, flags, status) -> None:
+    chosen = [f"--scenario={name}" for name in ("kill-hub", "pause-hub", "flood")]
+    file = tmp_path / "report.json"
+    command = ["lab", "havoc", "hub1", "--rounds=1", "--http=127.0.0.1:0", f"--output={file}", *flags]
+    assert main([*command, *chosen]) == status
+    assert "scenarios: 1 passed, 0 failed, 1 skipped" in capfd.readouterr().err
+    report = json.loads(file.read_text())
+    assert (report["passed"], list(report["skipped"])) == (not status, ["flood"])
+    assert sorted([report["scenarios"][0]["scenario"], *report["not_run"]]) == ["kill-hub", "pause-hub"]
+
+    assert main([*command, "--scenario=sunshine"]) == 2
+    assert json.loads(file.read_text())["passed"] is False, "the earlier run's report is replaced"
+
+
+@pytest.mark.usefixtures("busiest")
+def test_built_in_scenarios_that_nobody_named_do_not_count_as_skipped(capfd) -> None:
+    main(["lab", "havoc", "hub1", "--rounds=1", "--http=127.0.0.1:0", "--strict"])
+    said = capfd.readouterr().err
+    assert "scenarios: " in said
+    assert "skipped" not in said
+
+
+@pytest.mark.parametrize("name", ["missing/report.json", "."])
+def test_a_report_that_cannot_be_written_is_refused_before_any_fault(tmp_path, busiest, capfd, name) -> None:
+    assert main(["lab", "havoc", "hub1", "--rounds=1", "--http=127.0.0.1:0", f"--output={tmp_path / name}"]) == 2
+    assert "--output" in capfd.readouterr().err
+    assert busiest == ["hub1"]
 
 
 def test_an_invalid_scenario_is_reported_to_the_other_container(tmp_path: Path) -> None:
