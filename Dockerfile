@@ -16,8 +16,14 @@ RUN apt-get update -qq \
 FROM toolchain AS sources
 COPY . /src
 # A wheel for this processor in dist/ saves minutes, but must be newer than the sources. Otherwise the crate is compiled.
+# A project from `broker testbed` has no sources, but installed.zip with the package and its requirements.
 RUN cd /src && mkdir -p /inputs/crate /inputs/package \
-    && if wheel=$(ls -t dist/*_"$(uname -m)".whl 2>/dev/null | head -n 1) && [ -n "$wheel" ]; then \
+    && if [ -f installed.zip ]; then \
+        python3 -m zipfile -e installed.zip /inputs && cd /inputs/package \
+        && if ! python3 -c 'import ctypes; ctypes.CDLL("broker/_gossip_ext.abi3.so")'; then \
+            echo "the installed package needs another system: set BASE_IMAGE and BUILD_IMAGE to a Debian with its glibc" >&2; exit 1; \
+        fi; \
+    elif wheel=$(ls -t dist/*_"$(uname -m)".whl 2>/dev/null | head -n 1) && [ -n "$wheel" ]; then \
         newer=$(find broker gossip_ext pyproject.toml -type f -newer "$wheel" | head -n 1); \
         if [ -n "$newer" ]; then echo "$newer is newer than $wheel: rebuild the wheel or remove it" >&2; exit 1; fi; \
         python3 -m pip install --quiet --no-deps --no-index --no-compile --target /inputs/package "$wheel" \
@@ -26,7 +32,7 @@ RUN cd /src && mkdir -p /inputs/crate /inputs/package \
         cp -r gossip_ext/Cargo.toml gossip_ext/Cargo.lock gossip_ext/build.rs gossip_ext/src /inputs/crate \
         && cp -r broker /inputs/package; \
     fi \
-    && python3 scripts/image_inputs.py /inputs \
+    && if [ ! -f /inputs/requirements.txt ]; then python3 scripts/image_inputs.py /inputs; fi \
     && tr -d '\r' < broker/runtime/healthcheck.sh > /inputs/healthcheck && chmod 755 /inputs/healthcheck \
     && tr -d '\r' < broker/runtime/line.sh > /inputs/line && chmod 755 /inputs/line
 

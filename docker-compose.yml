@@ -70,7 +70,7 @@ x-hub: &hub
       proxies = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"]
       origins = ["http://127.0.0.1:${HUB_PORT:-9464}", "http://localhost:${HUB_PORT:-9464}"]
       [topics.carriers]
-      "lab.broadcast" = "gossip"
+      "lab.broadcast" = "${BROADCAST_CARRIER:-gossip}"
       [store]
       engine = "redis://redis"
       [topics.retention]  # Redis holds all stored events in memory
@@ -127,6 +127,13 @@ x-cluster: &cluster
   profiles: [cluster]
   user: broker
   networks: [lab]
+
+x-rollout: &rollout
+  <<: *cluster
+  profiles: [rollout]
+  tmpfs: [/tmp, /data]
+  volumes: ["tickets:/tickets:ro"]
+  healthcheck: {disable: true}
 
 services:
   redis: &redis
@@ -185,7 +192,7 @@ services:
   publisher:
     <<: *node
     environment: {<<: *spoke-line, NODE_KEYS: publisher}
-    command: [lab, node, "@/tickets/hub1", --name, publisher, --topic, lab.broadcast, --topic, lab.jobs, --rate, "2", --calls, "0", --http, "0.0.0.0:9464"]
+    command: [lab, node, "@/tickets/hub1", --name, publisher, --topic, lab.broadcast, --topic, lab.jobs, --rate, "${PUBLISHER_RATE:-2}", --size, "${PUBLISHER_SIZE:-0}", --calls, "0", --http, "0.0.0.0:9464"]
 
   # The members of the consumer group `workers`, at the other hub.
   worker:
@@ -200,7 +207,7 @@ services:
     environment: {<<: *spoke-line, NODE_KEYS: observer}
     command: [lab, observer, "@/tickets/hub1", "lab.>", --http, "0.0.0.0:9464"]
 
-  # Copies the checkout's grafana/ into volumes and makes it readable, because Prometheus and Grafana are other users.
+  # Copies grafana/ into volumes and makes it readable, because Prometheus and Grafana are other users.
   config:
     <<: *bare
     image: &prometheus ${PROMETHEUS_IMAGE:-prom/prometheus:v2.55.1}
@@ -248,7 +255,7 @@ services:
   # The remaining services run only in a profile. This one builds their image, and exits.
   tools:
     <<: *tools
-    profiles: [chaos, cluster, nat, experiment]
+    profiles: [chaos, cluster, nat, experiment, rollout]
     pull_policy: if_not_present
     build: {context: ., target: tools, args: *base-images}
     restart: "no"
@@ -267,6 +274,49 @@ services:
     devices: [/dev/net/tun]
     healthcheck: {disable: true}
     entrypoint: [tini, --, python3, -m, broker, lab, run]
+
+  # `docker compose run --rm rollout` sends a file to the receivers twice: by stream, and as the hub chooses. They have a
+  # hub of their own, so that its uplink carries nothing else.
+  rollout:
+    <<: *rollout
+    restart: "no"
+    entrypoint: [tini, --, broker, lab, rollout, "@/tickets/rollout-hub", --metrics, "rollout-hub:9464", --receivers, "${RECEIVERS:-10}"]
+    depends_on: [receiver]
+
+  rollout-hub:
+    <<: [*line, *rollout]
+    environment:
+      TESTBED_LINE: ROLLOUT
+      ROLLOUT_DELAY: ${ROLLOUT_DELAY:-20ms}
+      ROLLOUT_LOSS: ${ROLLOUT_LOSS:-}
+      ROLLOUT_UPLINK: ${ROLLOUT_UPLINK:-5Mbit}
+      HUB_TOML: |
+        [web]
+        proxies = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"]
+        origins = ["http://127.0.0.1:${ROLLOUT_PORT:-9466}", "http://localhost:${ROLLOUT_PORT:-9466}"]
+        [topics.carriers]
+        "files.stream" = "stream"
+    entrypoint: [bash, -ec, 'echo "$$HUB_TOML" > /tmp/hub.toml; exec tini -- broker-line broker "$$@"', broker]
+    command: [hub, --open, --name, rollout-hub, --config, /tmp/hub.toml, --advertise, "rollout-hub:4433", --data, /data, --bind, "0.0.0.0:4433", --http, "0.0.0.0:9464", --ticket-file, /tickets/rollout-hub]
+    volumes: ["rollout-hub:/data", "tickets:/tickets"]
+    ports: ["127.0.0.1:${ROLLOUT_PORT:-9466}:9464"]
+    healthcheck: *frequent
+
+  receiver:
+    <<: [*line, *rollout]
+    tmpfs: [/tmp, /data, "/dev/net:dev"]
+    environment: *spoke-line
+    entrypoint: [tini, --, broker-line, bash, -c]
+    command:
+      - |
+        trap 'kill $$(jobs -p); wait' EXIT
+        for topic in files.auto files.stream; do
+          broker receive @/tickets/rollout-hub $$topic /tmp/$$topic --follow --spoke-name $$HOSTNAME &
+        done
+        wait -n
+    depends_on: {rollout-hub: {condition: service_healthy}}
+    deploy:
+      replicas: ${RECEIVERS:-10}
 
   # The profile `chaos` (docs/uses/fault-injection.md) injects faults into the hub with the most nodes, and checks the outcome.
   # It shares the hub's network and PID namespaces and has no access to the Docker engine.
@@ -460,6 +510,7 @@ volumes:
   lines:
   relay:
   home-hub:
+  rollout-hub:
   cluster-redis:
   cluster-secret:
   prometheus:

@@ -1,6 +1,6 @@
 """The ``broker lab`` commands, which run a testbed and its spokes, and inject faults into it.
 
-lab_run.py has ``broker lab run``, and lab_nat.py ``broker lab nat``. The implementation is in ``broker.lab``.
+The commands ``run``, ``rollout`` and ``nat`` have their own modules. The implementation is in ``broker.lab``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from broker import Spoke, SpokeOptions, keys
-from broker.cli import lab_nat, lab_run
+from broker.cli import lab_nat, lab_rollout, lab_run
 from broker.cli.logs import start_logging
 from broker.cli.options import (
     Json,
@@ -108,6 +108,7 @@ Seed = Annotated[int, typer.Option("--seed", metavar="N", help="Random seed that
 # Experiments.
 
 app.command()(lab_run.run)
+app.command(hidden=True)(lab_rollout.rollout)
 
 
 # The spokes of a testbed.
@@ -451,14 +452,19 @@ async def _report_result(result: ScenarioResult, writer: LineWriter, json: bool)
         note(f"{result.scenario}: {passed if result.passed else 'FAILED'}")
 
 
-async def _run_havoc(rounds: Rounds, count: int, rest: float, http: str, shared: Path | None, json: bool, output: Path | None = None) -> int:
+async def _run_havoc(
+    rounds: Rounds, count: int, rest: float, http: str, shared: Path | None, json: bool, output: Path | None = None
+) -> int:
     """Take part in ``count`` fault injection scenarios (0: without end) while serving metrics, and return the exit
     status: 1 if any failed."""
     from broker.lab.rounds import HUBS, Results, register_scrape_target
     from broker.lab.summary import Summary
     from broker.monitoring.http import serve_http
 
-    with (Results.join(shared, rounds.team) as results, _reporting(summary := Summary(rounds.scenarios, rounds.skipped, results.finished, count or math.inf), output)):
+    with (
+        Results.join(shared, rounds.team) as results,
+        _reporting(summary := Summary(rounds.scenarios, rounds.skipped, results.finished, count or math.inf), output),
+    ):
         try:
             await asyncio.to_thread(rounds.restore)
             async with serve_http(

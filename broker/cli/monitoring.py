@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import re
 import shlex
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
-from broker.errors import UsageError
-from broker.runtime.files import write_atomically
+from broker.cli.generated import Directory, Force, write_generated
 
 __all__ = ["monitoring"]
 
@@ -24,9 +21,7 @@ OPTIONS: Final = "# options: "
 
 
 def monitoring(
-    directory: Annotated[
-        Path, typer.Argument(metavar="DIR", help="Where to write the files. It is created if necessary.")
-    ],
+    directory: Directory,
     selector: Annotated[
         str | None,
         typer.Option(
@@ -44,9 +39,7 @@ def monitoring(
         str | None,
         typer.Option(metavar="URL", help="Where you publish runbook.md. Alerts link to it as runbook_url."),
     ] = None,
-    force: Annotated[
-        bool, typer.Option("--force", help="Replace files that were edited, or that this command did not write.")
-    ] = False,
+    force: Force = False,
 ) -> None:
     """Write Prometheus rules and alerts, their runbook, and Grafana dashboards."""
     from broker.monitoring.alerts.render import Site, render_alerts, render_rules, render_runbook
@@ -57,52 +50,15 @@ def monitoring(
     texts |= {f"dashboards/{name}": text for name, text in render_dashboards(site.selector).items()}
     files = {name: text.encode() for name, text in texts.items()}
 
-    _check_layout(directory, files)
-    if not force and (foreign := _foreign_files(directory, files)):
-        raise UsageError(
-            f"nothing was written, because these files in {directory} were edited or are not from this command: "
-            f"{', '.join(foreign)}\nchoose another directory, or replace them with --force"
-        )
     flags = {"selector": site.selector, "page-severity": site.page, "warn-severity": site.warn}
     flags["runbook-url"] = site.runbook_url
     options = OPTIONS + " ".join(f"--{flag} {shlex.quote(value)}" for flag, value in flags.items() if value)
-    for line in _last_run(directory):
+    for line in write_generated(directory / CHECKSUMS, files, options, force=force):
         if line.startswith(OPTIONS) and line != options:
             typer.echo(f"warning: replacing files that had other options: {line.removeprefix(OPTIONS)}", err=True)
     if label := re.search(r'(?:^|",)(topic|operation|carrier)[=!]', site.selector):
         typer.echo(f"warning: the rules will see no hub unless your scrape targets have the label {label[1]}", err=True)
-    (directory / "dashboards").mkdir(parents=True, exist_ok=True)
-    for name, content in files.items():
-        write_atomically(directory / name, content)
-    record = [options, *(_checksum(*one) for one in files.items()), ""]
-    write_atomically(directory / CHECKSUMS, "\n".join(record).encode())
     typer.echo(_next_steps(directory.absolute(), site.selector, site.runbook_url))
-
-
-def _check_layout(directory: Path, files: Mapping[str, bytes]) -> None:
-    """Raise UsageError if a file is where a directory must be, or the reverse."""
-    for path in (directory, directory / "dashboards"):
-        if path.exists() and not path.is_dir():
-            raise UsageError(f"{path} is not a directory: move it away, or choose another directory")
-    for name in (*files, CHECKSUMS):
-        if (path := directory / name).exists() and not path.is_file():
-            raise UsageError(f"{path} is not a regular file: move it away, or choose another directory")
-
-
-def _foreign_files(directory: Path, files: Mapping[str, bytes]) -> list[str]:
-    """Return the names of the existing files whose content is neither the new one nor that of the last run."""
-    written = _last_run(directory)
-    found = {name: (directory / name).read_bytes() for name in files if (directory / name).exists()}
-    return [name for name, old in found.items() if old != files[name] and _checksum(name, old) not in written]
-
-
-def _last_run(directory: Path) -> list[str]:
-    record = directory / CHECKSUMS
-    return record.read_text("utf-8", errors="replace").splitlines() if record.exists() else []
-
-
-def _checksum(name: str, content: bytes) -> str:
-    return f"{hashlib.sha256(content).hexdigest()}  {name}"
 
 
 def _next_steps(directory: Path, selector: str, runbook_url: str) -> str:

@@ -31,8 +31,8 @@ CHAOS_TIMEOUT = 300.0
 """Seconds for three scenarios on a testbed that recovers."""
 
 TUTORIAL = "docs/start/tutorial.md"
-START, ASK, STOP = (one.text for one in parse(TUTORIAL, (ROOT / TUTORIAL).read_text()) if "docker " in one.text)
-"""All of the tutorial's Docker commands. The tests start, query and stop their testbed with them."""
+START, ASK, _, STOP = (one.text for one in parse(TUTORIAL, (ROOT / TUTORIAL).read_text()) if "docker " in one.text)
+"""The tutorial's Docker commands, which start, query and stop this testbed. test_own_project.py runs the third."""
 
 
 def _paste(bed: Testbed, command: str, *arguments: str) -> str:

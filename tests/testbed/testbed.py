@@ -113,7 +113,7 @@ def hide_wheels(dist: Path) -> Iterator[None]:
 
 
 @contextmanager
-def fresh_wheel() -> Iterator[None]:
+def fresh_wheel(dist: Path = ROOT / "dist") -> Iterator[None]:
     """Have a wheel of the current sources in dist/, which avoids compiling all Rust dependencies in Docker.
 
     It is packed from the extension that the tests use, because maturin would compile the crate again for minutes.
@@ -127,7 +127,7 @@ def fresh_wheel() -> Iterator[None]:
         "WHEEL": f"Wheel-Version: 1.0\nRoot-Is-Purelib: false\nTag: {tag}\n",
         "RECORD": "",
     }
-    (dist := ROOT / "dist").mkdir(exist_ok=True)
+    dist.mkdir(exist_ok=True)
     with hide_wheels(dist):
         with zipfile.ZipFile(dist / f"{name}-{tag}.whl", "w") as wheel:
             for path in sorted((ROOT / "broker").rglob("*")):
@@ -172,6 +172,7 @@ class Testbed:
             "COMPOSE_FILE": str(ROOT / "docker-compose.yml"),
             "PROMETHEUS_PORT": str(port),
             "HUB_PORT": str(free_port()),
+            "ROLLOUT_PORT": str(free_port()),
             "GRAFANA_PORT": str(free_port()),
             "SPOKES": "3",
             "AWAY_SPOKES": "2",

@@ -1,0 +1,1 @@
+../../../../../examples/service/any-image.override.yml

@@ -1,0 +1,1 @@
+../../../../../examples/service/docker-compose.override.yml
