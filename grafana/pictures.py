@@ -107,7 +107,9 @@ def table(panel: Panel, results: Iterable[list[tuple[dict[str, str], float]]]) -
         for labels, value in result:
             row = {panel.labels[label]: text for label, text in labels.items()}
             rows.setdefault(tuple(labels.get(label, "") for label in panel.labels), row)[heading] = value
-    return sorted((rows[key] for key in sorted(rows)), key=lambda row: -row.get(panel.sort_by, 0))
+    return sorted(
+        (rows[key] for key in sorted(rows)), key=lambda row: row.get(panel.sort_by, 0), reverse=not panel.ascending
+    )
 
 
 def _queries(board: Board, panel: Panel, start: float, end: float) -> dict[str, str]:

@@ -103,8 +103,10 @@ def _combine_topic(rows: list[HubRow]) -> Row:
 
 
 def _combine_broadcast(rows: list[HubRow]) -> Row:
-    """Add up a broadcast's subscribers by status. Only one hub counts each."""
-    return rows[0].row | {"counts": sum((Counter(one.row["counts"]) for one in rows), Counter[str]())}
+    """Add up a broadcast's subscribers by status and state. Only one hub counts each."""
+    return rows[0].row | {
+        key: sum((Counter(one.row.get(key)) for one in rows), Counter[str]()) for key in ("counts", "states")
+    }
 
 
 COMBINE: Final[dict[str, Callable[[list[HubRow]], Row]]] = {
@@ -114,6 +116,7 @@ COMBINE: Final[dict[str, Callable[[list[HubRow]], Row]]] = {
     "topics": _combine_topic,
     "broadcasts": _combine_broadcast,
     "broadcast": _combine_connection,
+    "missing": _combine_connection,
 }
 """For each list, the function that makes one row of those with the same key. This hub's own row comes first."""
 

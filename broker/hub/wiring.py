@@ -181,6 +181,7 @@ class HubRouter(Router):
             targets=Targets(
                 holder_of=lambda name: self.admission.holder_of(name),
                 may_list=lambda peer: sessions[peer].permissions.may("call", "hub.spokes"),
+                on_absent=metrics.record_absent_target,
             ),
         )
 
@@ -402,7 +403,7 @@ class HubRouter(Router):
             restarted=saved_state.port is not None, file=roster, shared=shared_roster,
         )  # fmt: skip
         self.receipts = receipts
-        self.coverage = Coverage(receipts, topics, lagging.omissions, sessions, queries, metrics, clock)
+        self.coverage = Coverage(receipts, topics, lagging, sessions, queries, metrics, clock)
         metrics.registry.register(self.coverage)
         savings = GossipSavings(sessions, topics, swarms, self.bursts, clock)
         metrics.registry.register(savings)

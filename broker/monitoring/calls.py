@@ -32,11 +32,12 @@ as UNKNOWN_ERROR."""
 class _OperationStats:
     """The number of finished calls of one operation by result code, and their latency histogram."""
 
-    __slots__ = ("codes", "seconds")
+    __slots__ = ("absent", "codes", "seconds")
 
     def __init__(self) -> None:
         # Every code starts at zero, because rate() does not see the calls with which a series begins.
         self.codes = dict.fromkeys(CALL_CODES, 0)
+        self.absent = 0
         self.seconds = TracedHistogram(CALL_BUCKETS)
 
     def activity(self) -> int:
@@ -73,6 +74,19 @@ class CallStats:
         stats.codes[code] += 1
         if seconds is not None:
             stats.seconds.add(seconds, trace)
+
+    def record_absent(self, operation: str) -> None:
+        """Count a call whose target is not connected. `record` counts it too."""
+        self._labels.find(operation).absent += 1
+
+    def absent_family(self) -> Metric:
+        """Return the hub's metric of those calls."""
+        return CounterTable(
+            "broker_calls_target_absent",
+            "Calls to one named spoke that was not connected, by operation. They also count as OPERATION_NOT_FOUND.",
+            ("operation",),
+            [((name,), one.absent) for name, one in self._operations.items()],
+        )
 
     def families(self, prefix: str) -> Iterator[Metric]:
         """Yield the Prometheus metrics for call counts (``PREFIX_calls_total``) and latency

@@ -266,23 +266,73 @@ groups:
         annotations:
           summary: "{{ printf \"%.0f\" $value }} event{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} lost{{ with $labels.topic }} on topic {{ . }}{{ end }} at {{ $labels.instance }} in the last 3 minutes"
           runbook: docs/runbook.md#eventslost
+      - alert: FleetOutage
+        expr: |-
+          0 * (
+            max without (alertname, alertstate, severity, product) (ALERTS{alertname="FleetOutage"})
+            or on (job, cluster, namespace, environment, env, service, app) max without (instance, topic) (bottomk by (job, cluster, namespace, environment, env, service, app) (1,
+              max by (job, instance) (last_over_time(process_start_time_seconds[2m]))
+              + on (job, instance) group_right () 0 * last_over_time(broker_coverage_missing_seconds[2m])
+            ))
+          ) + on (job, cluster, namespace, environment, env, service, app) group_left () (
+            max by (job, cluster, namespace, environment, env, service, app) (sum by (job, cluster, namespace, environment, env, service, app, topic) (
+              quantile_over_time(0.5, broker_coverage_subscribers{status=~"offline|missed"}[1m])
+              or quantile_over_time(0.5, broker_coverage_states{state=~"gone|stalled"}[1m])
+            )) > 2
+            > on (job, cluster, namespace, environment, env, service, app) 0.1 * (
+              job:broker_fleet_size:max{broker_selector=""} > quantile_over_time(0.9, job:broker_fleet_size:max{broker_selector=""}[7d])
+              or quantile_over_time(0.9, job:broker_fleet_size:max{broker_selector=""}[7d])
+            )
+            or max by (job, cluster, namespace, environment, env, service, app) (sum by (job, cluster, namespace, environment, env, service, app, topic) (
+              (last_over_time(broker_coverage_subscribers{status=~"offline|missed"}[2m])
+                or last_over_time(broker_coverage_subscribers{status=~"offline|missed"}[1h])
+                and on (job, instance) ((broker:target:down{broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held))
+              or (last_over_time(broker_coverage_states{state=~"gone|stalled"}[2m])
+                or last_over_time(broker_coverage_states{state=~"gone|stalled"}[1h])
+                and on (job, instance) ((broker:target:down{broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held))
+            )) > 2
+            > on (job, cluster, namespace, environment, env, service, app) 0.1 * (
+              job:broker_fleet_size:max{broker_selector=""} > quantile_over_time(0.9, job:broker_fleet_size:max{broker_selector=""}[7d])
+              or quantile_over_time(0.9, job:broker_fleet_size:max{broker_selector=""}[7d])
+            )
+            and on (job, cluster, namespace, environment, env, service, app) ALERTS{alertname="FleetOutage",alertstate="firing"}
+          )
+        for: 2m
+        labels: {severity: page, product: broker}
+        annotations:
+          summary: "{{ printf \"%.0f\" $value }} device{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} of job {{ $labels.job }} are gone or lack a broadcast"
+          runbook: docs/runbook.md#fleetoutage
       - alert: BroadcastIncomplete
         expr: |-
-          0 * max without (instance) (bottomk by (job, cluster, namespace, environment, env, service, app, topic) (1,
-            process_start_time_seconds + on (job, instance) group_right () 0 * broker_coverage_missing_seconds
-          ))
-          + on (job, cluster, namespace, environment, env, service, app, topic) group_left () sum by (job, cluster, namespace, environment, env, service, app, topic) (
-            broker_coverage_subscribers{status=~"behind|offline|missed"}
+          0 * (
+            max without (alertname, alertstate, severity, product) (ALERTS{alertname="BroadcastIncomplete"})
+            or on (job, cluster, namespace, environment, env, service, app, topic) max without (instance) (bottomk by (job, cluster, namespace, environment, env, service, app, topic) (1,
+              max by (job, instance) (last_over_time(process_start_time_seconds[2m]))
+              + on (job, instance) group_right () 0 * last_over_time(broker_coverage_missing_seconds[2m])
+            ))
+          ) + on (job, cluster, namespace, environment, env, service, app, topic) group_left () (
+            sum by (job, cluster, namespace, environment, env, service, app, topic) (
+              broker_coverage_states{state="stalled"}
+              or ignoring (state, status) broker_coverage_subscribers{status="behind"}
+              or broker_coverage_subscribers{status=~"offline|missed"}
+            ) > 0
+            and on (job, cluster, namespace, environment, env, service, app, topic) broker_coverage_missing_seconds > 5
+            or sum by (job, cluster, namespace, environment, env, service, app, topic) (
+              (last_over_time(broker_coverage_states{state="stalled"}[2m])
+                or last_over_time(broker_coverage_states{state="stalled"}[1h])
+                and on (job, instance) ((broker:target:down{broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held))
+              or ignoring (state, status) (last_over_time(broker_coverage_subscribers{status="behind"}[2m])
+                or last_over_time(broker_coverage_subscribers{status="behind"}[1h])
+                and on (job, instance) ((broker:target:down{broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held))
+              or (last_over_time(broker_coverage_subscribers{status=~"offline|missed"}[2m])
+                or last_over_time(broker_coverage_subscribers{status=~"offline|missed"}[1h])
+                and on (job, instance) ((broker:target:down{broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held))
+            ) > 0
+            and on (job, cluster, namespace, environment, env, service, app, topic) (last_over_time(broker_coverage_missing_seconds[2m])
+                or last_over_time(broker_coverage_missing_seconds[1h])
+                and on (job, instance) ((broker:target:down{broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held)) > 5
+            and on (job, cluster, namespace, environment, env, service, app, topic) ALERTS{alertname="BroadcastIncomplete",alertstate="firing"}
           )
-          and on (job, cluster, namespace, environment, env, service, app, topic) broker_coverage_missing_seconds > 5
-          or 0 * max without (instance) (bottomk by (job, cluster, namespace, environment, env, service, app, topic) (1,
-            last_over_time(process_start_time_seconds[2m]) + on (job, instance) group_right () 0 * last_over_time(broker_coverage_missing_seconds[2m])
-          ))
-          + on (job, cluster, namespace, environment, env, service, app, topic) group_left () sum by (job, cluster, namespace, environment, env, service, app, topic) (
-            last_over_time(broker_coverage_subscribers{status=~"behind|offline|missed"}[2m])
-          )
-          and on (job, cluster, namespace, environment, env, service, app, topic) last_over_time(broker_coverage_missing_seconds[2m]) > 5
-          unless on (job, cluster, namespace, environment, env, service, app, topic) broker_coverage_missing_seconds
         for: 1m
         labels: {severity: warn, product: broker}
         annotations:
@@ -298,7 +348,7 @@ groups:
           runbook: docs/runbook.md#verdictpending
       - alert: SlowConsumer
         expr: |-
-          broker_slow_consumers > 0
+          ((broker_slow_consumers - broker_slow_consumers_downloading) or broker_slow_consumers) > 0
         for: 30s
         labels: {severity: warn, product: broker}
         annotations:
@@ -389,10 +439,24 @@ groups:
         expr: |-
           (
             (
-              sum without (code) (
-                broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 3m
-                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                or increase(broker_calls_total{code!~"OK|ABORTED"}[3m])
+              (
+                (
+                  sum without (code) (
+                    broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 3m
+                    and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
+                    or increase(broker_calls_total{code!~"OK|ABORTED"}[3m])
+                  )
+                  - (
+                    broker_calls_target_absent_total unless broker_calls_target_absent_total offset 3m
+                    and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
+                    or increase(broker_calls_target_absent_total[3m])
+                  )
+                )
+                or sum without (code) (
+                  broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 3m
+                  and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
+                  or increase(broker_calls_total{code!~"OK|ABORTED"}[3m])
+                )
               )
               / sum without (code) (
                 broker_calls_total unless broker_calls_total offset 3m
@@ -403,17 +467,45 @@ groups:
           )
           and (
             (
-              sum without (code) (
-                broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 3m
-                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                or increase(broker_calls_total{code!~"OK|ABORTED"}[3m])
+              (
+                (
+                  sum without (code) (
+                    broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 3m
+                    and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
+                    or increase(broker_calls_total{code!~"OK|ABORTED"}[3m])
+                  )
+                  - (
+                    broker_calls_target_absent_total unless broker_calls_target_absent_total offset 3m
+                    and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
+                    or increase(broker_calls_target_absent_total[3m])
+                  )
+                )
+                or sum without (code) (
+                  broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 3m
+                  and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
+                  or increase(broker_calls_total{code!~"OK|ABORTED"}[3m])
+                )
               ) > 5
             )
             or (
-              sum without (code) (
-                broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 10m
-                and on (job, instance) (broker_build_info offset 10m or abs(time() - process_start_time_seconds) < 600)
-                or increase(broker_calls_total{code!~"OK|ABORTED"}[10m])
+              (
+                (
+                  sum without (code) (
+                    broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 10m
+                    and on (job, instance) (broker_build_info offset 10m or abs(time() - process_start_time_seconds) < 600)
+                    or increase(broker_calls_total{code!~"OK|ABORTED"}[10m])
+                  )
+                  - (
+                    broker_calls_target_absent_total unless broker_calls_target_absent_total offset 10m
+                    and on (job, instance) (broker_build_info offset 10m or abs(time() - process_start_time_seconds) < 600)
+                    or increase(broker_calls_target_absent_total[10m])
+                  )
+                )
+                or sum without (code) (
+                  broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 10m
+                  and on (job, instance) (broker_build_info offset 10m or abs(time() - process_start_time_seconds) < 600)
+                  or increase(broker_calls_total{code!~"OK|ABORTED"}[10m])
+                )
               ) > 5
             )
           )

@@ -90,6 +90,10 @@ groups:
       - record: broker:target:down
         expr: |-
           broker:target:up == bool 0 or broker:target:presumed == bool 0 or broker:target:expected > bool 0
+      # The subscribers of each group's largest broadcast topic, except those that have shut down.
+      - record: job:broker_fleet_size:max
+        expr: |-
+          max by (job, cluster, namespace, environment, env, service, app) (sum by (job, cluster, namespace, environment, env, service, app, topic) (broker_coverage_subscribers))
       - record: node:up:gone
         expr: |-
           sum by (job, cluster, namespace, environment, env, service, app, node) (broker:target:down unless broker:target:up unless broker:target:presumed or 0 * broker:target:up)

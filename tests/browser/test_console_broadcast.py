@@ -17,6 +17,7 @@ from scripts.console_fleet import broadcast, emulated_hub, start_devices, wait_f
 from tests.browser.pages import IN_A_BROWSER, run
 from tests.browser.test_console import HTML, console, go, rows, shows
 from tests.hub.cluster.rig import invite_ticket
+from tests.hub.reports.rig import TOPIC, devices, reaches  # noqa: F401 - devices is a fixture
 from tests.rig import MetricValues, a_hub, a_peer, spokes, until
 
 pytestmark = IN_A_BROWSER
@@ -114,7 +115,30 @@ async def test_the_drawing_follows_the_troubled_topic_until_another_is_chosen(pa
             await choice.select_option("")
             await expect(mark(page, "console")).to_have_text(re.compile("websocket"))
         await go(page, "now")
-        await until(lambda: len(hub.router.operations.streams) == 3)  # those of the header and of the Now page
+        await until(lambda: len(hub.router.operations.streams) == 5)  # those of the header and of the Now page
+
+
+async def test_the_first_page_names_the_missing_devices_of_all_hubs_newest_first(page, tmp_path, devices):  # noqa: F811
+    async with (
+        console(page, data=tmp_path / "east") as east,
+        a_hub(data=tmp_path / "west", join=invite_ticket(east, "realm").encode()) as west,
+        spokes(east.ticket, "author") as (author,),
+    ):
+        await devices.start(east, "stays", "early")
+        await devices.start(west, "later", HTML)
+        await devices.kill(east, "early")
+        await devices.stop(HTML)
+        await author.publish(TOPIC, 1)
+        await reaches(east, west, received=2, offline=1)
+        await devices.kill(west, "later")
+        await shows(page, f"{TOPIC}: 2 of 3 have it, 1 gone since, 1 shut down")
+        names = [re.compile("^later.*gone"), re.compile("^early.*offline")]
+        await expect(rows(page, "Missing devices")).to_have_text(names)
+        await expect(rows(page, "Shut down cleanly")).to_contain_text([HTML])
+        await expect(page.get_by_text("Healthy: the hub is ready")).to_be_hidden()
+        await page.get_by_role("link", name="See the drawing").click()
+        await expect(mark(page, "early")).to_contain_text("offline")
+        await devices.stop()
 
 
 async def test_a_cluster_shows_every_hub_and_marks_one_that_does_not_answer(page, tmp_path):

@@ -10,6 +10,8 @@ from hashlib import blake2b
 from random import Random
 from typing import Any
 
+import orjson
+
 from broker.errors import AccessDenied, TopicError, ValidationFailed
 from broker.hub.access.admission import Admission
 from broker.hub.cluster_queries import KeyedRows, Row
@@ -66,20 +68,24 @@ class Broadcasts(Component):
             check_topic(topic)
         except TopicError as error:
             raise ValidationFailed(str(error)) from None
-        if not self.visible(caller, {topic: b""}):
+        if not self._admission.permissions_of(caller).may("publish", topic):
             raise AccessDenied(f"who has an event of {topic!r} is shown only to administrators and its publishers")
         return topic
 
-    def visible(self, caller: str, by_topic: dict[str, bytes]) -> dict[str, bytes]:
-        """Return the entries of the topics whose receipts the caller may read."""
+    def visible(self, caller: str, rows: dict[str, bytes]) -> dict[str, bytes]:
+        """Return the encoded rows of the topics whose receipts the caller may read."""
         permissions = self._admission.permissions_of(caller)
-        return {topic: row for topic, row in by_topic.items() if permissions.may("publish", topic)}
+        return {key: row for key, row in rows.items() if permissions.may("publish", orjson.loads(row)["topic"])}
 
     def summaries(self) -> KeyedRows:
-        """Return a row for each broadcast topic, with the number of subscribers that have each status."""
-        return [
-            (topic, {"topic": topic, "counts": +one.counts}) for topic, one in sorted(self._coverage.topics().items())
-        ]
+        """Return a row for each broadcast topic, with the number of subscribers that have each status and state."""
+        topics = sorted(self._coverage.topics().items())
+        return [(topic, {"topic": topic, "counts": +one.counts, "states": one.states}) for topic, one in topics]
+
+    def missing(self) -> KeyedRows:
+        """Return a row for each subscriber that the metrics name as missing, gone or shut down."""
+        named = (one for some in self._coverage.named() for one in some)
+        return sorted({f"{one.node_id[:16]} {one.topic}": one._asdict() for one in named}.items())
 
     def spokes(self, topic: str) -> KeyedRows:
         """Return a row for each subscriber of a topic, and for each other member of its swarm.

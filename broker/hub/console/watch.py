@@ -54,7 +54,7 @@ MAX_LIST_BYTES: Final = 4 * 1024 * 1024
 MAX_WATCHERS, MAX_WATCHERS_PER_NODE = 512, 64
 """The maximum number of ``hub.watch`` streams per hub and per NodeId. A console tab uses up to six."""
 MAX_DEPARTURES: Final = 100
-CLUSTER_LISTS: Final = ("spokes", "operations", "topics", "departures", "broadcasts", "broadcast")
+CLUSTER_LISTS: Final = ("spokes", "operations", "topics", "departures", "broadcasts", "broadcast", "missing")
 """The lists of which each hub of a cluster has a part."""
 
 ListId = tuple[str, ...]
@@ -116,6 +116,7 @@ class ConsoleWatch(Component):
             "topics": self._topic_rows,
             "broadcasts": broadcasts.summaries,
             "broadcast": broadcasts.spokes,
+            "missing": broadcasts.missing,
         }
         self._watchers: list[Watcher] = []
         self._queries = queries
@@ -231,7 +232,7 @@ class ConsoleWatch(Component):
 
     def _queue_changes(self, watcher: Watcher, snapshot: Snapshot | None) -> None:
         if not watcher.items and snapshot is not None and snapshot is not watcher.sent:
-            if watcher.list == ("broadcasts",):
+            if watcher.list[0] in ("broadcasts", "missing"):
                 snapshot = snapshot._replace(rows=self._broadcasts.visible(watcher.node_id, snapshot.rows))
             max_bytes = min(MAX_ITEM_BYTES, self._sessions.max_frame_bytes // 2)
             watcher.items += _diff_items(watcher.sent, snapshot, max_bytes)

@@ -190,6 +190,7 @@ class HubMetrics(Collector):
         self._denied = _ReasonCounter(*get_args(Action))
         self._calls = CallStats(operation_labels, now)
         self.call_ended, self.expect_operation = self._calls.record, self._calls.expect
+        self.record_absent_target = self._calls.record_absent
         self._label_listeners: list[Callable[[str], None]] = []
         self._topics = LabelTable(
             topic_labels, TopicTotals, now,
@@ -278,6 +279,7 @@ class HubMetrics(Collector):
         yield from process_families(self._version, self._lag)
         yield from self._connection_families(gauges)
         yield from self._calls.families("broker")
+        yield self._calls.absent_family()
         self._topics.review()
         yield from topic_families(self._topics.rows.values())
         yield from gauges.swarms

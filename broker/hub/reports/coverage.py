@@ -6,11 +6,13 @@ docs/decisions/0047-coverage.md gives the reasons.
 
 from __future__ import annotations
 
-from collections import Counter
+import math
+from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
-from itertools import chain, islice, repeat, zip_longest
-from typing import Final
+from heapq import nlargest
+from itertools import chain, islice, zip_longest
+from typing import Final, NamedTuple
 
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
@@ -21,10 +23,12 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.reports.handover import Handover
 from broker.hub.reports.receipts import ReceiptService
 from broker.hub.sessions import Sessions
-from broker.hub.topics.omissions import Omissions
+from broker.hub.store.stored_topic import REPLACED
+from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
 from broker.monitoring.exposition import GaugeTable
-from broker.protocol.reports.coverage import MAX_TOPICS, Broadcast
+from broker.protocol.reports.coverage import MAX_TOPICS, STALL_SECONDS, Broadcast
 from broker.protocol.reports.receipts import PRECEDENCE
 from broker.protocol.wire import HUB_TOPIC_PREFIXES
 from broker.runtime.clock import Clock
@@ -40,9 +44,19 @@ SEARCH_INTERVAL: Final = 60.0
 SAVE_INTERVAL, MAX_SAVED = 30.0, 1_000
 """The least seconds between two saves of the standings of connected subscribers, and the most subscribers in one."""
 MAX_NAMED: Final = 100
-"""The most series that name a missing subscriber. The topics take turns, each with its longest missing first."""
+"""The most series that name missing subscribers, and likewise those that are gone and those that have shut down."""
 FLEET_SIZE: Final = 10
 """Fewer subscribers than this are collectors, not a fleet, if their pattern matches over this many topics for each."""
+
+
+class Named(NamedTuple):
+    """A subscriber that is missing, gone or shut down on a topic, and the Unix time since which it is."""
+
+    topic: str
+    name: str
+    node_id: str
+    status: str
+    since: float
 
 
 class Coverage(Component, Collector):
@@ -52,7 +66,7 @@ class Coverage(Component, Collector):
         self,
         receipts: ReceiptService,
         topics: Topics,
-        omissions: Omissions,
+        lagging: LaggingSubscribers,
         sessions: Sessions,
         queries: ClusterQueries,
         metrics: HubMetrics,
@@ -64,11 +78,15 @@ class Coverage(Component, Collector):
         self._searched: object = None
         """The inputs of the last search for broadcast topics, besides this hub's subscribers."""
         self._unsaved: set[str] = set()
-        self._omissions, self._omitted_topics = omissions, 0
+        self._lagging, self._omitted_topics = lagging, 0
+        self._downloads: dict[tuple[str, str], float] = {}
+        """By NodeId and topic, when each transfer that advances has last brought a piece."""
 
     def topics(self) -> dict[str, Broadcast]:
         """Return the broadcast topics that have an event and subscribers at this hub."""
-        return {topic: one for topic, one in self._table.topics.items() if one.target and one.members}
+        return {
+            topic: one for topic, one in self._table.topics.items() if one.target and (one.members or one.shut_down)
+        }
 
     def subscribers(self, topic: str) -> dict[str, Row]:
         """Return the ``name``, ``status`` and ``missing_for`` (seconds or None) of a topic's subscribers, by NodeId."""
@@ -77,6 +95,26 @@ class Coverage(Component, Collector):
             one = self._table.standings[node_id][topic]
             rows[node_id] = {"name": listing.name, "status": one.status, "missing_for": one.since and now - one.since}
         return rows
+
+    def named(self) -> tuple[list[Named], list[Named]]:
+        """Return the newest missing subscribers, each once before any twice, and those that are gone or shut down."""
+        topics, listings = self.topics(), self._table.listings
+
+        def newest(by_topic: dict[str, dict[str, float]], state: str = "") -> Iterator[list[Named]]:
+            merged = dict[str, float]()
+            for times in by_topic.values():
+                merged |= times
+            # A new event does not make a device that died long ago a new failure.
+            heard = {one: min(merged[one], listings[one][-1].heard) for one in merged.keys() & listings.keys()}
+            for one in nlargest(MAX_NAMED, heard, key=lambda one: (heard[one], one)):
+                name = listings[one][-1].name
+                found = sorted((times[one], topic) for topic, times in by_topic.items() if one in times)
+                yield [Named(topic, name, one, state or topics[topic].statuses[one], since) for since, topic in found]
+
+        turns = zip_longest(*newest({topic: one.missing for topic, one in topics.items()}))
+        gone = newest({topic: one.gone for topic, one in topics.items()}, "gone")
+        shut_down = newest({topic: one.shut_down for topic, one in topics.items()}, "shut_down")
+        return list(islice(filter(None, chain(*turns)), MAX_NAMED)), [rows[0] for rows in chain(gone, shut_down)]
 
     def flush(self, now: float) -> float:
         return self._due
@@ -103,6 +141,7 @@ class Coverage(Component, Collector):
                 broadcast.observe(
                     newest, state.ring.next_index - 1, self._clock.time(), 0 if is_final else REPORT_GRACE
                 )
+            broadcast.expires = _expiry(state, broadcast)
             for node_id in table.judge(topic, partial(self._is_omitted, topic)):
                 if broadcast.statuses[node_id] == "late":
                     late.add(node_id)
@@ -110,27 +149,51 @@ class Coverage(Component, Collector):
                     self._receipts.schedule_save(node_id)
                 elif not broadcast.next_target:  # on a busy topic it would soon be out of date
                     self._unsaved.add(node_id)
+        self._note_progress(now)
         if late:
             self._handover.on_late(late)
 
+    def _note_progress(self, now: float) -> None:
+        """Find out who is catching up. Unconfirmed events count only on a topic of files, whose receipts come last."""
+        table, sessions, files = self._table, self._sessions, self._receipts.files
+        self._downloads = {key: at for key, at in self._downloads.items() if now - at < STALL_SECONDS}
+        for topic, nodes in table.unconfirmed.items():
+            if (state := self._topics.by_name.get(topic)) and files.refresh(state) and state.searched.has_files:
+                self._downloads |= {(node_id, topic): now for node_id in nodes}
+                table.confirmed.setdefault(topic, set()).update(nodes)
+        for topic, broadcast in table.topics.items():
+            held_back = state.held_back if (state := self._topics.by_name.get(topic)) else ()
+            waiting = (sessions[peer].node_id for peer in held_back if peer in sessions)
+            broadcast.note_progress(chain(table.confirmed.get(topic, ()), waiting), self._clock.time())
+        table.confirmed, table.unconfirmed = {}, {}
+
+    def _count_lagging_downloads(self) -> int:
+        count = 0
+        for peer, states in self._lagging.behind.items():
+            if (session := self._sessions.get(peer)) and (lags := [one for one in states if peer not in one.held_back]):
+                count += all((session.node_id, one.topic) in self._downloads for one in lags)
+        return count
+
     def _search(self) -> None:
-        """Choose the topics whose pattern has the most subscribers in the cluster, and at least two."""
-        table, sizes = self._table, Counter[str]()
+        """Choose among the topics of shared patterns, which take turns in proportion to their subscribers."""
+        table, weights = self._table, defaultdict[str, float](float)
         for pattern, count in self._handover.patterns().items():
             if count > 1 and not pattern.startswith(HUB_TOPIC_PREFIXES):
                 states = self._topics.matching([pattern])
                 if count >= FLEET_SIZE or len(states) <= count * FLEET_SIZE:
-                    sizes.update({state.topic: count for state in states})
-        # A topic stays while somebody lacks its event, even if the other subscribers or the topic itself are gone.
-        for topic in table.inherited.union(topic for topic, one in table.topics.items() if one.missing):
-            sizes[topic] = max(sizes[topic], len(table.topics.get(topic, Broadcast()).members))
+                    for turn, topic in enumerate(sorted(state.topic for state in states), 1):
+                        weights[topic] += count / turn
+        # A topic stays while somebody lacks its event or its fleet is shut down, even if the topic itself is gone.
+        kept = (topic for topic, one in table.topics.items() if one.missing or len(one.shut_down) > 1)
+        for topic in table.inherited.union(kept):
+            weights.setdefault(topic, len(table.topics.get(topic, Broadcast()).members))
         table.inherited.clear()
-        table.set_topics(sorted(sizes, key=lambda topic: (-sizes[topic], topic))[:MAX_TOPICS])
-        self._omitted_topics = len(sizes) - len(table.topics)
+        table.set_topics(sorted(weights, key=lambda topic: (-weights[topic], topic))[:MAX_TOPICS])
+        self._omitted_topics = len(weights) - len(table.topics)
         self._metrics.label_broadcasts({topic: len(one.members) for topic, one in table.topics.items()})
 
     def _is_omitted(self, topic: str, node_id: str, index: int) -> bool:
-        state, omissions = self._topics.by_name.get(topic), self._omissions
+        state, omissions = self._topics.by_name.get(topic), self._lagging.omissions
         receivers = self._receipts.file_receivers  # which are never too late for a file
         peers = (peer for peer in self._sessions.by_node.get(node_id, ()) if not receivers.is_subscribed(peer, topic))
         return any(state and (one := omissions.get(state, peer)) and one.before > index for peer in peers)
@@ -145,24 +208,51 @@ class Coverage(Component, Collector):
             [((topic, status), one.counts.get(status, 0)) for topic, one in topics.items() for status in PRECEDENCE],
         )
         yield GaugeTable(
+            "broker_coverage_states",
+            "Subscribers of a broadcast topic that are gone (not missing, but lost without a clean shutdown), stalled "
+            f"(behind, without progress for {STALL_SECONDS:g} s) or shut_down (closed normally, and have a key).",
+            ("topic", "state"),
+            [((topic, state), count) for topic, one in topics.items() for state, count in one.states.items()],
+        )
+        yield GaugeTable(
             "broker_coverage_missing_seconds",
             "The longest time for which a subscriber of a broadcast topic has been behind, offline or missed, or 0.",
             ("topic",),
-            [((topic,), int(max(now - one.missing[0][0], 0)) if one.missing else 0) for topic, one in topics.items()],
+            [((topic,), int(now - min([now, *one.missing.values()]))) for topic, one in topics.items()],
         )
-        turns = zip_longest(*(zip(repeat(topic), one.missing) for topic, one in topics.items()))
-        named = list(islice(filter(None, chain.from_iterable(turns)), MAX_NAMED))
+        named, absent = self.named()
         yield GaugeTable(
             "broker_coverage_missing_subscriber_seconds",
             f"The time for which a subscriber has lacked an event of a broadcast topic, for up to {MAX_NAMED} of them.",
             ("topic", "spoke", "node_id", "status"),
-            [((topic, *one[1:]), int(max(now - one[0], 0))) for topic, one in named],
+            [(one[:4], int(max(now - one.since, 0))) for one in named],
+        )
+        yield GaugeTable(
+            "broker_coverage_absent_subscriber_seconds",
+            f"The time for which a subscriber has been gone or shut_down, for the newest {MAX_NAMED} of each. "
+            "It is listed under one of its topics.",
+            ("topic", "spoke", "node_id", "status"),
+            [(one[:4], int(max(now - one.since, 0))) for one in absent],
+        )
+        yield GaugeTable(
+            "broker_slow_consumers_downloading",
+            "Those of the slow consumers that lag only on transfers of files which advance.",
+            (),
+            [((), self._count_lagging_downloads())],
         )
         unnamed = sum(len(one.missing) for one in topics.values()) - len(named)
         yield GaugeTable(
             "broker_coverage_omitted",
-            f"What the coverage metrics leave out, by kind: broadcast topics beyond the {MAX_TOPICS} with the most "
-            f"subscribers, and the names of missing subscribers beyond {MAX_NAMED}.",
+            f"What the coverage metrics leave out, by kind: broadcast topics beyond {MAX_TOPICS}, and the names of "
+            f"missing subscribers beyond {MAX_NAMED}.",
             ("kind",),
             [(("topics",), self._omitted_topics), (("names",), unnamed)],
         )
+
+
+def _expiry(state: TopicState | None, broadcast: Broadcast) -> float:
+    """Return when the ttl of a topic's target ends. The hub knows that only of the newest stored event."""
+    stored, target = state.stored if state else None, broadcast.target
+    if stored and target and stored.stored == target.topic_index + 1 and stored.expires > REPLACED:
+        return stored.expires
+    return math.inf

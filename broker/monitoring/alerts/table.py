@@ -8,11 +8,11 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from broker.monitoring.alerts import targets
-from broker.monitoring.alerts.expression import TIME, WINDOW, Growth, Increase, Metric
+from broker.monitoring.alerts import fleet, targets
+from broker.monitoring.alerts.expression import TIME, WINDOW, Expression, Growth, Increase, Metric
 from broker.monitoring.alerts.rule import RECENTLY, Console, Rule, in_words
 from broker.monitoring.certificates import WARNING_PERIOD
-from broker.monitoring.site import GROUP_LABELS, MARKERS, select
+from broker.monitoring.site import MARKERS
 
 __all__ = ["FAILED_CALLS", "RULES"]
 
@@ -382,8 +382,6 @@ Failures are counted over this many seconds, so that those of a rarely used oper
 MAX_FAILED_SHARE: Final = 0.05
 SLOW_CALL_SECONDS, MAX_SLOW_SHARE = 1.0, 0.01
 """When a call is slow (a bucket's bound), and the share of calls that may be."""
-MAX_MISSING_SECONDS: Final = 5
-"""Seconds for which a subscriber may lack a broadcast. The alert's wait also covers a spoke's longest backoff."""
 
 FAILED_CALLS: Final = Metric("broker_calls_total", ("code",), skip={"code": ("OK", "ABORTED")})
 """Failed calls by operation. A call that its caller aborted has not failed."""
@@ -394,29 +392,16 @@ def _count(name: str, *without: str) -> Increase:
     return Increase(Metric(name, without), from_zero=True)
 
 
-def _incomplete_broadcasts(selector: str) -> str:
-    """Return PromQL for the number of subscribers that lack a broadcast, with one series for all hubs of a group.
-
-    That series has the labels of the oldest hub, so that a site's labels reach the alert. While no hub has the topic,
-    as during a restart, the last scrapes count, so that the alert does not resolve.
-    """
-    same, seconds = ", ".join((*GROUP_LABELS, "topic")), select("broker_coverage_missing_seconds", selector)
-    missing = select("broker_coverage_subscribers", 'status=~"behind|offline|missed"', selector)
-    started = select("process_start_time_seconds", selector)
-
-    def count(started: str, seconds: str, missing: str) -> str:
-        return (
-            f"0 * max without (instance) (bottomk by ({same}) (1,\n"
-            f"  {started} + on (job, instance) group_right () 0 * {seconds}\n))\n"
-            f"+ on ({same}) group_left () sum by ({same}) (\n  {missing}\n)\n"
-            f"and on ({same}) {seconds} > {MAX_MISSING_SECONDS}"
-        )
-
-    last = (f"last_over_time({series}[2m])" for series in (started, seconds, missing))
-    return f"{count(started, seconds, missing)}\nor {count(*last)}\nunless on ({same}) {seconds}"
+def _less(total: Expression, part: Expression) -> Expression:
+    """Subtract a part that hubs of 0.4.0 do not export."""
+    return (total - part) | total
 
 
-_failed, _failed_lately = (Increase(FAILED_CALLS, window, from_zero=True) for window in (WINDOW, FAILURE_WINDOW))
+_absent = Metric("broker_calls_target_absent_total")
+_failed, _failed_lately = (
+    _less(Increase(FAILED_CALLS, window, from_zero=True), Increase(_absent, window, from_zero=True))
+    for window in (WINDOW, FAILURE_WINDOW)
+)
 _timed = _count("broker_call_seconds_count")
 _slow = _timed - Increase(
     Metric("broker_call_seconds_bucket", ("le",), only={"le": str(SLOW_CALL_SECONDS)}), from_zero=True
@@ -450,14 +435,34 @@ _TRAFFIC_RULES: Final = (
         ),
     ),
     Rule(
+        name="FleetOutage",
+        severity="page",
+        condition=fleet.outage,
+        wait=120,
+        summary="{value:device} of job {job} are gone or lack a broadcast",
+        runbook=f"""
+            More than {fleet.MAX_FAILED_SHARE:.0%} of the [fleet](uses/alerts.md#alerts-for-a-fleet), and more than
+            {fleet.MAX_FAILED} devices, have lost their connection or lack a topic's newest event. Devices that have
+            shut down cleanly or are catching up do not count.
+
+            The Overview dashboard and the console's Now page name the devices, newest failure first.
+
+            - If they are `gone` since just after a broadcast, that event may crash them. Publish the previous value.
+            - If they share a site or a provider, check its power and its network.
+            - For the other statuses, see BroadcastIncomplete.
+
+            No further outage pages while this alert fires, so remove retired devices with `broker forget`.
+            """,
+    ),
+    Rule(
         name="BroadcastIncomplete",
-        condition=_incomplete_broadcasts,
+        condition=fleet.incomplete_broadcasts,
         wait=60,
         summary="the newest event of topic {topic} has not reached {value:subscriber}",
         runbook=f"""
             A subscriber of a [broadcast topic](uses/monitoring.md#coverage-of-broadcasts) has lacked an event for more
-            than {MAX_MISSING_SECONDS} s. There is one alert for each topic, however many hubs and subscribers it
-            concerns.
+            than {fleet.MAX_MISSING_SECONDS} s, and is not catching up. There is one alert for each topic, however many
+            hubs and subscribers it concerns.
 
             The Overview dashboard lists the missing subscribers, from `broker_coverage_missing_subscriber_seconds`. Act
             on their `status`:
@@ -466,12 +471,13 @@ _TRAFFIC_RULES: Final = (
               it will not return, run `broker forget TICKET NODE_ID --key DATA/admin.key` with the label `node_id` of
               that metric, or ban it. A program that was stopped on purpose is listed if it did not
               [close its spoke](programs/services.md#signals-and-cancellation) on SIGTERM.
-            - `behind`: it is connected, and its program does not read or its link is too slow. See SlowConsumer.
+            - `behind`: it is connected, but its program does not read, or has not installed a file.
             - `missed`: it has lost the event, or reconnected without asking for it or after it had expired. Publish the
               event again, and let the program subscribe with `since="last"`.
 
             A hub that is cut off from its cluster also counts the devices that have moved to the others; see
-            PeerHubUnreachable. If the devices of a topic are often off, silence the alert for that `topic`.
+            PeerHubUnreachable. If the devices of a topic are often off, silence this alert for that `topic`, and rely
+            on FleetOutage.
             """,
     ),
     Rule(
@@ -489,12 +495,12 @@ _TRAFFIC_RULES: Final = (
     ),
     Rule(
         name="SlowConsumer",
-        condition=Metric("broker_slow_consumers") > 0,
+        condition=_less(Metric("broker_slow_consumers"), Metric("broker_slow_consumers_downloading")) > 0,
         wait=30,
         summary="{hub} has {value:lagging subscriber}",
         runbook="""
             A subscriber is lagging, so the hub serves it from the ring or the store. With the policy `block`, it may
-            delay publishers.
+            delay publishers. The receiver of a file does not count while its transfer advances.
 
             `broker ls TICKET spokes` identifies the subscriber. It catches up by itself once it reads faster than
             events are published.
@@ -602,7 +608,8 @@ _TRAFFIC_RULES: Final = (
         runbook=f"""
             More than {MAX_FAILED_SHARE:.0%} of an operation's calls ended with an error {RECENTLY}, and more than
             {MAX_FAILURES} did in {in_words(FAILURE_WINDOW)}. The operation `other` stands for those that the hub has
-            never routed a call to, and for those beyond `metrics.operation_labels`.
+            never routed a call to, and for those beyond `metrics.operation_labels`. A call with `to=` does not count
+            as failed if that spoke is not connected.
 
             Break `broker_calls_total` down by `code`:
 

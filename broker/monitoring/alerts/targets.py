@@ -27,6 +27,7 @@ from broker.monitoring.site import (
 )
 
 __all__ = [
+    "FLEET_SIZE",
     "MAX_RESTARTS",
     "RESTART_WINDOW",
     "SELECTOR_LABEL",
@@ -36,6 +37,7 @@ __all__ = [
     "down",
     "hubs_down",
     "no_hub",
+    "of_copy",
     "records",
     "restarts",
     "spokes_down",
@@ -62,6 +64,7 @@ MAX_RESTARTS, RESTART_WINDOW = 2, 900
 TESTBED_JOBS: Final[dict[Role, str]] = {"hub": "hub", "spoke": "spoke|observer", "relay": "relay"}
 """The job names that suggest a role, as regular expressions. The testbed uses them, and earlier rules required them."""
 
+FLEET_SIZE: Final = "job:broker_fleet_size:max"
 _GROUP_SIZE: Final = "job:broker_targets_up:sum"
 _EXPECTED: Final = "broker:target:expected"
 _SHARED: Final = "job:broker_other_exporters:group"
@@ -110,6 +113,12 @@ def records(selector: str) -> list[Record]:
             "1 for a target that fails its scrapes or has vanished without a replacement, otherwise 0.",
         ),
         Record(
+            FLEET_SIZE,
+            f"max by ({_GROUP}) (sum by ({_GROUP}, topic) ({select('broker_coverage_subscribers', selector)}))",
+            copy,
+            "The subscribers of each group's largest broadcast topic, except those that have shut down.",
+        ),
+        Record(
             "node:up:gone",
             f"sum by ({_GROUP}, node) ({select(TARGET_DOWN, selector)} unless {up} unless {presumed} or 0 * {up})",
             copy,
@@ -140,7 +149,7 @@ def _known(selector: str, role: Role) -> Record:
     return Record(TARGET_UP, query, {ROLE_LABEL: role}, comment)
 
 
-def _of_copy(record: str, selector: str, *matchers: str) -> str:
+def of_copy(record: str, selector: str, *matchers: str) -> str:
     """Select the series that this copy of the rules has recorded for groups of targets."""
     return select(record, *matchers, f"{SELECTOR_LABEL}={json.dumps(selector, ensure_ascii=False)}")
 
@@ -148,7 +157,7 @@ def _of_copy(record: str, selector: str, *matchers: str) -> str:
 def _shared(selector: str) -> str:
     up, named = select("up", selector), select("up", f'job=~"{"|".join(TESTBED_JOBS.values())}"', selector)
     ours = " or ".join(select(marker, selector) for marker in MARKERS.values())
-    before = f"last_over_time({_of_copy(_SHARED, selector)}[{duration(REMEMBERED_FOR['hub'])}])"
+    before = f"last_over_time({of_copy(_SHARED, selector)}[{duration(REMEMBERED_FOR['hub'])}])"
     return (
         f"group by ({_GROUP}) (\n"
         f"  {up} == 1 unless on (job, instance) ({ours})\n"
@@ -160,12 +169,12 @@ def _shared(selector: str) -> str:
 
 def _presumed(selector: str, role: Role) -> Record:
     up, named = select("up", selector), select("up", f'job=~"{TESTBED_JOBS[role]}"', selector)
-    alike, unlike = (_of_copy(_GROUP_SIZE, selector, f'{ROLE_LABEL}{sign}"{role}"') for sign in ("=", "!="))
+    alike, unlike = (of_copy(_GROUP_SIZE, selector, f'{ROLE_LABEL}{sign}"{role}"') for sign in ("=", "!="))
     query = (
         f"{up} == 0 and {up} offset {duration(SILENCE)} == 0 unless ignoring ({ROLE_LABEL}) {targets(selector)}\n"
         f"and on ({_GROUP}) (\n"
         f"  ({alike} or {named})\n"
-        f"  unless on ({_GROUP}) ({unlike} or {_of_copy(_SHARED, selector)})\n"
+        f"  unless on ({_GROUP}) ({unlike} or {of_copy(_SHARED, selector)})\n"
         f"  or {named} and on ({_GROUP}) {alike}\n"
         ")"
     )
@@ -186,7 +195,7 @@ def _stopped(selector: str) -> str:
 
 
 def _expected(selector: str) -> str:
-    size = _of_copy(_GROUP_SIZE, selector)
+    size = of_copy(_GROUP_SIZE, selector)
     history, expected = f"{size}[{duration(USUAL_SIZE_WINDOW)}]", select(_EXPECTED, selector)
     same_group = f"on ({_GROUP}, {ROLE_LABEL}) group_left ()"
     recent = "\n  or ".join(

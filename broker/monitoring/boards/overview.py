@@ -53,12 +53,21 @@ def _covered(statuses: str) -> str:
     return f'sum by (topic) (broker_coverage_subscribers{{topic=~"$topic",status=~"{statuses}"}})'
 
 
+def _in_state(state: str) -> str:
+    return f'sum by (topic) (broker_coverage_states{{topic=~"$topic",state="{state}"}})'
+
+
+def _absent(status: str, labels: str) -> str:
+    return f'max by ({labels}) (broker_coverage_absent_subscriber_seconds{{topic=~"$topic",status="{status}"}})'
+
+
 def _of_hub(expression: str) -> str:
     return f"min by (job, instance) ({expression})"
 
 
 MISSING: Final = _covered("behind|offline|missed")
 NAMED: Final = f"max by (topic, spoke, node_id, status) (broker_coverage_missing_subscriber_seconds{TOPIC})"
+GONE: Final = _absent("gone", "topic, spoke, node_id, status")
 HOLDERS_DOWN: Final = (
     'count by (topic) (last_over_time(broker_coverage_subscribers{topic=~"$topic",status="received"}[1d])'
     f" and on (job, instance) {down('hub')})"
@@ -72,24 +81,37 @@ BROADCASTS: Final = [
         _column("Missing", f"{MISSING} > 0 or ({MISSING} unless {HOLDERS_DOWN})", warn=1),
         _column("For", f"max by (topic) (broker_coverage_missing_seconds{TOPIC})", "s"),
         _column("Not named", f"{MISSING} - count by (topic) ({NAMED}) or {MISSING}"),
+        _column("Gone", _in_state("gone"), warn=1),
+        _column("Shut down", _in_state("shut_down")),
         _column("Late or unreported", _covered("late|unreported")),
         _column("Hubs down", f"{HOLDERS_DOWN} or 0 * {MISSING}", bad=1),
         title="Who has the newest event",
-        width=13,
+        width=24,
         labels={"topic": "Topic"},
         sort_by="Missing",
         text="Missing: behind, offline or missed. Not named: missing, and left out of the list of missing subscribers."
-        " Hubs down: their subscribers may be left out.",
+        " Gone: not missing, but lost without a clean shutdown. Hubs down: their subscribers may be left out.",
         empty=NO_BROADCAST,
     ),
     _table(
-        _column("For", NAMED, "s"),
+        _column("For", f"topk by (node_id) (1, {NAMED}) or on (node_id) {GONE}", "s"),
         title="Missing subscribers",
-        width=11,
+        width=13,
         labels={"topic": "Topic", "spoke": "Spoke", "node_id": "NodeId", "status": "Status"},
         sort_by="For",
-        text="Each hub names up to 100. An event's receipts list all.",
+        ascending=True,
+        text="Each device that is missing or gone, newest first. A hub names up to 100 of either kind.",
         empty="no hub names a missing subscriber",
+    ),
+    _table(
+        _column("For", _absent("shut_down", "spoke, node_id"), "s"),
+        title="Shut down cleanly",
+        width=11,
+        labels={"spoke": "Spoke", "node_id": "NodeId"},
+        sort_by="For",
+        ascending=True,
+        text="Subscribers with a key that closed normally, newest first. A hub names up to 100.",
+        empty="no hub names a subscriber that has shut down",
     ),
 ]
 

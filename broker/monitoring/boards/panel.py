@@ -29,7 +29,7 @@ class Panel:
         exemplars: Whether the graph marks single calls, with their request ids.
         labels: For a table, the heading of each label that tells its rows apart.
         columns: For a table, a single value for each of its queries, which gives that column's unit and colours.
-        sort_by: For a table, the column whose highest values come first.
+        sort_by: For a table, the column whose highest values come first, or last with ``ascending``.
     """
 
     title: str
@@ -48,6 +48,7 @@ class Panel:
     labels: dict[str, str] = field(default_factory=dict)
     columns: tuple[Panel, ...] = ()
     sort_by: str = ""
+    ascending: bool = False
 
     @property
     def colours(self) -> list[tuple[float | None, str]]:

@@ -173,13 +173,14 @@ def _table(panel: Panel) -> Json:
 def _panel(panel: Panel, matchers: str) -> Json:
     defaults, is_graph = _field_config(panel), panel.kind == "series"
     if panel.kind == "table":
-        options: Json = {"cellHeight": "sm", "sortBy": [{"displayName": panel.sort_by, "desc": True}]}
+        options: Json = {"cellHeight": "sm", "sortBy": [{"displayName": panel.sort_by, "desc": not panel.ascending}]}
     elif panel.kind == "stat":
         options = {"reduceOptions": {"calcs": ["lastNotNull"]}, "colorMode": "value", "graphMode": "none"}
         options["textMode"] = "value_and_name" if len(panel.queries) > 1 else "value"
     else:
         stacking = {"mode": "normal" if panel.stacked else "none"}
         defaults |= {"color": {"mode": "palette-classic"}, "custom": {"fillOpacity": 10, "stacking": stacking}}
+        defaults["custom"]["thresholdsStyle"] = {"mode": "dashed" if len(panel.colours) > 1 else "off"}
         legend = {"showLegend": True, "displayMode": "table", "placement": "bottom", "calcs": ["lastNotNull", "max"]}
         options = {"legend": legend, "tooltip": {"mode": "multi", "sort": "desc"}}
     return {

@@ -31,15 +31,16 @@ class Targets:
     """The connections of the cluster's spokes, by NodeId and by claimed name.
 
     ``holder_of`` returns the NodeId that holds a recorded name, or None. ``may_list`` returns whether a caller may list
-    the spokes.
+    the spokes. ``on_absent`` is told the operation of each call that fails because its target is not connected.
     """
 
     def __init__(
         self,
         holder_of: Callable[[str], str | None] = lambda name: None,
         may_list: Callable[[Peer], bool] = lambda caller: True,
+        on_absent: Callable[[str], None] = lambda operation: None,
     ) -> None:
-        self._holder_of, self._may_list = holder_of, may_list
+        self._holder_of, self._may_list, self._on_absent = holder_of, may_list, on_absent
         self._by_key: dict[str, tuple[CallPeer, ...]] = {}
 
     def add(self, spoke: CallPeer) -> None:
@@ -63,6 +64,8 @@ class Targets:
         present = [one for id in node_ids for one in self._by_key.get(id, ()) if one.liveness is not Liveness.ABSENT]
         offering = [one for one in present if operation in one.operations]
         operation = operation[:MAX_OPERATION_ID]
+        if not present and len(node_ids) < 2:
+            self._on_absent(operation)
         if not offering and not self._may_list(caller):
             message = f"no connected spoke {target!r} offers {operation}"
             raise CallRefused("OPERATION_NOT_FOUND", message, {"retryable": True})

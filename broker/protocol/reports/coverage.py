@@ -4,6 +4,9 @@ A subscriber's status is that of its receipt for the topic's *target*. On a quie
 busy one, whose newest event nobody has reported yet, it is an event that is some seconds old. On a topic of files it is
 the newest file.
 
+Three *states* add what a status does not tell. A subscriber is *gone* if it is not missing but has lost its connection,
+*stalled* if it is behind and receives nothing, and *shut down* if it has closed normally and so has no status.
+
 Only the subscribers for which something has changed are judged again, so a quiet fleet costs nothing. Times are Unix
 seconds, because they outlast the process.
 """
@@ -21,12 +24,14 @@ from broker.protocol.reports.departures import Visit
 from broker.protocol.reports.positions import PositionTable
 from broker.protocol.topics.trie import TopicTrie
 
-__all__ = ["CLOSED", "MAX_TOPICS", "MISSING", "Broadcast", "CoverageTable", "Listing", "Standing"]
+__all__ = ["CLOSED", "MAX_TOPICS", "MISSING", "STALL_SECONDS", "Broadcast", "CoverageTable", "Listing", "Standing"]
 
 MAX_TOPICS: Final = 50
 """The most broadcast topics whose coverage a hub tracks."""
 MAX_CLOSED: Final = 10_000
 """The most subscribers that have closed normally whose standings are kept for their return."""
+STALL_SECONDS: Final = 60.0
+"""Seconds without progress after which a subscriber that is behind is stalled."""
 MISSING: Final = ("behind", "offline", "missed")
 """The statuses of a subscriber that is known to lack an event that it should have."""
 CLOSED: Final = "closed"
@@ -44,6 +49,11 @@ class Listing(NamedTuple):
     @property
     def is_connected(self) -> bool:
         return self.status not in ("offline", CLOSED)
+
+    @property
+    def is_shut_down(self) -> bool:
+        """Whether the subscriber has closed normally, and has a key by which it is recognised when it returns."""
+        return self.status == CLOSED and bool(self.visit.began) and not self.visit.is_keyless
 
     @property
     def heard(self) -> float:
@@ -78,18 +88,54 @@ class _Mark(NamedTuple):
 
 @dataclass(slots=True)
 class Broadcast:
-    """The coverage of one topic. ``missing`` has (since, name, NodeId, status), the longest missing first."""
+    """The coverage of one topic. Subscribers are given by NodeId."""
 
     members: dict[str, Listing] = field(default_factory=dict)
     counts: Counter[str] = field(default_factory=Counter)
-    missing: list[tuple[float, str, str, str]] = field(default_factory=list)
     statuses: dict[str, str] = field(default_factory=dict)
-    lacking: dict[str, tuple[float, str, str, str]] = field(default_factory=dict)
-    """With ``statuses``, the sources of ``counts`` and ``missing`` by NodeId."""
+    missing: dict[str, float] = field(default_factory=dict)
+    gone: dict[str, float] = field(default_factory=dict)
+    shut_down: dict[str, float] = field(default_factory=dict)
+    """Like ``missing`` and ``gone``, the time since which that holds for each subscriber."""
+    advancing: dict[str, float] = field(default_factory=dict)
+    """The subscribers that are behind and not stalled, each with the time of its last progress."""
+    expires: float = math.inf
+    """When the target's ttl ends."""
     target: _Mark | None = None
     next_target: _Mark | None = None
     stale: set[str] = field(default_factory=set)
     """The NodeIds that must be judged again."""
+
+    @property
+    def states(self) -> dict[str, int]:
+        """The number of subscribers in each state."""
+        stalled = self.counts["behind"] - len(self.advancing)
+        return {"gone": len(self.gone), "stalled": stalled, "shut_down": len(self.shut_down)}
+
+    def note_progress(self, nodes: Iterable[str], now: float) -> None:
+        """Take note that these subscribers are catching up, and let those stall that have stopped."""
+        self.advancing = {
+            node_id: at
+            for node_id, at in (self.advancing | dict.fromkeys(nodes, now)).items()
+            if abs(now - at) < STALL_SECONDS and self.statuses.get(node_id) == "behind"
+        }
+
+    def set_standing(self, node_id: str, standing: Standing | None) -> None:
+        """Count a member by its standing or, with None, stop counting a subscriber."""
+        if before := self.statuses.pop(node_id, None):
+            self.counts[before] -= 1
+        self.gone.pop(node_id, None)
+        since = self.missing.pop(node_id, None)
+        if standing is None:
+            return
+        self.statuses[node_id] = standing.status
+        self.counts[standing.status] += 1
+        if standing.since:
+            self.missing[node_id] = standing.since
+            if since is None:
+                self.advancing[node_id] = standing.since
+        elif not self.members[node_id].is_connected:
+            self.gone[node_id] = self.members[node_id].heard
 
     def observe(self, newest: Newest | None, topic_index: int, now: float, grace: float) -> None:
         """Take note of the topic's newest event, and advance the target if that is due.
@@ -120,11 +166,11 @@ class CoverageTable:
         self.topics: dict[str, Broadcast] = {}
         self._names = TopicTrie()
         self.listings: dict[str, list[Listing]] = {}
-        """The subscribers that this hub counts, by NodeId. Of those that match a topic, the last listing applies."""
+        """The subscribers that are counted or shut down, by NodeId. Of those that match a topic, the last applies."""
         self.version = 0
         """A number that grows with each change of the listings."""
         self.offline: dict[str, Listing] = {}
-        """The counted subscribers that have no connection."""
+        """Those of them that have no connection."""
         self.patterns: dict[str, set[str]] = {}
         """The NodeIds of the counted subscribers, by pattern."""
         self.standings: dict[str, dict[str, Standing]] = {}
@@ -132,6 +178,9 @@ class CoverageTable:
         """The NodeIds that have standings and are not counted, oldest first."""
         self.changed: set[str] = set()
         """The NodeIds whose listings are out of date."""
+        self.confirmed: dict[str, set[str]] = {}
+        self.unconfirmed: dict[str, set[str]] = {}
+        """With ``confirmed``, the NodeIds that `on_arrival` has noted since the last update, by topic."""
         self.inherited: set[str] = set()
         """The topics on which adopted subscribers lack an event."""
 
@@ -146,27 +195,30 @@ class CoverageTable:
             self.patterns.setdefault(pattern, set()).add(node_id)
         self.closed.pop(node_id, None)
         self.offline.pop(node_id, None)
-        if counted:
+        if counted or (listings and listings[-1].is_shut_down):
             self.listings[node_id] = listings
             if not listings[-1].is_connected:
-                self.offline[node_id] = next(one for one in reversed(listings) if one.status == "offline")
-        elif node_id in self.standings:
+                self.offline[node_id] = max(reversed(listings), key=lambda one: one.status == "offline")
+        if not counted and node_id in self.standings:
             self.closed[node_id] = None
             if len(self.closed) > MAX_CLOSED:
                 del self.closed[oldest := next(iter(self.closed))]
                 self.standings.pop(oldest, None)
         for broadcast in self.topics.values():
+            broadcast.shut_down.pop(node_id, None)
             if broadcast.members.pop(node_id, None):
                 broadcast.stale.add(node_id)
         self._join(node_id, self._names)
 
     def _join(self, node_id: str, topics: TopicTrie) -> None:
-        for listing in self.listings.get(node_id, ()):
-            for topic in (topic for pattern in listing.patterns for topic in topics.topics_matching(pattern)):
+        listings = self.listings.get(node_id, [])
+        last = {topic: one for one in listings for pattern in one.patterns for topic in topics.topics_matching(pattern)}
+        for topic, listing in last.items():
+            if listing.status != CLOSED:
                 self.topics[topic].members[node_id] = listing
                 self.topics[topic].stale.add(node_id)
-                if listing.status == CLOSED:
-                    del self.topics[topic].members[node_id]
+            elif listing.is_shut_down and listings[-1].is_shut_down:
+                self.topics[topic].shut_down[node_id] = listing.heard
 
     def set_topics(self, topics: Iterable[str]) -> None:
         """Replace the set of broadcast topics."""
@@ -178,6 +230,13 @@ class CoverageTable:
                 added.add(topic)
         for node_id in self.listings if self.topics.keys() - before.keys() else ():
             self._join(node_id, added)
+
+    def on_arrival(self, node_id: str, topic: str, *, is_confirmed: bool) -> None:
+        """Take note that a subscriber has reported new events, which are confirmed if its position has advanced."""
+        if not is_confirmed:
+            self.unconfirmed.setdefault(topic, set()).add(node_id)
+        elif topic in self.topics:
+            self.confirmed.setdefault(topic, set()).add(node_id)
 
     def on_report(self, node_id: str, topic: str) -> None:
         """Take note that a subscriber has reported its position on a topic."""
@@ -214,27 +273,27 @@ class CoverageTable:
         if not stale or (target := broadcast.target) is None:
             return changed
         key = topic, target.events.author, target.events.epoch
-        members, statuses, lacking = broadcast.members, broadcast.statuses, broadcast.lacking
         for node_id in stale:
-            lacking.pop(node_id, None)
-            if (listing := members.get(node_id)) is None:
-                statuses.pop(node_id, None)
+            if (listing := broadcast.members.get(node_id)) is None:
+                broadcast.set_standing(node_id, None)
                 continue
             standings = self.standings.setdefault(node_id, {})
             position, before = self._positions.get(node_id, key), standings.get(topic)
             outcome = position.outcome(target.events.first, target.events.last) if position else None
             if not position and is_omitted(node_id, target.topic_index):
                 outcome = "late"
-            standing = target.received if outcome == "received" else _standing(before, outcome, listing, target)
-            statuses[node_id] = standing.status
-            if standing.since:
-                lacking[node_id] = standing.since, listing.name, node_id, standing.status
+            if outcome == "received":
+                standing = target.received
+            elif listing.visit.began > broadcast.expires and _was_shut_down(before, self.listings[node_id], target):
+                standing = Standing("late", target.received.event)
+            else:
+                standing = _standing(before, outcome, listing, target)
+            broadcast.set_standing(node_id, standing)
             if standing is not before:
                 standings[topic] = standing
                 changed.append(node_id)
                 if len(standings) > 2 * MAX_TOPICS:
                     self.standings[node_id] = {name: one for name, one in standings.items() if name in self.topics}
-        broadcast.counts, broadcast.missing = Counter(statuses.values()), sorted(lacking.values())
         return changed
 
 
@@ -244,6 +303,12 @@ def _received(events: Newest) -> Standing:
 
 def _counted(listings: Iterable[Listing]) -> set[str]:
     return {pattern for one in listings if one.status != CLOSED for pattern in one.patterns}
+
+
+def _was_shut_down(before: Standing | None, listings: list[Listing], target: _Mark) -> bool:
+    """Return whether a subscriber that has returned after the target was never expected to get it."""
+    was_judged = before is not None and (before.since or before.event == target.received.event)
+    return not was_judged and all(one.status in (CLOSED, "behind") for one in listings[-2:])
 
 
 def _standing(before: Standing | None, outcome: str | None, listing: Listing, target: _Mark) -> Standing:

@@ -113,7 +113,7 @@ async def test_a_broadcast_is_shown_only_to_those_who_may_publish_it():
             ask(peer, "broadcast", topic=wrong)
             await peer.receive("call.error", code="VALIDATION_ERROR")
         ask(peer, "broadcasts")
-        assert (await item(peer))["rows"]["theirs"] == {"topic": "theirs", "counts": {"unreported": 2}}
+        assert (await item(peer))["rows"]["theirs"]["counts"] == {"unreported": 2}
         ask(peer, "broadcast", "open", "theirs")
         assert {row["name"] for row in (await item(peer, "open"))["rows"].values()} == {"raw", "other"}
 

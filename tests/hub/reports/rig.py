@@ -104,9 +104,9 @@ class Fleet:
             hub.send(conn, encode("__subscribe", {"topics": patterns}))
         return conn
 
-    def publish(self, topic=TOPIC, *, to=()):
+    def publish(self, topic=TOPIC, *, to=(), detail=0):
         self.newest[topic] += 1
-        self.hub.send(self._publisher, event(self._publisher, self.newest[topic], topic=topic))
+        self.hub.send(self._publisher, event(self._publisher, self.newest[topic], detail, topic=topic))
         self.hub.advance(0)
         self.report(*to, topic=topic)
 

@@ -179,6 +179,6 @@ def test_topics_and_names_are_bounded_and_the_rest_is_counted(hub, fleet):
     fleet.wait(2)
     named = series("missing_subscriber_seconds", hub)
     assert (len(topics(hub)), len(named), counts(hub)) == (MAX_TOPICS, MAX_NAMED, {"offline": 4})
-    assert {one.labels["topic"] for one in named} == topics(hub)
+    assert len(missing(hub)) == 4
     omitted = {one.labels["kind"]: one.value for one in series("omitted", hub)}
     assert omitted == {"topics": 6, "names": 3 * MAX_TOPICS + 1 - MAX_NAMED}

@@ -8,6 +8,7 @@ import json
 import re
 import subprocess
 import tempfile
+from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 from urllib.request import ProxyHandler, build_opener
@@ -48,6 +49,27 @@ def fetch(address):
 def without_lag(scrape):
     """Remove the event loop's lag, which depends on how busy the test machine is."""
     return {key: value for key, value in scrape.items() if "loop_lag" not in key[0]}
+
+
+def save(path, notes, scrapes):
+    """Write some notes, and then a line for each series of each target, with runs of [value, number of scrapes]."""
+    lines = [notes]
+    for target, rows in scrapes.items():
+        for key in sorted({key for row in rows for key, value in row.items() if value or "coverage" in key[0]}):
+            runs = [[value, len(list(run))] for value, run in groupby(row.get(key) for row in rows)]
+            lines.append([target, key[0], dict(key[1]), runs])
+    path.write_text("".join(json.dumps(line, separators=(",", ":")) + "\n" for line in lines))
+
+
+def load(path):
+    """Return the notes and the scrapes by target. Series that were always 0 are left out, except those of coverage."""
+    (notes, *lines), scrapes = map(json.loads, path.read_text().splitlines()), {}
+    for target, name, labels, runs in lines:
+        values = [value for value, count in runs for _ in range(count)]
+        for row, value in zip(scrapes.setdefault(target, [{} for _ in values]), values, strict=True):
+            if value is not None:
+                row[name, tuple(labels.items())] = value
+    return notes, scrapes
 
 
 def _input_series(targets):

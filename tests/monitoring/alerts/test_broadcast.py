@@ -38,9 +38,11 @@ broker.run(main(*sys.argv[1:]))
 
 
 def start_prometheus(folder, hubs):
-    """Run Prometheus with the generated rules, whose waits are cut to a second."""
+    """Run Prometheus with the generated rules, whose waits and medians are cut to seconds."""
     (folder / "rules.yml").write_text(render_rules(Site()))
-    (folder / "alerts.yml").write_text(re.sub(r"for: \w+", "for: 1s", render_alerts(Site())))
+    (folder / "alerts.yml").write_text(
+        re.sub(r"for: \w+", "for: 1s", render_alerts(Site())).replace("}[1m])\n", "}[3s])\n")
+    )
     targets = [{"targets": [hub.http_address], "labels": {"team": "shop", "pod": hub.node_id}} for hub in hubs]
     config = {
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
@@ -93,9 +95,9 @@ async def test_ten_of_twenty_devices_are_killed_before_a_broadcast(tmp_path):
         offline = 'broker_coverage_missing_subscriber_seconds{status="offline"}'
         table = await first_result(prometheus, f"{offline} and on () count({offline}) >= 10")
         assert sorted(one["metric"]["spoke"] for one in table) == [f"south-{number}" for number in range(10)]
-        everything = await first_result(prometheus, "ALERTS")
+        everything = await first_result(prometheus, 'ALERTS and on () ALERTS{alertname="FleetOutage"}')
         fired = [one["metric"]["alertname"] for one in everything]
-        assert [name for name in fired if name not in DEPEND_ON_LOAD] == ["BroadcastIncomplete"]
+        assert sorted(name for name in fired if name not in DEPEND_ON_LOAD) == ["BroadcastIncomplete", "FleetOutage"]
 
 
 def test_the_alert_counts_the_missing_of_all_hubs_and_ignores_brief_gaps(healthy):
@@ -107,7 +109,7 @@ def test_the_alert_counts_the_missing_of_all_hubs_and_ignores_brief_gaps(healthy
     def hubs(*scrapes):
         return [replay.Target({"job": "hub", "instance": str(n)}, one) for n, one in enumerate(scrapes)]
 
-    fine = scrape(0, received=5, late=1, unreported=1)
+    fine = scrape(0, received=500, late=1, unreported=1)
     assert replay.fired(hubs([fine, scrape(45, offline=5), fine, fine], [scrape(2, behind=5)] * 4)) == []
     lacking = hubs([fine] * 4, [scrape(90, behind=1, missed=2, late=4)] * 4, [scrape(70, offline=4)] * 4)
     summary = f"the newest event of topic {TOPIC} has not reached 7 subscribers"

@@ -46,6 +46,8 @@ BROKEN, SPOKES = "disconnects_total reason=path_lost", "spokes_connected path=di
 MEMORY = "process_resident_memory_bytes"
 DEPARTURES = "cluster_departures_total reason="
 LACKING = {"process_start_time_seconds": 1, "coverage_subscribers topic=t status=offline": 1}
+FLEET = {"process_start_time_seconds": 1, "coverage_missing_seconds topic=t": 0}
+STATUS, STATE = "coverage_subscribers topic=t status=", "coverage_states topic=t state="
 BACKLOG = {"name_oldest_seconds": 301, "name_members": 1, "name_waiting": 9, "name_out": 1}
 
 # Each row has an alert and the series of one target: a constant, or a value for each minute. Names lack `broker_`.
@@ -86,6 +88,7 @@ ROWS = [
     ("EventsLost", {"observer_events_lost_total": ONE_MORE}),
     ("VerdictPending", {"observer_sequences verdict=pending": ONE, "observer_sequences verdict=complete": 1}),
     ("SlowConsumer", {"slow_consumers": Either(lasts(1, 1, 0), lasts(2, 1, 0))}),
+    ("SlowConsumer", {"slow_consumers": 3, "slow_consumers_downloading": Either(3, 2)}),
     ("DeliveriesDropped", {"events_dropped_total": ONE_MORE}),
     ("SubscribersMissEvents", {"subscriber_dropped_events_total": ONE_MORE, "subscriber_lost_events_total": 0}),
     ("SubscribersMissEvents", {"subscriber_dropped_events_total": 0, "subscriber_lost_events_total": ONE_MORE}),
@@ -98,6 +101,7 @@ ROWS = [
     ("GossipIneffective", {"gossip_ineffective": Either(lasts(2, 1, 0), lasts(3, 1, 0))}),
     ("CallsFailing", {OK: grows(950), TIMED_OUT: rate(49, 51), "calls_total code=ABORTED": grows(3)}),
     ("CallsFailing", {TIMED_OUT: rate(4.9, 5.1, 10)}),
+    ("CallsFailing", {"calls_total code=OPERATION_NOT_FOUND": grows(99), "calls_target_absent_total": rate(99, 90)}),
     ("CallsSlow", {CALLS: grows(1_000), QUICK_CALLS: rate(991, 989)}),
     ("CallsSlow", {CALLS: rate(4.9, 5.1), QUICK_CALLS: 0}),
     ("StoreFails", {"store_errors_total": ONE_MORE}),
@@ -109,6 +113,8 @@ ROWS = [
     ("PublishersBlocked", {"store_blocked_publishers": ONE}),
     ("ClockJumped", {"store_clock_jumped": ONE}),
     ("BroadcastIncomplete", LACKING | {"coverage_missing_seconds topic=t": Either(5, 6)}),
+    ("FleetOutage", FLEET | {f"{STATUS}received": 100, f"{STATE}gone": Either(10, 11), f"{STATE}shut_down": 50}),
+    ("FleetOutage", FLEET | {f"{STATUS}offline": 1, f"{STATUS}missed": 1, f"{STATE}stalled": ONE}),
     ("NameLoses", {"name_lost_total": ONE_MORE}),
     ("NameHistoryUnknown", {"name_unknown": ONE}),
     ("NameNearLoss", {"name_aged_ratio": Either(0.5, 0.51)}),

@@ -15,7 +15,7 @@ const LINKS = { stream: "by stream", standby: "standby link", gossip: "gossip li
 const lacks = one => one.status in SHAPES;
 const total = (...statuses) => ({ counts }) => statuses.reduce((sum, status) => sum + (counts[status] ?? 0), 0);
 const received = total("received"), missing = total(...Object.keys(SHAPES)), unknown = total("unreported"), everybody = total(...Object.keys(STATUSES));
-const score = row => `${count(received(row))} of ${count(received(row) + missing(row))}`; // as on the Overview dashboard
+export const score = row => `${count(received(row))} of ${count(received(row) + missing(row))}`; // as on the Overview dashboard
 
 function svg(tag, attributes, ...children) {
   const element = document.createElementNS("http://www.w3.org/2000/svg", tag);

@@ -1,15 +1,28 @@
-// The Now page: alerts with advice, figures of the last ten minutes, and recent disconnects.
-import { bytes, count, duration, prepareCanvas, explain, h, heading, moment, rows, set } from "./dom.js";
+// The Now page: alerts with advice, missing devices, figures of the last ten minutes, and recent disconnects.
+import { score } from "./broadcast.js";
+import { bytes, count, duration, prepareCanvas, explain, h, heading, link, moment, nodeIds, rows, set, table } from "./dom.js";
 import { departures } from "./spokes.js";
 
+const MAX_TOPICS = 3; // one dead device can lack every broadcast
 const FIGURES = [
   ["spokes", "Spokes", count], ["published", "Events in /s", count], ["delivered", "Events out /s", count],
   ["calls", "Calls /s", count], ["lag", "Loop lag", duration], ["memory", "Memory", bytes],
 ];
 
+const failed = ({ counts: { offline = 0, missed = 0 }, states: { gone = 0, stalled = 0 } }) => offline + missed + gone + stalled;
+
 export function now({ watch }) {
   const banner = h(".card.alert.dim", "Loading…"), list = h(".stack"), fill = rows(list, alert);
-  const figures = FIGURES.map(figure), left = departures();
+  const figures = FIGURES.map(figure), left = departures(), top = h("", banner), topics = h(".stack"), fillTopics = rows(topics, coverage);
+  const missing = devices("Missing devices", row => row.status !== "shut_down"), off = devices("Shut down cleanly", row => row.status === "shut_down");
+  watch("broadcasts", {
+    show(all) {
+      const troubled = [...all].filter(([, row]) => failed(row)).sort(([, a], [, b]) => failed(b) - failed(a));
+      top.hidden = !(topics.hidden = !troubled.length);
+      fillTopics(troubled.slice(0, MAX_TOPICS));
+    },
+  });
+  watch("missing", { show: all => [missing, off].forEach(view => view.show(all)) });
   watch("hub", {
     show(all) {
       const { alerts, figures: values } = all.get("hub");
@@ -19,12 +32,36 @@ export function now({ watch }) {
       for (const one of figures) one.show(values);
     },
     fail(error) {
-      banner.hidden = false;
+      top.hidden = banner.hidden = false;
       set(banner, explain(error), "card alert bad");
     },
   });
   watch("departures", { show: all => left.show([...all].sort(([, a], [, b]) => a.at - b.at).slice(-5)), fail: left.fail });
-  return [heading("Now"), banner, list, h("h2", "The last ten minutes"), h(".figures", figures), h("h2", "Recent disconnects"), left];
+  return [heading("Now"), top, list, topics, missing, h("h2", "The last ten minutes"), h(".figures", figures), off, h("h2", "Recent disconnects"), left];
+}
+
+function coverage() {
+  const title = h("h2"), element = h("section.card.alert.warn", h(".bar", title, h("a", { href: "#spokes" }, "See the drawing →")));
+  const others = ({ gone, shut_down }) => [gone && `${count(gone)} gone since`, shut_down && `${count(shut_down)} shut down`];
+  return { element, fill: row => set(title, [`${row.topic}: ${score(row)} have it`, ...others(row.states)].filter(Boolean).join(", ")) };
+}
+
+/** Build a table that names each device once, newest first, with the topic that it has lacked longest. */
+function devices(title, belongs) {
+  const all = table(title, [
+    { title: "Device", value: row => row.name, href: row => link("spokes", row.name), width: 2 },
+    nodeIds,
+    { title: "Status", value: row => row.status.replace("_", " ") },
+    { title: "Topic", value: row => row.topic, width: 2 },
+    { title: "Since", value: row => row.since, text: moment },
+  ], { rank: row => row.since });
+  const element = h(".stack", { hidden: true }, h("h2", title), all);
+  function show(named) {
+    const chosen = [...named.values()].filter(belongs).sort((a, b) => b.since - a.since);
+    all.show(Object.assign(new Map(chosen.map(row => [row.node_id, row])), { unanswered: named.unanswered }));
+    element.hidden = !chosen.length;
+  }
+  return Object.assign(element, { show });
 }
 
 function alert() {

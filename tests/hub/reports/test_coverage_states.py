@@ -1,0 +1,113 @@
+"""Who is gone, stalled or shut down, and whom the coverage metrics name."""
+
+import asyncio
+
+import pytest
+
+from broker import connect
+from broker.errors import OperationNotFound
+from broker.hub.reports.coverage import MAX_NAMED
+from broker.protocol.codec import encode
+from broker.protocol.reports.coverage import MAX_TOPICS
+from broker.protocol.reports.message import REPORTS
+from tests.hub.cluster.test_cluster import two_hubs
+from tests.hub.reports.rig import TOPIC, counts, devices, missing, reaches, series  # noqa: F401 - a fixture
+from tests.hub.reports.test_coverage import CLOSED, fleet, hub, topics  # noqa: F401 - fixtures
+from tests.hub.reports.test_coverage_hubs import publish
+from tests.rig import MetricValues, a_hub, serving, until
+
+# ruff: noqa: F811
+
+
+def states(hub):
+    return {one.labels["state"]: one.value for one in series("states", hub) if one.value}
+
+
+def absent(*hubs):
+    return sorted((one.labels["spoke"], one.labels["status"]) for one in series("absent_subscriber_seconds", *hubs))
+
+
+def test_devices_that_have_the_event_are_gone_or_shut_down_until_they_return(hub, fleet):
+    dies, *close = (fleet.join(TOPIC, name=name) for name in ("dies", "a", "b"))
+    fleet.publish(to=(dies, *close))
+    fleet.end(dies, fleet.join(TOPIC, capabilities=()))
+    fleet.end(*close, fleet.join(TOPIC, capabilities=(REPORTS, "keyless")), **CLOSED)
+    fleet.wait(70)
+    assert (counts(hub), states(hub)) == ({"received": 1}, {"gone": 1, "shut_down": 2})
+    assert absent(hub) == [("a", "shut_down"), ("b", "shut_down"), ("dies", "gone")]
+    fleet.publish()
+    fleet.wait()
+    assert (counts(hub), states(hub)) == ({"offline": 1}, {"shut_down": 2})
+    fleet.report(fleet.join(TOPIC, node=dies), fleet.join(TOPIC, node=close[0]))
+    hub.router.receipts.forget(f"{close[1]:064x}")
+    fleet.wait()
+    assert (counts(hub), states(hub), absent(hub)) == ({"received": 2}, {}, [])
+
+
+@pytest.mark.parametrize("is_file", [False, True])
+def test_a_subscriber_stalls_unless_it_confirms_events_or_gets_pieces_of_a_file(hub, fleet, is_file):
+    confirms, collects, _silent = (fleet.join(TOPIC) for _ in range(3))
+    for offset in range(20):
+        fleet.publish(detail=is_file and {"sha256": "a" * 64, "size": 20, "step": 1, "offset": offset, "data": "AA=="})
+    for step in range(1, 15):
+        for conn, last in ((confirms, step), (collects, 0)):
+            row = [TOPIC, f"{1:064x}", "0" * 16, 1, last, [], [1, 99, 0, 0, 0, 0, 0], []]
+            hub.send(conn, encode("topic.report", {"clock": 0, "sequences": [row]}))
+        fleet.wait(11)
+        assert states(hub) == ({"stalled": 1 if is_file else 2} if step > 5 else {})
+    fleet.wait(60)
+    assert (counts(hub), states(hub)) == ({"behind": 3}, {"stalled": 3})
+
+
+@pytest.mark.parametrize("dead", [30, 2 * MAX_NAMED])
+def test_new_failures_are_named_however_many_devices_have_long_been_dead(hub, fleet, dead):
+    recent = [fleet.join("fleet.*") for _ in range(5)]
+    fleet.end(*(fleet.join("fleet.*") for _ in range(dead)))
+    fleet.wait()
+    fleet.end(*recent)
+    for topic in "abcd":
+        fleet.publish(f"fleet.{topic}")
+    fleet.wait()
+    assert set(list(missing(hub))[:5]) == {f"d{conn}" for conn in recent}
+    assert len(missing(hub)) == min(dead + 5, MAX_NAMED)
+
+
+def test_a_pattern_with_many_topics_does_not_displace_the_others(hub, fleet):
+    dead, *_ = [fleet.join(TOPIC, "catalog.>") for _ in range(10)]
+    fleet.end(dead, fleet.join("catalog.>"))
+    for number in range(MAX_TOPICS + 10):
+        fleet.publish(f"catalog.{number}")
+    fleet.wait()
+    fleet.publish()
+    fleet.wait()
+    assert TOPIC in topics(hub)
+
+
+@pytest.mark.slow
+async def test_an_expired_event_excuses_only_devices_that_had_shut_down(devices, tmp_path):
+    async with two_hubs(tmp_path) as (a, b):
+        await devices.start(a, "sleeps", "sleeps-and-moves", "dies", "dies-and-moves")
+        await devices.start(b, "stays")
+        await publish(a)
+        await reaches(a, b, received=5)
+        await devices.stop("sleeps", "sleeps-and-moves")
+        await devices.kill(a, "dies", "dies-and-moves")
+        await publish(a, ttl=0.5)
+        await reaches(a, b, received=1, offline=2)
+        assert absent(a, b) == [("sleeps", "shut_down"), ("sleeps-and-moves", "shut_down")]
+        await asyncio.sleep(1)  # for the ttl
+        await devices.start(a, "sleeps", "dies", since="last")
+        await devices.start(b, "sleeps-and-moves", "dies-and-moves", since="last")
+        await until(lambda: not absent(a, b))
+        await reaches(a, b, received=1, late=2, missed=2)
+        assert set(missing(a, b)) == {"dies", "dies-and-moves"}
+        await devices.stop()
+
+
+async def test_calls_to_an_absent_device_are_counted_apart():
+    async with a_hub() as hub, serving(hub.ticket, "on", poll=lambda: 1), connect(hub.ticket, name="idle") as caller:
+        for name in ("off", "off", "idle"):
+            with pytest.raises(OperationNotFound):
+                await caller.call("poll", to=name)
+        values = MetricValues(hub)
+        assert [values(f"calls{kind}_total", operation="poll") for kind in ("", "_target_absent")] == [3, 2]
