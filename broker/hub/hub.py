@@ -45,6 +45,7 @@ from broker.hub.data_dir import (
 )
 from broker.hub.gossip.metrics import swarm_families, uplink_families
 from broker.hub.groups.election import competing
+from broker.hub.http_api import HttpApi
 from broker.hub.memory import fit_to_memory
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.hub.relay_watch import RelayWatch
@@ -143,6 +144,7 @@ class Hub:
         self.metrics_url: str | None = None
         """The URL of ``/metrics`` at the bound address of the port that serves it, or None if none does."""
         self.web: Web
+        self._http_api: HttpApi
         self._stack = AsyncExitStack()
         self._router: HubRouter | None = None
         self._draining = False
@@ -284,7 +286,7 @@ class Hub:
         return self.router.dialling
 
     async def drain(self, timeout: float | None = None) -> dict[str, int]:
-        """Stop accepting new spokes, and wait for calls in flight to finish and send queues to empty.
+        """Stop accepting new spokes, and wait for calls and HTTP requests to finish and send queues to empty.
 
         In a cluster, also tell the spokes to move to another hub, and wait for that.
 
@@ -316,9 +318,9 @@ class Hub:
         return outstanding
 
     async def _wait_until_idle(self) -> None:
-        leaving = self.router.leaving
+        leaving, requests = self.router.leaving, self._http_api.requests
         # DRAIN_POLL_INTERVAL explains the polling.
-        while leaving.has_moving_spokes or leaving.awaits_hubs or any(self._outstanding_work().values()):  # noqa: ASYNC110
+        while requests or leaving.has_moving_spokes or leaving.awaits_hubs or any(self._outstanding_work().values()):  # noqa: ASYNC110
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
     def _outstanding_work(self) -> dict[str, int]:
@@ -398,6 +400,7 @@ class Hub:
             on_cluster_changed=self._update_ticket,
             not_ready=self._not_ready_reason,
         )
+        self._http_api = HttpApi(web, router.admission, metrics, lambda: self.ready)
         if config.cluster.secret is not None:
             router.links.status.joined_at = SystemClock().time()
         if self._saved_state.port is not None:
@@ -430,14 +433,16 @@ class Hub:
             await self._start_task(watcher, "broker-addresses")
         if config.cluster.secret is not None:
             self._member_list = MemberList(config, ClusterSecret(cluster.secret), self._available_hubs)
+        routes = [self._http_api.route()] if config.web.enabled else []
         await self._stack.enter_async_context(
             web.serve(
                 not_ready=self._not_ready_reason,
                 status=self._status_text,
                 ready_details=self._readiness_details,
-                routes=[] if self._member_list is None else [self._member_list.route()],
+                routes=routes if self._member_list is None else [*routes, self._member_list.route()],
             )
         )
+        self._stack.callback(self._http_api.close)
         self.http_address, self.metrics_url = web.address, web.metrics_url
         self.url = None if web.address is None else web.url(web.address)
         dial_list.start(router.dialling)  # a bad entry must fail before the ticket is published
@@ -698,7 +703,7 @@ class Hub:
         spokes = {conn for conn, session in router.sessions.items() if not session.is_hub}
         sockets = self.web.transport.connections
         paths = Counter(("iroh", path) for conn, path in overview.paths if conn in spokes)
-        paths.update(("websocket", "websocket") for conn in sockets if conn in spokes)
+        paths.update((one.stats.path, one.stats.path) for conn, one in sockets.items() if conn in spokes)
         counters = router.endpoint.counters()
         counters["lane_full"] += self.web.transport.lane_full
         return HubGauges(

@@ -30,7 +30,7 @@ from broker.runtime.clock import Clock
 from broker.transport.base import ConnectionLimits
 from broker.transport.websocket.server import Address, WebSocketServer
 
-__all__ = ["Web"]
+__all__ = ["Refusal", "Web"]
 
 log = logging.getLogger("broker.hub")
 
@@ -43,7 +43,7 @@ UPGRADE_ADVICE: Final = "a reverse proxy must use HTTP/1.1 and pass on the heade
 MAX_QUOTED_ORIGIN: Final = 300
 
 
-class _Refusal(NamedTuple):
+class Refusal(NamedTuple):
     """Why a request may not connect: the label for ``broker_refused_total``, the text for the client, and that for the
     hub's log."""
 
@@ -72,8 +72,8 @@ class Web(Collector):
         self._proxies = [ipaddress.ip_network(one) for one in config.web.proxies]
         self._clock = clock
         self._refusal_log = LimitedLog(
-            "refused WebSockets for more than %d reasons; no more are logged for %d s, but broker_refused_total counts "
-            "them"
+            "refused web clients for more than %d reasons; no more are logged for %d s, but broker_refused_total "
+            "counts them"
         )
         self._http, self._metrics_http = config.http, config.metrics.http
         self.address: str | None = None
@@ -145,11 +145,25 @@ class Web(Collector):
         if self.tls is not None and self._http:
             yield from self.tls.expiry.collect()
 
+    def check_request(self, request: web.Request) -> Refusal | None:
+        """Return why a request may not publish or call: it comes from a web page, or ``/ws`` would refuse it."""
+        peer, _ = self._inspect(request)
+        if "Origin" in request.headers:
+            text = "the request has an Origin header; a web page must connect with broker.js"
+            return Refusal("origin", text, text)
+        if self.transport.is_full_for(self._client_address(request, peer)):
+            text = "the client's address has reached web.connections_per_address"
+            return Refusal("limit", text, text)
+        return self._check(request, peer, ())
+
+    def record_refusal(self, refusal: Refusal, what: str) -> None:
+        self._metrics.record_refusal(refusal.reason)
+        self._log_refusal(refusal.log_text, what)
+
     async def _on_websocket_request(self, request: web.Request) -> web.Response:
         peer, origins = self._inspect(request)
         if (refusal := self._check(request, peer, origins)) is not None:
-            self._metrics.record_refusal(refusal.reason)
-            self._log_refusal(refusal.log_text)
+            self.record_refusal(refusal, "a WebSocket")
             raise web.HTTPForbidden(text=f"{refusal.message}\n")
         if "Sec-WebSocket-Key" in request.headers and not _asks_for_upgrade(request):
             self._log_refusal(f"the request from {peer} lacks the headers of an upgrade: {UPGRADE_ADVICE}")
@@ -179,12 +193,12 @@ class Web(Collector):
         origins = self._config.origins if _is_forwarded(request) else self.origins(join_address(*here[:2]))
         return _parse_address(request.remote), origins
 
-    def _check(self, request: web.Request, peer: Address, origins: Sequence[str]) -> _Refusal | None:
+    def _check(self, request: web.Request, peer: Address, origins: Sequence[str]) -> Refusal | None:
         """Return why the config forbids a request to connect, or None if it does not."""
         if self.tls is None and not self._is_proxy(peer) and (_is_forwarded(request) or not peer.is_loopback):
-            return _Refusal(
+            return Refusal(
                 "no_tls",
-                "/ws needs TLS (web.cert), or the address of the reverse proxy in the hub's web.proxies; "
+                "this route needs TLS (web.cert), or the address of the reverse proxy in the hub's web.proxies; "
                 "the hub's log names the address",
                 f'the request from {peer} has no TLS: if that is your reverse proxy, add "{peer}" to web.proxies; '
                 "otherwise set web.cert and web.key",
@@ -192,11 +206,11 @@ class Web(Collector):
         for origin in request.headers.getall("Origin", ()):
             if origin not in Patterns(origins):
                 advice = _origin_advice(origin)
-                return _Refusal("origin", advice, advice)
+                return Refusal("origin", advice, advice)
         return None
 
-    def _log_refusal(self, text: str) -> None:
-        self._refusal_log.warn(self._clock.monotonic(), text, "refused a WebSocket: %s", text)
+    def _log_refusal(self, text: str, what: str = "a WebSocket") -> None:
+        self._refusal_log.warn(self._clock.monotonic(), text, "refused %s: %s", what, text)
 
     def _client_address(self, request: web.Request, address: Address) -> Address:
         """Return the client's address by following ``X-Forwarded-For`` from the right through trusted proxies only.

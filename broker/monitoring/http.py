@@ -1,7 +1,7 @@
 """The HTTP server of hubs, spokes and relays: ``/metrics``, ``/healthz``, ``/readyz`` and a plain status page.
 
 ``/healthz`` reports that the process is alive. ``/readyz`` reports whether it can take work and, if not, why. All these
-routes are read-only. A hub adds the console and ``/ws`` as further routes (hub/web.py).
+routes are read-only. A hub adds further ones (hub/web.py and hub/http_api.py).
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import errno
 import logging
 import socket
 import sys
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -27,7 +27,7 @@ from broker.monitoring.exposition import content_type, encode
 from broker.runtime.container import health_endpoint
 from broker.runtime.descriptors import open_file_limit
 
-__all__ = ["serve_http"]
+__all__ = ["keeping_open", "serve_http"]
 
 log = logging.getLogger("broker.hub")
 
@@ -62,6 +62,7 @@ Above it, blocking the event loop costs more than a thread does. A typical scrap
 """
 HTTP_FLAG_ADVICE: Final = "choose another address with --http HOST:PORT, or disable HTTP with --http off"
 NO_STORE: Final = {"Cache-Control": "no-store"}
+_KEPT_OPEN: Final = web.AppKey("kept_open", set[object])
 
 
 @asynccontextmanager
@@ -115,6 +116,16 @@ async def serve_http(
         await runner.cleanup()
 
 
+@contextmanager
+def keeping_open(request: web.Request) -> Iterator[None]:
+    """Make a request's connection the last to be closed at `MAX_CONNECTIONS`. Use it only for known clients."""
+    request.app[_KEPT_OPEN].add(request.protocol)
+    try:
+        yield
+    finally:
+        request.app[_KEPT_OPEN].discard(request.protocol)
+
+
 async def _close_unused_connections(runner: web.AppRunner) -> None:
     """Close the connections that have not sent their first request in time. Up to at least 3.14.0, aiohttp's keep-alive
     timeout starts only after a response."""
@@ -135,7 +146,7 @@ async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, ad
 
     def connection() -> web.RequestHandler:
         if len(others := requests.connections) >= limit:
-            others[0].force_close()
+            next((one for one in others if one not in runner.app[_KEPT_OPEN]), others[0]).force_close()
         if tls is not None:
             tls.reload_if_changed()
         return requests()
@@ -194,6 +205,7 @@ def _application(
         return web.Response(text=status(), headers=NO_STORE)
 
     app = web.Application()
+    app[_KEPT_OPEN] = set()
     own = [web.get("/", page), web.get("/healthz", healthz), web.get("/readyz", readyz)]
     if registry is not None:
         own.append(web.get("/metrics", partial(metrics, registry)))

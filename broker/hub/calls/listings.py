@@ -244,7 +244,7 @@ class Listings:
         return {
             "node_id": session.node_id,
             "name": session.name,
-            "transport": "websocket" if stats and stats.path == "websocket" else "iroh",
+            "transport": stats.path if stats and stats.path in ("websocket", "http") else "iroh",
             "path": stats.path if stats else "none",
             "rtt_ms": round(stats.rtt * 1000, 3) if stats else None,
             "silent_for": round(session.silent_for(self._clock.monotonic()), 1),

@@ -1,85 +1,19 @@
-"""Delivery receipts, which tell a publisher which subscribers have an event: the result types, and the polling of the
-hub's ``hub.receipts`` operation."""
+"""Turns the arguments of `Spoke.receipts` into a query, which broker/receipts.py polls."""
 
 from __future__ import annotations
 
-import asyncio
 import math
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
-from typing import Any, Final, Literal
+from typing import Any
 
-from broker.errors import CallTimeout, ExecutionFailed, HubAway, OperationNotFound, ValidationFailed
-from broker.protocol.files import Newest
+from broker.errors import OperationNotFound
 from broker.protocol.reports.message import RECEIPTS
 from broker.protocol.reports.receipts import ANY_AGE
-from broker.protocol.schema import validator
-from broker.protocol.topics.patterns import check_topic
+from broker.receipts import QUERY_TIMEOUT, Receipt, Receipts, poll_receipts
 from broker.spoke.calls.client import CallClient
 from broker.spoke.reports.reporter import Reporter
 from broker.spoke.topics.publisher import Published
 
-__all__ = ["Receipt", "Receipts", "Status", "fetch_receipts"]
-
-FIRST_POLL, SLOWEST_POLL = 0.02, 0.5
-"""The first and the longest interval between queries while waiting for receipts, in seconds."""
-QUERY_TIMEOUT: Final = 10.0
-"""Seconds that the hub has to answer one query about which subscribers have received an event."""
-
-Status = Literal["received", "behind", "offline", "missed", "unreported", "late"]
-
-
-@dataclass(frozen=True, slots=True)
-class Receipt:
-    """The delivery status of an event at one subscriber, which is identified by its NodeId."""
-
-    node_id: str
-    name: str
-    status: Status
-    """Whether the subscriber has the event.
-
-    ``received``: it has the event. ``behind``: it is connected and has not reported the event yet. ``offline``: it
-    disconnected without having reported it. ``missed``: it lost, dropped or skipped it. ``unreported``: it is a client
-    that sends no reports. ``late``: it first subscribed after the event was published.
-    """
-    offline_for: float | None
-    """Seconds since the subscriber's subscription ended, or None while it is subscribed."""
-
-
-@dataclass(frozen=True, slots=True)
-class Receipts:
-    """The result of `Spoke.receipts`: which subscribers have an event. The object is true if it is :attr:`complete`."""
-
-    subscribers: tuple[Receipt, ...]
-    partial: str | None = None
-    """The reason why the list of receipts may lack subscribers: ``cluster`` (it lacks those of another hub),
-    ``restarted`` (a hub crashed recently) or ``forgotten`` (a hub has dropped offline ones). None if it is whole."""
-    unanswered: tuple[str, ...] = ()
-    """The names of the cluster's hubs that did not answer, and whose subscribers the list therefore lacks."""
-    left_out: Mapping[str, int] = field(default_factory=dict, compare=False)
-    """The number of subscribers that are not listed, by reason: ``offline`` for ``max_offline`` or longer, or
-    ``closed`` normally without a key."""
-    newest: Newest | None = None
-    """The file or event that the receipts are for, if the caller named none. None also if the topic has none."""
-
-    @property
-    def received(self) -> list[Receipt]:
-        """The subscribers that have the event."""
-        return [receipt for receipt in self.subscribers if receipt.status == "received"]
-
-    @property
-    def missing(self) -> list[Receipt]:
-        """The subscribers that should have the event and have not confirmed it: all but ``received`` and ``late``."""
-        return [receipt for receipt in self.subscribers if receipt.status not in ("received", "late")]
-
-    @property
-    def complete(self) -> bool:
-        """Whether all subscribers have confirmed the event: at least one has it, none is missing, and the hub's list of
-        subscribers is not :attr:`partial`."""
-        return bool(self.received) and not self.missing and self.partial is None
-
-    def __bool__(self) -> bool:
-        return self.complete
+__all__ = ["Receipt", "Receipts", "fetch_receipts"]
 
 
 async def fetch_receipts(
@@ -92,86 +26,22 @@ async def fetch_receipts(
     timeout: float,
     max_offline: float | None,
 ) -> Receipts:
-    """Poll the hub for receipts, until the answer is final or ``timeout`` seconds pass.
-
-    They are for the events ``first`` to ``last`` or, without those, for the topic's newest file or event at the start.
-    """
+    """Poll the receipts of the events ``first`` to ``last`` or, without those, of the topic's newest file or event."""
     if not timeout >= 0:
         raise ValueError(f"timeout must be 0 or more seconds, not {timeout!r}")
     if max_offline == math.inf or (max_offline is None and first is None):
         max_offline = ANY_AGE
-    query, newest = {"topic": topic, "maxOffline": max_offline}, None
+    query = {"topic": topic, "maxOffline": max_offline}
     if first is not None and last is not None:
         if not first.seq:
             raise ValueError("a datagram has no receipts: publish with another carrier")
         if last.epoch != first.epoch or last.seq < first.seq:
             raise ValueError(f"last must be a later event of the same epoch: {last} does not follow {first}")
         query |= {"epoch": first.epoch, "seq": first.seq, "last": last.seq}
-    now = asyncio.get_running_loop().time
-    deadline, pause = now() + timeout, FIRST_POLL
-    while True:
+
+    async def ask(input: dict[str, Any]) -> Any:
         if reporter.hub_is_too_old():
             raise OperationNotFound(f"this hub does not support receipts ({RECEIPTS}): upgrade the hub")
-        expired = now() >= deadline
-        try:
-            if "seq" not in query:
-                newest, partial = await _find_newest(calls, topic)
-                if newest is not None:
-                    query |= {"author": newest.author, "epoch": newest.epoch, "seq": newest.first, "last": newest.last}
-                    continue
-                if expired:
-                    return Receipts((), partial)
-            elif expired or _is_final(await _query_hub(calls, {**query, "summary": True})):
-                receipts, may_answer = await _all_pages(calls, query)
-                waits = may_answer or any(receipt.status in ("behind", "offline") for receipt in receipts.subscribers)
-                if expired or not waits:
-                    return replace(receipts, newest=newest)
-        except CallTimeout:  # a hub that is busy with this very broadcast
-            if now() >= deadline:
-                raise
-        except (HubAway, ExecutionFailed) as error:
-            if expired or not error.retryable:
-                raise
-        await asyncio.sleep(min(pause, deadline - now()))
-        pause = min(pause * 1.5, SLOWEST_POLL)
+        return await calls.call(RECEIPTS, input, timeout=QUERY_TIMEOUT, parent=None)
 
-
-async def _find_newest(calls: CallClient, topic: str) -> tuple[Newest | None, str | None]:
-    check_topic(topic)
-    try:
-        output = await _query_hub(calls, {"topic": topic})
-    except ValidationFailed:
-        raise OperationNotFound("this hub has receipts only for a given event: upgrade the hub") from None
-    return output["newest"] and validator(Newest).validate_python(output["newest"]), output["partial"]
-
-
-def _is_final(summary: Mapping[str, Any]) -> bool:
-    statuses = summary["counts"].keys() - {"late"}
-    waits = summary["partial"] == "restarted" or _hub_may_answer_later(summary)
-    return bool(statuses) and statuses.isdisjoint(("behind", "offline")) and not waits
-
-
-def _hub_may_answer_later(output: Mapping[str, Any]) -> bool:
-    return any(hub["reason"] != "unsupported" for hub in output.get("unanswered", ()))
-
-
-async def _all_pages(calls: CallClient, query: dict[str, Any]) -> tuple[Receipts, bool]:
-    """Return the receipts, and whether they lack a hub that may answer a later query."""
-    subscribers: list[Receipt] = []
-    after, partial, unanswered, may_answer = "", None, set[str](), False
-    while True:
-        page = await _query_hub(calls, {**query, "after": after})
-        subscribers += (Receipt(row["node_id"], row["name"], row["status"], row["offline_for"]) for row in page["rows"])
-        partial = partial or page["partial"]
-        unanswered.update(hub["name"] for hub in page.get("unanswered", ()))
-        may_answer |= _hub_may_answer_later(page)
-        if page["next"] is None:
-            left_out = page.get("left_out", {})
-            return Receipts(tuple(subscribers), partial, tuple(sorted(unanswered)), left_out), may_answer
-        if page["next"] <= after:
-            raise ExecutionFailed(f"{RECEIPTS} returned the page after {after!r} twice; this is a fault of the hub")
-        after = page["next"]
-
-
-async def _query_hub(calls: CallClient, query: dict[str, Any]) -> Any:
-    return await calls.call(RECEIPTS, query, timeout=QUERY_TIMEOUT, parent=None)
+    return await poll_receipts(ask, query, timeout)

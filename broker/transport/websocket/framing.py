@@ -8,14 +8,14 @@ import logging
 import os
 import struct
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final, cast
 
 from picows import WSFrame, WSListener, WSMsgType, WSTransport
 
 from broker.runtime.clock import Alarm, Clock
 
-__all__ = ["PICOWS_LOGGER", "FramedSocket", "client_frames", "server_frames"]
+__all__ = ["PICOWS_LOGGER", "FramedSocket", "client_frames", "read_server_frames", "server_frames"]
 
 PING_SECONDS: Final = 20.0
 """Seconds between pings; proxies close connections that are idle for 60 s. A peer that neither sends nor reads any
@@ -63,6 +63,16 @@ def server_frames(texts: Sequence[bytes]) -> bytes:
     for text in texts:
         parts += _header(len(text), 0), text
     return b"".join(parts)
+
+
+def read_server_frames(data: bytes) -> Iterator[bytes]:
+    """Yield the messages that `server_frames` has encoded."""
+    end = 0
+    while end < len(data):
+        size = data[end + 1]
+        start = end + {126: 4, 127: 10}.get(size, 2)
+        end = start + (size if size < 126 else int.from_bytes(data[end + 2 : start]))
+        yield data[start:end]
 
 
 def client_frames(texts: Sequence[bytes]) -> bytes:

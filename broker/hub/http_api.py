@@ -1,0 +1,201 @@
+"""``POST /publish/TOPIC`` and ``POST /call/OPERATION``: checks each request, and turns its outcome into a response.
+
+http_connection.py passes the event or call to the router. docs/programs/http.md is the manual.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import b64decode
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
+from typing import Any, Final, NoReturn
+
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+
+from broker import _gossip_ext as ext
+from broker import errors
+from broker.hub.access.admission import Admission
+from broker.hub.access.gate import REASONS
+from broker.hub.http_connection import HttpConnection, LimitReached
+from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.web import Refusal, Web
+from broker.monitoring.http import keeping_open
+from broker.protocol.access.login import secret_of
+from broker.protocol.reports.message import RECEIPTS
+from broker.protocol.topics.retention import MAX_KEY_CHARS, MAX_TTL
+from broker.protocol.values import loads
+from broker.protocol.wire import CloseCode
+from broker.receipts import QUERY_TIMEOUT, poll_receipts
+
+__all__ = ["HttpApi"]
+
+MAX_HTTP_REQUESTS: Final = 128
+MAX_HTTP_BODY_BYTES: Final = 128 * 1_048_576
+"""The most bytes of the bodies of all requests in progress."""
+BODY_SECONDS: Final = 30.0
+PUBLISH_TIMEOUT, CALL_TIMEOUT = 10.0, 30.0
+PARAMETERS: Final = {"publish": ("id", "key", "ttl", "timeout", "receipts", "max_offline"), "call": ("to", "timeout")}
+MAX_SECONDS: Final = {"timeout": 60, "receipts": 60, "ttl": MAX_TTL, "max_offline": MAX_TTL}
+"""The highest value of each parameter that is a number of seconds."""
+NO_TOKEN: Final = "send a token from `broker key token` in the header 'Authorization: Bearer TOKEN'"
+HEADERS: Final = {401: {"WWW-Authenticate": "Bearer"}, 429: {"Retry-After": "1"}}
+"""Response headers by status. A challenge for Basic would make browsers ask for a token, and remember it."""
+
+
+class _NoToken(errors.Refused):
+    """A request lacks a well-formed token."""
+
+
+STATUSES: Final = {
+    errors.UsageError: 400, _NoToken: 401, errors.Refused: 403, errors.AccessDenied: 403, errors.OperationNotFound: 404,
+    errors.EventTooLarge: 413, errors.ValidationFailed: 422, LimitReached: 429, errors.HubAway: 503,
+    errors.CallTimeout: 504, errors.BrokerError: 502,
+}  # fmt: skip
+"""The status for each class of errors. The first match applies, but a retryable 404 or 502 becomes 503."""
+
+
+class HttpApi:
+    """Serves the requests of admitted tokens, and owns the connection of each. ``is_ready`` is false during a drain."""
+
+    def __init__(self, port: Web, admission: Admission, metrics: HubMetrics, is_ready: Callable[[], bool]) -> None:
+        self._port, self._admission, self._metrics, self._is_ready = port, admission, metrics, is_ready
+        self._connections: dict[str, HttpConnection] = {}
+        self.requests: dict[int, bytearray] = {}
+        """The body of each request in progress, by the request's ``id``."""
+
+    def route(self) -> web.RouteDef:
+        return web.post("/{action:publish|call}/{name:.*}", self._on_request)
+
+    def close(self) -> None:
+        """Make the requests in progress answer now. Call it before the HTTP server stops."""
+        for connection in list(self._connections.values()):
+            connection.close(CloseCode.GOING_AWAY, "the hub is stopping")
+
+    async def _on_request(self, request: web.Request) -> web.Response:
+        try:
+            return web.json_response(await self._serve(request))
+        except errors.BrokerError as error:
+            status = next(status for kind, status in STATUSES.items() if isinstance(error, kind))
+            status = 503 if error.retryable and status in (404, 502) else status
+            if status == 429:
+                self._metrics.record_limit("http_requests")
+            return web.json_response(_describe(error), status=status, headers=HEADERS.get(status))
+        finally:
+            self.requests.pop(id(request), None)
+
+    async def _serve(self, request: web.Request) -> Any:
+        self._authenticate(request)
+        action, name = request.match_info["action"], request.match_info["name"]
+        options = _read_options(request, PARAMETERS[action])
+        with keeping_open(request):
+            body = await self._read_body(request)
+            node_id = self._authenticate(request)  # again, because the rules may have changed meanwhile
+            if node_id not in self._connections:
+                self._connections[node_id] = HttpConnection(self._port.transport, node_id, self._connections.pop)
+            await (connection := self._connections[node_id]).wait_registered()
+            if action == "publish":
+                return await _publish(connection, name, body, options)
+            return await connection.call(name, _parse(body) if body else None, **{"timeout": CALL_TIMEOUT} | options)
+
+    def _authenticate(self, request: web.Request) -> str:
+        """Return the NodeId of a request's token, if the request may be served. Being an open hub is not enough,
+        because a proxy in front of one may guard only ``/ws``."""
+        if (refusal := self._port.check_request(request)) is not None:
+            self._refuse(LimitReached if refusal.reason == "limit" else errors.Refused, refusal)
+        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+        try:
+            token = b64decode(token).decode().partition(":")[2] if scheme.lower() == "basic" else token
+            node_id = ext.node_id(secret_of(token if scheme.lower() in ("basic", "bearer") else None))
+        except ValueError:
+            self._refuse(_NoToken, Refusal("not_admitted", NO_TOKEN, "it has no well-formed token"))
+        policy = self._admission.policy
+        if node_id in policy.deny or not (node_id in policy.allow or node_id in policy.admins):
+            code = CloseCode.BANNED if node_id in policy.deny else CloseCode.NOT_ADMITTED
+            text = f"the token has the NodeId {node_id}, and {REASONS[code]}"
+            self._refuse(errors.Refused, Refusal(code.name.lower(), text, text))
+        if not self._is_ready():
+            raise errors.HubAway("the hub is stopping", retryable=True)
+        return node_id
+
+    def _refuse(self, kind: type[errors.BrokerError], refusal: Refusal) -> NoReturn:
+        self._port.record_refusal(refusal, "an HTTP request")
+        raise kind(refusal.message)
+
+    async def _read_body(self, request: web.Request) -> bytearray:
+        if len(self.requests) >= MAX_HTTP_REQUESTS:
+            raise LimitReached(f"{MAX_HTTP_REQUESTS} HTTP requests are in progress, which is the limit")
+        body = self.requests[id(request)] = bytearray()
+        try:
+            async with asyncio.timeout(BODY_SECONDS):
+                async for chunk in request.content.iter_any():
+                    body += chunk
+                    if len(body) > (limit := self._port.transport.max_frame_bytes):
+                        message = f"the body has more than {limit} bytes (limits.max_frame_bytes)"
+                        raise errors.EventTooLarge(message, size=len(body), limit=limit)
+                    if sum(map(len, self.requests.values())) > MAX_HTTP_BODY_BYTES:
+                        raise LimitReached(f"the requests in progress have more than {MAX_HTTP_BODY_BYTES} bytes")
+        except (OSError, web.RequestPayloadError, HttpProcessingError):  # TimeoutError is an OSError
+            raise errors.UsageError(f"the body is damaged, or did not arrive within {BODY_SECONDS:g} s") from None
+        return body
+
+
+async def _publish(connection: HttpConnection, topic: str, body: bytearray, options: Mapping[str, Any]) -> Any:
+    meta = {name: options[name] for name in ("id", "key", "ttl") if name in options}
+    try:
+        async with asyncio.timeout(timeout := options.get("timeout", PUBLISH_TIMEOUT)):
+            event = await connection.publish(topic, _parse(body), meta)
+    except TimeoutError:
+        cause = connection.store_failure or "a slow subscriber, the store or the rate limit is delaying publishers"
+        raise errors.CallTimeout(f"the event is unacknowledged after {timeout:g} s, and may arrive: {cause}") from None
+    if "receipts" not in options:
+        return event
+    ask = partial(connection.call, RECEIPTS, timeout=QUERY_TIMEOUT)
+    try:
+        receipts = await poll_receipts(ask, event | {"maxOffline": options.get("max_offline")}, options["receipts"])
+    except errors.CallError as error:  # an error status would make the client publish again
+        return event | {"receipts": {"complete": False, "error": _describe(error)}}
+    summary = {"complete": receipts.complete, "partial": receipts.partial, "received": len(receipts.received)}
+    return event | {
+        "receipts": {**summary, "left_out": receipts.left_out, "missing": list(map(asdict, receipts.missing))}
+    }
+
+
+def _read_options(request: web.Request, names: tuple[str, ...]) -> dict[str, Any]:
+    """Return the parameters of a request's query. Raise UsageError if one is invalid, or is not in ``names``."""
+    options: dict[str, Any] = {}
+    for name, text in request.query.items():
+        if name not in names:
+            raise errors.UsageError(f"unknown parameter {name!r:.60}; the parameters are {', '.join(names)}")
+        if name in options or not text:
+            raise errors.UsageError(f"the parameter {name} must have exactly one value")
+        options[name] = _seconds(name, text) if name in MAX_SECONDS else text
+    if "max_offline" in options and "receipts" not in options:
+        raise errors.UsageError("the parameter max_offline needs receipts")
+    if len(options.get("key", "")) > MAX_KEY_CHARS:
+        raise errors.UsageError(f"key must have at most {MAX_KEY_CHARS} characters")
+    return options
+
+
+def _seconds(name: str, text: str) -> float:
+    with suppress(ValueError):
+        if 0 <= float(text) <= MAX_SECONDS[name]:
+            return float(text)
+    raise errors.UsageError(f"{name} must be from 0 to {MAX_SECONDS[name]} seconds, not {text!r:.60}")
+
+
+def _parse(body: bytearray) -> Any:
+    try:
+        return loads(bytes(body))
+    except (ValueError, RecursionError) as error:
+        raise errors.NotJson(f"the body must be one JSON value: {error}") from None
+
+
+def _describe(error: errors.BrokerError) -> dict[str, Any]:
+    """Return an error as JSON. An application's own code, which Python wraps in the details, takes its place."""
+    details = getattr(error, "details", None)
+    own = error.details if isinstance(error, errors.UnknownFailure) else {}
+    return {"code": error.code, "message": str(error), "details": details, **own}

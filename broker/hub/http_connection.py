@@ -1,0 +1,140 @@
+"""The connection through which the HTTP requests of one token reach the hub's router.
+
+It has no socket, and sends the messages that a spoke would send. So admission, scopes, limits and storage apply to it
+unchanged. It keeps no event and never reconnects: an HTTP client without an acknowledgement repeats its request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from broker.errors import BrokerError, EventTooLarge, HubAway, call_error
+from broker.protocol.codec import decode, encode
+from broker.protocol.topics.patterns import check_topic
+from broker.protocol.wire import CloseCode
+from broker.runtime.clock import Timer
+from broker.transport.base import BaseConnection, StatsSnapshot
+from broker.transport.websocket.framing import read_server_frames
+from broker.transport.websocket.server import WebSocketServer
+
+__all__ = ["HttpConnection", "LimitReached"]
+
+MAX_HTTP_TOPICS: Final = 1_000
+"""The most topics whose sequences a connection remembers. A forgotten topic continues in a new epoch."""
+MAX_HTTP_UNACKED: Final = 128
+"""The most unacknowledged events of one topic, including those whose requests have timed out."""
+IDLE_SECONDS: Final = 300.0
+"""Seconds after its last message at which a connection closes. No request waits that long."""
+
+
+class LimitReached(BrokerError):
+    """A request was refused at a limit, and has had no effect."""
+
+    code = "LIMIT"
+
+
+@dataclass(slots=True)
+class _Sequence:
+    """A connection's events on one topic. ``waiting`` has a future for each event after the number ``acked``."""
+
+    epoch: str = field(default_factory=lambda: secrets.token_hex(8))
+    acked: int = 0
+    waiting: list[asyncio.Future[dict[str, Any]]] = field(default_factory=list)
+
+
+class HttpConnection(BaseConnection):
+    """Publishes and calls as ``node_id``. ``on_ended`` is called with that NodeId when the connection has closed."""
+
+    def __init__(self, owner: WebSocketServer, node_id: str, on_ended: Callable[[str], object]) -> None:
+        super().__init__(owner, StatsSnapshot("http", ""))
+        self._on_ended, self._answered, self._close_reason = on_ended, asyncio.Event(), ""
+        self._sequences: dict[str, _Sequence] = {}
+        self._calls: dict[str, asyncio.Future[Any]] = {}
+        self._idle_timer: Timer | None = None
+        self.store_failure: str | None = None
+        """Why the store takes no events, if the hub has said so since its last acknowledgement."""
+        owner.register(self, node_id, None)
+        self._send("hub.register", {"capabilities": ["topic.ack"]})
+
+    async def wait_registered(self) -> None:
+        """Wait until the router has accepted the connection. Raise LimitReached if it has not."""
+        await self._answered.wait()
+        if self.closing:
+            raise LimitReached(self._close_reason)
+
+    def publish(self, topic: str, detail: Any, meta: dict[str, Any]) -> asyncio.Future[dict[str, Any]]:
+        """Send an event. The future gets its topic, author, epoch and number when the hub has acknowledged it."""
+        check_topic(topic)
+        sequences = self._sequences
+        if topic not in sequences and len(sequences) >= MAX_HTTP_TOPICS:
+            if (idle := next((name for name, one in sequences.items() if not one.waiting), None)) is None:
+                raise LimitReached(f"{MAX_HTTP_TOPICS} topics of this token have unacknowledged events")
+            del sequences[idle]
+        sequence = sequences[topic] = sequences.pop(topic, None) or _Sequence()
+        if len(sequence.waiting) >= MAX_HTTP_UNACKED:
+            raise LimitReached(f"{MAX_HTTP_UNACKED} events of this token on {topic} are unacknowledged")
+        seq, now = sequence.acked + len(sequence.waiting) + 1, int(self.owner.clock.time() * 1000)
+        self._send(topic, detail, {"author": self.node_id, "epoch": sequence.epoch, "seq": seq, "ts": now, **meta})
+        self._send("topic.flush", {})
+        sequence.waiting.append(asyncio.Future())
+        return sequence.waiting[-1]
+
+    def call(self, operation: str, input: Any, timeout: float, to: str | None = None) -> asyncio.Future[Any]:
+        """Start a call. The future gets its output, or the first item of a stream. The hub enforces the timeout."""
+        request = {"requestId": (id := secrets.token_hex(8)), "operationId": operation, "input": input, "stream": False}
+        request["timeoutMs"] = max(1, round(timeout * 1000))
+        self._send("call.requested", request if to is None else {**request, "target": to})
+        return self._calls.setdefault(id, asyncio.Future())
+
+    def _send(self, type: str, detail: Any, meta: dict[str, Any] | None = None) -> None:
+        if self.closing:
+            raise HubAway(self._close_reason, retryable=False)
+        if (size := len(frame := encode(type, detail, meta))) > (limit := self.owner.max_frame_bytes):
+            message = f"the message has {size} bytes with its metadata, but limits.max_frame_bytes is {limit}"
+            raise EventTooLarge(message, size=size, limit=limit)
+        self.on_frame(frame)
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._idle_timer = self.owner.clock.call_later(IDLE_SECONDS, self.close, CloseCode.NORMAL, "no HTTP requests")
+
+    def write(self, data: list[bytes]) -> None:
+        self._answered.set()
+        for type, detail, _ in map(decode, read_server_frames(b"".join(data))):
+            if type == "topic.ack":
+                self._on_ack(detail["topic"], detail["epoch"], detail["seq"])
+            elif type in ("call.responded", "call.completed"):
+                _settle(self._calls.pop(detail["requestId"], None), detail.get("output"))
+            elif type == "call.error":
+                error = call_error(detail["code"], detail["message"], detail.get("details"))
+                _settle(self._calls.pop(detail["requestId"], None), error)
+            elif type == "hub.error" and detail["code"] == "STORE_FAILS":
+                self.store_failure = detail["message"]
+            elif type == "hub.error" and detail["code"] != "NOT_KEPT":  # that one only warns of an ignored ttl
+                for future in self._sequences.pop(detail["about"], _Sequence()).waiting:
+                    _settle(future, call_error(detail["code"], detail["message"]))
+
+    def _on_ack(self, topic: str, epoch: str, seq: int) -> None:
+        one = self._sequences.get(topic)
+        while one is not None and one.epoch == epoch and one.waiting and one.acked < seq:
+            one.acked, self.store_failure = one.acked + 1, None
+            _settle(one.waiting.pop(0), {"topic": topic, "author": self.node_id, "epoch": epoch, "seq": one.acked})
+
+    def start_close(self, code: int, reason: str) -> None:
+        self._close_reason = reason
+        self._answered.set()
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        for future in (*self._calls.values(), *(each for one in self._sequences.values() for each in one.waiting)):
+            _settle(future, HubAway(f"the request was interrupted: {reason}", retryable=False))
+        self.on_closed(code, reason, False)
+        self._on_ended(self.node_id)
+
+
+def _settle(future: asyncio.Future[Any] | None, outcome: Any) -> None:
+    """Give a future its result or its error, unless nobody waits for it."""
+    if future is not None and not future.done():
+        (future.set_exception if isinstance(outcome, BrokerError) else future.set_result)(outcome)

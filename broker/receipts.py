@@ -1,0 +1,150 @@
+"""Delivery receipts, which tell a publisher which subscribers have an event.
+
+Spokes and the hub's HTTP routes share these result types, and the polling of ``hub.receipts``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, Literal
+
+from broker.errors import CallTimeout, ExecutionFailed, HubAway, OperationNotFound, ValidationFailed
+from broker.protocol.files import Newest
+from broker.protocol.reports.message import RECEIPTS
+from broker.protocol.schema import validator
+from broker.protocol.topics.patterns import check_topic
+
+__all__ = ["QUERY_TIMEOUT", "Receipt", "Receipts", "Status", "poll_receipts"]
+
+FIRST_POLL, SLOWEST_POLL = 0.02, 0.5
+"""The first and the longest interval between queries while waiting for receipts, in seconds."""
+QUERY_TIMEOUT: Final = 10.0
+"""Seconds that the hub has to answer one query about which subscribers have received an event."""
+
+Ask = Callable[[dict[str, Any]], Awaitable[Any]]
+"""A function that calls ``hub.receipts`` with an input."""
+Status = Literal["received", "behind", "offline", "missed", "unreported", "late"]
+
+
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """The delivery status of an event at one subscriber, which is identified by its NodeId."""
+
+    node_id: str
+    name: str
+    status: Status
+    """Whether the subscriber has the event.
+
+    ``received``: it has the event. ``behind``: it is connected and has not reported the event yet. ``offline``: it
+    disconnected without having reported it. ``missed``: it lost, dropped or skipped it. ``unreported``: it is a client
+    that sends no reports. ``late``: it first subscribed after the event was published.
+    """
+    offline_for: float | None
+    """Seconds since the subscriber's subscription ended, or None while it is subscribed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Receipts:
+    """The result of `Spoke.receipts`: which subscribers have an event. The object is true if it is :attr:`complete`."""
+
+    subscribers: tuple[Receipt, ...]
+    partial: str | None = None
+    """The reason why the list of receipts may lack subscribers: ``cluster`` (it lacks those of another hub),
+    ``restarted`` (a hub crashed recently) or ``forgotten`` (a hub has dropped offline ones). None if it is whole."""
+    unanswered: tuple[str, ...] = ()
+    """The names of the cluster's hubs that did not answer, and whose subscribers the list therefore lacks."""
+    left_out: Mapping[str, int] = field(default_factory=dict, compare=False)
+    """The number of subscribers that are not listed, by reason: ``offline`` for ``max_offline`` or longer, or
+    ``closed`` normally without a key."""
+    newest: Newest | None = None
+    """The file or event that the receipts are for, if the caller named none. None also if the topic has none."""
+
+    @property
+    def received(self) -> list[Receipt]:
+        """The subscribers that have the event."""
+        return [receipt for receipt in self.subscribers if receipt.status == "received"]
+
+    @property
+    def missing(self) -> list[Receipt]:
+        """The subscribers that should have the event and have not confirmed it: all but ``received`` and ``late``."""
+        return [receipt for receipt in self.subscribers if receipt.status not in ("received", "late")]
+
+    @property
+    def complete(self) -> bool:
+        """Whether all subscribers have confirmed the event: at least one has it, none is missing, and the hub's list of
+        subscribers is not :attr:`partial`."""
+        return bool(self.received) and not self.missing and self.partial is None
+
+    def __bool__(self) -> bool:
+        return self.complete
+
+
+async def poll_receipts(ask: Ask, query: dict[str, Any], timeout: float) -> Receipts:
+    """Poll the hub for receipts, until the answer is final or ``timeout`` seconds pass.
+
+    A query without ``seq`` is completed with the topic's newest file or event at the start.
+    """
+    now = asyncio.get_running_loop().time
+    deadline, pause, newest = now() + timeout, FIRST_POLL, None
+    while True:
+        expired = now() >= deadline
+        try:
+            if "seq" not in query:
+                newest, partial = await _find_newest(ask, query["topic"])
+                if newest is not None:
+                    query |= {"author": newest.author, "epoch": newest.epoch, "seq": newest.first, "last": newest.last}
+                    continue
+                if expired:
+                    return Receipts((), partial)
+            elif expired or _is_final(await ask({**query, "summary": True})):
+                receipts, may_answer = await _all_pages(ask, query)
+                waits = may_answer or any(receipt.status in ("behind", "offline") for receipt in receipts.subscribers)
+                if expired or not waits:
+                    return replace(receipts, newest=newest)
+        except CallTimeout:  # a hub that is busy with this very broadcast
+            if now() >= deadline:
+                raise
+        except (HubAway, ExecutionFailed) as error:
+            if expired or not error.retryable:
+                raise
+        await asyncio.sleep(min(pause, deadline - now()))
+        pause = min(pause * 1.5, SLOWEST_POLL)
+
+
+async def _find_newest(ask: Ask, topic: str) -> tuple[Newest | None, str | None]:
+    check_topic(topic)
+    try:
+        output = await ask({"topic": topic})
+    except ValidationFailed:
+        raise OperationNotFound("this hub has receipts only for a given event: upgrade the hub") from None
+    return output["newest"] and validator(Newest).validate_python(output["newest"]), output["partial"]
+
+
+def _is_final(summary: Mapping[str, Any]) -> bool:
+    statuses = summary["counts"].keys() - {"late"}
+    waits = summary["partial"] == "restarted" or _hub_may_answer_later(summary)
+    return bool(statuses) and statuses.isdisjoint(("behind", "offline")) and not waits
+
+
+def _hub_may_answer_later(output: Mapping[str, Any]) -> bool:
+    return any(hub["reason"] != "unsupported" for hub in output.get("unanswered", ()))
+
+
+async def _all_pages(ask: Ask, query: dict[str, Any]) -> tuple[Receipts, bool]:
+    """Return the receipts, and whether they lack a hub that may answer a later query."""
+    subscribers: list[Receipt] = []
+    after, partial, unanswered, may_answer = "", None, set[str](), False
+    while True:
+        page = await ask({**query, "after": after})
+        subscribers += (Receipt(row["node_id"], row["name"], row["status"], row["offline_for"]) for row in page["rows"])
+        partial = partial or page["partial"]
+        unanswered.update(hub["name"] for hub in page.get("unanswered", ()))
+        may_answer |= _hub_may_answer_later(page)
+        if page["next"] is None:
+            left_out = page.get("left_out", {})
+            return Receipts(tuple(subscribers), partial, tuple(sorted(unanswered)), left_out), may_answer
+        if page["next"] <= after:
+            raise ExecutionFailed(f"{RECEIPTS} returned the page after {after!r} twice; this is a fault of the hub")
+        after = page["next"]

@@ -1,0 +1,286 @@
+"""``POST /publish/TOPIC`` and ``POST /call/OPERATION``. tests/browser/test_http_api.py adds curl, TLS and web pages."""
+
+import asyncio
+import gzip
+import io
+from base64 import b64encode
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+
+import aiohttp
+import pytest
+
+from broker import HubConfig, keys
+from broker import _gossip_ext as ext
+from broker.errors import CallError
+from broker.hub import http_api, http_connection
+from broker.monitoring import http
+from tests.cli.processes import Running
+from tests.hub.cluster.rig import invite_ticket
+from tests.rig import MetricValues, a_hub, details, serving, spokes, take, until
+
+TOKEN, STRANGER = "tok_" + "1" * 64, "tok_" + "2" * 64
+NODE_ID = ext.node_id(keys.secret_of(TOKEN))
+CONFIG = {"open": True, "http": "127.0.0.1:0", "admission": {"allow": [NODE_ID]}}
+FULL_AFTER_ONE = {"retention": {"jobs": {"until_acked": True, "events": 1}}}
+
+
+async def post(hub, path, body=b"1", **headers):
+    """Return the status and the JSON of a request to a hub, or to its HTTP address."""
+    url, headers = f"http://{getattr(hub, 'http_address', hub)}/{path}", {"Authorization": f"Bearer {TOKEN}", **headers}
+    async with aiohttp.request("POST", url, data=io.BytesIO(body), headers=headers) as response:
+        assert not any(name.startswith("Access-Control") for name in response.headers)
+        assert response.headers.get("WWW-Authenticate") == ("Bearer" if response.status == 401 else None)
+        assert ("Retry-After" in response.headers) == (response.status == 429)
+        return response.status, await response.json()
+
+
+async def status(*args, **headers):
+    return (await post(*args, **headers))[0]
+
+
+@asynccontextmanager
+async def subscribed(hub, name="display", pattern="t.>"):
+    async with spokes(hub.ticket, name) as (spoke,), spoke.subscribe(pattern) as events:
+        await events.settle()
+        yield events
+
+
+@asynccontextmanager
+async def half_sent(hub):
+    """Yield the streams of a request whose body is ``12`` so far, and lacks two bytes."""
+    reader, writer = await asyncio.open_connection(*hub.http_address.split(":"))
+    head = f"Host: hub\r\nAuthorization: Bearer {TOKEN}\r\nContent-Length: 4\r\nExpect: 100-continue"
+    with closing(writer):
+        writer.write(f"POST /publish/t.a HTTP/1.1\r\n{head}\r\n\r\n12".encode())
+        await reader.readuntil(b"\r\n\r\n")
+        yield reader, writer
+
+
+@asynccontextmanager
+async def waiting_call(hub):
+    """Yield the task of a call whose handler is running, and a function that lets it return."""
+    running, release = asyncio.Event(), asyncio.Event()
+
+    async def wait():
+        running.set()
+        return await release.wait()
+
+    async with serving(hub.ticket, "slow", wait=wait):
+        task = asyncio.create_task(post(hub, "call/wait", b""))
+        await running.wait()
+        yield task, release.set
+
+
+@pytest.mark.parametrize("carrier", ["stream", "gossip"])
+async def test_the_requests_of_a_token_form_one_sequence(carrier):
+    async with a_hub(**CONFIG, topics={"carrier": carrier}) as hub, subscribed(hub, pattern="t.a") as events:
+        _, first = await post(hub, "publish/t.a?id=caf%C3%A9&key=k&ttl=60", b'{\n "cents": 199\n}')
+        (event,) = await take(events, 1)
+        assert first == {"topic": "t.a", "author": NODE_ID, "epoch": event.meta["epoch"], "seq": 1}
+        assert (event.detail, event.id, event.meta["key"], event.meta["ttl"]) == ({"cents": 199}, "café", "k", 60)
+        answers = await asyncio.gather(*(post(hub, "publish/t.a", b"%d" % n) for n in range(20)))
+        received = {one.seq: one.detail for one in await take(events, 20)}
+        assert received == {answer["seq"]: n for n, (_, answer) in enumerate(answers)}
+        assert MetricValues(hub)("spokes_connected", transport="http") == 1
+
+
+async def test_basic_authentication_gzip_and_text_from_windows():
+    async with a_hub(**CONFIG) as hub, subscribed(hub) as events:
+        await post(hub, "publish/t.a", Authorization=f"Basic {b64encode(f'any:{TOKEN}'.encode()).decode()}")
+        await post(hub, "publish/t.a", gzip.compress(b"null"), **{"Content-Encoding": "gzip"})
+        await post(hub, "publish/t.a", '"é"\r\n'.encode("utf-16"))
+        assert details(await take(events, 3)) == [1, None, "é"]
+
+
+async def test_bad_input_publishes_nothing(monkeypatch, caplog):
+    async with a_hub(**CONFIG, limits={"max_frame_bytes": 65_536}) as hub, subscribed(hub) as events:
+        for body in b"", b"a=1", b"NaN", b"1 2", b"9" * 24, b'"\xff"', b'"\\ud800"', b"[" * 250 + b"]" * 250:
+            assert await status(hub, "publish/t.a", body) == 400, body
+        for topic in "", "t.*", "t/a", "t.%ff", "hub.register", "__subscribe":
+            assert await status(hub, f"publish/{topic}") == 400, topic
+        for query in "retain=1", "ttl=-1", "key=", "key=" + "k" * 256, "id=1&id=2", "receipts=nan", "timeout=61":
+            code, error = await post(hub, f"publish/t.a?{query}")
+            assert (code, query.partition("=")[0] in error["message"]) == (400, True)
+        assert await status(hub, "publish/t.a?max_offline=1") == 400
+        assert await status(hub, "call/a", b"[" * 249 + b"]" * 249) == 400
+        for size in 65_530, 100_000:
+            assert await status(hub, "publish/t.a", b'"%*b"' % (size, b"")) == 413
+        large = gzip.compress(b"1" + b" " * 100_000)
+        assert await status(hub, "publish/t.a", large, **{"Content-Encoding": "gzip"}) == 413
+        async with half_sent(hub):
+            pass
+        with monkeypatch.context() as patch:
+            patch.setattr(http_api, "BODY_SECONDS", 0.01)
+            async with half_sent(hub) as (reader, _):
+                assert b" 400 " in await reader.readline()
+        assert (await post(hub, "publish/t.a", b'"good"'))[1]["seq"] == 1
+        assert details(await take(events, 1)) == ["good"]
+    assert "Traceback" not in caplog.text
+
+
+@pytest.mark.parametrize("is_open", [True, False])
+async def test_only_admitted_tokens_are_served(is_open, caplog):
+    async with a_hub(**CONFIG | {"open": is_open}) as hub:
+        invite_ticket(hub)  # the transports now let unknown NodeIds in
+        for path in "publish/t.a", "call/hub.spokes":
+            for header in "", "Bearer x", "Basic é", f"Digest {TOKEN}":
+                assert await status(hub, f"{path}?token={TOKEN}", Authorization=header) == 401
+            assert await status(hub, path, Authorization=f"Bearer {STRANGER}") == 403
+            assert await status(hub, path, Origin=f"http://{hub.http_address}") == 403
+            assert await status(hub, path, **{"X-Forwarded-For": "203.0.113.7"}) == 403
+        metrics = MetricValues(hub)
+        assert [metrics("refused_total", reason=one) for one in ("not_admitted", "origin", "no_tls")] == [10, 2, 2]
+        assert metrics("connects_total") == 0
+    assert caplog.text.count(ext.node_id(keys.secret_of(STRANGER))) == 1
+    assert "tok_" not in caplog.text
+
+
+async def test_the_routes_are_off_with_the_websocket():
+    async with a_hub(**CONFIG, web={"enabled": False}) as hub:
+        with pytest.raises(aiohttp.ContentTypeError, match="404"):
+            await post(hub, "publish/t.a")
+
+
+async def test_bans_scopes_and_reloads_apply_immediately():
+    async with a_hub(**CONFIG) as hub:
+        async with waiting_call(hub) as (call, _):
+            hub.router.admission.ban(NODE_ID)
+            assert (await call)[0] == 503
+        assert await status(hub, "publish/t.a") == 403
+        hub.router.admission.unban(NODE_ID)
+        assert await status(hub, "publish/t.a") == 200
+        hub.reload(HubConfig(**CONFIG, access={"scopes": {"b": {"publish": ["t.b"]}}, "nodes": {NODE_ID: ["b"]}}))
+        paths = "publish/t.a", "call/hub.spokes", "publish/t.b"
+        assert [await status(hub, path) for path in paths] == [403, 403, 200]
+        hub.reload(HubConfig(**CONFIG))
+        assert (await post(hub, "publish/t.a"))[1]["seq"] == 1, "a new epoch, so the refused event leaves no gap"
+        async with half_sent(hub) as (reader, writer):
+            hub.reload(HubConfig(**CONFIG | {"admission": {}}))
+            writer.write(b"34")
+            assert b" 403 " in await reader.readline()
+
+
+async def test_calls_and_their_errors():
+    class SoldOut(CallError):
+        code = "SOLD_OUT"
+
+    async def repeat(times: int):
+        return "x" * times
+
+    async def buy():
+        raise SoldOut("none left", details={"sku": 1})
+
+    async def count():
+        yield 1
+        yield 2
+
+    async def hang():
+        await asyncio.Event().wait()
+
+    async with a_hub(**CONFIG) as hub, serving(hub.ticket, "shop", repeat=repeat, buy=buy, count=count, hang=hang):
+        for times in 1, 200, 70_000:
+            assert await post(hub, "call/repeat?to=shop", b'{"times": %d}' % times) == (200, "x" * times)
+        assert await post(hub, "call/count", b"") == (200, 1)
+        error = {"code": "SOLD_OUT", "message": "none left", "details": {"sku": 1}}
+        assert await post(hub, "call/buy", b"") == (502, error)
+        expected = {"repeat": 422, "absent?to=shop": 404, "buy?to=away": 503, "hang?timeout=0.01": 504}
+        assert {path: await status(hub, f"call/{path}", b"{}") for path in expected} == expected
+        assert await status(hub, "call/hub.invite", b"{}") == 403
+
+
+@pytest.mark.slow
+async def test_receipts_cover_a_cluster_and_name_who_is_missing():
+    async with a_hub(**CONFIG) as hub, a_hub(join=invite_ticket(hub, "realm").encode()) as other, subscribed(hub):
+        async with subscribed(other, "far"):
+            _, answer = await post(hub, "publish/t.a?receipts=20")
+            assert answer["receipts"].items() >= {"complete": True, "received": 2, "missing": []}.items()
+        assert (await post(hub, "publish/t.a?receipts=20&max_offline=0"))[1]["receipts"]["complete"]
+        code, answer = await post(hub, "publish/t.a?receipts=0")
+        assert (code, answer["receipts"]["complete"]) == (200, False)
+        assert ("far", "offline") in [(one["name"], one["status"]) for one in answer["receipts"]["missing"]]
+
+
+@pytest.mark.slow
+async def test_an_event_that_the_store_cannot_take_gets_no_200(tmp_path, monkeypatch):
+    monkeypatch.setattr(http_connection, "MAX_HTTP_UNACKED", 1)
+    monkeypatch.setattr(http_connection, "MAX_HTTP_TOPICS", 2)
+    async with a_hub(**CONFIG, data=tmp_path, topics=FULL_AFTER_ONE) as hub, spokes(hub.ticket, "w") as (worker,):
+        assert await status(hub, "publish/jobs") == 200
+        code, error = await post(hub, "publish/jobs?timeout=1.5", b"2")
+        assert (code, "until_acked" in error["message"]) == (504, True)
+        assert [(await post(hub, f"publish/{topic}"))[1]["seq"] for topic in "aaba"] == [1, 2, 1, 1]
+        assert await status(hub, "publish/jobs", b"3") == 429
+        done = []
+        worker.on("jobs", group="workers", since="start")(lambda event: done.append(event.detail))
+        await until(lambda: done == [1, 2])
+        assert (await post(hub, "publish/jobs"))[1]["seq"] == 3
+
+
+@pytest.mark.slow
+async def test_acknowledged_events_survive_a_kill(tmp_path):
+    (config := tmp_path / "hub.toml").write_text(f'http = "127.0.0.1:0"\nadmission.allow = ["{NODE_ID}"]')
+    with Running("hub", "--config", config, "--data", tmp_path / "data", "--json", errors=tmp_path / "err") as killed:
+        address = killed.row()["http"]
+        assert set(await asyncio.gather(*(status(address, "publish/t", b"%d" % n) for n in range(50)))) == {200}
+    async with (
+        a_hub(data=tmp_path / "data") as hub,
+        spokes(hub.ticket, "reader") as (reader,),
+        reader.subscribe("t", since="start") as events,
+    ):
+        assert sorted(details(await take(events, 50))) == list(range(50))
+
+
+@pytest.mark.parametrize("config", [{"limits": {"connections": 1}}, {"web": {"connections_per_address": 1}}])
+async def test_the_limits_on_connections_apply(config):
+    async with a_hub(**CONFIG, **config) as hub, spokes(hub.url, "other"):
+        assert await status(hub, "publish/t.a") == 429
+
+
+async def test_the_publish_rate_applies():
+    async with a_hub(**CONFIG, limits={"publish_rate_per_node": 1}) as hub:
+        assert 504 in await asyncio.gather(*(status(hub, "publish/t.a?timeout=0.3") for _ in range(10)))
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MAX_HTTP_REQUESTS", 1), ("MAX_HTTP_BODY_BYTES", 4)])
+async def test_requests_in_progress_are_limited(monkeypatch, limit, value):
+    monkeypatch.setattr(http_api, limit, value)
+    async with a_hub(**CONFIG) as hub, half_sent(hub) as (reader, writer):
+        assert await status(hub, "publish/t.a", b"123") == 429
+        assert MetricValues(hub)("limited_total", limit="http_requests") == 1
+        writer.write(b"34")
+        assert b" 200 " in await reader.readline()
+        assert await status(hub, "publish/t.a", b"123") == 200
+
+
+async def test_other_connections_do_not_displace_a_waiting_request(monkeypatch):
+    monkeypatch.setattr(http, "MAX_CONNECTIONS", 4)
+    async with a_hub(**CONFIG) as hub, waiting_call(hub) as (call, release), AsyncExitStack() as stack:
+        for _ in range(8):
+            reader, writer = await asyncio.open_connection(*hub.http_address.split(":"))
+            stack.callback(writer.close)
+            writer.write(b"GET /healthz HTTP/1.1\r\nHost: hub\r\n\r\n")
+            await reader.readline()
+        release()
+        assert await call == (200, True)
+
+
+async def test_an_idle_token_is_disconnected(monkeypatch):
+    monkeypatch.setattr(http_connection, "IDLE_SECONDS", 0.2)
+    async with a_hub(**CONFIG) as hub:
+        await post(hub, "publish/t.a")
+        await until(lambda: MetricValues(hub)("disconnects_total", reason="normal") == 1)
+        monkeypatch.undo()
+        assert (await post(hub, "publish/t.a"))[1]["seq"] == 1
+
+
+async def test_a_drain_refuses_new_requests_and_a_stop_answers_the_waiting_ones():
+    async with a_hub(**CONFIG) as hub:
+        waiting = asyncio.create_task(post(hub, "publish/t.a?receipts=60"))
+        await until(lambda: MetricValues(hub)("calls_total"))
+        drain = asyncio.create_task(hub.drain(60))
+        assert await status(hub, "publish/t.a") == 503
+        assert not drain.done()
+        drain.cancel()
+    code, answer = await waiting
+    assert (code, answer["seq"], answer["receipts"]["complete"]) == (200, 1, False)
+    assert "stopping" in answer["receipts"]["error"]["message"]
