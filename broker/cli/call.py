@@ -20,7 +20,7 @@ from broker.cli.options import (
     parse_headers,
     read_json,
 )
-from broker.cli.output import LineWriter, table
+from broker.cli.output import LineWriter
 from broker.cli.running import run
 from broker.discovery.ticket_file import POLL_INTERVAL, is_ticket_pending
 from broker.errors import CallError, ConnectionLost, HubAway, OperationNotFound, UsageError
@@ -154,7 +154,7 @@ async def _roll_call(
         "output": lambda row: row.get("output"),
         "error": lambda row: row["error"]["message"] if "error" in row else "",
     }
-    await writer.text(table(operation, columns, rows))
+    await writer.table(operation, columns, rows)
     names = ", ".join(one.name or one.node_id[:10] for one in result.missing)
     await writer.text(Text(f"missing after {seconds:g} s: {names or 'nobody'}"))
     return 0

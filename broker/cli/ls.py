@@ -1,4 +1,4 @@
-"""``broker ls``: lists the spokes, operations, topics or consumer groups of a hub or its cluster."""
+"""``broker ls``: lists the spokes, operations, topics, consumer groups or admissions of a hub or its cluster."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from broker.cli.options import (
     TicketArgument,
     client_command,
 )
-from broker.cli.output import Columns, LineWriter, table, warn_unanswered
+from broker.cli.output import Columns, LineWriter, warn_unanswered
 from broker.cli.running import run
 from broker.errors import ExecutionFailed
 from broker.protocol.groups.policy import GroupPolicy
 
 __all__ = ["ls"]
 
-Kind = Literal["spokes", "operations", "topics", "groups", "names"]
+Kind = Literal["spokes", "operations", "topics", "groups", "admissions", "names"]
 """The lists that ``broker ls`` can show. ``names`` is the old name of ``groups``."""
 KINDS: tuple[Kind, ...] = ("spokes", "operations", "topics")
 
@@ -66,6 +66,13 @@ COLUMNS: dict[Kind, Columns] = {
         "oldest s": lambda row: round(row["oldest"]),
         "policy": lambda row: str(GroupPolicy.from_json(row.get("policy"))) or "default",
     },
+    "admissions": {
+        "list": "list",
+        "name": "name",
+        "NodeId or invite": lambda row: row.get("node_id") or row.get("id"),
+        "scopes": lambda row: " ".join(row.get("scopes", ())),
+        "uses left": "uses_left",
+    },
 }
 
 
@@ -82,7 +89,7 @@ def ls(
     kind: Annotated[
         Kind | None,
         typer.Argument(
-            metavar="[spokes|operations|topics|groups]",
+            metavar="[spokes|operations|topics|groups|admissions]",
             help="The list to show. \\[default: spokes, operations and topics]",
             show_choices=False,
         ),
@@ -90,7 +97,7 @@ def ls(
     *,
     common: ClientOptions,
 ) -> int:
-    """List the spokes, operations, topics or consumer groups of a hub and its cluster."""
+    """List the spokes, operations, topics, consumer groups or admissions of a hub and its cluster."""
     kind = "groups" if kind == "names" else kind
     return run(_list(common, ticket, KINDS if kind is None else (kind,)))
 
@@ -112,7 +119,7 @@ async def _list(common: ClientOptions, ticket: str, kinds: tuple[Kind, ...]) -> 
                     listed += rows
             if not common.json:
                 hub = HUB_NAME if any("hub_name" in row for row in listed) else {}
-                await writer.text(table(kind.capitalize(), {**columns[kind], **hub}, listed))
+                await writer.table(kind.capitalize(), {**columns[kind], **hub}, listed)
     warn_unanswered(unanswered.values(), "its spokes are missing from the output")
     return 0
 

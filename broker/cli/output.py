@@ -18,6 +18,8 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import orjson
+from rich.box import HEAVY_HEAD
+from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions
 from rich.segment import Segment
 from rich.table import Table
@@ -55,6 +57,8 @@ PIPE_SAFE_BYTES: Final = select.PIPE_BUF
 """The number of bytes that a pipe accepts without blocking once poll reports it as writable."""
 UNWRAPPED_WIDTH: Final = 10_000
 """The line width used when stdout is not a terminal, where rich would otherwise wrap and cut at 80 columns."""
+MAX_WRAPPED_ROWS: Final = 200
+"""The most rows of a table that is fitted to the terminal's width, which takes rich about 1 ms for each."""
 READER_CHECK_INTERVAL: Final = 0.2
 """Seconds between two checks that stdout still has a reader. An event loop has no portable way to wait for that."""
 FILE_BYTES: Final = 1 << 20
@@ -105,6 +109,13 @@ class LineWriter:
         with console.capture() as capture:
             console.print(value if isinstance(value, str) else Sanitized(value), soft_wrap=not wrap)
         await self._write(capture.get().encode())
+
+    async def table(self, title: str, columns: Columns, rows: Sequence[dict[str, Any]]) -> None:
+        """Write a table that may be long."""
+        if len(rows) <= MAX_WRAPPED_ROWS:
+            await self.text(table(title, columns, rows))
+        else:
+            await self.write(_plain_table(title, columns, rows).encode())
 
     async def write(self, content: bytes) -> None:
         """Write all the bytes to stdout, escaping control characters on a terminal. Raises BrokenPipeError if the
@@ -211,15 +222,35 @@ def print_stderr(level: int, lines: list[str]) -> None:
 
 def table(title: str, columns: Columns | Sequence[str], rows: Iterable[dict[str, Any]]) -> Table:
     """Build a rich table. A sequence of ``columns`` has keys of the rows, which are the headers too."""
-    sources = list(columns.values() if isinstance(columns, Mapping) else columns)
     result = Table(title=title, title_justify="left", title_style="bold", header_style="bold")
-    filled = [[row.get(source) if isinstance(source, str) else source(row) for source in sources] for row in rows]
-    for index, header in enumerate(columns):
-        numeric = bool(filled) and all(isinstance(cells[index], int | float) for cells in filled)
-        result.add_column(header, justify="right" if numeric else "left", overflow="fold")
-    for cells in filled:
-        result.add_row(*(Text("" if cell is None else escape_unprintable(str(cell))) for cell in cells))
+    filled = list(_fill(columns, list(rows)))
+    for header, _, is_numeric in filled:
+        result.add_column(header, justify="right" if is_numeric else "left", overflow="fold")
+    for cells in zip(*(texts for _, texts, _ in filled), strict=True):
+        result.add_row(*map(Text, cells))
     return result
+
+
+def _plain_table(title: str, columns: Columns, rows: Sequence[dict[str, Any]]) -> str:
+    """Return the text of a `table` without styles or wrapping."""
+    padded, widths, box = [], [], HEAVY_HEAD
+    for header, texts, is_numeric in _fill(columns, rows):
+        sized = [(text, cell_len(text)) for text in (header, *texts)]
+        width, pad = max(size for _, size in sized), str.rjust if is_numeric else str.ljust
+        padded.append([pad(text, width + len(text) - size) for text, size in sized])
+        widths.append(width + 2)
+    headers, *body = zip(*padded, strict=True)
+    head = title, box.get_top(widths), f"┃ {' ┃ '.join(headers)} ┃", box.get_row(widths, "head")
+    return "\n".join([*head, *(f"│ {' │ '.join(cells)} │" for cells in body), box.get_bottom(widths), ""])
+
+
+def _fill(columns: Columns | Sequence[str], rows: Sequence[dict[str, Any]]) -> Iterator[tuple[str, list[str], bool]]:
+    """Yield each column's header, its cells, and whether they are all numbers."""
+    for header in columns:
+        source = columns[header] if isinstance(columns, Mapping) else header
+        cells = [row.get(source) if isinstance(source, str) else source(row) for row in rows]
+        is_numeric = bool(cells) and all(isinstance(cell, int | float) for cell in cells)
+        yield header, ["" if cell is None else escape_unprintable(str(cell)) for cell in cells], is_numeric
 
 
 def counting_bar(*, quiet: bool) -> Progress:
