@@ -63,6 +63,8 @@ class Fact(StrEnum):
     LOOKUP_PENDING = auto()
     """A host name or a cluster's member list has given no answer yet."""
     LOOKUP_FAILED = auto()
+    AT_LIMIT = auto()
+    """The hub or its proxy has answered a request for a WebSocket with HTTP 429."""
     OTHER = auto()
     """A cause from which nothing is decided."""
 
@@ -86,7 +88,7 @@ RELAY_WORDING: Final = {
 }
 """The words for each result of a relay, with a place for the finding's detail."""
 _SLOW_RELAY: Final = frozenset({Fact.RELAY_CONNECTING, Fact.RELAY_HANDSHAKING, Fact.RELAY_SLOW})
-_FAULTS: Final = frozenset({Fact.RELAY_FAILED, Fact.RELAY_REFUSES, Fact.LOOKUP_FAILED})
+_FAULTS: Final = frozenset({Fact.RELAY_FAILED, Fact.RELAY_REFUSES, Fact.LOOKUP_FAILED, Fact.AT_LIMIT})
 
 
 class DialFinding(NamedTuple):
@@ -188,7 +190,7 @@ def is_turned_away(findings: Iterable[DialFinding]) -> bool:
 
 
 def names_a_cause(findings: Iterable[DialFinding]) -> bool:
-    """Return whether a relay, a host name, a member list or the network has a fault, rather than the peer."""
+    """Return whether a relay, a host name, a member list, the network or a limit explains a failed dial."""
     facts = facts_of(findings)
     return bool(facts & _FAULTS) or _has_no_route(facts)
 
@@ -229,6 +231,8 @@ def unanswered(findings: Sequence[DialFinding], within: str = "") -> str:
         at = [one.fact for one in findings].index(Fact.RELAY_REFUSES)
         return f"the hub was not reached{within}: {describe(findings[at:])} ({describe(findings[:at])})"
     text = describe(findings)
+    if Fact.AT_LIMIT in facts:
+        return f"the hub took no further connection{within}: {text}"
     return f"the hub did not answer{within}: {text}" if text else f"the hub did not answer{within}"
 
 

@@ -20,6 +20,7 @@ from broker.discovery.relays import all_on_loopback
 from broker.errors import ConfigError, FrameError
 from broker.protocol.access.login import is_hex, to_sign
 from broker.protocol.codec import Message, decode, encode
+from broker.protocol.dial_findings import DialFinding, Fact, as_message
 from broker.protocol.ticket import ANYBODY
 from broker.protocol.url import HubUrl
 from broker.protocol.wire import CloseCode
@@ -122,7 +123,7 @@ class WebSocketClient(WebSocketTransport):
         task.add_done_callback(self._dials.discard)
 
     async def _dial(self, token: int, node_id: str, url: HubUrl, timeout: float) -> None:
-        connection = _ClientConnection(self, url.host, token, node_id)
+        connection, fact = _ClientConnection(self, url.host, token, node_id), Fact.OTHER
         try:
             async with asyncio.timeout(timeout):
                 await self._connect(connection, url, timeout)
@@ -131,12 +132,14 @@ class WebSocketClient(WebSocketTransport):
             kind, reason = "unreachable", connection.reason
         except Exception as error:  # proxy errors share no base class with the other connection errors
             kind, reason = _classify_error(error)
+            if isinstance(error, WSHandshakeError) and error.response is not None and error.response.status == 429:
+                fact = Fact.AT_LIMIT
         finally:
             connection.dial_finished.set()
         if not connection.number:
             if connection in self.sockets:
                 connection.abort()
-            self.post("dial_failed", token, kind, None, f"{url.websocket_url}: {reason}")
+            self.post("dial_failed", token, kind, None, as_message([DialFinding(fact, url.websocket_url, reason)]))
 
     async def _connect(self, connection: _ClientConnection, url: HubUrl, timeout: float) -> None:
         if url.secure and self._tls is None:  # loading the system's certificates takes tens of milliseconds
