@@ -58,6 +58,7 @@ class Reservations(Component):
         self._fan_out, self._lagging, self._subscriptions = fan_out, lagging, subscriptions
         self._registry, self._metrics = registry, metrics
         self._reservations: dict[int, _Reservation] = {}
+        self._by_node: dict[str, set[int]] = {}
         self._ids = count(-1, -1)
         """The source of ids for the positions held for disconnected subscribers. They are negative, so that they never
         equal a connection id."""
@@ -106,6 +107,7 @@ class Reservations(Component):
         self._scheduler.schedule_flush(self)
         id = next(self._ids)
         self._reservations[id] = reservation
+        self._by_node.setdefault(reservation.node_id, set()).add(id)
         self._due = earliest(self._due, reservation.until)
         for topic, budget in reservation.topics.items():
             ring, options = self._registry.by_name[topic].ring, SubscribeOptions(max_block=budget)
@@ -115,7 +117,11 @@ class Reservations(Component):
             self._lagging.topics[self._registry.by_name[topic]] = None
 
     def _release(self, id: int) -> None:
-        for topic in self._reservations.pop(id).topics:
+        node_id, _, topics = self._reservations.pop(id)
+        self._by_node[node_id].remove(id)
+        if not self._by_node[node_id]:
+            del self._by_node[node_id]
+        for topic in topics:
             if (state := self._registry.by_name.get(topic)) is not None:
                 self._lagging.remove(state, id)
                 self._fan_out.release_acks(state)
@@ -123,7 +129,7 @@ class Reservations(Component):
     def on_resubscribed(self, node_id: str) -> None:
         """Release the positions that were held for a disconnected spoke, which has now subscribed again. Its new
         connection applies backpressure from now on."""
-        for id in [id for id, reservation in self._reservations.items() if reservation.node_id == node_id]:
+        for id in sorted(self._by_node.get(node_id, ()), reverse=True):
             self._release(id)
 
     def tick(self, now: float) -> None:
