@@ -134,16 +134,22 @@ def add_admin_operations(
             answer["warning"] = warning
         return {**answer, "secret": secret, "durable": admission.durable}
 
-    def withdraw(id: str, _: str) -> Row:
-        return {"id": id, "uses_left": admission.withdraw(id), "durable": admission.durable}
+    def stored() -> Future[Row]:
+        """Return the field ``durable``, for which the answer to a revocation waits."""
+        field: Future[Row] = Future()
+        admission.when_stored(lambda is_stored: field.set_result({"durable": is_stored}))
+        return field
 
-    def assign(wanted: dict[str, Any], caller: str) -> Row:
+    def withdraw(id: str, _: str) -> Future[Row]:
+        return _updated({"id": id, "uses_left": admission.withdraw(id)}, stored())
+
+    def assign(wanted: dict[str, Any], caller: str) -> Future[Row]:
         name, node_id = wanted["name"], wanted["node_id"]
         former = admission.holder_of(name)
         if node_id in cluster.hubs or node_id in admission.policy.admins or former == caller:
             raise ValidationFailed("a hub or an administrator cannot get a device's name, nor can you replace yourself")
         admission.assign(name, node_id)
-        return {**wanted, "replaced": None if former == node_id else former, "durable": admission.durable}
+        return _updated({**wanted, "replaced": None if former == node_id else former}, stored())
 
     def ask_others(kind: str, node_id: str) -> Future[Row] | None:
         """Ask the other hubs to count or close a NodeId's connections. Return None if there are no others, or if the
@@ -182,8 +188,8 @@ def add_admin_operations(
         # The query precedes the ban on each link, so it counts the connections that the ban is about to close.
         everywhere = ask_others("connections", node_id)
         changed = admission.ban(node_id)
-        output = {"node_id": node_id, "changed": changed, "connections": ended, "durable": admission.durable}
-        return _updated(output, everywhere)
+        output = {"node_id": node_id, "changed": changed, "connections": ended}
+        return _updated(output, everywhere, stored())
 
     def unban(node_id: str, _: str) -> dict[str, Any]:
         changed = admission.unban(node_id)
@@ -291,16 +297,19 @@ def _fleet_warning(invite: Ticket, scopes: tuple[str, ...], rules: Policy) -> st
     return None
 
 
-def _updated(output: Row, fields: Future[Row] | None) -> Row | Future[Row]:
-    """Return ``output`` with the fields that the other hubs' answers add or replace, if they were asked."""
-    if fields is None:
-        return output
+def _updated(output: Row, *fields: Future[Row] | None) -> Future[Row]:
+    """Return ``output`` with the fields that are added or replaced later, such as by the other hubs' answers."""
     result: Future[Row] = Future()
-    fields.add_done_callback(
-        lambda done: (
-            result.set_exception(done.exception()) if done.exception() else result.set_result(output | done.result())
+    waiting = [one for one in fields if one is not None]
+
+    def proceed(row: Row) -> None:
+        if not waiting:
+            return result.set_result(row)
+        return waiting.pop(0).add_done_callback(
+            lambda done: result.set_exception(done.exception()) if done.exception() else proceed(row | done.result())
         )
-    )
+
+    proceed(output)
     return result
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -25,6 +26,8 @@ class Session:
     """The connection's permissions."""
     dial_token: int = 0
     """The token of the hub's dial attempt that made this connection; 0 for an incoming connection."""
+    lost_topics: Sequence[str] = ()
+    """Patterns of the topics on which the latest change of its permissions may have stopped it from publishing."""
     registration: Registration = field(default_factory=Registration)
     registered: bool = False
     registration_sent: bool = False

@@ -7,7 +7,7 @@ which topics/fan_out.py fills.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from broker.config import LimitsConfig
@@ -66,6 +66,7 @@ class Sessions(dict[int, Session]):
         self.max_frame_bytes = limits.max_frame_bytes
         self.by_node: dict[str, dict[int, Session]] = {}
         """Sessions by NodeId and then by connection id."""
+        self._hubs: dict[int, Session] = {}
         self._out: dict[int, list[bytes]] = {}
         """The call and control frames queued during the current batch of input, by connection id."""
         self._out_bytes: dict[int, int] = {}
@@ -90,11 +91,23 @@ class Sessions(dict[int, Session]):
             return None
         for waiting in (self._out, self._out_bytes, self._acks, self.backlog, self._backlog_bytes, self._held_denials):
             waiting.pop(conn, None)
+        self._hubs.pop(conn, None)
         of_node = self.by_node[session.node_id]
         del of_node[conn]
         if not of_node:
             del self.by_node[session.node_id]
         return session
+
+    def of_nodes(self, node_ids: Iterable[str] | None) -> list[Session]:
+        """Return the sessions of these NodeIds, or all sessions for None."""
+        if node_ids is None:
+            return list(self.values())
+        return [session for node_id in node_ids for session in self.by_node.get(node_id, {}).values()]
+
+    def register_hub(self, session: Session) -> None:
+        """Record that a connection has registered as another hub of the cluster."""
+        session.registered = session.is_hub = True
+        self._hubs[session.peer] = session
 
     def open_peers(self, node_id: str) -> list[int]:
         """Return the ids of a NodeId's connections, except those that the hub is closing."""
@@ -102,7 +115,7 @@ class Sessions(dict[int, Session]):
 
     def hubs(self) -> list[Session]:
         """Return the sessions of the cluster's other hubs that are connected and registered."""
-        return [session for session in self.values() if session.is_hub and session.registered]
+        return list(self._hubs.values())
 
     def is_hub(self, peer: int) -> bool:
         """Return whether a connection is that of another hub of the cluster."""

@@ -94,6 +94,7 @@ from broker.protocol.topics.ring import Ring
 from broker.protocol.topics.sequence import Sequences
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
+from broker.runtime.identity import check_node_ids
 from broker.transport import Transport
 
 __all__ = ["Factories", "HubRouter"]
@@ -102,7 +103,7 @@ __all__ = ["Factories", "HubRouter"]
 class Factories(NamedTuple):
     """The replaceable constructors of the hub's state machines, so that the simulator can pass instrumented ones.
 
-    ``open_batch`` is the function that verifies signed gossip messages.
+    ``open_batch`` is the function that verifies signed gossip messages, and ``check_keys`` validates NodeIds.
     """
 
     calls: Callable[..., CallTable] = CallTable
@@ -110,6 +111,7 @@ class Factories(NamedTuple):
     sequences: Callable[..., Sequences[Any]] = Sequences
     open_batch: OpenBatch = ext.open_batch
     watermarks: Callable[..., Watermarks] = Watermarks
+    check_keys: Callable[[Iterable[str]], None] = check_node_ids
 
 
 class HubRouter(Router):
@@ -188,7 +190,7 @@ class HubRouter(Router):
         # Access.
         admission = self.admission = Admission(
             config, transport, clock, rng,
-            data=config.data, admins=admins, state=admissions,
+            data=config.data, admins=admins, state=admissions, check_keys=factories.check_keys,
             is_dialled=lambda node_id: any(not one.incoming for one in sessions.by_node.get(node_id, {}).values()),
             on_change=lambda ended: self.notify(Component.on_access_changed, self.gate.refresh_permissions(ended)),
         )  # fmt: skip

@@ -15,7 +15,7 @@ from broker.config import AccessConfig, AdmissionConfig, HubConfig, LimitsConfig
 from broker.errors import FrameError
 from broker.hub.cluster_state import Cluster
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
-from broker.hub.wiring import HubRouter
+from broker.hub.wiring import Factories, HubRouter
 from broker.protocol.codec import Message, decode
 from broker.protocol.gossip.references import Frame
 from broker.protocol.ticket import Ticket
@@ -279,6 +279,7 @@ def router_on(endpoint: Any, config: HubConfig, clock: ManualClock, metrics: Any
         rng=rng,
         sign=lambda _message: bytes(64),
         ticket=lambda secret: Ticket(NODES[0], secret=secret),
+        factories=Factories(check_keys=lambda _node_ids: None),
         **options,
     )
 

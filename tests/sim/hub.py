@@ -169,6 +169,7 @@ class SimHub(Process):
             recorded["Sequences"],
             open_batch,
             partial(RecordedWatermarks, self, self._checker),
+            check_keys=lambda _node_ids: None,
         )
         router = self.router = HubRouter(
             config,

@@ -12,34 +12,31 @@ from __future__ import annotations
 
 import hmac
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple, Protocol
 
-import orjson
-
 from broker.config import HubConfig, scope_name
-from broker.errors import ConfigError, ExecutionFailed, FrameError, ValidationFailed
+from broker.errors import ExecutionFailed, FrameError, ValidationFailed
+from broker.hub.access.admissions_file import AdmissionsFile
 from broker.hub.component import Component
 from broker.hub.data_dir import admin_key_path
 from broker.protocol.access import bans
-from broker.protocol.access.admissions import MAX_INVITES, AdmissionState, Invite, InvitedNode
+from broker.protocol.access.admissions import MAX_INVITES, AdmissionState, Change, Invite, InvitedNode
 from broker.protocol.access.invites import invite_hash
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, Permissions, Policy, Scope
 from broker.protocol.wire import CLUSTER_SCOPE, CloseCode
 from broker.runtime.clock import Alarm, Clock
-from broker.runtime.files import write_atomically
 from broker.runtime.identity import check_node_ids
 from broker.transport import Transport
 
-__all__ = ["Admission", "Membership", "SharedInvites", "read_admissions"]
+__all__ = ["Admission", "Membership", "SharedInvites"]
 
 log = logging.getLogger("broker.hub")
 
-FILE: Final = "admissions.json"
 SECRET_BYTES: Final = 32
 DEFAULT_TTL: Final = 86_400.0
 """Default number of seconds after which an unused invite expires."""
@@ -74,7 +71,7 @@ class SharedInvites(Protocol):
     def is_contested(self) -> bool:
         """Whether another hub may be presented with the same invite."""
 
-    def claim(self, change: Callable[[AdmissionState], AdmissionState], on_result: Callable[[bool], None]) -> bool:
+    def claim(self, change: Callable[[AdmissionState], Change], on_result: Callable[[bool], None]) -> bool:
         """Start to apply ``change`` to the latest state of all hubs, and return False if that is not possible now.
 
         ``on_result`` is called later: with True once this hub has the result, and with False without an answer.
@@ -88,6 +85,7 @@ class Admission(Component):
         data: Directory in which changes are stored. Without it they are lost when the process ends.
         admins: NodeIds of administrators in addition to those in the config.
         state: Initial state, used instead of reading it from ``data``.
+        check_keys: Raises ValueError unless all the NodeIds are valid public keys.
         is_dialled: Returns whether a NodeId has a connection that the hub has dialled.
         on_change: Called after each change, with the connections that the transport closed because of it.
     """
@@ -102,18 +100,19 @@ class Admission(Component):
         data: Path | None = None,
         admins: Iterable[str] = (),
         state: AdmissionState | None = None,
+        check_keys: Callable[[Iterable[str]], None] = check_node_ids,
         is_dialled: Callable[[str], bool] = lambda _node_id: False,
         on_change: Callable[[list[int]], None] = lambda _ended: None,
     ) -> None:
         self._data, self._transport, self._clock, self._rng = config.data, transport, clock, rng
-        self._is_dialled, self._on_change = is_dialled, on_change
-        self._path = data / FILE if data is not None else None
+        self._is_dialled, self._on_change, self._check_keys = is_dialled, on_change, check_keys
+        self._file = AdmissionsFile(data) if data is not None else None
         self._extra_admins = frozenset(admins)
         self.rules = _rules_of(config)
         """The part of the policy that comes from the config. It is replaced only by one that differs."""
         self._sorted_lists: tuple[list[str], list[str]] | None = None
         """Cache of the admitted and the banned NodeIds in sorted order; None until they are next listed."""
-        self.state = state or (AdmissionState() if self._path is None else read_admissions(self._path))
+        self.state = state or (AdmissionState() if self._file is None else self._file.load())
         self._permissions: dict[tuple[tuple[str, ...], str | None], Permissions] = {}
         self._hubs: frozenset[str] = frozenset()
         self._hub_admins: Mapping[str, str] = {}
@@ -121,15 +120,19 @@ class Admission(Component):
         """Set for a hub on Redis, whose invites work at every hub of its cluster."""
         self._open_claims = 0
         self._draining: list[str] | None = None
-        self._listeners: list[Callable[[], None]] = []
+        self._listeners: list[Callable[[Change], None]] = []
+        self.affected: Collection[str] | None = None
+        """The NodeIds whose access the latest change may have altered, without newcomers; None stands for all."""
+        self._open_except: frozenset[str] | None = None
+        """The transport's deny list, if it lets in everybody else."""
         self._expiry_alarm = Alarm(clock, self._on_expiry)
-        self.policy = self._build_policy(self.rules)
+        self._rebuild_policy()
         self._schedule_expiry()
         self._update_transport()
 
     @property
     def durable(self) -> bool:
-        return self._path is not None or (self.shared_invites is not None and self.shared_invites.is_reachable)
+        return self._file is not None or (self.shared_invites is not None and self.shared_invites.is_reachable)
 
     @property
     def has_usable_invites(self) -> bool:
@@ -157,7 +160,7 @@ class Admission(Component):
 
     def holder_of(self, name: str) -> str | None:
         """Return the NodeId that has a recorded name, even if it is offline or banned, or None if nobody has it."""
-        return self.state.holders.get(name)
+        return self.state.holder_of(name)
 
     def permissions_of(self, node_id: str) -> Permissions:
         """Return the permissions of a NodeId. Hubs of the cluster may do everything."""
@@ -207,10 +210,12 @@ class Admission(Component):
     def drain(self, node_ids: list[str]) -> None:
         """Refuse connections from all NodeIds except ``node_ids``, which are already connected, until the hub stops."""
         self._draining = node_ids
-        self._apply()
+        self._apply_rules()
 
     def stop(self) -> None:
         self._expiry_alarm.cancel()
+        if self._file is not None:
+            self._file.compact(self.state)
 
     # Synchronisation with the other hubs of the cluster.
 
@@ -219,12 +224,15 @@ class Admission(Component):
         the NodeId of its ``admin.key``, which is an administrator here too unless that hub is denied."""
         if (trusted := (frozenset(hubs), admins)) != (self._hubs, self._hub_admins):
             self._hubs, self._hub_admins = trusted
-            self._apply()
+            self._apply_rules()
 
-    def shared_state(self) -> dict[str, Any]:
-        """Return the admissions, names and bans in the form that is sent to the other hubs of the cluster. Invites are
-        included only if Redis can decide who has spent one."""
-        return self.state.to_message(self._clock.time(), with_invites=self.shared_invites is not None)
+    def shared_state(self, node_ids: Iterable[str] | None = None) -> dict[str, Any]:
+        """Return the admissions, names and bans of these NodeIds, or of all, in the form that is sent to other hubs.
+
+        Invites are included only if Redis can decide who has spent one.
+        """
+        state = self.state if node_ids is None else self.state.excerpt(node_ids)
+        return state.to_message(self._clock.time(), with_invites=self.shared_invites is not None)
 
     def merge(self, detail: Mapping[str, Any]) -> bool:
         """Merge the `shared_state` of another hub, and return whether anything changed.
@@ -232,12 +240,12 @@ class Admission(Component):
         Raises ValueError if ``detail`` is malformed or exceeds the limits.
         """
         is_shared = self.shared_invites is not None
-        state = self.state.merged(detail, self._clock.time(), with_invites=is_shared, hubs=self._hubs)
-        if state == self.state:
+        if not (change := self.state.merged(detail, self._clock.time(), with_invites=is_shared, hubs=self._hubs)):
             return False
-        self._apply_or_roll_back(state)
+        self._check(change)
+        self._apply(change)
         try:
-            self._save(state)
+            self._save(change)
         except ExecutionFailed as error:
             log.error("admissions and bans from another hub are in effect, but could not be saved: %s", error)
         return True
@@ -256,7 +264,8 @@ class Admission(Component):
         if rules == self.rules:
             return
         self.rules = rules
-        self._apply()
+        self._permissions.clear()
+        self._apply_rules()
 
     def create_invite(self, scopes: tuple[str, ...], ttl: float, uses: int = 0) -> tuple[str, float]:
         """Create an invite that is usable for ``ttl`` seconds. Return its secret and its expiry in Unix seconds.
@@ -302,28 +311,47 @@ class Admission(Component):
                 found = invite
         return None if found and found.uses and node_id in self.policy.admins else found
 
-    def _redeemed(self, state: AdmissionState, invite: Invite, node_id: str, name: str | None) -> AdmissionState:
-        """Return the state after a NodeId has presented a usable invite. Raises ValueError if it is refused."""
-        self._check_room(node_id)
-        return state.redeemed(invite, node_id, name, self._clock.time())
+    def _redeemed(self, state: AdmissionState, invite: Invite, node_id: str, name: str | None) -> Change:
+        """Return the change when a NodeId presents a usable invite. Raises ValueError if it is refused."""
+        change = state.redeemed(invite, node_id, name, self._clock.time())
+        self._check_room(change.admitted)
+        return change
 
-    def _check_room(self, node_id: str) -> None:
-        if node_id not in self.state.admitted and len(self.policy.allow) >= MAX_ENTRIES:
+    def _check_room(self, node_ids: Iterable[str]) -> None:
+        if len(self._allow) + sum(one not in self._allow for one in node_ids) > MAX_ENTRIES:
             raise ValueError(f"the hub has admitted {MAX_ENTRIES:,} NodeIds, which is its limit")
 
-    def _attempt(self, node_id: str, secret: object, name: str | None, state: AdmissionState) -> AdmissionState:
-        """Return the state after a NodeId has presented a secret, which is ``state`` itself if it is refused."""
+    def _check(self, change: Change) -> None:
+        """Raise ValueError if a change exceeds a limit, or has a NodeId that is not a valid key."""
+        self._check_room(change.admitted)
+        self._check_keys(change.node_ids)
+        named = len(self.state.devices) + sum(one not in self.state.devices for one in change.devices)
+        denied = self.rules.deny | bans.banned({**self.state.bans, **change.bans}) if change.bans else ()
+        if max(named, len(denied)) > MAX_ENTRIES:
+            raise ValueError(f"{MAX_ENTRIES:,} NodeIds are named or banned, which is the limit")
+
+    def _attempt(self, node_id: str, secret: object, name: str | None, state: AdmissionState) -> Change:
+        """Return the change when a NodeId presents a secret, which is empty if it is refused."""
         try:
             invite = self._find_invite(state, node_id, secret)
-            return state if invite is None else self._redeemed(state, invite, node_id, name)
+            return Change() if invite is None else self._redeemed(state, invite, node_id, name)
         except ValueError:
-            return state
+            return Change()
 
     def needs_claim(self, node_id: str, secret: object, name: str | None) -> bool:
-        """Return whether ``secret`` would spend an invite that another hub could also accept. Such an invite must go to
-        `claim` before `redeem`."""
-        shared, state = self.shared_invites, self.state
-        return shared is not None and shared.is_contested and self._attempt(node_id, secret, name, state) is not state
+        """Return whether ``secret`` would spend an invite that must go to `claim` before `redeem`.
+
+        That is so if another hub could also accept the invite, or if only Redis can store the result.
+        """
+        shared = self.shared_invites
+        needs_redis = shared is not None and (shared.is_contested or (self._file is None and shared.is_reachable))
+        return needs_redis and bool(self._attempt(node_id, secret, name, self.state))
+
+    def when_stored(self, on_done: Callable[[bool], None]) -> None:
+        """Call ``on_done`` with True once the changes so far would survive a kill, or with False if they may not."""
+        shared = self.shared_invites if self._file is None else None
+        if shared is None or not shared.claim(lambda _state: Change(), on_done):
+            on_done(self._file is not None)
 
     def claim(
         self, node_id: str, secret: object, name: str | None, on_done: Callable[[bool], None] = lambda _decided: None
@@ -342,7 +370,7 @@ class Admission(Component):
             finally:
                 self._open_claims -= 1
                 if not self._open_claims:
-                    self._on_change(self._update_transport())
+                    self._announce(())
 
         change = partial(self._attempt, node_id, secret, name)
         is_started = self.shared_invites is not None and self.shared_invites.claim(change, on_result)
@@ -358,8 +386,8 @@ class Admission(Component):
         if (invite := self._find_invite(self.state, node_id, secret)) is None:
             return False
         try:
-            if (state := self._redeemed(self.state, invite, node_id, name)) is not self.state:
-                self._save_and_apply(state)
+            if change := self._redeemed(self.state, invite, node_id, name):
+                self._save_and_apply(change)
                 self._log_joined(node_id)
             return True
         except (ValueError, ExecutionFailed) as error:
@@ -384,14 +412,10 @@ class Admission(Component):
                 raise ValueError(f"this NodeId is the device {own!r}; a replacement for {name!r} needs a new key")
             if former is None and node_id not in self.policy.allow:
                 raise ValueError(f"no device has the name {name!r}, and this NodeId is not admitted: invite it instead")
-            self._check_room(node_id)
-            check_node_ids([node_id])
-            state = self.state.assigned(name, node_id)
-            if max(len(state.devices), len(self.rules.deny | bans.banned(state.bans))) > MAX_ENTRIES:
-                raise ValueError(f"{MAX_ENTRIES:,} NodeIds are named or banned, which is the limit")
+            self._check(change := self.state.assigned(name, node_id))
         except ValueError as error:
             raise ValidationFailed(str(error)) from None
-        self._save_and_apply(state)
+        self._save_and_apply(change)
 
     def ban(self, node_id: str) -> bool:
         """Ban a NodeId, and return False if it was already banned.
@@ -400,49 +424,25 @@ class Admission(Component):
         """
         if len(self.policy.deny) >= MAX_ENTRIES and node_id not in self.policy.deny:
             raise ExecutionFailed(f"{MAX_ENTRIES} NodeIds are banned, which is the limit")
-        decided = bans.set_banned(self.state.bans, node_id, True)
-        if decided == self.state.bans:
-            return False
         try:
-            self._apply_or_roll_back(replace(self.state, bans=decided))
+            self._check_keys([node_id])
         except ValueError:
             raise ValidationFailed(f"{node_id} is not a NodeId: its digits are not a valid public key") from None
-        self._save(self.state)
-        return True
+        self._apply(change := self.state.with_ban(node_id, True))
+        self._save(change)  # also if it is empty, because an earlier attempt may have failed
+        return bool(change)
 
     def unban(self, node_id: str) -> bool:
         """Lift the ban of a NodeId, and return False if it was not banned."""
         if node_id in self.rules.deny:
             raise ValidationFailed("this NodeId is denied by the hub's config (admission.deny); remove it there")
-        decided = bans.set_banned(self.state.bans, node_id, False)
-        if decided == self.state.bans:
-            return False
-        self._save_and_apply(replace(self.state, bans=bans.trimmed(decided, MAX_ENTRIES)))
-        return True
+        self._save_and_apply(change := self.state.with_ban(node_id, False))
+        return bool(change)
 
-    def _save_and_apply(self, state: AdmissionState) -> None:
-        """Save new admissions, bans and invites to disk, and then apply them. In this order, a hub that is killed in
-        between has not acted on a change that it then forgets."""
-        self._save(state)
-        before, had_invites, self.state = self.state, self.has_usable_invites, state
-        if (state.admitted, state.devices, state.bans) != (before.admitted, before.devices, before.bans):
-            self._apply()
-            return
-        self._schedule_expiry()  # only invites changed, so no permissions did; but guests may now be let in
-        self._on_membership_changed()
-        if self.has_usable_invites != had_invites or self.shared_invites is not None:
-            self._on_change(self._update_transport())
-
-    def _apply_or_roll_back(self, state: AdmissionState) -> None:
-        """Apply new admissions, bans and invites without saving them. Raise ValueError and keep the old ones if a
-        NodeId is not a valid key."""
-        before, self.state = self.state, state
-        try:
-            self._apply()
-        except ValueError:
-            self.state = before
-            self._apply()
-            raise
+    def _save_and_apply(self, change: Change) -> None:
+        """Save a change before it takes effect, so that a killed hub has not acted on one that it then forgets."""
+        self._save(change)
+        self._apply(change)
 
     def _check_scope(self, scope: str) -> None:
         if scope == ADMIN:
@@ -465,42 +465,60 @@ class Admission(Component):
             allow=rules.allow.union(state.admitted, self._hubs),
             deny=rules.deny | bans.banned(state.bans),
             admins=rules.admins.union(self._extra_admins, invited_admins, hub_admins),
-            nodes=self._scopes_by_node(rules),
         )
 
-    def add_listener(self, listener: Callable[[], None]) -> None:
-        """Have a function called after each change that may alter `membership`."""
+    def _rebuild_policy(self) -> None:
+        self.policy = self._build_policy(self.rules)
+        self.policy.allow = self._allow = set(self.policy.allow)
+        self.policy.nodes = self._scopes = dict(self.rules.nodes)
+        self._add_to_policy(self.state.admitted)
+
+    def _add_to_policy(self, admitted: Mapping[str, InvitedNode]) -> None:
+        self._allow.update(admitted)
+        for node_id, one in admitted.items():
+            invited = (scope for scope in one.scopes if scope != ADMIN)  # the policy adds that scope itself
+            self._scopes[node_id] = tuple(dict.fromkeys((*self.rules.nodes.get(node_id, ()), *invited)))
+        self._sorted_lists = None
+
+    def add_listener(self, listener: Callable[[Change], None]) -> None:
+        """Have a function called with each change, before ``on_change``. It is empty if the rules have changed."""
         self._listeners.append(listener)
 
-    def _on_membership_changed(self) -> None:
+    def _apply_rules(self) -> None:
+        self._rebuild_policy()
         for listener in self._listeners:
-            listener()
+            listener(Change())
+        self._announce(None)
 
-    def _apply(self) -> None:
-        self.policy = self._build_policy(self.rules)
-        self._sorted_lists = None
-        self._permissions.clear()
-        self._schedule_expiry()
+    def _apply(self, change: Change) -> None:
+        if not change:
+            return
+        affected = {*change.bans, *filter(self.admits, change.node_ids | self.state.namesakes(change))}
+        self.state.apply(change)
+        self._add_to_policy(change.admitted)
+        if change.bans:
+            self.policy.deny = self.rules.deny | bans.banned(self.state.bans)
+        if any((ADMIN in one.scopes) != (node_id in self.policy.admins) for node_id, one in change.admitted.items()):
+            self._rebuild_policy()
+        if change.invites is not None:
+            self._schedule_expiry()
+        for listener in self._listeners:
+            listener(change)
+        self._announce(sorted(affected))
+
+    def _announce(self, affected: Collection[str] | None) -> None:
+        self.affected = affected
         self._on_change(self._update_transport())
-        self._on_membership_changed()
 
     def _update_transport(self) -> list[int]:
-        """Give the transport the current allow and deny lists, and return the connections that it closed as
-        a result."""
-        policy, deny = self.policy, list(self.policy.deny)
+        """Give the transport the lists that it needs, and return the connections that it closed as a result."""
+        policy, before, self._open_except = self.policy, self._open_except, None
         if self._draining is not None:
-            return self._transport.admit(open=False, allow=self._draining, deny=deny, draining=True)
-        is_open = policy.open or self.has_usable_invites or self._open_claims > 0  # a guest stays for its answer
-        return self._transport.admit(open=is_open, allow=[*policy.allow, *policy.admins], deny=deny)
-
-    def _scopes_by_node(self, rules: Policy) -> dict[str, tuple[str, ...]]:
-        """Return the names of the scopes (permission sets) of each NodeId: those from the config plus those from its
-        invite."""
-        nodes = dict(rules.nodes)
-        for node_id, one in self.state.admitted.items():
-            invited = (scope for scope in one.scopes if scope != ADMIN)  # the policy adds that scope itself
-            nodes[node_id] = tuple(dict.fromkeys((*nodes.get(node_id, ()), *invited)))
-        return nodes
+            return self._transport.admit(open=False, allow=self._draining, deny=list(policy.deny), draining=True)
+        if not (policy.open or self.has_usable_invites or self._open_claims):  # a guest stays for its answer
+            return self._transport.admit(open=False, allow=[*policy.allow, *policy.admins], deny=list(policy.deny))
+        self._open_except = policy.deny
+        return [] if before is policy.deny else self._transport.admit(open=True, allow=[], deny=list(policy.deny))
 
     def _schedule_expiry(self) -> bool:
         """Set a timer for the expiry of the last invite, after which unknown NodeIds may no longer connect to present
@@ -513,16 +531,11 @@ class Admission(Component):
 
     def _on_expiry(self) -> None:
         if not self._schedule_expiry():  # the wall clock may have been changed since the alarm was set
-            self._on_change(self._update_transport())
+            self._announce(())
 
-    def _save(self, state: AdmissionState) -> None:
-        if self._path is None:
-            return
-        content = orjson.dumps(state.to_file(), option=orjson.OPT_INDENT_2)
-        try:
-            write_atomically(self._path, content + b"\n", mode=0o600)
-        except OSError as error:
-            raise ExecutionFailed(f"the hub cannot write {self._path.name}: {error.strerror}") from None
+    def _save(self, change: Change) -> None:
+        if self._file is not None:
+            self._file.save(self.state, change)
 
     # Listings for hub.admissions.
 
@@ -579,23 +592,3 @@ def _rules_of(config: HubConfig) -> Policy:
         nodes=config.access.nodes,
         default=config.access.default,
     )
-
-
-def read_admissions(path: Path) -> AdmissionState:
-    """Read the file in which the hub stores the admissions, bans and invites made at run time. A missing file is an
-    empty state.
-
-    A damaged or unreadable file raises ConfigError, because a hub must not start without its bans.
-    """
-    try:
-        state = AdmissionState.from_file(orjson.loads(path.read_bytes()))
-        check_node_ids((*state.admitted, *state.bans))
-        return state
-    except FileNotFoundError:
-        return AdmissionState()
-    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
-        raise ConfigError(
-            f"the hub's admissions cannot be read ({error})\nrepair the file or restore it from a backup; without it "
-            "the hub forgets who is banned and who was invited",
-            file=str(path),
-        ) from None

@@ -205,7 +205,7 @@ class Gate(Component):
         return session
 
     def refresh_permissions(self, ended: list[int]) -> list[Session]:
-        """Apply a changed access policy to every session, and return the sessions whose permissions changed.
+        """Apply a changed access policy to the sessions that it affects, and return those whose permissions changed.
 
         ``ended`` are the connections that the transport closed; frames already received from them are no longer
         processed. It lets unknown NodeIds stay while invites exist or the hub drains, so those are closed here.
@@ -214,12 +214,13 @@ class Gate(Component):
             if (gone := self._sessions.get(conn)) is not None:
                 gone.closing = True
         changed: list[Session] = []
-        for session in list(self._sessions.values()):
+        for session in self._sessions.of_nodes(self._admission.affected):
             if session.incoming and not session.closing and not self._admission.policy.admitted(session.node_id):
                 session.closing = True
                 self._refuse(session.peer, session.node_id, NOT_ADMITTED)
             before, session.permissions = session.permissions, self._admission.permissions_of(session.node_id)
             if not session.permissions.same_as(before):
+                session.lost_topics = before.lost_in(session.permissions, "publish")
                 session.update_identity()
                 changed.append(session)
         return changed

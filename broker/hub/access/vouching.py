@@ -24,7 +24,7 @@ def vouching(endpoint: ext.Endpoint, admission: Admission) -> Iterator[ext.Vouch
     """Vouch at the endpoint's relays for those whom ``admission`` admits by name or by invite, and follow its
     changes."""
     voucher = ext.Voucher(endpoint, *admission.membership())
-    admission.add_listener(lambda: voucher.update(*admission.membership()))
+    admission.add_listener(lambda _change: voucher.update(*admission.membership()))
     try:
         yield voucher
     finally:

@@ -13,6 +13,8 @@ access     a hash of signed entries, with the fields "admitted NODEID", "device 
            "invite HASH", "naming HASH" and "generations"; a spent invite of either kind has an "invite" entry until it
            would have expired
 revision   a random value that every write to the hash replaces
+changes    a list of the latest writes, newest first, each with the revisions before and after it and its fields; a hub
+           reads the whole hash only if they do not lead back to the revision that it knows
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ import logging
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from broker.errors import ConfigError
@@ -32,7 +34,7 @@ from broker.hub.cluster.links import ClusterLinks
 from broker.hub.cluster.secret import ClusterSecret
 from broker.hub.cluster_state import Cluster
 from broker.hub.store.redis_history import pairs
-from broker.protocol.access.admissions import AdmissionState
+from broker.protocol.access.admissions import AdmissionState, Change
 from broker.redis.server import RedisFails, Server, script
 
 __all__ = ["StoredAccess"]
@@ -50,24 +52,48 @@ EXPIRY_MARGIN: Final = 3_600.0
 """Seconds for which Redis has an invite after its expiry, because the hubs' clocks may differ."""
 
 INVITE_KINDS: Final = ("invite", "naming")
+NODE_KINDS: Final = ("admitted", "device", "ban")
 
 # Takes a new revision, the expected one ('*' for any), and (field, expected entry, new entry) triples, in which ''
-# stands for no entry. Returns whether the revision was as expected.
+# stands for no entry. Returns whether the revision was as expected. The list keeps 256 writes of up to 1,024 fields.
 _WRITE: Final = """#!lua flags=allow-oom
-if ARGV[2] ~= '*' and (redis.call('GET', KEYS[2]) or '') ~= ARGV[2] then return 0 end
+local before, fields = redis.call('GET', KEYS[2]) or '', {}
+if ARGV[2] ~= '*' and before ~= ARGV[2] then return 0 end
 for at = 3, #ARGV, 3 do
   local field, expected, entry = ARGV[at], ARGV[at + 1], ARGV[at + 2]
+  fields[#fields + 1] = field
   if (redis.call('HGET', KEYS[1], field) or '') == expected then
     if entry == '' then redis.call('HDEL', KEYS[1], field) else redis.call('HSET', KEYS[1], field, entry) end
   end
 end
 redis.call('SET', KEYS[2], ARGV[1])
+if #fields <= 1024 then
+  redis.call('LPUSH', KEYS[3], before .. ',' .. ARGV[1] .. ',' .. table.concat(fields, ','))
+  redis.call('LTRIM', KEYS[3], 0, 255)
+end
 return 1
 """
 
+# Takes a revision. Returns the current one and, if they are known, the hash's size and the pairs written since.
+_READ: Final = """#!lua flags=allow-oom
+local revision, found = redis.call('GET', KEYS[2]) or '', {}
+local reached, at = revision, 0
+while reached ~= ARGV[1] do
+  local before, after, fields = string.match(redis.call('LINDEX', KEYS[3], at) or '', '^(%x+),(%x+),(.*)')
+  if after ~= reached then return {revision, -1, {}} end
+  for field in string.gmatch(fields, '[^,]+') do
+    found[#found + 1] = field
+    found[#found + 1] = redis.call('HGET', KEYS[1], field) or ''
+  end
+  reached, at = before, at + 1
+end
+return {revision, redis.call('HLEN', KEYS[1]), found}
+"""
+UNKNOWN_REVISION: Final = b"?"
+
 
 class _Claim(NamedTuple):
-    change: Callable[[AdmissionState], AdmissionState]
+    change: Callable[[AdmissionState], Change]
     on_result: Callable[[bool], None]
 
 
@@ -76,12 +102,16 @@ class StoredAccess:
 
     def __init__(self, server: Server, cluster: Cluster) -> None:
         self._server, self._cluster, self._secret = server, cluster, ClusterSecret(cluster.secret)
-        self._keys = [self._secret.redis_key("access"), self._secret.redis_key("revision")]
-        self._revision: bytes | None = b""
+        self._keys = [self._secret.redis_key(name) for name in ("access", "revision", "changes")]
+        self._revision = UNKNOWN_REVISION
         self._signed: dict[str, bytes] = {}
         """The entries in Redis as last read, by field."""
         self._values: dict[str, Any] = {}
         """The values of those entries whose signature is valid."""
+        self._general: set[str] = set()
+        """The fields in Redis that belong to no NodeId."""
+        self._unsettled: set[str] | None = None
+        """The NodeIds whose entries may differ between this hub and Redis; None stands for all."""
         self._changed = asyncio.Event()
         self._claims: dict[_Claim, asyncio.TimerHandle] = {}
         """The waiting claims, oldest first, each with the timer of its timeout."""
@@ -97,6 +127,7 @@ class StoredAccess:
         """Put what `load` has read into effect. Call this before the hub handles any connection."""
         self._links, self._admission = links, admission
         admission.shared_invites = self
+        admission.add_listener(lambda change: self._unsettle(change.node_ids))
         links.add_listener(self._changed.set)
         self._changed.set()
         links.trust_hubs()  # they are dialling this hub already
@@ -117,7 +148,7 @@ class StoredAccess:
             except (RedisFails, ValueError, ConfigError) as error:
                 if self.is_reachable:
                     log.warning("admissions, bans and invites cannot be stored in Redis, retrying: %s", error)
-                self.is_reachable, self._revision = False, b""
+                self.is_reachable, self._revision = False, UNKNOWN_REVISION
                 self._end_claims(list(self._claims), False)
                 await asyncio.sleep(POLL_INTERVAL)
             with contextlib.suppress(TimeoutError):
@@ -140,7 +171,7 @@ class StoredAccess:
     def is_contested(self) -> bool:
         return self._cluster.has_other_hubs
 
-    def claim(self, change: Callable[[AdmissionState], AdmissionState], on_result: Callable[[bool], None]) -> bool:
+    def claim(self, change: Callable[[AdmissionState], Change], on_result: Callable[[bool], None]) -> bool:
         if not self.is_reachable or len(self._claims) >= MAX_CLAIMS:
             return False
         claim = _Claim(change, on_result)
@@ -156,17 +187,31 @@ class StoredAccess:
 
     # Reading and writing.
 
+    def _unsettle(self, node_ids: Iterable[str]) -> None:
+        if self._unsettled is not None:
+            self._unsettled.update(node_ids)
+
+    def _stored(self) -> dict[str, Any]:
+        """Return the values in Redis by field, without those of settled NodeIds."""
+        if self._unsettled is None:
+            return self._values
+        fields = *self._general, *(f"{kind} {node_id}" for node_id in self._unsettled for kind in NODE_KINDS)
+        return {field: self._values[field] for field in fields if field in self._values}
+
     async def _synchronise(self) -> None:
-        if has_news := await self._read():
-            self._links.merge_state(_to_state(self._values))
-        if not (has_news or self._changed.is_set()):
+        if not (await self._read() or self._changed.is_set()):
             return
+        self._links.merge_state(_to_state(self._stored()))
         self._changed.clear()
-        claims, state = list(self._claims), self._admission.state
+        claims, state, claimants = list(self._claims), self._admission.state.draft(Change()), set[str]()
         for claim in claims:
-            state = claim.change(state)
-        decided = state.to_message(time.time(), with_invites=True) if claims else {}
-        if not await self._write(self._differences(decided), (self._revision or b"") if claims else b"*"):
+            state.apply(change := claim.change(state))
+            claimants |= change.node_ids
+        self._unsettle(claimants)
+        decided = state.excerpt(claimants).to_message(time.time(), with_invites=True) if claims else {}
+        differences = self._differences(decided)
+        self._unsettled = set(filter(None, map(_node_id_of, differences)))
+        if not await self._write(differences, self._revision if claims else b"*"):
             self._changed.set()
         elif claims:
             self._admission.merge(decided)
@@ -184,31 +229,45 @@ class StoredAccess:
         return not arguments or bool(await self._server.execute(command))
 
     async def _read(self) -> bool:
-        """Read the entries if they have changed, and return whether they have."""
-        if (revision := await self._server.execute(("GET", self._keys[1]))) == self._revision:
-            return False
-        fields = await self._server.execute(("HGETALL", self._keys[0]))
-        signed = {field.decode(errors="replace"): entry for field, entry in pairs(fields)}
-        values: dict[str, Any] = {}
-        for field, entry in signed.items():
-            is_known = self._signed.get(field) == entry
-            if (value := self._values.get(field) if is_known else self._secret.verify(field, entry)) is not None:
-                values[field] = value
-            elif not is_known:
+        """Read the entries that have changed, and return whether there may be any."""
+        revision, size, changed = await self._server.execute(script(_READ, self._keys, self._revision))
+        self._update(_by_field(changed))
+        if is_whole := size != len(self._signed):
+            signed = _by_field(await self._server.execute(("HGETALL", self._keys[0])))
+            self._unsettled = None
+            self._update(dict.fromkeys(self._signed, b"") | signed)
+        self._revision = revision
+        return is_whole or bool(changed)
+
+    def _update(self, entries: Mapping[str, bytes]) -> None:
+        """Record entries that were read. An empty one has been deleted."""
+        for field, entry in entries.items():
+            if entry == self._signed.get(field, b""):
+                continue
+            self._signed[field] = entry
+            self._values.pop(field, None)
+            if node_id := _node_id_of(field):
+                self._unsettle([node_id])
+            else:
+                self._general.add(field)
+            if not entry:
+                del self._signed[field]
+                self._general.discard(field)
+            elif (value := self._secret.verify(field, entry)) is not None:
+                self._values[field] = value
+            else:
                 log.warning("%s has an entry without a valid signature, which is ignored: %.80r", self._keys[0], field)
-        self._revision, self._signed, self._values = revision, signed, values
-        return True
 
     def _differences(self, decided: Mapping[str, Any]) -> dict[str, Any]:
         """Return the values to write by field, with None for an entry to delete. What Redis has is already merged.
 
-        ``decided`` has the fields of the cluster's state as the waiting claims leave them.
+        ``decided`` has the invites and the claimants' entries as the waiting claims leave them.
         """
-        stored, state = self._values, self._links.shared_state()
-        own, spent = _to_entries({**state, **decided}), set(decided.get("spent", state["spent"]))
+        stored, state = self._stored(), self._links.shared_state(self._unsettled)
+        own, spent = _to_entries(state) | _to_entries(state | decided), set(decided.get("spent", state["spent"]))
         changes = {field: value for field, value in own.items() if _replaces(field, value, stored.get(field))}
         # Another hub may know an invite before Redis does, so the claim that spends it must leave an entry.
-        for field, value in ({**_to_entries(state), **stored} if decided else stored).items():
+        for field, value in (own | stored).items():
             kind, _, key = field.partition(" ")
             has_expired = kind in INVITE_KINDS and value["expires"] + EXPIRY_MARGIN < time.time()
             if has_expired or (kind == "admin" and field not in own):
@@ -217,6 +276,15 @@ class StoredAccess:
                 changes[field] = None
                 changes[f"invite {key}"] = {"expires": value["expires"], "spent_by": None}
         return changes
+
+
+def _by_field(reply: Any) -> dict[str, bytes]:
+    return {field.decode(errors="replace"): entry for field, entry in pairs(reply)}
+
+
+def _node_id_of(field: str) -> str | None:
+    kind, _, key = field.partition(" ")
+    return key if kind in NODE_KINDS else None
 
 
 def _replaces(field: str, own: Any, stored: Any) -> bool:

@@ -148,15 +148,19 @@ class SwarmMembers(Component):
         they know the current one."""
         now, admission = self._clock.monotonic(), self._admission
         policy = admission.policy
-        banned = {node_id for node_id in self.peers.node_ids() if not admission.admits(node_id)}
+        # Only a change of the rules takes admission away without a ban.
+        doubtful = self.peers.node_ids() if admission.affected is None else ()
+        peers = [session.peer for session in self._sessions.of_nodes(admission.affected)]
+        banned = {node_id for node_id in doubtful if not admission.admits(node_id)}
         banned.discard(self._cluster.hub)  # the other hubs list it as their peer, and it is not on its own allow list
-        banned |= policy.deny - self._denied  # a former peer may know a swarm's id too
+        if policy.deny is not self._denied:
+            banned |= policy.deny - self._denied  # a former peer may know a swarm's id too
         is_reload = admission.rules is not self._rules
         self._denied, self._rules = policy.deny, admission.rules
         self.peers.remove(banned)
         affected: list[tuple[TopicSwarm, frozenset[str]]] = []
         for swarm in self._swarms.values():
-            denied = [peer for peer in swarm.overlay.members() if not self._directory.may_join(peer, swarm.topic)]
+            denied = [one for one in peers if one in swarm.overlay and not self._directory.may_join(one, swarm.topic)]
             # New rules can also take the topic from a NodeId that is not connected now.
             former = [one for one in swarm.overlay.informed() if not self._may_read(one, swarm)] if is_reload else []
             leaving = frozenset(banned.union(self._directory.node_ids(denied), former))
@@ -183,6 +187,11 @@ class SwarmMembers(Component):
         """Remove a hub that has left the cluster from the gossip peers."""
         self.peers.forget_hub(node_id, self._clock.monotonic())
         self._schedule_flush()
+
+    @property
+    def awaits_generations(self) -> bool:
+        """Whether a change from another hub has taken a swarm from a NodeId, so `adopt_generations` must follow."""
+        return bool(self._adopted)
 
     def adopt_generations(self, banned: frozenset[str]) -> None:
         """Switch the gossip swarms to the new ids (generations) that another hub has announced. The ``banned`` NodeIds

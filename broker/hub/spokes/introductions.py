@@ -274,6 +274,8 @@ class Introductions(Component):
         """Revoke the permissions for direct calls between spokes, and end the direct connections, that the changed
         access rules no longer allow."""
         admission, now = self._admission, self._clock.monotonic()
+        if (affected := admission.affected) is not None and not affected:
+            return
         # Evaluated lazily, because revoking a node also removes its other grants.
         left = (one for one in list(self._grants.items()) if one[0] in self._grants)
         for (caller, callee), pair in left:
@@ -287,8 +289,9 @@ class Introductions(Component):
                 self._revoke_grant(caller, callee, "the caller's permissions have changed; request a new introduction")
             elif not all(admission.permissions_of(callee).may("offer", one) for one in pair.operations):
                 self._revoke_grant(caller, callee, "the callee's permissions have changed; request a new introduction")
-        for session in self._sessions.values():
-            self._watch_peers(session, session.introduced)
+        if affected is None or not all(map(admission.admits, affected)):
+            for session in [one for one in self._sessions.values() if one.introduced]:
+                self._watch_peers(session, session.introduced)
         for session in sessions:
             self._revoke_unknown_grants(session)
 

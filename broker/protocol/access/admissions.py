@@ -1,4 +1,4 @@
-"""The admissions, names, bans and invites that a hub records at run time, as an immutable value.
+"""The admissions, names, bans and invites that a hub records at run time, and the changes to them.
 
 A *naming invite* has a number of uses, and records the name of each NodeId that redeems it. That NodeId is a *device*.
 
@@ -13,9 +13,10 @@ Rules:
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
+from collections import ChainMap, Counter
+from collections.abc import Collection, Iterable, Mapping, MutableMapping
+from copy import copy
 from dataclasses import dataclass, field, replace
-from functools import cached_property
 from typing import Any, Final, NamedTuple, TypeGuard
 
 from broker.protocol.access import bans
@@ -23,7 +24,7 @@ from broker.protocol.access.bans import Bans
 from broker.protocol.access.invites import ID_LENGTH
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, MAX_QUOTED_CHARACTERS
 
-__all__ = ["MAX_INVITES", "AdmissionState", "Invite", "InvitedNode", "check_name", "is_name"]
+__all__ = ["MAX_INVITES", "AdmissionState", "Change", "Invite", "InvitedNode", "check_name", "is_name"]
 
 MAX_INVITES: Final = 1_000
 """Maximum number of unspent invites. The secret that a new peer presents is compared with each of them, which takes 0.2
@@ -32,6 +33,7 @@ MAX_SHARED_INVITES: Final = 10 * MAX_INVITES
 """Maximum number of unspent invites including those of other hubs, which each may have reached the limit alone."""
 MAX_ENDED_INVITES: Final = 1_000
 """Maximum number of spent and expired invites that are remembered, so that a refusal can say which it was."""
+NAME_ADVICE: Final = " (a command takes it as --spoke-name)"
 
 _HEX_64: Final = re.compile(r"[0-9a-f]{64}")
 """Matches a NodeId or a SHA-256 hash in lower-case hex."""
@@ -77,12 +79,30 @@ class Device(NamedTuple):
     invites: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, kw_only=True)
-class AdmissionState:
-    """The admissions, names, bans and unspent invites made at run time, as stored in ``admissions.json``."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Change:
+    """The new entries of an `AdmissionState`, by NodeId. It is false in a condition if it changes nothing."""
 
     admitted: Mapping[str, InvitedNode] = field(default_factory=dict)
     devices: Mapping[str, Device] = field(default_factory=dict)
+    bans: Bans = field(default_factory=dict)
+    invites: tuple[tuple[Invite, ...], Mapping[str, float | None]] | None = None
+    """All unspent and all ended invites, if any has changed."""
+
+    @property
+    def node_ids(self) -> set[str]:
+        return {*self.admitted, *self.devices, *self.bans}
+
+    def __bool__(self) -> bool:
+        return bool(self.admitted or self.devices or self.bans or self.invites)
+
+
+@dataclass(kw_only=True)
+class AdmissionState:
+    """The admissions, names, bans and unspent invites made at run time. Only `apply` changes it."""
+
+    admitted: MutableMapping[str, InvitedNode] = field(default_factory=dict)
+    devices: MutableMapping[str, Device] = field(default_factory=dict)
     bans: Bans = field(default_factory=dict)
     """A counter (version) for each NodeId that is or was banned. Each ban or unban raises it, so an odd value means
     banned (bans.py)."""
@@ -91,73 +111,118 @@ class AdmissionState:
     """The hashes of the latest invites that can no longer be used, oldest first. Each has its expiry in Unix seconds,
     or None if it was spent or withdrawn."""
 
-    @cached_property
-    def holders(self) -> dict[str, str]:
-        """The NodeId that has each name. If two hubs have given one name away, every hub picks the same holder."""
-        rows = sorted((one.version, node_id, one.name) for node_id, one in self.devices.items() if one.name)
-        return {name: node_id for _, node_id, name in rows}
+    def __post_init__(self) -> None:
+        self._claimants: MutableMapping[str, tuple[str, ...]] = {}
+        self._uses = Counter[str]()
+        devices, self.devices = self.devices, {}
+        self.apply(Change(devices=devices))
+
+    def holder_of(self, name: str) -> str | None:
+        """Return the NodeId that has a name. If two hubs have given it away, every hub picks the same holder."""
+        return max(self._claimants.get(name, ()), key=lambda one: (self.devices[one].version, one), default=None)
 
     def name_of(self, node_id: str) -> str | None:
         """Return the recorded name of a NodeId, or None."""
         name = self.devices.get(node_id, Device()).name
-        return name if self.holders.get(name) == node_id else None
+        return name if self.holder_of(name) == node_id else None
 
     def uses_left(self, invite: Invite) -> int:
         """Return how many more NodeIds an unspent invite admits."""
-        return invite.uses - sum(invite.id in one.invites for one in self.devices.values()) if invite.uses else 1
+        return invite.uses - self._uses[invite.id] if invite.uses else 1
 
     def usable_invites(self, now: float) -> tuple[Invite, ...]:
         return tuple(invite for invite in self.invites if invite.expires > now)
 
     # Changes.
 
-    def with_invites(self, now: float, *, new: Collection[Invite] = (), spent: Collection[str] = ()) -> AdmissionState:
-        """Return the state with ``new`` invites, and without the expired ones and those whose hash is in ``spent``."""
+    def apply(self, change: Change) -> None:
+        """Make a change that one of the methods below has just returned."""
+        self.admitted.update(change.admitted)
+        for node_id, device in change.devices.items():
+            before, self.devices[node_id] = self.devices.get(node_id, Device()), device
+            self._uses.subtract(before.invites)
+            self._uses.update(device.invites)
+            if before.name:
+                self._claimants[before.name] = tuple(one for one in self._claimants[before.name] if one != node_id)
+            if device.name:
+                self._claimants[device.name] = (*self._claimants.get(device.name, ()), node_id)
+        if change.bans:
+            self.bans = bans.merge(self.bans, change.bans, MAX_ENTRIES)
+        if change.invites is not None:
+            self.invites, self.ended = change.invites
+
+    def draft(self, change: Change) -> AdmissionState:
+        """Return this state as it would be after a change, without copying it. It is valid until this one changes."""
+        draft = copy(self)
+        draft.admitted, draft.devices = ChainMap({}, self.admitted), ChainMap({}, self.devices)
+        draft._claimants, draft._uses = ChainMap({}, self._claimants), self._uses.copy()
+        draft.apply(change)
+        return draft
+
+    def namesakes(self, change: Change) -> set[str]:
+        """Return the NodeIds that may gain or lose a name by a change that is not applied yet."""
+        devices = *change.devices.values(), *(self.devices.get(one, Device()) for one in change.devices)
+        return {node_id for device in devices for node_id in self._claimants.get(device.name, ())}
+
+    def with_invites(self, now: float, *, new: Collection[Invite] = (), spent: Collection[str] = ()) -> Change:
+        """Return the change that adds ``new`` invites, and ends the expired ones and the hashes in ``spent``."""
         ended = {one.hash: None for one in self.invites if one.hash in spent}
         if not new and not ended:
-            return self
+            return Change()
         ended_or_expired = {one.hash: one.expires for one in self.invites if one.expires <= now} | ended
         rest = [one for one in self.invites if one.hash not in ended_or_expired]
         latest = dict([*self.ended.items(), *ended_or_expired.items()][-MAX_ENDED_INVITES:])
-        return replace(self, invites=(*rest, *new)[:MAX_SHARED_INVITES], ended=latest)
+        return Change(invites=((*rest, *new)[:MAX_SHARED_INVITES], latest))
 
-    def redeemed(self, invite: Invite, node_id: str, name: str | None, now: float) -> AdmissionState:
-        """Return the state after a NodeId that calls itself ``name`` has presented an unspent invite.
+    def redeemed(self, invite: Invite, node_id: str, name: str | None, now: float) -> Change:
+        """Return the change when a NodeId that calls itself ``name`` presents an unspent invite.
 
         Raises:
             ValueError: The invite refuses the name.
         """
-        state, device = self, self.devices.get(node_id, Device())
+        device, devices = self.devices.get(node_id, Device()), {}
         if invite.id in device.invites:
-            return self
+            return Change()
         if invite.uses:
-            if self.holders.get(name := self.name_of(node_id) or check_name(name), node_id) != node_id:
+            if self.holder_of(name := self.name_of(node_id) or check_name(name, NAME_ADVICE)) not in (None, node_id):
                 raise ValueError(f"the name {name!r} is taken; if this device replaces that one, use `broker assign`")
             used = tuple(one.id for one in self.invites if one is invite or one.id in device.invites)
-            state = replace(self, devices={**self.devices, node_id: Device(device.version + 1, name, used)})
-        state = state._with_scopes(node_id, invite.scopes)
-        return state if invite.uses and state.uses_left(invite) > 0 else state.with_invites(now, spent=[invite.hash])
+            devices[node_id] = Device(device.version + 1, name, used)
+        spent = Change() if self.uses_left(invite) > 1 else self.with_invites(now, spent=[invite.hash])
+        return replace(spent, admitted=self._with_scopes(node_id, invite.scopes), devices=devices)
 
-    def assigned(self, name: str, node_id: str) -> AdmissionState:
-        """Return the state after a name has been given to a NodeId, which replaces the device that has it."""
-        former, own = self.holders.get(name), self.devices.get(node_id, Device())
+    def assigned(self, name: str, node_id: str) -> Change:
+        """Return the change that gives a name to a NodeId, which replaces the device that has it."""
+        former, own = self.holder_of(name), self.devices.get(node_id, Device())
         if former == node_id:
-            return self
-        devices = {key: Device(one.version + 1) if one.name == name else one for key, one in self.devices.items()}
+            return Change()
+        devices = {one: Device(self.devices[one].version + 1) for one in self._claimants.get(name, ())}
         used = {*own.invites, *self.devices.get(former or "", Device()).invites}
         devices[node_id] = Device(own.version + 1, name, tuple(sorted(used)))
         if former is None:
-            return replace(self, devices=devices)
-        state = replace(self, devices=devices, bans=bans.set_banned(self.bans, former, True))
-        scopes = self.admitted.get(former, InvitedNode()).scopes
-        return state._with_scopes(node_id, tuple(scope for scope in scopes if scope != ADMIN))
+            return Change(devices=devices)
+        scopes = tuple(scope for scope in self.admitted.get(former, InvitedNode()).scopes if scope != ADMIN)
+        return replace(self.with_ban(former, True), admitted=self._with_scopes(node_id, scopes), devices=devices)
 
-    def _with_scopes(self, node_id: str, scopes: tuple[str, ...]) -> AdmissionState:
+    def with_ban(self, node_id: str, is_banned: bool) -> Change:
+        """Return the change that bans a NodeId or lifts its ban."""
+        return Change(bans=dict(bans.set_banned(self.bans, node_id, is_banned).items() - self.bans.items()))
+
+    def _with_scopes(self, node_id: str, scopes: tuple[str, ...]) -> dict[str, InvitedNode]:
         known = self.admitted.get(node_id, InvitedNode())
-        admitted = {**self.admitted, node_id: InvitedNode(known.version + 1, scopes or known.scopes)}
-        return replace(self, admitted=admitted)
+        return {node_id: InvitedNode(known.version + 1, scopes or known.scopes)}
 
     # Between hubs.
+
+    def excerpt(self, node_ids: Iterable[str]) -> AdmissionState:
+        """Return the invites, and the entries of these NodeIds."""
+        node_ids = sorted(node_ids)
+        return replace(
+            self,
+            admitted={one: self.admitted[one] for one in node_ids if one in self.admitted},
+            devices={one: self.devices[one] for one in node_ids if one in self.devices},
+            bans={one: self.bans[one] for one in node_ids if one in self.bans},
+        )
 
     def to_message(self, now: float, *, with_invites: bool) -> dict[str, Any]:
         """Return the fields of the ``hub.realm`` message that carry this state to another hub."""
@@ -170,32 +235,36 @@ class AdmissionState:
             "spent": [key for key, expires in self.ended.items() if expires is None and with_invites],
         }
 
-    def merged(
-        self, detail: Mapping[str, Any], now: float, *, with_invites: bool, hubs: Collection[str]
-    ) -> AdmissionState:
-        """Return the state merged with another hub's `to_message`. Bans of the cluster's ``hubs`` are ignored.
+    def merged(self, detail: Mapping[str, Any], now: float, *, with_invites: bool, hubs: Collection[str]) -> Change:
+        """Return what is new in another hub's `to_message`. Bans of the cluster's ``hubs`` are ignored.
 
         Raises:
             ValueError: ``detail`` is malformed or exceeds the limits.
         """
-        admitted, devices = dict(self.admitted), dict(self.devices)
-        for node_id, one in _parse_admitted(detail["admitted"], detail.get("admissions", {})).items():
-            if node_id not in admitted or (one.version and one > admitted[node_id]):
-                admitted[node_id] = one
-        for node_id, device in _parse_devices(detail).items():
-            devices[node_id] = max(device, devices.get(node_id, device))
-        if max(len(admitted), len(devices)) > MAX_ENTRIES:
-            raise ValueError(f"more than {MAX_ENTRIES} NodeIds are admitted")
+        admitted = {
+            node_id: one
+            for node_id, one in _parse_admitted(detail["admitted"], detail.get("admissions", {})).items()
+            if node_id not in self.admitted or (one.version and one > self.admitted[node_id])
+        }
+        devices = {key: one for key, one in _parse_devices(detail).items() if one > self.devices.get(key, Device())}
+        for own, new in (self.admitted, admitted), (self.devices, devices):
+            if len(own) + sum(node_id not in own for node_id in new) > MAX_ENTRIES:
+                raise ValueError(f"more than {MAX_ENTRIES} NodeIds are admitted")
         received = bans.received_versions(self.bans, detail["banned"], detail.get("bans"))
         received = {_parse_node_id(one): number for one, number in received.items() if one not in hubs}
-        state = replace(self, admitted=admitted, devices=devices, bans=bans.merge(self.bans, received, MAX_ENTRIES))
+        newer = {one: number for one, number in received.items() if number > self.bans.get(one, 0)}
+        change = Change(admitted=admitted, devices=devices, bans=newer)
         if not with_invites:
-            return state
+            return change
         spent, rows = set(detail.get("spent", ())), {**detail.get("invites", {}), **detail.get("naming", {})}
         known = {one.hash for one in self.invites}.union(self.ended, spent)
         unknown = [_parse_invite({**row, "hash": key}) for key, row in rows.items() if key not in known]
-        state = state.with_invites(now, new=[one for one in unknown if one.expires > now], spent=spent)
-        return state.with_invites(now, spent=[one.hash for one in state.invites if state.uses_left(one) <= 0])
+        change = replace(
+            change, invites=self.with_invites(now, new=[one for one in unknown if one.expires > now]).invites
+        )
+        draft = self.draft(change)
+        spent.update(one.hash for one in draft.invites if draft.uses_left(one) <= 0)
+        return replace(change, invites=draft.with_invites(now, spent=spent).invites or change.invites)
 
     def _shared_fields(self) -> dict[str, Any]:
         return {
@@ -237,11 +306,11 @@ def is_name(name: object) -> TypeGuard[str]:
     return isinstance(name, str) and _NAME.fullmatch(name) is not None
 
 
-def check_name(name: object) -> str:
+def check_name(name: object, advice: str = "") -> str:
     """Return ``name`` if it can be a device's name, and otherwise raise ValueError."""
     if not is_name(name):
         given = f"not {name!a:.{MAX_QUOTED_CHARACTERS}}" if name else "and none was given"
-        raise ValueError(f"a device's name must be 1 to 63 letters, digits, '_' and '-', {given}")
+        raise ValueError(f"a device's name must be 1 to 63 letters, digits, '_' and '-', {given}{advice}")
     return name
 
 

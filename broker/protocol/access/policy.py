@@ -1,4 +1,4 @@
-"""A hub's access policy as an immutable value: which NodeIds may connect, and what they may do.
+"""A hub's access policy: which NodeIds may connect, and what they may do.
 
 Rules:
 1. A peer's identity is the NodeId that the transport proved. Nothing that a peer says about itself counts.
@@ -15,7 +15,7 @@ Changes to the policy while a hub runs are handled in hub/access/admission.py.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple, get_args
 
@@ -35,7 +35,7 @@ __all__ = [
 ]
 
 MAX_ENTRIES: Final = 20_000
-"""Maximum number of NodeIds in one allow, deny or admin list. Each change passes the lists to the extension at a
+"""Maximum number of NodeIds in one allow, deny or admin list. A change may pass the lists to the extension at a
 measured 6 us per entry, so a ban takes at most a quarter of a second. Longer lists belong in a directory service."""
 MAX_CACHED_DECISIONS: Final = 4_096
 """Maximum number of decisions that a Permissions object caches for each action. A full cache is cleared."""
@@ -131,6 +131,10 @@ class Permissions:
             return False
         return self.everything or all(set(own) == set(other._patterns[key]) for key, own in self._patterns.items())
 
+    def lost_in(self, later: Permissions, action: Action) -> list[str]:
+        """Return patterns that cover everything on which these permissions allow an action and ``later`` do not."""
+        return [one for one in ((">",) if self.everything else self._patterns[action]) if not later.may(action, one)]
+
     def check(self, action: Action, name: str) -> str | None:
         """Return the error message if an action is denied, and None if it is allowed."""
         return None if self.may(action, name) else self.denial(action, name)
@@ -146,7 +150,7 @@ class Permissions:
         )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class Policy:
     """The lists and scopes that decide who may connect to a hub and what they may do.
 
@@ -154,7 +158,7 @@ class Policy:
     """
 
     open: bool = False
-    allow: frozenset[str] = frozenset()
+    allow: Set[str] = frozenset()
     deny: frozenset[str] = frozenset()
     admins: frozenset[str] = frozenset()
     scopes: Mapping[str, Scope] = field(default_factory=dict)
@@ -164,7 +168,7 @@ class Policy:
 
     def __post_init__(self) -> None:
         for key in ("allow", "deny", "admins"):
-            object.__setattr__(self, key, _node_ids(key, getattr(self, key)))
+            setattr(self, key, _node_ids(key, getattr(self, key)))
 
     def admitted(self, node_id: str) -> Decision:
         """Decide whether a NodeId may connect."""

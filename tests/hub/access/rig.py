@@ -54,7 +54,7 @@ def held_acks(hub: Hub) -> dict[str, Any]:
 def crash_before_applying(admission: Any) -> None:
     """Make the next change raise KeyboardInterrupt after it is saved and before it takes effect."""
 
-    def crash() -> None:
+    def crash(_change: Any) -> None:
         raise KeyboardInterrupt
 
     admission._apply = crash

@@ -16,7 +16,8 @@ from broker import Hub, HubConfig, connect
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, Refused, ValidationFailed
 from broker.hub.access import gate
-from broker.hub.access.admission import Admission, read_admissions
+from broker.hub.access.admission import Admission
+from broker.hub.access.admissions_file import AdmissionsFile
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import ALPN, CloseCode
 from tests.clock import ManualClock
@@ -161,7 +162,7 @@ async def test_an_invite_that_was_spent_stays_spent_when_the_hub_dies_before_it_
     with pytest.raises(KeyboardInterrupt):
         admission.redeem(node_id, secret)
     admission.stop()
-    state = read_admissions(tmp_path / "admissions.json")
+    state = AdmissionsFile(tmp_path).load()
     assert (list(state.admitted), state.invites) == ([node_id], ())
     again, other = make_admission(tmp_path, ManualClock())
     assert not again.redeem(identity()[1], secret)
@@ -275,6 +276,6 @@ async def test_creating_invites_does_not_rebuild_the_policy() -> None:
         assert endpoint.given == 2, "at first, and when the first invite let guests in"
         assert admission.policy is policy
         assert admission.redeem(identity()[1], secrets[0])
-        assert endpoint.given == 3
+        assert endpoint.given == 2, "it lets everybody in while invites are left"
     finally:
         admission.stop()
