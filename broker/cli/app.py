@@ -85,7 +85,7 @@ def build_app(command: str | None = None) -> typer.Typer:
     """Assemble the command line. If ``command`` is a known name, the other commands are not even imported."""
     app = typer.Typer(
         name="broker",
-        help="Run and use a message hub for RPC, publish/subscribe and work queues. Try `broker demo`.",
+        help="Run and use a message hub for broadcast, RPC, durable topics and work queues. Try `broker demo`.",
         callback=root,
         no_args_is_help=True,
         pretty_exceptions_enable=False,
