@@ -350,7 +350,7 @@ class WebConfig(Table):
     """The WebSocket endpoint ``/ws`` on the HTTP port. Without TLS or a proxy it serves only the local machine."""
 
     enabled: bool = True
-    """Accept WebSocket connections at ``/ws``."""
+    """Accept WebSocket connections at ``/ws``, and HTTP requests at ``/publish`` and ``/call``."""
     origins: tuple[Origin, ...] = ()
     """Origins of this hub and of the web pages that may connect, such as ``https://hub.example.org``. The address that
     the HTTP port is bound to needs no entry. Any scheme is allowed, and ``*`` stands for the port or for text in the

@@ -52,10 +52,10 @@ GRANT_REFUSAL_LABELS: Final = (
 )
 """Prometheus label values for the reasons why the hub refuses a direct connection between two spokes."""
 Limit = Literal[
-    "authors", "calls_in_flight", "cluster_queries", "connections", "frame_bytes", "guests", "hub_connections", "line",
-    "log_bytes", "offline_subscribers", "operations", "places", "presence", "publish_rate", "queued_bytes",
-    "receipt_positions", "remote_peers", "repairs", "report_backlog", "reports", "subscriptions", "swarm_authors",
-    "swarms", "topics",
+    "authors", "calls_in_flight", "cluster_queries", "connections", "frame_bytes", "guests", "http_requests",
+    "hub_connections", "line", "log_bytes", "offline_subscribers", "operations", "places", "presence", "publish_rate",
+    "queued_bytes", "receipt_positions", "remote_peers", "repairs", "report_backlog", "reports", "subscriptions",
+    "swarm_authors", "swarms", "topics",
 ]  # fmt: skip
 """The names of the limits that ``broker_limited_total`` counts."""
 
@@ -333,7 +333,7 @@ class HubMetrics(Collector):
         yield batch_family(self._batches)
 
     def _connection_families(self, gauges: HubGauges) -> Iterator[Metric]:
-        text = "Connected spokes, by transport (iroh, websocket) and by network path (such as direct or relay)."
+        text = "Connected spokes, by transport (iroh, websocket, http) and by network path (such as direct or relay)."
         spokes = GaugeMetricFamily("broker_spokes_connected", text, labels=("transport", "path"))
         # Always expose these series. Otherwise a hub without spokes would look like one that cannot be scraped.
         for labels, count in {("iroh", "direct"): 0, ("iroh", "relay"): 0, **gauges.spokes}.items():
