@@ -3,14 +3,16 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
-from broker.errors import ExecutionFailed, OperationNotFound, ValidationFailed
+from broker.errors import CallError, ExecutionFailed, OperationNotFound, ValidationFailed
 from broker.events import Event
 from broker.protocol.topics.times import StartTime
 
@@ -18,6 +20,8 @@ if TYPE_CHECKING:
     from broker.spoke import Spoke
 
 __all__ = ["Admin", "DeadLetter", "mark_restored"]
+
+log = logging.getLogger("broker.spoke")
 
 RELEASED_USAGE: Final = "the input has name, and one of"
 """The start of the error message with which an older hub refuses a change of a group that it does not know."""
@@ -192,6 +196,11 @@ def mark_restored(directory: str | os.PathLike[str]) -> None:
 
 async def change_group(spoke: Spoke, input: dict[str, Any]) -> dict[str, Any]:
     """Call ``hub.name``, and raise OperationNotFound if the hub is too old for the change."""
+    if input == {"acceptLoss": True}:
+        with suppress(CallError):  # an older hub
+            if topics := (await spoke.call("hub.files", {"restored": True}))["topics"]:
+                message = "devices will now take the stored files of these topics, which may be older than theirs: %s"
+                log.warning(message, ", ".join(topics))
     try:
         return dict(await spoke.call("hub.name", input))
     except ValidationFailed as error:

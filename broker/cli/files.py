@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from broker.cli.execute import Command
 from broker.cli.ndjson import ProgressBar
 from broker.cli.options import ClientOptions, TicketArgument, client_command
 from broker.cli.output import LineWriter
@@ -20,6 +22,8 @@ from broker.spoke import ReceivedFile, Spoke
 from broker.spoke.files.receiving import receiving
 
 __all__ = ["receive", "send"]
+
+log = logging.getLogger("broker.cli")
 
 Topic = Annotated[str, typer.Argument(metavar="TOPIC", help="The topic of the file.")]
 
@@ -71,12 +75,20 @@ def send(
 def receive(
     ticket: TicketArgument,
     topic: Topic,
-    path: Annotated[Path, typer.Argument(metavar="PATH", help="The file to create or replace.")],
+    path: Annotated[str, typer.Argument(metavar="PATH", help="The file to create or replace.")],
     follow: Annotated[
         bool, typer.Option("--follow", help="Keep running, and print a line whenever a new file has replaced PATH.")
     ] = False,
     timeout: Annotated[
         float | None, typer.Option(metavar="S", min=0.001, help="Give up after S seconds, with status 3.")
+    ] = None,
+    execute: Annotated[
+        str | None,
+        typer.Option(
+            "--exec",
+            metavar="COMMAND",
+            help="Install the file with COMMAND, at each start and after each send. The receipt waits for status 0.",
+        ),
     ] = None,
     http: HttpOption = None,
     *,
@@ -86,27 +98,38 @@ def receive(
     if follow and timeout is not None:
         raise UsageError("--follow runs until it is stopped, so it takes no --timeout")
     check_topic(topic)
-    address = http_address(http)
+    address, target = http_address(http), Path(path)
+    command = None if execute is None else Command.from_command_line(topic, execute, "--exec")
+    if path == "-" or (path.endswith("/") and not target.is_dir()):
+        log.warning("PATH is neither stdout nor a directory: this writes a file named %r", str(target))
+    status, variables = 0, {"BROKER_FILE": str(target.absolute())}
+
+    async def install(file: ReceivedFile) -> None:
+        assert command is not None
+        await command.run(file._asdict(), variables | {"BROKER_FILE_SHA256": file.sha256})
 
     async def main() -> int:
-        async with common.connect(ticket, "broker receive") as spoke, optional_spoke_http(address, spoke):
+        connection = common.connect(ticket, "broker receive", insist=follow)
+        async with connection as spoke, optional_spoke_http(address, spoke):
             interrupted = await until_stopped(receive_files(spoke))
-        return INTERRUPTED if interrupted and not follow else 0
+        return INTERRUPTED if interrupted and not follow else status
 
     async def receive_files(spoke: Spoke) -> None:
-        async with receiving(spoke._runtime, topic, path) as receiver:
+        nonlocal status
+        async with receiving(spoke._runtime, topic, target, install if command else None) as receiver:
             while True:
-                bar = ProgressBar.on_terminal("-", quiet=common.json)
+                bar = ProgressBar.on_terminal("-", quiet=common.json or command is not None)
                 with bar.shown():
                     received = await receiver.receive(until_changed=follow, timeout=timeout, progress=bar.update)
-                await _print_received(common, path, received)
+                await _print_received(common, target, received)
                 if not follow:
+                    status = int(command is not None and (receiver.has_failed or not received.author))
                     return
 
     return run(main())
 
 
 async def _print_received(common: ClientOptions, path: Path, received: ReceivedFile) -> None:
-    outcome = "now has" if received.changed else "already has"
-    text = f"{path} {outcome} the newest file: {received.size:,} bytes, SHA-256 {received.sha256}"
+    outcome = f"{'now' if received.changed else 'already'} has the newest" if received.author else "keeps its"
+    text = f"{path} {outcome} file: {received.size:,} bytes, SHA-256 {received.sha256}"
     await common.print_result({"event": "received", **received._asdict()}, lambda: text)

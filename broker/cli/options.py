@@ -211,10 +211,13 @@ class ClientOptions:
             metered=metered,
         )
 
-    def connect(self, ticket: str, name: str) -> AbstractAsyncContextManager[Spoke]:
-        """Return a context manager that connects a spoke, by default called ``name``, to the ticket's hub."""
+    def connect(self, ticket: str, name: str, *, insist: bool = False) -> AbstractAsyncContextManager[Spoke]:
+        """Return a context manager that connects a spoke, by default called ``name``, to the ticket's hub.
+
+        With ``insist`` the spoke keeps trying in the background, unless the user has given ``--connect-timeout``.
+        """
         log.info("connecting")
-        return connect(
+        connection = connect(
             check_invite_has_key(ticket, self.key),
             name=self.spoke_name or name,
             secret=load_key(self.key, ticket),
@@ -222,6 +225,8 @@ class ClientOptions:
             leave_timeout=LEAVE_TIMEOUT,  # not extended, because a command leaves the block normally after a signal
             options=SpokeOptions(relays=self.relays, relay_ca=self.relay_ca, gossip=self.gossip, metered=self.metered),
         )
+        connection._insists = insist and self.connect_timeout is CONNECT_TIMEOUT
+        return connection
 
     def plain(self, writer: LineWriter) -> bool:
         """Return whether to print JSON, which is the case with ``--json`` or when stdout is not a terminal."""

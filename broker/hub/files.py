@@ -18,6 +18,7 @@ from broker.events import Event
 from broker.hub.access.admission import Admission
 from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster_queries import Row
+from broker.hub.history.losses import Losses
 from broker.hub.store import StoreReader
 from broker.hub.store.retention import FILES_SHARE
 from broker.hub.store.shared_store import SharedStore
@@ -25,7 +26,7 @@ from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.state import TopicState
 from broker.protocol.codec import decode
-from broker.protocol.files import FileList, Found, Newest, Piece, Searched, Transfer, find_transfers
+from broker.protocol.files import MAX_READS, FileList, Found, Newest, Piece, Searched, Transfer, find_transfers
 from broker.protocol.messages import Name, Schema, Seq
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.topics.positions import Origin
@@ -35,6 +36,7 @@ __all__ = ["FileSearch"]
 
 MAX_PENDING: Final = 256
 """The most calls of ``hub.files`` that wait for the store. Further callers try again."""
+TOPICS_PER_READ: Final = 1_000
 
 _Heads = list[tuple[int, Origin]]
 
@@ -46,6 +48,8 @@ class _FilesQuery(Schema):
     topic: str
     positions: bool = False
     after: tuple[Name, Name, Seq] | None = None
+    restored: bool = False
+    """Whether the caller heeds `FileList.is_restored`. Other callers are not told of such a file."""
 
 
 class _Span(NamedTuple):
@@ -68,9 +72,10 @@ class FileSearch:
         operations: HubOperations,
         clock: Clock,
         is_behind: Callable[[str], bool],
-        on_query: Callable[[str, str], None],
+        on_query: Callable[[str, str], bool],
+        losses: Losses,
     ) -> None:
-        self._is_behind, self._on_query = is_behind, on_query
+        self._is_behind, self._on_query, self._losses = is_behind, on_query, losses
         self._refreshing: set[str] = set()
         self._config, self._topics, self._store, self._admission = config, topics, store, admission
         self._clock, self._started_at, self._pending = clock, clock.monotonic(), 0
@@ -78,6 +83,10 @@ class FileSearch:
         operations.add(FileList.TYPE, "Find the newest file that was sent to a topic", self._answer)
 
     def _answer(self, input: Any, caller: str) -> Future[Row]:
+        if input == {"restored": True} and self._admission.policy.is_admin(caller):
+            names = list(self._topics) if self._losses.accepted < self._store.last_loss else []
+            self._list_restored(names, [], answer := Future[Row]())
+            return answer
         try:
             check_topic((query := _FilesQuery.read(input)).topic)
         except (FrameError, TopicError) as error:
@@ -85,8 +94,30 @@ class FileSearch:
         permissions = self._admission.permissions_of(caller)
         if not (permissions.may("subscribe", query.topic) or permissions.may("publish", query.topic)):
             raise AccessDenied(f"the files of {query.topic!r} are only for NodeIds that may publish or subscribe to it")
-        self._on_query(caller, query.topic)
-        return self._when_stored(query.topic, partial(self._search, query))
+        is_receiver = self._on_query(caller, query.topic) or not permissions.may("publish", query.topic)
+        return self._when_stored(query.topic, partial(self._search, query, is_receiver))
+
+    def _is_restored(self, transfers: list[Transfer]) -> bool:
+        finished = (one.at for one in transfers if one.state == "finished")
+        return any(max(at, self._losses.accepted) < self._store.last_loss for at in finished)
+
+    def _list_restored(self, names: list[str], found: list[str], answer: Future[Row]) -> None:
+        """Answer with the topics whose newest file is from before an unaccepted loss."""
+        if not names:
+            answer.set_result({"topics": sorted(found)[:TOPICS_PER_READ]})
+            return
+        states = filter(None, map(self._topics.get, names[:TOPICS_PER_READ]))
+        searches = [(one.topic, *self._prepare(one)) for one in states if one.stored and _may_have_files(one)]
+
+        def search(store: StoreReader) -> list[str]:
+            return [
+                topic
+                for topic, heads, read_from in searches
+                if _ends_with_piece(heads, read := partial(read_from, store))
+                and self._is_restored(find_transfers(heads, read)[0])
+            ]
+
+        self._store.query(search, lambda more: self._list_restored(names[TOPICS_PER_READ:], found + more, answer))
 
     def _when_stored(self, topic: str, search: Callable[[Future[Row], bool], None]) -> Future[Row]:
         """Once the store is current, call ``search`` with the answer and whether the hub was catching up."""
@@ -108,7 +139,7 @@ class FileSearch:
     def _on_answered(self, _answer: Future[Row]) -> None:
         self._pending -= 1
 
-    def _search(self, query: _FilesQuery, answer: Future[Row], was_behind: bool) -> None:
+    def _search(self, query: _FilesQuery, is_receiver: bool, answer: Future[Row], was_behind: bool) -> None:
         state = self._topics.get(query.topic)
         spans = {} if state is None else _spans(state)
         if (after := query.after) and spans.get(after[:2], _Span(0, 0, 0)).newest < after[2]:
@@ -119,7 +150,17 @@ class FileSearch:
         is_behind = was_behind or self._is_behind(query.topic)
 
         def finish(transfers: list[Transfer], is_cut: bool) -> None:
-            files = FileList(tuple(transfers), is_cut, *self._limits(query.topic), positions, is_behind)
+            is_restored = bool(state and state.stored) and self._is_restored(transfers)
+            if is_restored and not query.restored:
+                transfers = [one for one in transfers if one.state == "sending"]
+                if is_receiver and not transfers:  # only an error makes a receiver of 0.4.0 ask again
+                    message = f"the file of {query.topic} is from a restored store; send a new one, or accept the loss"
+                    answer.set_exception(ExecutionFailed(message, retryable=True))
+                    return
+            max_bytes, max_events, text = self._limits(query.topic)
+            if is_cut and state and not state.searched.has_files and is_receiver:
+                text = f"{query.topic} has other events, and the hub looks for a file only among the last {MAX_READS}"
+            files = FileList(tuple(transfers), is_cut, max_bytes, max_events, text, positions, is_behind, is_restored)
             answer.set_result(files.to_json())
 
         self._find(state, finish, expects_files=True)

@@ -398,7 +398,7 @@ class HubRouter(Router):
         self.shortcuts: ShortcutGrants = ShortcutGrants(config, sessions, calls, self.introductions, metrics, scheduler)
         files = FileSearch(
             config.topics, topics.by_name, topic_store, admission, operations, clock, swarms.is_behind,
-            on_query=lambda node_id, topic: receipts.on_file_query(node_id, topic),
+            on_query=lambda node_id, topic: receipts.on_file_query(node_id, topic), losses=losses,
         )  # fmt: skip
         receipts: ReceiptService = ReceiptService(
             sessions, subscriptions, files, admission, queries, operations, listings, metrics, scheduler, clock,

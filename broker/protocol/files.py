@@ -73,6 +73,8 @@ class Transfer(Record):
     first: Seq
     oldest: Seq
     state: Literal["finished", "sending", "stalled"]
+    at: float = 0.0
+    """The Unix time at which its newest piece arrived."""
 
     def seq_at(self, offset: int) -> int:
         """Return the sequence number of the piece with the byte at ``offset``; beyond the end, that of the last."""
@@ -128,6 +130,8 @@ class FileList(Schema):
     """Each publisher's epoch and newest sequence number, if the caller asked for them."""
     is_behind: Flag = False
     """Whether the hub is still getting the topic's events from another hub, which may have a newer file."""
+    is_restored: Flag = False
+    """Whether the newest file is from before a loss of the store that nobody has accepted."""
 
     def with_state(self, state: str) -> list[Transfer]:
         return [transfer for transfer in self.transfers if transfer.state == state]
@@ -176,7 +180,7 @@ def find_transfers(
         first = origin.seq - (0 if piece is None else piece.offset // piece.step)
         if piece is not None and first > 0:
             state: Any = "finished" if piece.is_last else "sending" if found.age < STALL_TIMEOUT else "stalled"
-            transfer = Transfer(piece.sha256, piece.size, piece.step, *origin[:2], first, found.oldest, state)
+            transfer = Transfer(piece.sha256, piece.size, piece.step, *origin[:2], first, found.oldest, state, found.at)
             if piece.is_last:
                 start = read(transfer.origin(first))
                 if not finished or (start and _is_overtaken(finished[0], start, found, read)):

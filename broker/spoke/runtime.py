@@ -16,6 +16,7 @@ from broker.errors import BrokerError
 from broker.protocol.groups.messages import Presence
 from broker.protocol.messages import AccessMessage, HubError, ReplayMessage
 from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, GossipAddress, Registration, to_detail
+from broker.protocol.reports.files import FILE_RECEIPTS
 from broker.protocol.reports.message import KEYLESS, REPORTS
 from broker.protocol.text import format_count
 from broker.protocol.ticket import Ticket
@@ -75,6 +76,7 @@ CAPABILITIES: Final = (
     "call.credit",
     BEGIN,
     REPORTS,
+    FILE_RECEIPTS,
     PENDING,
     REWIND,
     STARTS,

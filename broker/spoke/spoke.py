@@ -29,6 +29,7 @@ from contextlib import (
     contextmanager,
 )
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from pathlib import Path, PurePath
 from random import Random, SystemRandom
@@ -60,7 +61,7 @@ from broker.spoke.calls.operations import Handler, Kind, Offer, raw_offer, typed
 from broker.spoke.calls.server import CallEndedListener, parent_call
 from broker.spoke.direct.manager import Neighbour
 from broker.spoke.draining import LEAVE_TIMEOUT
-from broker.spoke.files.results import Progress, ReceivedFile, SentFile
+from broker.spoke.files.results import Installer, Progress, ReceivedFile, SentFile
 from broker.spoke.gossip.swarms import JOIN_TIMEOUT
 from broker.spoke.groups.presence import Will, is_crash
 from broker.spoke.groups.subscription import GroupSubscription
@@ -1051,7 +1052,8 @@ class Spoke:
             timeout: Seconds for the whole call; None waits indefinitely.
             progress: Called on the spoke's event loop with the bytes that have arrived and the file's size.
         Returns:
-            The file's size, hash and sender, and whether the path has changed.
+            The file's size, hash and sender, and whether the path has changed. The sender is empty if the path has kept
+            its own file, because that of a restored hub may be older.
         Raises:
             FileError: The path cannot be written or another receiver has it. Without ``until_changed``, also if the
                 sender has stopped halfway or the hub retains no whole file.
@@ -1070,6 +1072,32 @@ class Spoke:
         check_topic(topic)
         return await self._owner.run(receive)
 
+    async def follow_file(
+        self, topic: str, path: StrPath, install: Installer | None = None, *, progress: Progress | None = None
+    ) -> None:
+        """Keep a path at the newest file of a topic, and install each, until this is cancelled or the spoke closes.
+
+        Args:
+            topic: Topic name.
+            path: The file to create or replace. It is not replaced while ``install`` runs.
+            install: Called with a `ReceivedFile` at the start and after each send, so it must be safe to repeat. The
+                receipt waits until it returns. An exception is logged, and withdraws the receipt. A ``def`` function
+                runs in a thread, and an ``async def`` function on the spoke's event loop.
+            progress: Called on the spoke's event loop with the bytes that have arrived and the file's size.
+        Raises:
+            FileError: The path cannot be written or another receiver has it.
+            UsageError: The topic is invalid, or the path is not a regular file.
+            AccessDenied: This spoke may not subscribe to the topic.
+            OperationNotFound: The hub is too old to support files.
+        """
+        from broker.spoke.files.receiving import follow
+
+        self._check_open()
+        check_topic(topic)
+        if not (install is None or callable(install)):
+            raise TypeError(f"install must be a function, not {install!r:.60}")
+        await self._owner.run(partial(follow, self._runtime, topic, Path(path), install, progress))
+
     # Use from threads.
 
     @overridable
@@ -1077,8 +1105,8 @@ class Spoke:
         """This spoke's blocking methods, for ``def`` handlers, ``def`` routes and other threads.
 
         They are those of `Client`: ``publish``, ``receipts``, ``call``, ``stream``, ``roll_call``, ``subscribe``,
-        ``send_file``, ``receive_file``, ``ack`` and ``wait_connected``. On the spoke's own event loop they raise
-        RuntimeError, and while it is not running they raise Closed.
+        ``send_file``, ``receive_file``, ``follow_file``, ``ack`` and ``wait_connected``. On the spoke's own event loop
+        they raise RuntimeError, and while it is not running they raise Closed.
         """
         return SpokeMethods(self)
 
@@ -1561,6 +1589,8 @@ class _Connection(AsyncContextDecorator):
     ) -> None:
         self._create, self._ticket, self._timeout, self._leave_timeout = create, ticket, timeout, leave_timeout
         self._spokes: list[Spoke] = []
+        self._insists = False
+        """Whether to give out the spoke unconnected, so that it keeps trying like that of ``broker serve``."""
 
     def _recreate_cm(self) -> _Connection:
         """Give each call of a decorated function its own connection."""
@@ -1579,6 +1609,9 @@ class _Connection(AsyncContextDecorator):
     async def _open(self) -> Spoke:
         spoke, ticket, timeout = self._create(), default_ticket(self._ticket), self._timeout
         try:
+            if self._insists:
+                await spoke._start_when_written(ticket)
+                return spoke
             begun = monotonic()
             if file := TicketFile.from_argument(ticket):
                 await file.wait(timeout)

@@ -1,11 +1,12 @@
 """``broker send`` and ``broker receive``."""
 
+import json
 import os
 import signal
 
 import pytest
 
-from tests.cli.processes import TIMEOUT, cli, environment, rows
+from tests.cli.processes import TIMEOUT, cli, environment, eventually, rows
 from tests.cli.test_demo import on_terminal
 
 pytestmark = pytest.mark.slow
@@ -35,3 +36,32 @@ def test_files_reach_a_follower_and_the_status_says_who_lacks_one(hub, start, tm
     assert cli("receive", hub.ticket, "model", copy, "--timeout", 1, "--follow").returncode == 2
     assert cli("receive", hub.ticket, "model", tmp_path / "none" / "copy").returncode == 1
     assert cli("send", hub.ticket, "model", tmp_path / "none").returncode == 2
+
+
+def test_exec_decides_the_receipt_and_the_status(hub, tmp_path):
+    def receive(script):
+        args = "receive", hub.ticket, "model", "$(copy)", "--key", "key", "--exec", f"sh -c '{script}'"
+        return cli(*args, cwd=tmp_path).returncode, rows(cli("receipts", hub.ticket, "model").stdout)[0]["counts"]
+
+    cli("key", "new", tmp_path / "key")
+    (sent,) = rows(cli("send", hub.ticket, "model", __file__).stdout)
+    assert receive('cat > input; mv "$BROKER_FILE" $BROKER_FILE_SHA256') == (0, {"received": 1})
+    assert (tmp_path / sent["sha256"]).stat().st_size == sent["size"]
+    assert json.loads((tmp_path / "input").read_text()) | {"event": "sent"} == sent | {"changed": True}
+    assert receive("true") == (0, {"received": 1})
+    assert receive("false") == (1, {"offline": 1})
+    for path in ("-", "models/"):
+        done = cli("receive", hub.ticket, "model", path, cwd=tmp_path)
+        assert (done.returncode, "this writes a file named" in done.stderr) == (0, True)
+
+
+def test_a_follower_keeps_trying_until_the_hub_admits_it(start, tmp_path):
+    admin = "--key", tmp_path / "data/admin.key"
+    ticket = start("hub", "--open", "--data", tmp_path / "data", "--http", "off", "--json").row()["ticket"]
+    cli("key", "new", key := tmp_path / "key")
+    assert cli("ban", ticket, node_id := cli("key", "show", key).stdout.strip(), *admin).returncode == 0
+    follower = start("receive", ticket, "model", tmp_path / "copy", "--follow", "--key", key)
+    eventually(lambda: "still trying" in follower.errors or follower.process.poll())
+    assert cli("unban", ticket, node_id, *admin).returncode == 0
+    assert cli("send", ticket, "model", __file__, *admin).returncode == 0
+    assert follower.row()["changed"]

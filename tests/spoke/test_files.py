@@ -9,6 +9,7 @@ import shutil
 from base64 import b64encode
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,7 +19,7 @@ from broker.errors import AccessDenied, CallTimeout, FileError, UsageError, Vali
 from broker.protocol import files
 from broker.spoke.files import receiving
 from broker.testing import in_memory
-from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, spokes, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, not_reading, spokes, until
 
 TOPIC = "fleet.firmware"
 OLD = b"the old file"
@@ -289,19 +290,63 @@ async def test_a_damaged_file_is_never_installed(tmp_path, change):
         assert rig.path.read_bytes() == OLD
 
 
-async def test_a_file_that_changes_while_it_is_sent_is_not_finished(tmp_path):
+@pytest.mark.parametrize("at", [0, 499_990, 500_000], ids=["sent already", "not yet read", "appended"])
+async def test_a_file_that_changes_while_it_is_sent_is_not_finished(tmp_path, at):
     class Editing(Spoke):
         async def publish(self, *args, **options):
-            source.write_bytes(content(2, 500_000))
+            with source.open("r+b") as file:
+                os.pwrite(file.fileno(), b"edited", at)
             return await super().publish(*args, **options)
 
     (source := tmp_path / "source").write_bytes(content(1, 500_000))
+    os.utime(source, (0, 0))
     async with a_rig(tmp_path) as rig, (editing := Editing()).running(rig.hub.ticket):
         with pytest.raises(FileError, match="changed while it was being sent"):
             await editing.send_file(TOPIC, source)
         await editing.flush()
         found = await editing.call("hub.files", {"topic": TOPIC})
         assert [one["state"] for one in found["transfers"]] == ["sending"]
+
+
+async def test_a_send_that_is_cancelled_while_its_link_stands_still_is_not_finished(tmp_path):
+    class Stuck(Spoke):
+        async def publish(self, *args, confirm, **options):
+            if not confirm:
+                return await super().publish(*args, **options)
+            with not_reading(self):
+                asyncio.get_running_loop().call_soon(sending.cancel)
+                return await super().publish(*args, confirm=True, **options)
+
+    async with a_rig(tmp_path) as rig, (stuck := Stuck()).running(rig.hub.ticket):
+        await asyncio.wait([sending := asyncio.create_task(rig.send(content(1), stuck))])
+        await stuck.flush()
+        found = await stuck.call("hub.files", {"topic": TOPIC})
+        assert [one["state"] for one in found["transfers"]] == ["sending"]
+
+
+async def test_extended_attributes_stay_and_an_unmapped_owner_is_no_error(tmp_path, monkeypatch):
+    async with a_rig(tmp_path) as rig:
+        os.setxattr(rig.path, "user.label", b"kept")
+        monkeypatch.setattr(os, "fchown", Mock(side_effect=OSError(errno.EINVAL, "")))
+        await rig.send(content(1))
+        assert (await rig.receive()).changed
+        assert os.getxattr(rig.path, "user.label") == b"kept"
+
+
+@pytest.mark.parametrize(
+    ("method", "code", "message"),
+    [("mkdir", errno.EROFS, "Read-only"), ("replace", errno.EBUSY, "mount its directory")],
+)
+async def test_a_mounted_path_fails_only_if_it_lacks_the_file(tmp_path, monkeypatch, method, code, message):
+    async with a_rig(tmp_path) as rig:
+        monkeypatch.setattr(Path, method, Mock(side_effect=OSError(code, os.strerror(code))))
+        await rig.send(OLD)
+        assert not (await rig.receive()).changed
+        await rig.send(content(1))
+        with pytest.raises(FileError, match=message):
+            await rig.receive()
+        monkeypatch.undo()
+        assert [one.read_bytes() for one in rig.leftovers() if one.is_file()] == [content(1)] * (method == "replace")
 
 
 async def test_other_events_are_skipped_and_small_frames_suffice(tmp_path):
@@ -311,6 +356,9 @@ async def test_other_events_are_skipped_and_small_frames_suffice(tmp_path):
         await publish(rig.sender, [{"size": 1}, "text"])
         await rig.receive()
         assert rig.path.read_bytes() == content(1)
+        await publish(rig.sender, range(70))
+        with pytest.raises(FileError, match="has other events"):
+            await rig.receive()
 
 
 async def test_unusable_paths_are_refused_at_once(tmp_path):
@@ -318,7 +366,7 @@ async def test_unusable_paths_are_refused_at_once(tmp_path):
         for path, message in [(tmp_path, "not a regular file"), (tmp_path / "none", "cannot be read")]:
             with pytest.raises(UsageError, match=message):
                 await rig.sender.send_file(TOPIC, path)
-        for path in (tmp_path, os.devnull):
+        for path in (tmp_path, os.devnull, "/"):
             with pytest.raises(UsageError, match="not a regular file"):
                 await rig.device.receive_file(TOPIC, path)
         with pytest.raises(FileError, match="No such file"):

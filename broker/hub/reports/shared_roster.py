@@ -19,6 +19,7 @@ from broker.hub.reports.roster import Subscriber
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.topic_store import StoreListener
 from broker.protocol.reports.coverage import Standing
+from broker.protocol.reports.files import FileReceipt
 from broker.protocol.reports.positions import Received
 from broker.protocol.schema import validator
 from broker.runtime.clock import Clock
@@ -45,6 +46,7 @@ class SubscriberRecord:
     subscriptions: tuple[Subscriber, ...]
     received: tuple[Received, ...]
     standings: dict[str, Standing] = field(default_factory=dict)
+    files: tuple[FileReceipt, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,6 +39,7 @@ from broker.protocol.registration import (
     parse,
     to_detail,
 )
+from broker.protocol.reports.files import FILE_RECEIPTS
 from broker.protocol.reports.message import COVERAGE, REPORTS
 from broker.protocol.shortcuts import SHORTCUT
 from broker.protocol.ticket import is_host
@@ -72,6 +73,7 @@ CAPABILITIES = (
     wire.SINCE_TIME,
     wire.REMOVED,
     REPORTS,
+    FILE_RECEIPTS,
     COVERAGE,
     wire.LEAVING,
 )

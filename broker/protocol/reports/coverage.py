@@ -282,6 +282,8 @@ class CoverageTable:
             outcome = position.outcome(target.events.first, target.events.last) if position else None
             if not position and is_omitted(node_id, target.topic_index):
                 outcome = "late"
+            if outcome is None and before and before.event and self._positions.file(node_id, topic):
+                before = Standing(before.status, since=before.since)  # a file receipt is never final
             if outcome == "received":
                 standing = target.received
             elif listing.visit.began > broadcast.expires and _was_shut_down(before, self.listings[node_id], target):

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final, Literal, NamedTuple
 
+from broker.protocol.reports.files import FileReceipt
 from broker.protocol.reports.message import MAX_LOST_RANGES, SequenceReport
 from broker.protocol.topics.tracker import Range, add_range
 
@@ -20,6 +21,8 @@ MAX_POSITIONS: Final = 100_000
 receipts."""
 MAX_AGE: Final = 86_400.0
 """Seconds without a report after which a subscriber's positions are the first to be evicted from a full table."""
+MAX_FILE_RECEIVERS, MAX_FILE_TOPICS = 50_000, 50
+"""The most NodeIds whose file receipts are kept, and the most topics of each. The oldest go first."""
 SEARCHED_SUBSCRIBERS, SEARCHED_POSITIONS = 4, 16
 """How far one eviction searches for a position that is not of a topic's newest event. The next goes on from there."""
 
@@ -81,13 +84,51 @@ class PositionTable:
     ) -> None:
         self._capacity, self._size, self._is_newest = capacity, 0, is_newest
         self._subscribers: OrderedDict[str, _Subscriber] = OrderedDict()
+        self.files: OrderedDict[str, dict[str, FileReceipt]] = OrderedDict()
+        """The latest file receipts, by NodeId and topic. They overrule the positions."""
 
     def __len__(self) -> int:
         return self._size
 
     def get(self, node_id: str, key: SequenceKey) -> ReportedPosition | None:
         subscriber = self._subscribers.get(node_id)
-        return None if subscriber is None else subscriber.positions.get(key)
+        position = None if subscriber is None else subscriber.positions.get(key)
+        if node_id not in self.files or (file := self.file(node_id, key[0])) is None:
+            return position
+        received = list(position.received if position else ())
+        if file.key == key:
+            received = [(a, min(b, file.first - 1)) for a, b in received if a < file.first]
+            if file.is_installed and file.first <= file.last:
+                add_range(received, file.first, file.last)
+        return ReportedPosition(1, 0, tuple(received[-MAX_LOST_RANGES - 1 :]))  # a file may always still arrive
+
+    def file(self, node_id: str, topic: str) -> FileReceipt | None:
+        return self.files.get(node_id, {}).get(topic)
+
+    def record_file(self, node_id: str, receipt: FileReceipt, now: float) -> int:
+        """Store a file receipt if it replaces the known one, and return the number of records evicted."""
+        known, evicted = self.file(node_id, receipt.topic), 0
+        if known is not None and not receipt.replaces(known):
+            return 0
+        if known is not None and known.last and (position := self.get(node_id, known.key)):
+            evicted += self._set(node_id, known.key, position, now)  # for the receipts of earlier files
+        files = self.files[node_id] = self.files.pop(node_id, {})
+        files.pop(receipt.topic, None)
+        files[receipt.topic] = receipt
+        for table, limit in (files, MAX_FILE_TOPICS), (self.files, MAX_FILE_RECEIVERS):
+            if len(table) > limit:
+                del table[next(iter(table))]
+                evicted += 1
+        return evicted
+
+    def rank(self, node_id: str, key: SequenceKey, seq: int) -> float:
+        """Return the weight of what this hub knows of an event, against what other hubs know.
+
+        That is the time of a file receipt for the event, 1 for any other file receipt, and 0 without one.
+        """
+        if (file := self.file(node_id, key[0])) is None:
+            return 0
+        return file.at if file.key == key and file.first <= seq <= file.last else 1
 
     def record(self, node_id: str, row: SequenceReport, now: float, *, returning: bool) -> bool:
         """Store what one row of a subscriber's delivery report says it has received, and return whether an older record

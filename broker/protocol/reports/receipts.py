@@ -23,25 +23,30 @@ PRECEDENCE: Final = ("received", "missed", "behind", "unreported", "offline", "l
 def merge_receipts(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Return one row for the rows that hubs list for the same NodeId. Its other fields come from the hub that has seen
     the subscriber last."""
-    statuses = {row["status"] for row in rows}
+    latest = min(rows, key=lambda row: -1 if row["offline_for"] is None else row["offline_for"])
+    # The newest file receipt overrules the other hubs, unless the subscriber now uses a release without them.
+    rank = max(row.get("rank", 0) for row in rows) if "rank" in latest else 0
+    statuses = {row["status"] for row in rows if row.get("rank", 0) >= rank}
+    if rank and latest["offline_for"] is None:
+        statuses.add("behind")
     status = min(statuses, key=PRECEDENCE.index)
     if statuses == {"offline", "late"}:
         status = "missed"  # it is new only to the second hub, and may have been offline when the event was published
-    latest = min(rows, key=lambda row: -1 if row["offline_for"] is None else row["offline_for"])
     return {**latest, "status": status}
 
 
 def select_receipts(rows: Collection[dict[str, Any]], max_offline: float) -> tuple[dict[str, Any], Counter[str]]:
     """Return the rows to list by NodeId, and the number of the others by reason.
 
-    This removes the fields that only hubs exchange: ``connected_for``, and ``is_gone``, which marks a subscriber
-    without a key that closed normally before the events.
+    This removes the fields that only hubs exchange: ``rank``, ``connected_for``, and ``is_gone``, which marks a
+    subscriber without a key that closed normally before the events.
     """
     listed, left_out, youngest = dict[str, Any](), Counter[str](), dict[str, float]()
     for row in rows:
         youngest[row["name"]] = min(row.pop("connected_for", math.inf), youngest.get(row["name"], math.inf))
     for row in rows:
         node_id, name, offline_for = row["node_id"], row["name"], row["offline_for"]
+        row.pop("rank", None)
         is_gone = row.pop("is_gone", False) and row["status"] == "offline"
         if is_gone and (is_unnamed(node_id, name) or youngest[name] <= offline_for):
             left_out["closed"] += 1

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Mapping
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from time import monotonic
 from typing import Any, Final, Protocol, TypeVar, cast, overload
 
-from broker.errors import CallTimeout, ConnectionLost, Unreachable
+from broker.errors import CallTimeout, ConnectionLost, Refused, Unreachable
 from broker.events import Event
 from broker.protocol.calls.caller import DEFAULT_TIMEOUT, StrictTimeout, check_target
 from broker.protocol.groups.policy import Backoff
@@ -20,7 +22,7 @@ from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.blocking.subscription import BlockingSubscription
 from broker.spoke.calls.client import RollCall
 from broker.spoke.direct.manager import Neighbour
-from broker.spoke.files.results import Progress, ReceivedFile, SentFile
+from broker.spoke.files.results import Installer, Progress, ReceivedFile, SentFile
 from broker.spoke.groups.subscription import GroupSubscription
 from broker.spoke.link.link import Link
 from broker.spoke.reports.receipts import Receipts
@@ -57,6 +59,7 @@ class AsyncSpoke(Protocol):
     async def roll_call(self, *args: Any, **options: Any) -> RollCall: ...
     async def send_file(self, *args: Any, **options: Any) -> SentFile: ...
     async def receive_file(self, *args: Any, **options: Any) -> ReceivedFile: ...
+    async def follow_file(self, *args: Any, **options: Any) -> None: ...
 
 
 class Blocking(ABC):
@@ -431,6 +434,26 @@ class Blocking(ABC):
         """
         options: dict[str, Any] = {"until_changed": until_changed, "progress": progress}
         return self._run(lambda spoke, left: spoke.receive_file(topic, path, timeout=left, **options), timeout)
+
+    def follow_file(
+        self, topic: str, path: StrPath, install: Installer | None = None, *, progress: Progress | None = None
+    ) -> None:
+        """Keep a path at the newest file of a topic, and install each, until the client or spoke closes.
+
+        Unlike the other methods, this waits indefinitely for a connection.
+
+        Args:
+            topic: Topic name.
+            path: The file to create or replace. Its directory must exist.
+            install: Installs the file, as for `Spoke.follow_file`. It runs in another thread, and may use this client.
+            progress: Called in the spoke's thread with the bytes that have arrived and the file's size.
+        Raises:
+            BrokerError: The path or the topic cannot be used, as for `Spoke.follow_file`.
+        """
+        spoke = self._spoke()
+        with suppress(Refused):  # the spoke keeps trying
+            self.wait_connected(math.inf)
+        self._loop().block(partial(spoke.follow_file, topic, path, install, progress=progress))
 
     def ack(self, event: Event, timeout: float | None = 30.0) -> None:
         """Acknowledge a consumer group's event and wait until the hub has stored that; the blocking `Event.ack`.

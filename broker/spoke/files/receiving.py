@@ -1,34 +1,41 @@
 """Keeps a path at a topic's newest file.
 
 Arriving pieces only go into parts (target.py). Whenever a transfer ends, lacks a piece or falls silent, the receiver
-asks the hub which file is the newest, installs it if its part is whole, and otherwise replays the pieces that it lacks.
-So all receivers of a hub end with the same file, in whatever order the events reach them.
+asks the hub which file is the newest. That becomes its *goal*: it replaces the path if its part is whole, and otherwise
+the hub replays the pieces that it lacks. So all receivers of a hub end with the same file, in whatever order the events
+reach them. A goal whose pieces are on their way is finished first, or a slow device might never get any file.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import inspect
 import logging
 import math
 import threading
 from base64 import b64decode
+from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from broker.errors import CallError, CallTimeout, Closed, FileError
+from broker.errors import BrokerError, CallError, CallTimeout, Closed, ConnectionLost, FileError
 from broker.events import Event
 from broker.protocol.files import STALL_TIMEOUT, FileList, Piece, Transfer
+from broker.protocol.reports.files import FileReceipt
 from broker.protocol.topics.positions import Origin, Positions
 from broker.runtime.files import describe_error
-from broker.spoke.files.results import Progress, ReceivedFile
+from broker.runtime.tasks import in_background
+from broker.spoke.files.results import Installer, Progress, ReceivedFile
 from broker.spoke.files.search import list_files
 from broker.spoke.files.target import Target
 from broker.spoke.runtime import SpokeRuntime
 from broker.spoke.topics.subscription import Subscription
 
-__all__ = ["Receiver", "receiving"]
+__all__ = ["Receiver", "follow", "receiving"]
 
 log = logging.getLogger("broker.spoke")
 
@@ -44,6 +51,9 @@ BEHIND_INTERVAL: Final = 1.0
 """Seconds without a piece after which a hub that was catching up is asked again."""
 LAG_TIMEOUT: Final = 10.0
 """Seconds to wait until the hub has a last piece that came from another hub's swarm."""
+RESTORED_INTERVAL: Final = 30.0
+"""Seconds after which a hub is asked again whether an operator has accepted its loss of events."""
+MAX_PAST_GOALS: Final = 64
 
 
 class _Unavailable(FileError):
@@ -51,23 +61,48 @@ class _Unavailable(FileError):
 
 
 @asynccontextmanager
-async def receiving(runtime: SpokeRuntime, topic: str, path: Path) -> AsyncIterator[Receiver]:
+async def receiving(
+    runtime: SpokeRuntime, topic: str, path: Path, install: Installer | None = None
+) -> AsyncIterator[Receiver]:
     """Open a path for receiving a topic's files."""
-    receiver = Receiver(runtime, topic, path)
+    receiver = Receiver(runtime, topic, path, install)
     async with receiver.cleanup:
         await receiver.start()
         yield receiver
 
 
+async def follow(
+    runtime: SpokeRuntime, topic: str, path: Path, install: Installer | None, progress: Progress | None
+) -> None:
+    """Receive a topic's files until the spoke closes."""
+    try:
+        async with receiving(runtime, topic, path, install) as receiver:
+            while True:
+                await receiver.receive(until_changed=True, timeout=None, progress=progress)
+    except BrokerError:
+        if not runtime.is_ending:
+            raise
+
+
 class Receiver:
     """Receives one topic's files at one path. Create it with `receiving`."""
 
-    def __init__(self, runtime: SpokeRuntime, topic: str, path: Path) -> None:
-        self._runtime, self._topic, self._path = runtime, topic, path
+    def __init__(self, runtime: SpokeRuntime, topic: str, path: Path, install: Installer | None) -> None:
+        self._runtime, self._topic, self._path, self._installer = runtime, topic, path, install
         self._target, self._disk_lock, self.cleanup = Target(path), threading.Lock(), AsyncExitStack()
         self._subscribed = AsyncExitStack()
         self._events: Subscription | None = None
-        self._confirmed: dict[tuple[str, str, str], tuple[int, int]] = {}
+        self._pause: asyncio.Timeout | None = None
+        """The timeout of the current wait for a piece."""
+        self._must_ask = False
+        name = hashlib.sha256(bytes(self._target.given)).hexdigest()[:16]
+        self._receipt = FileReceipt(topic, name, has_installer=install is not None)
+        self._goal: Transfer | None = None
+        self._past_goals = deque[Origin](maxlen=MAX_PAST_GOALS)
+        self._attempted: Origin | None = None
+        """The transfer for which the installer has run last."""
+        self.has_failed = False
+        """Whether that run has failed."""
         self._following: set[str] = set()
         """The hashes of the unfinished files that the subscription is known to bring in full."""
         self._broken: set[str] = set()
@@ -76,35 +111,35 @@ class Receiver:
         """The start of the last replay, and how often that was asked for."""
         self._finished: Origin | None = None
         """The last piece that has ended a transfer, until the hub has been asked about it."""
-        self._installed: ReceivedFile | None = None
+        self._replaced: ReceivedFile | None = None
         """The file with which the current call of `receive` has replaced the path."""
         self._logged = ""
 
     async def start(self) -> None:
         self.cleanup.push_async_callback(self._on_disk, self._target.close)
         self.cleanup.push_async_callback(lambda: self._subscribed.aclose())
-        await self._on_disk(self._target.open)
+        await self._on_disk(self._refresh)
 
     async def receive(self, *, until_changed: bool, timeout: float | None, progress: Progress | None) -> ReceivedFile:
-        """Return when the path has the newest file. With ``until_changed``, that must be another than it has now."""
-        limit, self._installed = asyncio.timeout(timeout), None
+        """Return when the path has the newest file or, with ``until_changed``, when it has been replaced."""
+        limit, self._replaced = asyncio.timeout(timeout), None
         try:
             async with limit:
                 return await self._receive(until_changed, progress)
         except TimeoutError:
             if not limit.expired():
                 raise
-            if self._installed is not None:  # it was only waiting for an overlapping transfer
-                return self._installed
+            if self._replaced and self._receipt.is_installed:  # it was only waiting for an overlapping transfer
+                return self._replaced
             kept = "; what has arrived is kept for the next attempt" if self._target.parts else ""
-            raise CallTimeout(f"no file of {self._topic} reached {self._path} in {timeout:g} s{kept}") from None
+            raise CallTimeout(
+                f"no file of {self._topic} was installed at {self._path} in {timeout:g} s{kept}"
+            ) from None
 
     async def _receive(self, until_changed: bool, progress: Progress | None) -> ReceivedFile:
-        if self._events is None:
-            await self._subscribe(None)
         awaited = set[str]()
         while True:
-            files = await self._list_files()
+            files = await self._ask()
             newest, sending = files.newest, files.with_state("sending")
             if files.is_behind:
                 self._log_once(logging.INFO, f"the hub is catching up on {self._topic} with another hub; waiting")
@@ -112,19 +147,25 @@ class Receiver:
                     await self._follow(sending, files)
                 await self._read(progress, expects_pieces=True, patience=BEHIND_INTERVAL)
                 continue
-            if self._installed is None:
+            if self._replaced is None:
                 awaited |= {one.sha256 for one in sending}
-            await self._install(files)
-            changed = self._installed is not None
-            is_current = newest is not None and newest.sha256 == self._target.sha256
-            # A transfer that ran beside the installed one will replace it. One that began later need not be waited for.
-            is_final = changed if until_changed else not any(one.sha256 in awaited for one in sending)
-            wanted = sending or ([] if newest is None or is_current else [newest])
+            is_kept = self._keeps_own_file(files)
+            must_ask = await self._advance(files, None if is_kept else newest, progress)
+            if until_changed and self._replaced:
+                return self._replaced
+            if must_ask:
+                continue
+            lacking = [self._goal] if self._goal and not self._has(self._goal) else []
+            wanted = lacking if lacking and lacking[0].sha256 in self._following else sending or lacking
+            # A transfer that ran beside the newest file will replace it. One that began later need not be waited for.
+            is_final = not (until_changed or lacking or any(one.sha256 in awaited for one in sending))
             try:
                 if not wanted:
-                    self._check_stalled(files, set() if changed else awaited)
-                if newest is not None and is_current and is_final:
-                    return ReceivedFile(newest.size, newest.sha256, newest.author, changed)
+                    self._check_stalled(files, set() if self._replaced else awaited)
+                if is_final and is_kept:
+                    return ReceivedFile((await self._on_disk(self._path.stat)).st_size, self._target.sha256, "", False)
+                if is_final and newest is not None:
+                    return ReceivedFile(newest.size, newest.sha256, newest.author, self._replaced is not None)
                 await self._follow(wanted, files)
             except _Unavailable as error:
                 if not until_changed:
@@ -133,7 +174,16 @@ class Receiver:
                 wanted, awaited = [], set()
             if not wanted and not until_changed:
                 self._log_once(logging.INFO, f"{self._topic} has no file yet; waiting for one")
-            await self._read(progress, expects_pieces=bool(wanted))
+            await self._read(progress, expects_pieces=bool(wanted), patience=RESTORED_INTERVAL if is_kept else 0.0)
+
+    async def _ask(self) -> FileList:
+        """Return the hub's files as of a moment after the subscription began, and look at the path again."""
+        while True:
+            events, self._must_ask = await self._subscription(), False
+            files = await self._list_files()
+            if not events._ended:
+                await self._on_disk(self._refresh)
+                return files
 
     async def _list_files(self, **query: Any) -> FileList:
         after, self._finished = self._finished, None
@@ -142,25 +192,90 @@ class Receiver:
                 return await list_files(self._runtime, self._topic, LAG_TIMEOUT, after=list(after), **query)
         return await list_files(self._runtime, self._topic, math.inf, **query)
 
-    async def _install(self, files: FileList) -> None:
-        """Install the newest file if its part is whole, send the receipt for it, and delete the needless parts."""
-        target, newest = self._target, files.newest
-        await self._on_disk(target.refresh)
-        if newest is not None and newest.sha256 != target.sha256 and target.parts.get(newest.sha256, -1) >= newest.size:
-            if await self._on_disk(target.install, newest.sha256):
-                self._installed = ReceivedFile(newest.size, newest.sha256, newest.author, True)
-                self._replays = None, 0
-            else:
-                log.warning("%s: the file does not match its hash, and is fetched again", self._topic)
-                self._following.discard(newest.sha256)
-        if newest is not None and newest.sha256 == target.sha256:
-            key = self._topic, newest.author, newest.epoch
-            self._confirmed.clear()
-            self._confirmed[key] = newest.first, newest.seq_at(newest.size)
-            self._runtime.reporter.report_now(key)
-        listed = {one.sha256 for one in files.transfers if one.state != "stalled"} - {target.sha256}
-        await self._on_disk(target.keep, listed)
+    def _has(self, transfer: Transfer) -> bool:
+        """Return whether a file need not be fetched. The installer may have moved it away."""
+        return transfer.sha256 == self._target.sha256 or _origin(transfer) == self._attempted
+
+    def _is_whole(self, transfer: Transfer) -> bool:
+        return self._has(transfer) or self._target.parts.get(transfer.sha256, -1) >= transfer.size
+
+    def _keeps_own_file(self, files: FileList) -> bool:
+        """Return whether the path's file may be newer than the hub's, and if so log why."""
+        if (newest := files.newest) is None or not self._target.sha256 or self._has(newest):
+            return False
+        if files.is_restored:
+            self._past_goals.clear()  # an operator decides
+            why = "the hub's store was restored or has lost events, so its file may be older"
+        elif _origin(newest) in list(self._past_goals)[:-1]:
+            why = "this hub has only an older one"
+        else:
+            return False
+        self._log_once(logging.WARNING, f"{self._path} keeps its file: {why}; send the right file to {self._topic}")
+        return True
+
+    async def _advance(self, files: FileList, newest: Transfer | None, progress: Progress | None) -> bool:
+        """Choose the goal, and install it if its part is whole. Return whether ``files`` is out of date after that."""
+        goal, events = self._goal, self._events
+        assert events is not None
+        listed = {one.sha256 for one in (*files.transfers, goal) if one and one.state != "stalled"}
+        await self._on_disk(self._target.keep, listed - {self._target.sha256})
         self._following &= listed
+        if files.newest is not None and not self._has(files.newest):
+            self._report(files.newest, is_installed=False)
+        if newest is None:
+            self._goal = None
+            return False
+        while events.queued and not self._is_whole(newest):  # the hub's answer has waited behind these pieces
+            await self._write_queued(events, [], progress)
+        is_coming = goal and goal.sha256 in self._following and (self._is_whole(goal) or not events.summary.lost)
+        if goal is None or not is_coming or self._has(goal) or self._is_whole(newest):
+            self._goal = goal = newest
+        if _origin(goal) not in self._past_goals:
+            self._past_goals.append(_origin(goal))
+        if not self._is_whole(goal):
+            return False
+        file = ReceivedFile(goal.size, goal.sha256, goal.author, not self._has(goal))
+        self._following.discard(goal.sha256)
+        if file.changed:
+            if not await self._on_disk(self._target.replace, goal.sha256):
+                log.warning("%s: the file does not match its hash, and is fetched again", self._topic)
+                return True
+            self._replaced, self._replays = file, (None, 0)
+        if must_install := self._installer is not None and self._attempted != _origin(goal):
+            await self._install(file)
+            self._attempted = _origin(goal)
+        self._report(goal, is_installed=not self.has_failed)
+        return must_install or goal is not newest
+
+    async def _install(self, file: ReceivedFile) -> None:
+        """Run the installer. Meanwhile the next file goes into its part, because a full queue would delay others."""
+        async with in_background(self._call_installer(file)) as installing:
+            while not installing.done():
+                self._must_ask = False
+                with suppress(FileError):  # it must not interrupt the installer, and recurs when that file is fetched
+                    await self._read(None, expects_pieces=False)
+            self.has_failed = not installing.result()
+
+    async def _call_installer(self, file: ReceivedFile) -> bool:
+        assert self._installer is not None
+        try:
+            if inspect.isawaitable(result := await asyncio.to_thread(self._installer, file)):
+                await result
+        except (Exception, SystemExit) as error:
+            log.error("%s was not installed: %s", self._path, error, exc_info=not isinstance(error, CallError))
+            return False
+        finally:
+            self._must_ask = True
+            if self._pause is not None and not self._pause.expired():
+                self._pause.reschedule(0)
+        return True
+
+    def _report(self, one: Transfer, *, is_installed: bool) -> None:
+        events: dict[str, Any] = {"author": one.author, "epoch": one.epoch, "first": one.first}
+        receipt = replace(self._receipt, **events, last=one.last, is_installed=is_installed)
+        if receipt != self._receipt:
+            self._receipt = receipt
+            self._runtime.reporter.report_file(receipt)
 
     def _check_stalled(self, files: FileList, awaited: set[str]) -> None:
         """Report why there is nothing to receive, if that is a fault."""
@@ -175,7 +290,7 @@ class Receiver:
     def _not_retained(self, files: FileList) -> _Unavailable:
         return _Unavailable(
             f"the hub no longer has a whole file of {self._topic}, so {self._path} is unchanged\n{files.retention}\n"
-            "retain more, and send the file again"
+            "change that, and send the file again"
         )
 
     async def _follow(self, wanted: list[Transfer], files: FileList) -> None:
@@ -195,8 +310,22 @@ class Receiver:
         if self._replays[1] > MAX_REPLAYS:
             raise _Unavailable(f"the file on {self._topic} is damaged, so {self._path} is unchanged; send it again")
         positions = (await self._list_files(positions=True)).positions or {}
+        is_unseen = all(one.state == "finished" and one.sha256 not in self._target.parts for one in starts)
+        if is_unseen and self._events is not None and self._events.summary.received:
+            await self._subscribed.aclose()  # or the hub would first send the older files that wait for a slow link
         await self._subscribe({self._topic: positions | {one.publisher: (one.epoch, one.seq) for one in origins}})
         self._following, self._broken = {one.sha256 for one in starts}, set()
+
+    async def _subscription(self) -> Subscription:
+        """Return the subscription. Each connection has a new one: a resume would bring every file that was missed."""
+        while self._events is None or self._events._ended:
+            if self._events is not None and not isinstance(self._events._error, ConnectionLost):
+                raise self._events._error or Closed("the spoke was closed")
+            while self._events is not None and self._events.queued:
+                await self._write_queued(self._events, [], None)
+            self._following, self._replays, self._finished = set(), (None, 0), None
+            await self._subscribe(None)
+        return self._events
 
     async def _subscribe(self, since: Positions | None) -> None:
         """Replace the subscription. The two overlap, so that the spoke stays in the topic's swarm."""
@@ -211,31 +340,50 @@ class Receiver:
             owner=subscriptions,
             gap_patience=subscriptions.repair_delays,
         )
-        self._events._confirmed = self._confirmed
+        self._events._resumes = False
         former, self._subscribed = self._subscribed, AsyncExitStack()
         async with former:
             await self._subscribed.enter_async_context(self._events)
-        await self._events.wait_registered()
+        with suppress(ConnectionLost):
+            await self._events.wait_registered()
+        self._runtime.reporter.report_file(self._receipt)
 
     async def _read(self, progress: Progress | None, *, expects_pieces: bool, patience: float = 0.0) -> None:
         """Write arriving pieces into their parts, until there is a reason to ask the hub or a pause of ``patience``."""
-        events, must_ask = self._events, False
-        assert events is not None
-        while not must_ask:
+        former, events = self._events, await self._subscription()
+        while events is former and not self._must_ask:
             try:
-                async with asyncio.timeout(patience or (STALL_TIMEOUT + 1 if expects_pieces else None)):
-                    batch = [await anext(events)]
-            except StopAsyncIteration:
-                raise Closed("the spoke was closed") from None
+                async with asyncio.timeout(patience or (STALL_TIMEOUT + 1 if expects_pieces else None)) as self._pause:
+                    try:
+                        first = await anext(events)
+                    finally:
+                        self._pause = None
+            except (StopAsyncIteration, ConnectionLost):
+                return
             except TimeoutError:
-                if not patience and await events.settle() != "pending" and not events.queued:
+                if not (patience or self._must_ask) and await events.settle() != "pending" and not events.queued:
                     self._following.clear()  # nothing more is on its way
                 return
-            batch += [await anext(events) for _ in range(min(events.queued, PIECES_PER_WRITE))]
+            expects_pieces |= await self._write_queued(events, [first], progress)
+
+    async def _write_queued(self, events: Subscription, batch: list[Event], progress: Progress | None) -> bool:
+        """Write a batch and some queued events after it. Return whether they had a useful piece."""
+        batch += [await anext(events) for _ in range(min(events.queued, PIECES_PER_WRITE))]
+        try:
             must_ask, latest = await self._on_disk(self._write, batch)
-            expects_pieces |= latest is not None
-            if latest is not None and progress is not None:
-                progress(self._target.parts.get(latest.sha256, 0), latest.size)
+        except FileError:
+            self._following.clear()
+            raise
+        self._must_ask |= must_ask
+        if latest is not None and progress is not None:
+            progress(self._target.parts.get(latest.sha256, 0), latest.size)
+        return latest is not None
+
+    def _refresh(self, *, to_write: bool = False) -> None:
+        if self._target.open(to_write=to_write):
+            self._following.clear()
+        if not to_write:
+            self._target.refresh()
 
     def _write(self, events: list[Event]) -> tuple[bool, Piece | None]:
         """Write the pieces among some events. Return whether to ask the hub, and the last piece that was written."""
@@ -248,13 +396,15 @@ class Receiver:
                 must_ask, self._finished = True, Origin(event.author, event.meta["epoch"], event.seq)
             if piece.sha256 == target.sha256:
                 continue
+            if latest is None:
+                self._refresh(to_write=True)
             skip, data = target.parts.get(piece.sha256, 0) - piece.offset, _decode(piece)
             if skip < 0 or data is None:
                 must_ask |= piece.sha256 not in self._broken
                 self._broken = {*list(self._broken)[-PIECES_PER_WRITE:], piece.sha256}
                 self._following.discard(piece.sha256)
             else:
-                target.append(piece.sha256, piece.size, data[skip:])
+                target.append(piece.sha256, piece.size, data[skip:], self._goal.sha256 if self._goal else "")
                 self._following.add(piece.sha256)
                 latest = piece
         return must_ask, latest
@@ -273,6 +423,10 @@ class Receiver:
         if message != self._logged:
             self._logged = message
             log.log(level, "%s", message)
+
+
+def _origin(transfer: Transfer) -> Origin:
+    return Origin(transfer.author, transfer.epoch, transfer.first)
 
 
 def _decode(piece: Piece) -> bytes | None:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from broker.spoke.topics.publisher import Published
 
-__all__ = ["Progress", "ReceivedFile", "SentFile"]
+__all__ = ["Installer", "Progress", "ReceivedFile", "SentFile"]
 
 Progress = Callable[[int, int], object]
 """A function that is told how many bytes of a file have been transferred, and the file's size."""
@@ -29,3 +29,7 @@ class ReceivedFile(NamedTuple):
     sha256: str
     author: str
     changed: bool
+
+
+Installer = Callable[[ReceivedFile], object]
+"""A ``def`` or ``async def`` function that installs the file at a receiver's path, and raises if that fails."""

@@ -12,18 +12,18 @@ from broker.spoke.runtime import SpokeRuntime
 __all__ = ["list_files"]
 
 QUERY_TIMEOUT: Final = 30.0
-"""Seconds for one query, which may wait behind a file on a slow link."""
+"""Seconds for the first query. They double after a timeout, since on a slow link the answer waits behind files."""
 FIRST_PAUSE, LONGEST_PAUSE = 0.2, 5.0
 
 
 async def list_files(runtime: SpokeRuntime, topic: str, patience: float, **query: Any) -> FileList:
     """Call ``hub.files``, and try again for ``patience`` seconds while the hub is away or busy."""
     now = asyncio.get_running_loop().time
-    deadline, pause = now() + patience, FIRST_PAUSE
+    deadline, pause, timeout = now() + patience, FIRST_PAUSE, QUERY_TIMEOUT
     while True:
         try:
             output = await runtime.calls.call(
-                FileList.TYPE, {"topic": topic, **query}, timeout=QUERY_TIMEOUT, parent=None
+                FileList.TYPE, {"topic": topic, "restored": True, **query}, timeout=timeout, parent=None
             )
             return FileList.read(output)
         except OperationNotFound:
@@ -31,5 +31,7 @@ async def list_files(runtime: SpokeRuntime, topic: str, patience: float, **query
         except CallError as error:
             if not (error.retryable or isinstance(error, CallTimeout)) or now() >= deadline:
                 raise
+            if isinstance(error, CallTimeout) and runtime.link.up:
+                timeout *= 2
         await asyncio.sleep(pause * runtime.link.rng.uniform(0.5, 1))
         pause = min(2 * pause, LONGEST_PAUSE)

@@ -45,7 +45,7 @@ class Sender:
     def __init__(self, runtime: SpokeRuntime, publish: Callable[..., Awaitable[Published]], topic: str, path: Path):
         self._runtime, self._publish, self._topic, self._path = runtime, publish, topic, path
         self._first = self._last = Published("", 0)
-        self._size = self._step = 0
+        self._size = self._step = self._modified = 0
 
     async def send(self, progress: Progress | None) -> SentFile:
         async with _locks.setdefault((self._runtime, self._topic), asyncio.Lock()):
@@ -53,11 +53,12 @@ class Sender:
 
     async def _send(self, progress: Progress | None) -> SentFile:
         with self._open() as file:
-            self._size = os.fstat(file.fileno()).st_size
+            status = os.fstat(file.fileno())
+            self._size, self._modified = status.st_size, status.st_mtime_ns
             files = await list_files(self._runtime, self._topic, TIMEOUT)
             self._step = min(STEP, self._runtime.link.max_frame_bytes // 2)  # leaves room for a middleware's headers
             self._check_fits(files)
-            sha256 = (await asyncio.to_thread(hashlib.file_digest, file, "sha256")).hexdigest()
+            sha256 = await self._hash_now(file)
             sending = asyncio.create_task(self._send_pieces(file, sha256))
             try:
                 while progress is not None and not sending.done():
@@ -71,8 +72,9 @@ class Sender:
 
     def _open(self) -> BufferedReader:
         try:
-            if not stat.S_ISREG(self._path.stat().st_mode):
-                raise UsageError(f"{self._path} is not a regular file; send a directory as an archive")
+            if not stat.S_ISREG(mode := self._path.stat().st_mode):
+                advice = "send a directory as an archive" if stat.S_ISDIR(mode) else "save its content to one first"
+                raise UsageError(f"{self._path} is not a regular file; {advice}")
             return self._path.open("rb")
         except OSError as error:
             raise UsageError(f"{self._path} cannot be read: {describe_error(error, self._path)}") from None
@@ -92,16 +94,29 @@ class Sender:
         for start in range(0, max(size, 1), step * PIECES_PER_READ):
             wanted = min(step * PIECES_PER_READ, size - start)
             digest.update(block := await asyncio.to_thread(file.read, wanted))
-            if len(block) < wanted or (start + wanted == size and digest.hexdigest() != sha256):
-                raise FileError(f"{self._path} changed while it was being sent, so no receiver takes it; send it again")
             for at in range(0, max(wanted, 1), step):
-                await self._send_piece(Piece(sha256, size, step, start + at, b64encode(block[at : at + step]).decode()))
+                piece = Piece(sha256, size, step, start + at, b64encode(block[at : at + step]).decode())
+                if len(block) < wanted or (
+                    piece.is_last and not sha256 == digest.hexdigest() == await self._hash_now(file, sha256)
+                ):
+                    raise FileError(
+                        f"{self._path} changed while it was being sent, so no receiver takes it; send it again"
+                    )
+                await self._send_piece(piece)
+
+    async def _hash_now(self, file: BufferedReader, known: str = "") -> str:
+        """Return the file's hash: the ``known`` one, unless the file has been modified since it was opened."""
+        status = os.fstat(file.fileno())
+        if known and (status.st_size, status.st_mtime_ns) == (self._size, self._modified):
+            return known
+        file.seek(0)
+        return (await asyncio.to_thread(hashlib.file_digest, file, "sha256")).hexdigest()
 
     async def _send_piece(self, piece: Piece) -> None:
+        # The last piece is not queued behind others, or a cancelled transfer could still finish.
+        confirm = piece.offset + 2 * piece.step >= piece.size
         # By stream even in a swarm: the hub then compresses the piece, and this uplink carries it once.
-        sent = await self._publish(
-            self._topic, piece.to_json(), carrier="stream", timeout=TIMEOUT, confirm=piece.is_last
-        )
+        sent = await self._publish(self._topic, piece.to_json(), carrier="stream", timeout=TIMEOUT, confirm=confirm)
         if piece.offset and sent != (self._last.epoch, self._last.seq + 1):
             raise FileError(f"this spoke published something else on {self._topic} while it was sending {self._path}")
         self._first, self._last = self._first if piece.offset else sent, sent
@@ -115,8 +130,8 @@ class Sender:
         newest = files.newest
         if newest is not None and newest.sha256 != sha256:
             raise FileError(
-                f"{newest.author[:10]} sent another file to {self._topic} at the same time. It finished later, so "
-                f"receivers end up with that one and not with {self._path}"
+                f"{newest.author[:10]} sent another file to {self._topic} in the meantime. "
+                f"Receivers end up with that one and not with {self._path}"
             )
         if newest is None or newest.oldest > newest.first:
             raise FileError(f"{self._path} was sent, but the hub has already deleted a part of it\n{files.retention}")

@@ -31,20 +31,35 @@ class Target:
     """Assembles files, and replaces a path with them. A symbolic link is followed."""
 
     def __init__(self, path: Path) -> None:
-        self._path = Path(os.path.realpath(path))
-        self._directory = self._path.with_name(f".{os.fsdecode(os.fsencode(self._path.name)[:MAX_NAME_BYTES])}.parts")
+        self.given = self._path = self._directory = path.absolute()
+        """The path before its links are resolved."""
         self._lock: int | None = None
         self._stamp: tuple[int, ...] | None = None
         self.sha256 = ""
-        """The hash of the file at the path, as of the last `refresh` or `install`; empty if there is none."""
+        """The hash of the file at the path, as of the last `refresh` or `replace`; empty if there is none."""
         self.parts: dict[str, int] = {}
         """The size of each part, the one that has grown last at the end."""
 
-    def open(self) -> None:
-        """Take the path for this receiver alone, and find the parts that an earlier one has left."""
-        if self._path.exists() and not self._path.is_file():
-            raise UsageError(f"{self._path} is not a regular file; give the path of the file itself")
-        self._directory.mkdir(mode=0o700, exist_ok=True)
+    def open(self, *, to_write: bool) -> bool:
+        """Take the path for this receiver alone, and find the parts that an earlier one has left.
+
+        Return False if that was done already, and neither has a link moved since nor were the parts removed.
+        """
+        path = Path(os.path.realpath(self.given))
+        with suppress(FileNotFoundError):
+            if self._lock is not None and path == self._path and os.path.samefile(self._lock, self._directory):
+                return False
+        self.close()
+        if path.exists() and not path.is_file():
+            raise UsageError(f"{path} is not a regular file; give the path of the file itself")
+        name = os.fsdecode(os.fsencode(path.name)[:MAX_NAME_BYTES])
+        self._path, self._directory = path, path.with_name(f".{name}.parts")
+        try:
+            self._directory.mkdir(mode=0o700, exist_ok=True)
+        except OSError:
+            if to_write or not path.exists():  # a read-only path may have the newest file already
+                raise
+            return True
         lock = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
         try:
             if os.fstat(lock).st_uid != os.geteuid():  # its owner could exchange a part after it was verified
@@ -56,12 +71,14 @@ class Target:
         finally:
             os.close(lock)
         self.parts = {part.name: part.stat().st_size for part in self._directory.iterdir()}
+        return True
 
     def close(self) -> None:
         if self._lock is not None:
             with suppress(OSError):  # it stays if it has parts
                 self._directory.rmdir()
             os.close(self._lock)
+        self._lock, self.parts = None, {}
 
     def refresh(self) -> None:
         """Update `sha256` if the file at the path has changed."""
@@ -72,12 +89,15 @@ class Target:
         except FileNotFoundError:
             self._stamp, self.sha256 = None, ""
 
-    def append(self, sha256: str, size: int, data: bytes) -> None:
-        """Add data to the part of a file of ``size`` bytes. If the disk cannot hold that file, delete the part."""
+    def append(self, sha256: str, size: int, data: bytes, spare: str) -> None:
+        """Add data to the part of a file of ``size`` bytes. If the disk cannot hold that file, delete the part.
+
+        A new part displaces the oldest ones, except that with the hash ``spare``.
+        """
         have = self.parts.pop(sha256, 0)
         try:
             if not have:
-                self.keep(list(self.parts)[1 - MAX_PARTS :])
+                self.keep([spare, *list(self.parts)[1 - MAX_PARTS :]])
                 if size > (free := shutil.disk_usage(self._directory).free):
                     raise OSError(errno.ENOSPC, f"the new file has {size} bytes, and the disk has {free} free")
             with (self._directory / sha256).open("ab") as part:
@@ -87,24 +107,25 @@ class Target:
             raise
         self.parts[sha256] = have + len(data)
 
-    def install(self, sha256: str) -> bool:
+    def replace(self, sha256: str) -> bool:
         """Replace the path with a finished part and return True, or delete the part if it does not match its hash."""
         part = self._directory / sha256
         del self.parts[sha256]
         try:
             with part.open("rb") as file:
                 if hashlib.file_digest(file, "sha256").hexdigest() != sha256:
+                    part.unlink()
                     return False
                 with suppress(FileNotFoundError):
-                    old = self._path.stat()
-                    with suppress(PermissionError):
-                        os.fchown(file.fileno(), old.st_uid, old.st_gid)
-                    os.fchmod(file.fileno(), stat.S_IMODE(old.st_mode))
+                    _copy_attributes(self._path, file.fileno())
                 sync_file(file.fileno())
                 part.replace(self._path)
                 self._stamp, self.sha256 = _stamp(os.fstat(file.fileno())), sha256
-        finally:
+        except OSError as error:
+            if error.errno == errno.EBUSY:  # the part stays for the next attempt
+                raise OSError(errno.EBUSY, "it is a mount point; mount its directory instead") from None
             part.unlink(missing_ok=True)
+            raise
         sync_directory(self._path.parent)
         return True
 
@@ -113,6 +134,19 @@ class Target:
         for sha256 in [one for one in self.parts if one not in hashes]:
             del self.parts[sha256]
             (self._directory / sha256).unlink(missing_ok=True)
+
+
+def _copy_attributes(old: Path, new: int) -> None:
+    """Copy a file's permissions and, as far as that is allowed, its owner, ACL and other extended attributes."""
+    status = old.stat()
+    for owner in (status.st_uid, -1), (-1, status.st_gid):
+        with suppress(OSError):  # also EINVAL, for an id that a user namespace does not map
+            os.fchown(new, *owner)
+    with suppress(OSError, AttributeError):  # only Linux has these functions
+        for name in set(os.listxattr(old)) - {"security.ima", "security.evm"}:  # these two sign the old content
+            with suppress(OSError):
+                os.setxattr(new, name, os.getxattr(old, name))
+    os.fchmod(new, stat.S_IMODE(status.st_mode))
 
 
 def _stamp(status: os.stat_result) -> tuple[int, ...]:

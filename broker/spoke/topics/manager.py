@@ -16,7 +16,7 @@ from operator import itemgetter
 from typing import Any
 
 from broker import _gossip_ext as ext
-from broker.errors import AccessDenied, FrameError, TopicError
+from broker.errors import AccessDenied, ConnectionLost, FrameError, TopicError
 from broker.events import Event
 from broker.protocol.codec import decode_parts
 from broker.protocol.messages import (
@@ -339,6 +339,9 @@ class SubscriptionManager(Component):
     def on_hub_disconnected(self) -> None:
         self._connected, self._sync_deadline = False, None
         self._alarm.cancel()
+        for subscription in [one for one in self._all if not one._resumes]:
+            self.end(subscription)
+            subscription.finish(ConnectionLost("the connection to the hub has ended"))
         self._with_gaps.update(self._all)
         self._schedule_repairs()
 

@@ -251,8 +251,8 @@ class Subscription(Readable):
         """The number of events that were ever put into the subscription's queue of unread events."""
         self._checkpoints = Checkpoints(self._sequences, self.handshake.watermarks)
 
-        self._confirmed: Mapping[SequenceKey, tuple[int, int]] | None = None
-        """If set, the only events that are reported as received. A file's pieces count once it is installed."""
+        self._resumes = True
+        """Whether the subscription continues on the next connection. Otherwise it ends with ConnectionLost."""
 
     # The program's view; `Readable` documents it.
 

@@ -1,0 +1,241 @@
+"""``follow_file``: installers and their receipts, restored hubs, and slow or returning devices."""
+
+import asyncio
+from contextlib import asynccontextmanager, nullcontext
+
+import pytest
+
+from broker import Client, Subscription, connect, keys
+from broker import _gossip_ext as ext
+from broker.admin import Admin, mark_restored
+from broker.runtime.tasks import in_background
+from broker.spoke.files import receiving
+from tests.cli.processes import Running, broker
+from tests.hub.cluster.test_cluster import cluster_invite
+from tests.hub.reports.rig import counts, devices  # noqa: F401
+from tests.releases import environment
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, take, until
+from tests.spoke.test_files import OLD, TOPIC, a_rig, content
+
+KEY = ext.generate_secret()
+
+
+class Installer:
+    """An installer whose runs end when and how the test says."""
+
+    def __init__(self):
+        self.started, self._outcomes = asyncio.Queue(), asyncio.Queue()
+
+    async def __call__(self, file):
+        self.started.put_nowait(file)
+        if not await self._outcomes.get():
+            raise RuntimeError("no luck")
+
+    def finish(self, *, succeeds=True):
+        self._outcomes.put_nowait(succeeds)
+
+
+@asynccontextmanager
+async def booted(hub, path):
+    async with (
+        connect(hub.ticket, name="lima", secret=KEY, options=FAST) as spoke,
+        in_background(spoke.follow_file(TOPIC, path, installer := Installer())),
+    ):
+        yield installer
+
+
+async def status(spoke, name="lima"):
+    return {one.name: one.status for one in (await spoke.receipts(TOPIC)).subscribers}.get(name)
+
+
+async def until_status(spoke, wanted, name="lima"):
+    async with asyncio.timeout(TIMEOUT):
+        while await status(spoke, name) != wanted:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+@pytest.mark.usefixtures("devices")
+async def test_the_receipt_waits_for_the_installer_and_a_later_failure_withdraws_it(tmp_path, caplog):
+    async def agree(wanted, **coverage):
+        await until_status(rig.sender, wanted)
+        await until(lambda: counts(rig.hub, topic=TOPIC) == coverage)
+
+    async with a_rig(tmp_path) as rig, in_background(rig.other.follow_file(TOPIC, tmp_path / "other")):
+        await rig.send(content(1))
+        async with booted(rig.hub, rig.path) as installer:
+            assert (await installer.started.get()).changed
+            await agree("behind", received=1, behind=1)
+            installer.finish()
+            await agree("received", received=2)
+        async with booted(rig.hub, rig.path) as installer:
+            assert not (await installer.started.get()).changed
+            await agree("received", received=2)
+            installer.finish(succeeds=False)
+            await agree("behind", received=1, behind=1)
+            assert "firmware was not installed: no luck" in caplog.text
+            await rig.send(content(1))  # the same content is a retry
+            installer.finish()
+            await agree("received", received=2)
+            assert installer.started.qsize() == 1
+
+
+@pytest.mark.parametrize("has_second_hub", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_no_other_subscription_of_the_key_confirms_the_file(tmp_path, has_second_hub):
+    async with (
+        a_rig(tmp_path) as rig,
+        a_hub(join=cluster_invite(rig.hub)) if has_second_hub else nullcontext(rig.hub) as hub,
+        booted(rig.hub, rig.path) as installer,
+    ):
+        async with connect(hub.ticket, name="lima", secret=KEY) as twin, twin.subscribe("fleet.>") as events:
+            await events.settle(TIMEOUT)
+            await rig.send(b"new")
+            await asyncio.gather(installer.started.get(), take(events, 1))
+        async with connect(rig.hub.ticket, name="lima", secret=KEY) as twin:
+            await twin.receive_file(TOPIC, tmp_path / "copy")
+        assert await status(rig.sender) == "behind"
+        installer.finish()
+        await until_status(rig.sender, "received")
+
+
+@pytest.mark.slow
+async def test_a_withdrawal_at_another_hub_holds_after_both_have_restarted(tmp_path):
+    async with (
+        a_rig(tmp_path, data=tmp_path / "a") as rig,
+        a_hub(data=tmp_path / "b", join=cluster_invite(rig.hub)) as b,
+    ):
+        await rig.send(content(1))
+        for hub, wanted in (rig.hub, "received"), (b, "behind"):
+            async with booted(hub, rig.path) as installer:
+                installer.finish(succeeds=hub is not b)
+                await until_status(rig.sender, wanted)
+        await rig.device.receive_file(TOPIC, rig.path)
+    async with a_hub(data=tmp_path / "a") as a, a_hub(data=tmp_path / "b"), connect(a.ticket) as operator:
+        await until_status(operator, "offline")
+        await until_status(operator, "received", "device")
+
+
+async def test_during_an_install_the_next_file_is_read_and_the_path_stays(tmp_path, monkeypatch):
+    monkeypatch.setattr(receiving, "QUEUE_EVENTS", 2)
+    async with a_rig(tmp_path) as rig, booted(rig.hub, rig.path) as installer:
+        await rig.send(content(1))
+        await installer.started.get()
+        await rig.send(content(2))
+        sent = await rig.send(content(3))
+        part = rig.path.with_name(".firmware.parts") / sent.sha256
+        await until(lambda: part.exists() and part.stat().st_size == sent.size)
+        assert rig.path.read_bytes() == content(1)
+        cut(rig.hub, "lima")
+        installer.finish()
+        assert (await installer.started.get()).sha256 == sent.sha256
+
+
+async def test_the_blocking_client_follows_until_it_is_closed(tmp_path):
+    async with a_rig(tmp_path) as rig, rig.other.subscribe("installed") as events:
+        await events.settle(TIMEOUT)
+        sent, client = await rig.send(content(1)), Client(rig.hub.ticket, name="lima")
+        follow = client.follow_file, TOPIC, rig.path, lambda file: client.publish("installed", file.sha256)
+        following = asyncio.create_task(asyncio.to_thread(*follow))
+        try:
+            await until_status(rig.sender, "received")
+        finally:
+            await asyncio.to_thread(client.close)
+        await following
+        assert (await anext(events)).detail == sent.sha256
+
+
+async def test_the_path_is_resolved_for_each_file(tmp_path):
+    link = tmp_path / "current"
+    link.symlink_to(tmp_path)
+    async with a_rig(tmp_path) as rig, in_background(rig.device.follow_file(TOPIC, link / "firmware")):
+        for seed in range(3):
+            await rig.send(content(seed))
+            await until_status(rig.sender, "received", "device")
+            assert (link / "firmware").read_bytes() == content(seed)
+            if seed:
+                (link / ".firmware.parts").rmdir()
+            else:
+                (tmp_path / "next").symlink_to(rig.path.parent)
+                (tmp_path / "next").replace(link)
+
+
+async def test_a_returning_device_downloads_only_the_newest_file(tmp_path, monkeypatch):
+    async with a_rig(tmp_path) as rig, in_background(rig.device.follow_file(TOPIC, rig.path)):
+        await rig.send(OLD)
+        await until_status(rig.sender, "received", "device")
+        with monkeypatch.context() as away:
+            away.setattr(rig.device._link._dialler, "_dial", lambda _: asyncio.sleep(0))  # noqa: SLF001
+            cut(rig.hub, "device")
+            for seed in range(6):
+                await rig.send(content(seed))
+        await until(lambda: rig.path.read_bytes() == content(5))
+        assert rig.device.stats().bytes_received < 2 * len(content(5))
+
+
+async def test_a_slow_device_finishes_its_file_and_then_skips_to_the_newest(tmp_path, monkeypatch):
+    """Two newer files are sent during its download, and the hub holds them back while the queue is full."""
+    monkeypatch.setattr(receiving, "QUEUE_EVENTS", 1)
+    monkeypatch.setattr(Subscription, "_resume_if_drained", lambda _: None)
+    write, installed, seeds = receiving.Receiver._write_queued, [], [1, 2]  # noqa: SLF001
+
+    async def write_slowly(receiver, events, *args):
+        if seeds:
+            await rig.device.call("hub.files", {"topic": TOPIC})  # the hub has now paused
+            monkeypatch.setattr(receiving, "QUEUE_EVENTS", 100)
+            while seeds:
+                await rig.send(content(seeds.pop(0)))
+        return await write(receiver, events, *args)
+
+    monkeypatch.setattr(receiving.Receiver, "_write_queued", write_slowly)
+    async with a_rig(tmp_path) as rig:
+        await rig.send(content(0, 8))
+        async with in_background(
+            rig.device.follow_file(TOPIC, rig.path, lambda _: installed.append(rig.path.read_bytes()[:8]))
+        ):
+            await until(lambda: content(2, 8) in installed)
+        assert installed == [content(0, 8), content(2, 8)]
+        assert rig.device.stats().bytes_received < 2 * len(content(2))
+
+
+@pytest.mark.slow
+async def test_after_a_restore_only_a_device_without_a_file_gets_the_backups(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(receiving, "RESTORED_INTERVAL", 0.05)
+    data = await restored(tmp_path)
+    async with a_rig(tmp_path, data=data) as rig:
+        kept = await rig.receive()
+        assert (kept.size, kept.author, kept.changed, rig.path.read_bytes()) == (len(OLD), "", False, OLD)
+        assert "keeps its file: the hub's store was restored" in caplog.text
+        assert (await rig.other.receive_file(TOPIC, tmp_path / "new")).changed
+        assert [one.name for one in (await rig.sender.receipts(TOPIC)).missing] == ["device"]
+        waiting = await rig.start_receiving(until_changed=True)
+        async with connect(rig.hub.ticket, secret=keys.load(data / "admin.key")) as admin:
+            await Admin(admin).accept_loss()
+        assert f"may be older than theirs: {TOPIC}" in caplog.text
+        await waiting
+        assert rig.path.read_bytes() == b"from the backup"
+
+
+async def restored(directory):
+    async with a_rig(directory, data=(data := directory / "data")) as rig:
+        await rig.send(b"from the backup")
+    mark_restored(data)
+    return data
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("remedy", ["send", pytest.param("accept", marks=pytest.mark.extended)])
+async def test_after_a_restore_a_receiver_of_0_4_0_waits(tmp_path, remedy):
+    old, data = environment("c40fe2a"), await restored(tmp_path)
+    async with a_rig(tmp_path, data=data) as rig:
+        with Running(
+            "receive", rig.hub.ticket, TOPIC, rig.path, errors=tmp_path / "log", cwd=tmp_path, **old
+        ) as device:
+            await until(lambda: MetricValues(rig.hub)("calls_total") >= 3 or device.process.poll() is not None, 60)
+            assert rig.path.read_bytes() == OLD
+            if remedy == "send":
+                (tmp_path / "fix").write_bytes(b"fix")
+                await asyncio.to_thread(broker, "send", rig.hub.ticket, TOPIC, "fix", cwd=tmp_path, **old)
+            else:
+                accept = "group", rig.hub.ticket, "--accept-loss", "--key", data / "admin.key"
+                assert TOPIC in (await asyncio.to_thread(broker, *accept)).stderr
+            assert await asyncio.to_thread(device.end) == 0
+        assert rig.path.read_bytes() == (b"fix" if remedy == "send" else b"from the backup")
