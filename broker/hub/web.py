@@ -169,7 +169,9 @@ class Web(Collector):
             self._log_refusal(f"the request from {peer} lacks the headers of an upgrade: {UPGRADE_ADVICE}")
         # An app's origin, such as tauri://localhost, does not name a host at which this hub can be dialled.
         hosts = Patterns(origin.partition("://")[2] for origin in origins if is_http(origin))
-        return self.transport.accept(request, self._client_address(request, peer), hosts)
+        if self.transport.is_full_for(address := self._client_address(request, peer)):
+            self._log_refusal(f"{address} has reached web.connections_per_address; raise it, or check web.proxies")
+        return self.transport.accept(request, address, hosts)
 
     async def _on_diagnosis_request(self, request: web.Request) -> web.Response:
         """Tell a page why its WebSocket was refused, which a browser hides from scripts. Any page may read the answer,

@@ -11,6 +11,8 @@ import pytest
 import websockets
 
 from broker import _gossip_ext as ext
+from broker import connect
+from broker.errors import Unreachable
 from broker.keys import secret_of
 from broker.transport.websocket import framing, server
 from tests.rig import TIMEOUT, MetricValues, a_hub, spokes, until
@@ -188,6 +190,15 @@ async def test_without_tls_neither_another_machine_nor_an_unlisted_proxy_is_serv
         patch.setattr("aiohttp.web.Request.remote", "192.0.2.1")
         assert await status(hub) == 403
     assert MetricValues(hub)("refused_total", reason="no_tls") == 2
+
+
+@pytest.mark.slow
+async def test_the_spoke_and_the_hub_both_name_the_limit_per_address(caplog):
+    async with a_web_hub(connections_per_address=1) as hub, dial(hub):
+        with pytest.raises(Unreachable, match=r"^the hub took no further connection.*connections_per_address\)$"):
+            async with connect(hub.url, timeout=1):
+                pass
+    assert caplog.text.count("127.0.0.1 has reached web.connections_per_address") == 1
 
 
 async def test_a_forged_forwarded_header_does_not_evade_the_limit_per_address():
