@@ -244,3 +244,13 @@ def test_logs_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     row = json.loads(line)
     assert (row["level"], row["logger"], row["message"]) == ("error", "broker.x", "what 1")
     assert "ValueError: why" in row["traceback"]
+
+
+async def test_a_long_table_looks_like_a_short_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    rows, shown = [{"a": "東京\x1b[2J", "n": 1}, {"a": None, "n": 1000}], []
+    for limit in 2, 1:
+        monkeypatch.setattr("broker.cli.output.MAX_WRAPPED_ROWS", limit)
+        with (tmp_path / "out").open("w") as file:
+            await LineWriter(file.fileno()).table("Rows", {"name": "a", "n": "n"}, rows)
+        shown.append([line.rstrip() for line in (tmp_path / "out").read_text().splitlines()])
+    assert shown[0] == shown[1] != []
