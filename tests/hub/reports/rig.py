@@ -6,11 +6,13 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from itertools import count
 
+import orjson
 import pytest
 
 from broker import SpokeOptions, connect
 from broker import _gossip_ext as ext
 from broker.hub.reports import coverage, handover
+from broker.hub.reports.roster import RosterFile
 from broker.protocol.codec import encode
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.ticket import Ticket
@@ -18,6 +20,11 @@ from tests.hub.stepped import event
 from tests.rig import TIMEOUT, cut, until
 
 TOPIC = "fleet.config"
+
+
+def saved_in(file):
+    """Return the content of subscribers.json with its journal applied, which is what a kill would leave."""
+    return orjson.dumps(RosterFile(file).load()).decode()
 
 
 def series(name, *hubs):

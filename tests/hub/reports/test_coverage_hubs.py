@@ -3,7 +3,6 @@
 import asyncio
 import json
 import os
-import shutil
 import sys
 from contextlib import AsyncExitStack
 
@@ -13,7 +12,7 @@ from broker import _gossip_ext as ext
 from broker import connect
 from broker.hub.topics import replies
 from tests.hub.cluster.test_cluster import two_hubs
-from tests.hub.reports.rig import TOPIC, counts, devices, missing, reaches  # noqa: F401 - devices is a fixture
+from tests.hub.reports.rig import TOPIC, counts, devices, missing, reaches, saved_in  # noqa: F401 - devices is a fixture
 from tests.rig import a_hub, until
 
 # ruff: noqa: F811
@@ -59,11 +58,11 @@ async def test_a_restart_changes_nobodys_status(devices, tmp_path, is_killed):
         await devices.start(hub, "late")
         await devices.kill(hub, "had")
         await reaches(hub, received=4, offline=1, late=1)
-        await until(lambda: [file.read_text().count(f'"status":"{one}"') for one in ("received", "late")] == [4, 1])
+        await until(lambda: [saved_in(file).count(f'"status":"{one}"') for one in ("received", "late")] == [4, 1])
         await until(lambda: missing(hub)["dead"] >= 1)
-        shutil.copy(file, tmp_path / "at-the-kill")
+        at_the_kill = saved_in(file)
     if is_killed:
-        shutil.copy(tmp_path / "at-the-kill", file)
+        file.write_text(at_the_kill)
     await devices.stop("reboots", "never-back")
     async with a_hub(data=data) as hub:
         await until(lambda: counts(hub))

@@ -15,6 +15,7 @@ from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, ValidationFailed
 from broker.protocol.reports.departures import Departures
 from broker.protocol.reports.message import REPORTS
+from tests.hub.reports.rig import saved_in
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, cut, spokes, take, until
 
 TOPIC = "fleet.config"
@@ -174,8 +175,8 @@ async def test_a_restarted_hub_learns_positions_again_and_says_if_its_list_is_pa
             await subscribed(stack, a)
             event = await pub.publish(TOPIC, 1)
             assert await pub.receipts(TOPIC, event, timeout=TIMEOUT)
-            await until(lambda: file.exists() and a.node_id in file.read_text())
-            before_the_stop = file.read_text()
+            await until(lambda: a.node_id in saved_in(file))
+            before_the_stop = saved_in(file)
         if roster == "missing":
             file.unlink()
         elif roster != "final":
@@ -240,8 +241,8 @@ async def test_patterns_that_are_too_many_to_save_make_receipts_partial_after_a_
     monkeypatch.setattr("broker.hub.reports.receipts.RESTART_GRACE", 0)
     file = tmp_path / "subscribers.json"
     async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "a") as (a,), a.subscribe(TOPIC):
-        await until(lambda: file.exists() and a.node_id in file.read_text())
-        before_the_stop = file.read_text()
+        await until(lambda: a.node_id in saved_in(file))
+        before_the_stop = saved_in(file)
     file.write_text(before_the_stop)
     async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "pub") as (pub,):
         assert (await pub.receipts(TOPIC, await pub.publish(TOPIC, 1))).partial == "forgotten"
@@ -254,9 +255,9 @@ async def test_a_subscriber_that_unsubscribes_and_then_disconnects_is_saved_befo
         async with connect(hub.ticket) as device:
             node_id = device.node_id
             async with device.subscribe(TOPIC):
-                await until(lambda: file.exists() and node_id in file.read_text())
-            await until(lambda: node_id not in file.read_text())
-        await until(lambda: node_id in file.read_text())
+                await until(lambda: node_id in saved_in(file))
+            await until(lambda: node_id not in saved_in(file))
+        await until(lambda: node_id in saved_in(file))
 
 
 async def test_a_failed_save_of_the_subscribers_is_retried(tmp_path, monkeypatch, caplog):
@@ -268,7 +269,7 @@ async def test_a_failed_save_of_the_subscribers_is_retried(tmp_path, monkeypatch
         await subscribed(stack, device)
         await until(lambda: "receipts may omit subscribers" in caplog.text)
         file.rmdir()
-        await until(lambda: file.exists() and device.node_id in file.read_text())
+        await until(lambda: device.node_id in saved_in(file))
 
 
 async def test_only_administrators_and_publishers_of_the_topic_read_receipts():

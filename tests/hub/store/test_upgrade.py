@@ -41,5 +41,10 @@ async def test_a_directory_from_before_the_store_opens_whole(tmp_path, store, ne
     ):
         assert await events.settle(TIMEOUT) == "unknown", "of what came before the store nobody knows"
         assert details(await take(events, events.queued)) == kept
-    assert {path.name for path in data.iterdir()} == {*before, "lock", "subscribers.json", *new}
+    assert {path.name for path in data.iterdir()} - {"subscribers.journal"} == {
+        *before,
+        "lock",
+        "subscribers.json",
+        *new,
+    }
     assert {name for name, was in before.items() if (data / name).read_bytes() != was} <= {"state.json", "realm.json"}
