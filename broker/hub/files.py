@@ -58,6 +58,7 @@ class _Span(NamedTuple):
     oldest: int
     newest: int
     newest_index: int
+    is_trimmed: bool = False
 
 
 class FileSearch:
@@ -264,17 +265,18 @@ class FileSearch:
 
         def read_store(store: StoreReader, origin: Origin) -> Found | None:
             for run in store.find(state.topic, *origin, 1):
-                if max(run.first, oldest := spans[origin[:2]].oldest) <= origin.seq and not run.loss_reason(now):
+                if max(run.first, (span := spans[origin[:2]]).oldest) <= origin.seq and not run.loss_reason(now):
                     detail = decode(run.frames[origin.seq - run.first]).detail
-                    return Found(run.start + origin.seq - run.first, detail, min(now - run.at, max_age), oldest, run.at)
+                    index, age = run.start + origin.seq - run.first, min(now - run.at, max_age)
+                    return Found(index, detail, age, span.oldest, run.at, span.is_trimmed)
             return None
 
         def read_ring(origin: Origin) -> Found | None:
             for frame in ring.read_range(*origin, origin.seq).frames:
                 event, sequence = decode(frame, Event), ring.sequences.get(*origin[:2])
-                at = event.timestamp or now  # a ring has no times of arrival
+                span, at = spans[origin[:2]], event.timestamp or now  # a ring has no times of arrival
                 index = ring.index_after({sequence: origin.seq - 1}) if sequence else 0
-                return Found(index, event.detail, min(now - at, max_age), spans[origin[:2]].oldest, at)
+                return Found(index, event.detail, min(now - at, max_age), span.oldest, at, span.is_trimmed)
             return None
 
         return heads, lambda store, origin: read_ring(origin) if store is None else read_store(store, origin)
@@ -308,11 +310,9 @@ def _ends_with_piece(heads: _Heads, read: Callable[[Origin], Found | None]) -> b
 
 def _spans(state: TopicState) -> dict[tuple[str, str], _Span]:
     """Return what can be read of each sequence, in the order in which positions treat a publisher's epochs."""
-    ring = state.ring
-    return {
-        (one.publisher, one.epoch): _Span(max(one.first, one.removed + 1), one.stored, one.newest_index)
-        if state.stored
-        else _Span(ring.oldest_seq(one), one.newest, one.newest_index)
-        for one in ring.sequences.all()
-        if (one.stored if state.stored else one.newest) >= one.first
-    }
+    ring, spans = state.ring, dict[tuple[str, str], _Span]()
+    for one in ring.sequences.all():
+        oldest = max(one.first, one.removed + 1) if state.stored else ring.oldest_seq(one)
+        if (newest := one.stored if state.stored else one.newest) >= one.first:
+            spans[one.publisher, one.epoch] = _Span(oldest, newest, one.newest_index, oldest > one.first)
+    return spans

@@ -150,6 +150,8 @@ class Found(NamedTuple):
     oldest: int
     at: float
     """When it arrived. Unlike ``age``, this is not limited by the hub's start."""
+    is_trimmed: bool
+    """Whether the events before ``oldest`` were deleted, and not just never received."""
 
 
 def find_transfers(
@@ -204,4 +206,8 @@ def _is_overtaken(transfer: Transfer, start: Found, end: Found, read: Callable[[
         before, after = read(transfer.origin(seq - 1)), read(transfer.origin(seq))
         return not (before and after) or after.at - before.at >= STALL_TIMEOUT
 
-    return index_of(transfer.first) < start.topic_index and (was_stalled_at(start) or was_stalled_at(end))
+    # Only retention deletes in order. A first piece that is damaged, or that never arrived, may be later than the file.
+    last = read(transfer.origin(transfer.last))
+    is_trimmed = last is not None and last.is_trimmed and transfer.first < transfer.oldest
+    began_before = is_trimmed or 0 <= index_of(transfer.first) < start.topic_index
+    return began_before and (was_stalled_at(start) or was_stalled_at(end))

@@ -80,3 +80,22 @@ async def test_a_file_is_deleted_at_the_age_of_its_rule(start_hub):
     async with start_hub(age=0.2) as rig:
         await publish(rig.sender, pieces(content(1, 5_000)))
         await until(lambda: not rig.hub.router.store.topics[TOPIC].size)
+
+
+async def test_a_file_whose_start_is_unreadable_does_not_bring_back_the_one_before(start_hub):
+    async with start_hub() as rig:
+        await rig.send(content(1))
+        first, *rest = pieces(content(2, 5_000))
+        await rig.other.publish(TOPIC, first, ttl=0)
+        await publish(rig.other, rest)
+        assert (await rig.sender.receipts(TOPIC)).newest.sha256 == first["sha256"]
+
+
+async def test_a_transfer_that_has_lost_its_start_does_not_replace_a_later_file(start_hub):
+    async with start_hub(events=100) as rig:
+        old = pieces(content(1))
+        await publish(rig.other, old[:50])
+        await publish(rig.sender, pieces(content(2)))
+        await until(lambda: rig.hub.router.store.topics[TOPIC].first == 50)
+        await publish(rig.other, old[50:])
+        assert (await rig.receive()).author == rig.sender.node_id
