@@ -126,6 +126,8 @@ class HttpApi:
         raise kind(refusal.message)
 
     async def _read_body(self, request: web.Request) -> bytearray:
+        if request.headers.get("Content-Encoding", "").lower() in ("gzip", "deflate", "br", "zstd"):
+            raise errors.UsageError("the body must not be compressed; send it without Content-Encoding")
         if len(self.requests) >= MAX_HTTP_REQUESTS:
             raise LimitReached(f"{MAX_HTTP_REQUESTS} HTTP requests are in progress, which is the limit")
         body = self.requests[id(request)] = bytearray()

@@ -12,8 +12,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+import orjson
+
 from broker.errors import BrokerError, EventTooLarge, HubAway, call_error
-from broker.protocol.codec import decode, encode
+from broker.protocol.codec import encode
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Timer
@@ -103,7 +105,8 @@ class HttpConnection(BaseConnection):
 
     def write(self, data: list[bytes]) -> None:
         self._answered.set()
-        for type, detail, _ in map(decode, read_server_frames(b"".join(data))):
+        for message in map(orjson.loads, read_server_frames(b"".join(data))):
+            type, detail = message["type"], message["detail"]
             if type == "topic.ack":
                 self._on_ack(detail["topic"], detail["epoch"], detail["seq"])
             elif type in ("call.responded", "call.completed"):

@@ -95,6 +95,7 @@ async def serve_http(
     runner = web.AppRunner(
         _application(registry, not_ready, status, ready_details, routes),
         access_log=None,
+        auto_decompress=False,  # aiohttp takes a truncated gzip body for a whole one
         shutdown_timeout=SHUTDOWN_SECONDS,
         keepalive_timeout=IDLE_SECONDS,
     )

@@ -84,10 +84,10 @@ async def test_the_requests_of_a_token_form_one_sequence(carrier):
         assert MetricValues(hub)("spokes_connected", transport="http") == 1
 
 
-async def test_basic_authentication_gzip_and_text_from_windows():
+async def test_basic_authentication_null_and_text_from_windows():
     async with a_hub(**CONFIG) as hub, subscribed(hub) as events:
         await post(hub, "publish/t.a", Authorization=f"Basic {b64encode(f'any:{TOKEN}'.encode()).decode()}")
-        await post(hub, "publish/t.a", gzip.compress(b"null"), **{"Content-Encoding": "gzip"})
+        await post(hub, "publish/t.a", b"null")
         await post(hub, "publish/t.a", '"é"\r\n'.encode("utf-16"))
         assert details(await take(events, 3)) == [1, None, "é"]
 
@@ -105,8 +105,8 @@ async def test_bad_input_publishes_nothing(monkeypatch, caplog):
         assert await status(hub, "call/a", b"[" * 249 + b"]" * 249) == 400
         for size in 65_530, 100_000:
             assert await status(hub, "publish/t.a", b'"%*b"' % (size, b"")) == 413
-        large = gzip.compress(b"1" + b" " * 100_000)
-        assert await status(hub, "publish/t.a", large, **{"Content-Encoding": "gzip"}) == 413
+        for body in b"no gzip", gzip.compress(b"1234", 0)[:-10]:
+            assert await status(hub, "publish/t.a", body, **{"Content-Encoding": "gzip"}) == 400
         async with half_sent(hub):
             pass
         with monkeypatch.context() as patch:
