@@ -45,6 +45,8 @@ A subscriber announces the same string as a capability if it understands the rep
 """
 STARTS: Final = "topic.starts"
 """A message type and the capability of a subscriber that need not be told of departed publishers until they matter."""
+STARTS_AT_LAST: Final = "topic.starts/last"
+"""The capability of a subscriber for which that also holds if it starts at the last values."""
 CLUSTER_CAPABILITY: Final = "realm/1"
 """The capability by which a peer identifies itself as another hub of the same cluster."""
 QUERIES: Final = "hub.query"

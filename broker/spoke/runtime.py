@@ -34,6 +34,7 @@ from broker.protocol.wire import (
     PROTOCOL_VERSION,
     REWIND,
     STARTS,
+    STARTS_AT_LAST,
     STORING,
 )
 from broker.runtime.batch_sizes import BatchSizes
@@ -80,6 +81,7 @@ CAPABILITIES: Final = (
     PENDING,
     REWIND,
     STARTS,
+    STARTS_AT_LAST,
     ReplayMessage.TYPE,
     LEAVING,
     STORING,

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from itertools import pairwise, product
 from typing import Any
+from unittest.mock import patch
 
 from broker.config import ScopeConfig
 from broker.hub.topics.resends import RETURN_TIMEOUT
@@ -76,6 +78,7 @@ class Run:
         self.checker.stores_all = bool(disk) and all(rule for _, rule in disk.retention) and self.no_topic_evicted()
         if disk and WITH_RESUMES <= scenario.seed < WITH_GROUPS:
             self.checker.resumes = ResumeChecker(self.checker.verdicts, dict(disk.retention))
+        self.checker.verdicts.keeps_last_values = bool(scenario.hub_spec.age_limits)
         self.specs = {one.name: one for one in scenario.spokes}
         self.node_ids = {one.name: f"{int(one.name[1:]):064x}" for one in scenario.spokes}
         self.names = {node_id: name for name, node_id in self.node_ids.items()}
@@ -377,7 +380,8 @@ class Run:
 
     def nothing_evicted(self) -> bool:
         """Return whether the hubs' limits are high enough for all topics and all publishers of the run."""
-        return self.no_topic_evicted() and self.scenario.hub_spec.sequence_limits == HubSpec().sequence_limits
+        spec = self.scenario.hub_spec
+        return self.no_topic_evicted() and spec.sequence_limits == HubSpec().sequence_limits and not spec.age_limits
 
     # -- results
 
@@ -396,7 +400,9 @@ class Run:
     # -- running
 
     def run(self) -> None:
-        with unlogged():
+        with unlogged(), ExitStack() as patches:
+            for name, value in self.scenario.hub_spec.age_limits:
+                patches.enter_context(patch(name, value))
             self._start_hub("h1")
             for spec in self.scenario.spokes:
                 self._start_spoke(spec)
@@ -519,9 +525,9 @@ class Run:
         has_forgotten = len(self.checker.verdicts.histories) > 1 or history.accepted_twice or history.unstored
         if self.gossip.unordered or has_large or has_forgotten:
             return
-        for one in self.checker.records:
-            if one.since == "last" and not one.sub.why:
-                read = [event for event in one.in_order_read if event in history.index]
+        for one, topic in product(self.checker.records, TOPICS):
+            if one.since == "last" and one.covers(topic) and not one.sub.why:
+                read = [event for event in one.in_order_read if event in history.index and event[0][0] == topic]
                 # Events that waited behind lost ones only have to come before the last.
                 for before, after in product(read, read[-1:]) if one.lost else pairwise(read):
                     if history.index[before] > history.index[after]:

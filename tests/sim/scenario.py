@@ -31,6 +31,8 @@ WITH_DEPARTURES = 1_400_000
 """First seed, up to `WITH_RESUMES`, in which all subscriptions start when the publishers seem to have departed."""
 WITH_RESUMES = 1_500_000
 """First seed, up to `WITH_GROUPS`, in which publishers restart often and subscribers resume from saved positions."""
+WITH_AGE = 1_700_000
+"""First of those seeds in which the hub soon forgets watermarks and sequences, and subscribers start at last values."""
 WITH_TURNS = 1_800_000
 """First of those seeds in which one thing happens at a time, so that subscribers resume while publishers are quiet."""
 WITH_LATE_HUBS = 1_900_000
@@ -55,6 +57,7 @@ KINDS = (
     WITH_DISKS,
     WITH_DEPARTURES,
     WITH_RESUMES,
+    WITH_AGE,
     WITH_TURNS,
     WITH_LATE_HUBS,
     WITH_GROUPS,
@@ -159,6 +162,8 @@ class HubSpec:
     """The config key ``store.waiting_bytes``, if it is set."""
     sequence_limits: tuple[int, int, int] = (1_024, 4_096, 64)
     """The arguments for `SequenceTableLimits`."""
+    age_limits: tuple[tuple[str, float], ...] = ()
+    """The constants that bound what a hub remembers of its past, by full name, with small values for them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -240,7 +245,9 @@ def _draw_kind(seed: int) -> Scenario:
         return _with_late_hubs(random.Random(f"late hubs/{seed}"), _draw_turns(seed))
     if WITH_TURNS <= seed < WITH_LATE_HUBS:
         return _draw_turns(seed)
-    if WITH_RESUMES <= seed < WITH_TURNS:
+    if WITH_AGE <= seed < WITH_TURNS:
+        return _draw_age(seed)
+    if WITH_RESUMES <= seed < WITH_AGE:
         return _with_returns(random.Random(f"returns/{seed}"), _draw_resumes(seed))
     one = _with_churn(random.Random(f"more/{seed}"), _draw_base(seed))
     rng = random.Random(f"realm/{seed}")
@@ -568,6 +575,40 @@ def _draw_turns(seed: int) -> Scenario:
         actions=tuple(actions),
         length=at + 1.0,
     )
+
+
+def _draw_age(seed: int) -> Scenario:
+    """Generate a scenario with resumes, which begins after its publishers have rebooted several times."""
+    rng, delay = random.Random(f"age/{seed}"), 12.0
+    one = _draw_turns(seed) if rng.random() < 0.3 else _with_returns(rng, _draw_resumes(seed))
+    publishers = [it.name for it in one.spokes if it.name in ("s4", "s5")]
+    actions = [replace(it, at=it.at + delay) for it in one.actions]
+    for at in range(1, 11):
+        actions.append(Action(at, "publish", who := rng.choice(publishers), (rng.choice(("t.a", "t.b")), 1, 0)))
+        actions.append(Action(at + 0.4, "depart", who))
+    spokes = []
+    for spoke in one.spokes:
+        changes = {"patterns": (rng.choice(("t.>", "t.>", "t.a")),), "since": rng.choice(("last", "last", None))}
+        spokes.append(replace(spoke, subs=tuple(replace(sub, **changes) for sub in spoke.subs)))
+        if spoke.subs:  # it starts afresh, and may be interrupted before it has read the last values
+            actions.append(Action(delay - 1.0, "crash", spoke.name, (0.1, 0.0, False)))
+            kind, args = rng.choice((("crash", (0.1, 0.0, True)), ("cut", (0.0, 0.1))))
+            actions.append(Action(delay - 0.9 + rng.uniform(2.0, 10.0) * one.profile.latency, kind, spoke.name, args))
+    limits = {
+        "broker.hub.topics.expired.MAX_EXPIRED_SEQUENCES": rng.choice((0, 0, 2)),
+        "broker.hub.topics.watermarks.IDLE_WATERMARK_INTERVAL": rng.choice((3.0, 300.0)),
+        "broker.protocol.topics.ring.BLOCK_WATERMARKS": 2,
+        "broker.protocol.topics.watermark_table.BLOCK_WATERMARKS": 2,
+        "broker.protocol.topics.watermark_table.MAX_REMOVED_WATERMARKS": rng.choice((1, 16)),
+        "broker.protocol.topics.watermark_table.MAX_WATERMARKS": rng.choice((4, 4_096)),
+    }
+    assert one.hub_spec.disk
+    disk = replace(one.hub_spec.disk, retention=rng.choice(((), ((">", {"events": 2}),), ((">", {"events": 5}),))))
+    hub_spec = replace(
+        one.hub_spec, disk=disk, sequence_limits=HubSpec().sequence_limits, age_limits=(*limits.items(),)
+    )
+    actions.sort(key=lambda it: it.at)
+    return replace(one, hub_spec=hub_spec, spokes=tuple(spokes), actions=tuple(actions), length=one.length + delay)
 
 
 def _with_late_hubs(rng: random.Random, one: Scenario) -> Scenario:

@@ -32,6 +32,7 @@ from broker.protocol.wire import (
     PENDING,
     RESERVED_PREFIXES,
     STARTS,
+    STARTS_AT_LAST,
     SYNC,
     CloseCode,
 )
@@ -62,7 +63,7 @@ RESPONSE_TYPES = ("call.responded", "call.completed", "call.error")
 REQUEST_TYPES = ("call.requested", "call.aborted", "call.credit")
 ADDED_WITH = {
     **dict.fromkeys((MANAGED_GOSSIP, PENDING, STARTS, SYNC), 2),
-    **dict.fromkeys((ASSIGNED_GOSSIP, COMPRESSED_GOSSIP, ReplayMessage.TYPE), 3),
+    **dict.fromkeys((ASSIGNED_GOSSIP, COMPRESSED_GOSSIP, ReplayMessage.TYPE, STARTS_AT_LAST), 3),
 }
 """The lowest `SpokeSpec.protocol` that has each capability."""
 RETRY_DELAY = 0.02
@@ -314,7 +315,7 @@ class SimSpoke(Process):
         registration = Registration(
             operations=operations,
             name=self.name,
-            capabilities=self._supported((*capabilities, *self.spec.capabilities)),
+            capabilities=self._supported((*capabilities, STARTS_AT_LAST, *self.spec.capabilities)),
             gossip=GossipAddress(addrs=tuple(self.endpoint.addrs())) if gossips else None,
         )
         self.link.control("hub.register", to_detail(registration))

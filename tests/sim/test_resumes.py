@@ -3,7 +3,7 @@
 import pytest
 
 from tests.sim.mutations import RESUME_BUGS
-from tests.sim.scenario import WITH_DEPARTURES, WITH_RESUMES, WITH_TURNS, draw
+from tests.sim.scenario import WITH_AGE, WITH_DEPARTURES, WITH_RESUMES, WITH_TURNS, draw
 from tests.sim.shrink import find_failure
 
 pytestmark = pytest.mark.slow
@@ -23,6 +23,10 @@ def test_a_resume_repeats_nothing_of_a_restarted_publisher_that_was_quiet(seed):
 
 def test_subscriptions_that_are_not_told_of_departed_publishers_get_what_is_due():
     assert [find_failure(draw(WITH_DEPARTURES + seed)) for seed in range(20)] == [None] * 20
+
+
+def test_a_hub_that_forgets_its_past_skips_and_repeats_nothing():
+    assert [find_failure(draw(WITH_AGE + seed)) for seed in range(15)] == [None] * 15
 
 
 @pytest.mark.parametrize("bug", RESUME_BUGS)

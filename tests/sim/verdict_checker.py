@@ -81,6 +81,8 @@ class VerdictChecker:
         self.histories: dict[str, HubHistory] = {}
         self.by_process: dict[str, HubHistory] = {}
         """The history that each hub process continues, by process name."""
+        self.keeps_last_values = False
+        """Whether there is one hub, whose store never removes a topic's newest event."""
 
     def on_hub_started(self, hub: str, incarnation: str) -> None:
         found = self.by_process[hub] = self.histories.setdefault(incarnation, HubHistory())
@@ -107,6 +109,8 @@ class VerdictChecker:
             return True
         if isinstance(record.since, int):
             return seq >= record.since or (at >= record.reply.sent.max and self._began_later(record.reply, key))
+        if record.since == "last" and self.keeps_last_values and at < record.reply.sent.min:
+            return all(other[0] != key[0] for other, _ in history.log[at + 1 : record.reply.sent.max])
         # Also compare times: a hub that was killed since may have accepted the event before the subscription started.
         return at >= record.reply.sent.max and self._accepted[key][seq] >= record.reply.at
 
@@ -128,11 +132,15 @@ class VerdictChecker:
 
     def is_history(self, record: SubscriptionRecord, key: Key, seq: int) -> bool:
         """Return whether the hub fanned out an event before it confirmed a subscription that asked only for
-        new events."""
-        if record.since is not None or record.first_reply is None or record.sub.handshake.unknown_reason:
+        new events, or for last values of which this is none."""
+        is_last = record.since == "last" and self.keeps_last_values
+        if not (record.since is None or is_last) or record.first_reply is None or record.sub.handshake.unknown_reason:
             return False
         history = self.histories[record.first_reply.incarnation]
         index = -1 if (key, seq) in history.accepted_twice else history.index.get((key, seq), -1)
+        if is_last:
+            later = set(range(index + 1, record.first_reply.sent.min)) - history.unstored
+            return index >= 0 and any(history.log[at][0][0] == key[0] for at in later)
         return record.first_reply.known <= index < record.first_reply.sent.min
 
     # -- the overall verdict

@@ -11,6 +11,7 @@ ingress        appends incoming events to the ring
 compact_positions  finds where the sequences continue that saved positions leave out
 watermarks     tells subscribers where sequences begin and how far they are up to date
 writer         hands new events to the store, and applies its results to the rings
+expired        forgets publishers' earlier runs whose events are gone
 requests       subscribe requests that wait for the store
 missing        topics whose events at other hubs do not reach this one
 replies        looks up where a subscriber starts, also at a time, and tells it

@@ -64,14 +64,12 @@ def find_continuations(
         after = ring.index_after_watermark(watermark)  # exact if it lies in the ring, and otherwise a lower bound
         for one in ring.sequences.recent(after):
             key = state.topic, one.publisher, one.epoch
-            if one.newest_index < after:
+            if one.newest_index < after or (one.stored == one.newest and one.watermark < watermark):
                 found.firsts[key] = one.newest + 1
             elif after and after >= ring.first_index:
                 found.firsts[key] = ring.first_buffered_seq(one, after)
             elif one.stored < one.first or (one.first == one.stored == one.newest and one.watermark >= watermark):
                 found.firsts[key] = one.first
-            elif one.stored == one.newest and one.watermark < watermark:
-                found.firsts[key] = one.newest + 1
             else:
                 searches.append((key, one, state, one.stored))
     for state in stored if searches else ():  # any sequence may continue while the store is searched

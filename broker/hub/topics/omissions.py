@@ -47,21 +47,22 @@ class Omissions:
     def __init__(self, send: Callable[[int, list[bytes]], None], max_frame_bytes: Callable[[], int]) -> None:
         self._send, self._max_frame_bytes = send, max_frame_bytes
         self._by_topic: dict[TopicState, dict[int, Omission]] = {}
-        self._peers: set[int] = set()
-        """The connections that have had an omission."""
+        self._by_peer: dict[int, dict[TopicState, None]] = {}
 
     def get(self, state: TopicState, peer: int) -> Omission | None:
         return self._by_topic[state].get(peer) if state in self._by_topic else None
 
     def add(self, state: TopicState, peer: int, omission: Omission) -> None:
         self._by_topic.setdefault(state, {})[peer] = omission
-        self._peers.add(peer)
+        self._by_peer.setdefault(peer, {})[state] = None
 
     def remove(self, state: TopicState, peer: int) -> Omission | None:
         """Forget what a connection has not been told of a topic, and return it."""
         omission = self._by_topic[state].pop(peer, None) if state in self._by_topic else None
-        if omission and not self._by_topic[state]:
-            del self._by_topic[state]
+        if omission:
+            del self._by_peer[peer][state]
+            if not self._by_topic[state]:
+                del self._by_topic[state]
         return omission
 
     def frames(self, subscription: str, rows: list[StartRow]) -> list[bytes]:
@@ -83,9 +84,7 @@ class Omissions:
 
     def take_all(self, peer: int) -> list[bytes]:
         """Return the frames that name all that a connection has not been told of. The caller must send them."""
-        states = list(self._by_topic) if peer in self._peers else []
-        self._peers.discard(peer)
-        return [frame for state in states for frame in self._take(state, peer)]
+        return [frame for state in list(self._by_peer.get(peer, ())) for frame in self._take(state, peer)]
 
     def _take(self, state: TopicState, peer: int) -> list[bytes]:
         if not (omission := self.remove(state, peer)):
@@ -102,9 +101,10 @@ class Omissions:
         return self.frames(omission.subscription, rows) if rows else []
 
     def on_topic_evicted(self, state: TopicState) -> None:
-        self._by_topic.pop(state, None)
+        for peer in self._by_topic.pop(state, ()):
+            del self._by_peer[peer][state]
 
     def on_disconnected(self, peer: int) -> None:
-        for state in list(self._by_topic) if peer in self._peers else ():
+        for state in list(self._by_peer.get(peer, ())):
             self.remove(state, peer)
-        self._peers.discard(peer)
+        self._by_peer.pop(peer, None)

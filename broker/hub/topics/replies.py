@@ -6,7 +6,9 @@ subscription starts early, and its history is unknown.
 
 A reply is *abridged*, so that its size does not depend on the publishers that have departed; omissions.py names them
 later. It omits a topic's sequences only if the subscriber can resume from its watermark alone, wants nothing from
-before that, and has no other source of the topic's events: no swarm, and no second subscription on its connection.
+before that except last values, and has no other source of the topic's events: no swarm, and no second subscription on
+its connection. Hubs on a shared log know only roughly where each other's watermarks lie. They abridge only for starts
+at the last values, and omit only sequences whose events retention has removed.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ from broker.hub.topics.watermarks import Listed, StartPosition, Watermarks
 from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import encode
 from broker.protocol.topics.cursor import RingSequence
-from broker.protocol.topics.positions import SequenceStart
+from broker.protocol.topics.positions import UNREAD_LAST_VALUES, SequenceStart, compact_entry
 from broker.protocol.topics.times import StartTime
 from broker.runtime.clock import Clock
 
@@ -173,14 +175,23 @@ class Replies:
         if not request.supports_starts:
             return {}
         peer, omissions = request.peer, self._lagging.omissions
-        from_watermark = request.since is None or request.continuations is not None
-        may_omit = from_watermark and self._watermarks.can_cover and not request.overtakes
+        compact, can_cover = compact_entry(request.since), self._watermarks.can_cover
+        if request.from_last and compact and not request.continuations:
+            self._start_at_last_values(request, starts)
+        from_watermark = request.since is None or (request.continuations and compact != UNREAD_LAST_VALUES)
+        is_safe = can_cover or (request.from_last and self._watermarks.are_shared)
+        is_last = request.from_last and request.since == "last"
+        may_omit = (from_watermark or is_last) and is_safe and not request.overtakes
         may_begin = may_omit and not self._lagging.owes_old_events(peer)
         listed: Listed = {}
         added: dict[TopicState, Omission] = {}
         for state, start in starts.items():
             is_plain = start.since is None and state.durable and state.ingress.is_direct
-            omission = Omission(request.subscription, state.ring.next_index if start.after is None else start.after)
+            before = state.ring.next_index if start.after is None else start.after
+            if request.from_last and state.stored:  # coverage takes an omitted last value for one that was not due
+                is_plain = is_plain and not state.is_replaced
+                before = min(before, state.ring.next_index - 1, before if can_cover else state.stored.first)
+            omission = Omission(request.subscription, before)
             if (earlier := omissions.get(state, peer)) is None:
                 if may_begin and is_plain and not state.streams_to(peer):
                     listed[state] = self._present(state, omission.before)
@@ -202,12 +213,22 @@ class Replies:
         self._lagging.queue_reply(peer, omissions.frames(request.subscription, rows))
         return listed
 
+    def _start_at_last_values(self, request: SubscribeRequest, states: Iterable[TopicState]) -> None:
+        """Name all sequences to an abridged subscription whose watermark is not valid here.
+
+        It would otherwise get the omitted ones from their beginning, after the values that have replaced them.
+        """
+        start = self._watermarks.start_position
+        rows = [(state.topic, *one[:3]) for state in states for one in start(state, "last").beginnings(state)]
+        self._lagging.queue_reply(request.peer, self._lagging.omissions.frames(request.subscription, rows))
+
     def _present(self, state: TopicState, index: int) -> list[RingSequence]:
         """Return a topic's sequences that have a connected publisher, announced events, or events from the topic index
         ``index`` on."""
         table = state.ring.sequences
         for key in [key for key in table.active if state.publishers.get(key) not in self._sessions]:
-            table.deactivate(key)
+            if table.active[key].newest_index < index:  # a shared log may still move later events
+                table.deactivate(key)
         announced = filter(None, (table.get(*key) for key in state.announced))
         return list(dict.fromkeys([*table.recent(index), *announced]))
 

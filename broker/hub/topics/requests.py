@@ -27,6 +27,7 @@ class SubscribeRequest:
         tag: Echoed in the reply.
         supports_begin: The subscriber understands ``topic.begin``. An older one is sent ``topic.head`` instead.
         supports_starts: The subscriber understands ``topic.starts``, so the reply may omit departed publishers.
+        from_last: The subscription began at the last values, and can do without departed publishers too.
         overtakes: The request is answered before earlier ones of its connection.
         resubscribe: The subscriber already knows the sequences that existed at its watermark.
         settle: The subscription has started on this connection, and only wants the reply. Its streams already carry
@@ -45,6 +46,7 @@ class SubscribeRequest:
     tag: str | None
     supports_begin: bool
     supports_starts: bool = False
+    from_last: bool = False
     overtakes: bool = False
     resubscribe: bool
     settle: bool

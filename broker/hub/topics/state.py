@@ -175,6 +175,7 @@ class TopicState:
         "resends",
         "ring",
         "searched",
+        "searched_at",
         "stored",
         "swarm_first",
         "throttled",
@@ -224,6 +225,8 @@ class TopicState:
         """The sequences of a stored topic whose rows the next commit must write or delete."""
         self.searched = Searched()
         """What hub/files.py knows of the topic's newest file."""
+        self.searched_at = 0
+        """The index of the oldest stored event when the hub last looked for expired sequences (expired.py)."""
         self.replaced = -1
         """The log position at which another hub had an event that this one will not get, if any."""
         self.lost_value: dict[tuple[str, str], int] = {}
@@ -259,6 +262,14 @@ class TopicState:
             del self.publishers[oldest := next(iter(self.publishers))]
             self.forgotten.pop(oldest, None)
         self.publishers[key] = peer
+
+    def forget_sequence(self, sequence: RingSequence) -> None:
+        """Drop all records of a stored sequence whose events are gone. The caller tells subscribers and the store."""
+        key, watermarks = (sequence.publisher, sequence.epoch), self.ring.watermarks
+        watermarks.floor = max(watermarks.floor, (sequence.watermark + 1, sequence.newest_index + 1))
+        self.ring.sequences.evict(key)
+        for table in (self.publishers, self.forgotten, self.resends):
+            table.pop(key, None)
 
     def expire(self, now: float) -> None:
         """Drop the stored events from the ring if the ttl of any may have passed, so that the store serves them.
@@ -378,16 +389,16 @@ class TopicState:
             shortened.append(row._replace(newest=newest))
         return shortened
 
-    def beginnings_from_last(self, index: int) -> list[SequenceStart]:
+    def beginnings_from_last(self, index: int, among: Sequence[RingSequence] | None = None) -> list[SequenceStart]:
         """Return each publisher's first and newest sequence number for a subscriber that starts with the topic's last
         value (``since="last"``), which is the event at the log position ``index`` or one of those after it."""
         ring = self.ring
         last = {
             (one.publisher, one.epoch): ring.first_buffered_seq(one, index) if one.indexes else one.newest
-            for one in ring.sequences.all()
+            for one in (ring.sequences.all() if among is None else among)
             if one.newest_index >= index
         }
-        return [row._replace(first=last.get(row[:2], row.first)) for row in self.beginnings(None)]
+        return [row._replace(first=last.get(row[:2], row.first)) for row in self.beginnings(None, among=among)]
 
 
 def _first_seq(since: object) -> int:

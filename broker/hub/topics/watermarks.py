@@ -1,9 +1,12 @@
 """Issues *watermarks*: hub-wide resume positions, which let a subscriber reconnect without guessing what it has missed.
 
 A watermark is a hub-wide counter. A subscriber that holds one has been told of every event before it. The reply to each
-subscribe request carries one, and while events flow, every subscriber that is caught up gets a new one each second. A
-reconnecting subscriber sends its watermark and is told of the sequences that have had events since. If the hub has
-forgotten some of them, it reports unknown history (the ``gap`` field of ``topic.begin``).
+subscribe request carries one, and while its topics have events, a subscriber that is caught up gets a new one each
+second. A reconnecting subscriber sends its watermark and is told of the sequences that have had events since. If the
+hub has forgotten some of them, it reports unknown history (the ``gap`` field of ``topic.begin``).
+
+An old watermark is as good as a new one while the subscriber's topics are idle, unless the hub forgets which topics had
+the events since. A restart does that to topics that are not durable, and so does the eviction of many topics.
 
 history/losses.py knows what the hub has forgotten, and in which incarnation of its history a watermark is valid.
 
@@ -13,6 +16,7 @@ Older spokes send their position in each sequence instead, and topics.py answers
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from broker.hub.cluster_state import Cluster
@@ -27,7 +31,7 @@ from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import encode
 from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.patterns import SubscriptionTable
-from broker.protocol.topics.positions import COMPACT_KEY, WATERMARKS_KEY, RingSince, SequenceStart
+from broker.protocol.topics.positions import WATERMARKS_KEY, RingSince, SequenceStart, compact_entry
 from broker.protocol.topics.retention import all_durable
 from broker.runtime.clock import Clock
 
@@ -36,6 +40,8 @@ __all__ = ["SharedWatermarks", "Watermarks"]
 WATERMARK_INTERVAL: Final = 1.0
 """Seconds between the resume positions (watermarks) that the hub sends to subscribers. Up to this much of a stream is
 sent twice after a connection breaks."""
+IDLE_WATERMARK_INTERVAL: Final = 300.0
+"""Seconds between the watermarks for a subscriber whose topics are durable and have had no event."""
 MAX_WATERMARK_RATE: Final = 500
 """The most periodic watermarks that the hub sends per second. With more subscribers their interval grows, or they would
 double the packets of a slow broadcast."""
@@ -77,7 +83,7 @@ class StartPosition(NamedTuple):
         self, state: TopicState, *, changed_only: bool = False, among: Sequence[RingSequence] | None = None
     ) -> list[SequenceStart]:
         if self.after is not None and self.watermark is None:
-            return state.beginnings_from_last(self.after)
+            return state.beginnings_from_last(self.after, among)
         return state.beginnings(self.since, self.after, changed_only=changed_only, among=among)
 
 
@@ -119,7 +125,13 @@ class Watermarks:
         self._sent_at = self._clock.monotonic()
         self._intervals = 0.0
         self._any_stale = False
-        """Whether some subscriber has not yet been sent the hub's current resume position (watermark)."""
+        """Whether a subscriber in ``_owed`` has not yet been sent the hub's current watermark."""
+        self._owed: set[int] = set()
+        """The subscribers that get the next periodic watermark."""
+        self._always_owed: set[int] = set()
+        """The subscribers of topics that are not durable."""
+        self._all_due: float | None = None
+        """When all subscribers get a watermark, if any has been left out."""
 
     # The counter.
 
@@ -132,9 +144,14 @@ class Watermarks:
         """Return the hub's current resume position (watermark), incrementing it first if any topic has had new events.
         Events that have not been sent to subscribers yet come after it."""
         if self._registry.changed:
-            self._number += 1
-            self._registry.add_watermark(self._number)
+            self._issue(self._number + 1)
         return self._number
+
+    def _issue(self, number: int) -> None:
+        if len(self._always_owed) < len(self._lagging.last_watermarks):
+            self._owed.update(*map(self._subscriptions.match, map(attrgetter("topic"), self._registry.changed)))
+        self._number = number
+        self._registry.add_watermark(number)
 
     def on_topic_evicted(self, state: TopicState) -> None:
         """Record that an evicted topic's events are gone, so that subscribers resuming from before them are told that
@@ -158,14 +175,18 @@ class Watermarks:
     def compact_watermark(self, since: Any) -> int | None:
         """Return the watermark in ``since``, if it is valid here and the positions leave out sequences that it
         covers."""
-        is_compact = isinstance(since, Mapping) and COMPACT_KEY in since.get(WATERMARKS_KEY, ())
-        return self.watermark_of(since) if is_compact else None
+        return self.watermark_of(since) if compact_entry(since) else None
 
     @property
     def can_cover(self) -> bool:
         """Whether a watermark can stand for the sequences of durable topics that a subscriber does not name. In a
         cluster it cannot, because the other hubs do not know the watermark."""
         return self._store.persistent and not self._cluster.has_other_hubs
+
+    @property
+    def are_shared(self) -> bool:
+        """Whether all hubs of the cluster know this one's watermarks."""
+        return self._cluster.has_one_log
 
     def _notice(self, number: int) -> dict[str, Any]:
         """Return the message which tells a subscriber that it has been sent everything before a watermark."""
@@ -208,7 +229,10 @@ class Watermarks:
         """
         peer, tag, patterns = request.peer, request.tag, request.patterns
         resubscribe, continuations = request.resubscribe, request.continuations
-        is_stored = not self._cluster.shares_store or all(all_durable(self._store.rules, one) for one in patterns)
+        is_durable = self._store.persistent and all(all_durable(self._store.rules, one) for one in patterns)
+        if not is_durable:
+            self._always_owed.add(peer)
+        is_stored = is_durable or not self._cluster.shares_store
         number, known = self.advance(), self.watermark_of(since, is_stored=is_stored)
         last_sent = self._lagging.last_watermarks.setdefault(peer, number)
         checked = () if since == "last" else states  # forgotten publishers do not matter for a last value
@@ -292,6 +316,7 @@ class Watermarks:
         for peer in [peer for peer in self.awaiting_catch_up if peer not in behind]:
             tags, number = self.awaiting_catch_up[peer], self._lagging.last_watermarks.get(peer, self._number)
             self._any_stale = self._any_stale or number < self._number
+            self._owed.add(peer)
             details = [
                 {"mark": [self._losses.incarnation, number], "tag": tag} if tag else self._notice(number)
                 for tag in tags
@@ -304,7 +329,7 @@ class Watermarks:
     def next_deadline(self) -> float | None:
         """Return when subscribers are next due to be sent a resume position (watermark), or None if all hold the
         current one."""
-        return self._sent_at + self._interval() if self._registry.changed or self._any_stale else None
+        return self._sent_at + self._interval() if self._registry.changed or self._any_stale else self._all_due
 
     def _interval(self) -> float:
         return max(WATERMARK_INTERVAL, len(self._lagging.last_watermarks) / MAX_WATERMARK_RATE)
@@ -312,23 +337,27 @@ class Watermarks:
     def tick(self, now: float) -> None:
         """Send subscribers the hub's current resume position (watermark), if that is due. Gossip subscribers are
         included every `INTERVALS_PER_SWARM_WATERMARK` times."""
-        if (self._registry.changed or self._any_stale) and now >= self._sent_at + (interval := self._interval()):
+        if self._all_due is not None and now >= self._all_due:
+            self.broadcast(swarms=True)
+        elif (self._registry.changed or self._any_stale) and now >= self._sent_at + (interval := self._interval()):
             self._intervals += interval / WATERMARK_INTERVAL
             if swarms := self._intervals >= INTERVALS_PER_SWARM_WATERMARK:
                 self._intervals = 0.0
-            self.broadcast(swarms=swarms)
+            has_other_logs = self._cluster.has_other_hubs and not self._cluster.has_one_log
+            self.broadcast(swarms=swarms, idle=has_other_logs or self._registry.is_full)
             self._sent_at = now
 
-    def broadcast(self, *, swarms: bool) -> tuple[str, int]:
+    def broadcast(self, *, swarms: bool, idle: bool = True) -> tuple[str, int]:
         """Send the current resume position (watermark) to every subscriber that is caught up, and return it with the id
         of the hub's unbroken history.
 
-        Gossip subscribers get it only if ``swarms`` is true.
+        Gossip subscribers get it only if ``swarms`` is true, and those of idle, durable topics only if ``idle`` is.
         """
         in_swarms = [state for state in self._registry.by_name.values() if state.gossip_subscribers]
         number, skipped, last_sent = self.advance(), set(self._lagging.behind), self._lagging.last_watermarks
+        owed = set(last_sent) if idle else last_sent.keys() & (self._owed | self._always_owed)
         for state in in_swarms:
-            members = [peer for peer in state.gossip_subscribers if peer in last_sent and peer not in skipped]
+            members = [peer for peer in state.gossip_subscribers if peer in owed and peer not in skipped]
             after = state.ring.index_after_watermark(min((last_sent[peer] for peer in members), default=number))
             rows = state.beginnings(None, after, changed_only=True) if swarms else []
             if not swarms or len(rows) > MAX_SWARM_ROWS:
@@ -336,10 +365,13 @@ class Watermarks:
             elif rows:
                 self._lagging.send_ranges(state, members, rows)
         frame = encode("topic.begin", self._notice(number))
-        for peer in last_sent:
-            if peer not in skipped and self._lagging.try_send(peer, [frame]):
+        for peer in filter((owed - skipped).__contains__, last_sent):
+            if self._lagging.try_send(peer, [frame]):
                 last_sent[peer] = number
-        self._any_stale = any(one < number for one in last_sent.values())
+        self._owed = {peer for peer in owed if last_sent.get(peer, number) < number}
+        self._any_stale = bool(self._owed)
+        all_due = self._all_due or self._clock.monotonic() + IDLE_WATERMARK_INTERVAL
+        self._all_due = all_due if len(owed) < len(last_sent) else None
         return self._losses.incarnation, number
 
     def checkpoint(self) -> tuple[str, int]:
@@ -349,6 +381,8 @@ class Watermarks:
 
     def on_disconnected(self, peer: int) -> None:
         self.awaiting_catch_up.pop(peer, None)
+        self._owed.discard(peer)
+        self._always_owed.discard(peer)
 
 
 class SharedWatermarks(Watermarks):
@@ -362,8 +396,7 @@ class SharedWatermarks(Watermarks):
 
     def advance(self) -> int:
         if (version := self._store.log_head.version) > self._number:
-            self._number = version
-            self._registry.add_watermark(version)
+            self._issue(version)
         elif any(state.stored is None for state in self._registry.changed):
             self._store.raise_version()
         return self._number

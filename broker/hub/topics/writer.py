@@ -116,7 +116,7 @@ class StoreWriter(StoreListener):
                 sequence.on_removed(run.first, run.last - (run.end - end), run.watermark)
                 state.changed_sequences[sequence] = None
         ring.leave_to_store(stored.first)
-        ring.forget_watermarks(stored.first)
+        ring.watermarks.forget(stored.first)
         self._fan_out.release_acks(state)
         self._registry.account(state)
         if ring.sequences.evicted:

@@ -4,7 +4,7 @@ A publisher numbers its events, the hub buffers the newest ones, and a subscribe
 
 patterns, trie         topic names, patterns, and who is subscribed to what
 publication, retained  the publisher's side
-ring                   the hub's side, with entries, cursor, sequence_table and backpressure
+ring                   the hub's side, with entries, cursor, sequence_table, watermark_table and backpressure
 retention              which topics are durable, and for how long
 sequence, tracker      the subscriber's side: ordering, gaps and repair
 interleaved            decodes alternating events of many sequences as one batch

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from broker.protocol.topics.handshake import HubWatermark
-from broker.protocol.topics.positions import COMPACT_KEY, WATERMARKS_KEY, set_watermark
+from broker.protocol.topics.positions import COMPACT_KEY, UNREAD_LAST_VALUES, WATERMARKS_KEY, set_watermark
 from broker.protocol.topics.sequence import Key, Sequences
 
 __all__ = ["Checkpoints"]
@@ -89,9 +89,10 @@ class Checkpoints:
         """Return the positions after the first ``read`` events. ``unread`` has each sequence's first queued number."""
         self._advance(read)
         if self._sequences.is_abridged and self._first:
-            if not self._watermarks:  # a subscription to new events, to which nothing earlier is due
+            if not self._watermarks:  # nothing earlier is due to this subscription, except last values
                 self._watermarks[self._first.hub] = self._first.incarnation, self._first.number
-            self._watermarks[COMPACT_KEY] = COMPACT_KEY, 1
+            has_unread = self._sequences.is_from_last and self._reached_at == -math.inf
+            self._watermarks[COMPACT_KEY] = UNREAD_LAST_VALUES if has_unread else (COMPACT_KEY, 1)
         covering, self._covering = self._covering, None
         if covering and covering.covers and self._sequences.cover(covering.at, covering.covers, self.max_covered):
             self._watermarks[COMPACT_KEY] = COMPACT_KEY, 1

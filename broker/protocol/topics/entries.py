@@ -16,7 +16,7 @@ from broker.protocol.topics.cursor import RingSequence
 
 __all__ = ["COMPACTION_THRESHOLD", "Entries"]
 
-COMPACTION_THRESHOLD: Final = 1_024
+COMPACTION_THRESHOLD: Final = 8
 """The number of evicted events at which a ring buffer frees their list slots, provided that those make up half of its
 lists."""
 

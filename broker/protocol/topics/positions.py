@@ -17,6 +17,7 @@ from broker.protocol.wire import CloseCode
 
 __all__ = [
     "COMPACT_KEY",
+    "UNREAD_LAST_VALUES",
     "WATERMARKS_KEY",
     "Origin",
     "Positions",
@@ -24,6 +25,7 @@ __all__ = [
     "SequenceStart",
     "Since",
     "check_seq",
+    "compact_entry",
     "extra_epoch_key",
     "iter_positions",
     "parse_origin",
@@ -55,6 +57,8 @@ It is not a valid topic.
 COMPACT_KEY: Final = "compact"
 """The key of an entry among the watermarks of saved positions which says that the positions leave out sequences that
 were read. It is not a valid NodeId."""
+UNREAD_LAST_VALUES: Final = COMPACT_KEY, 2
+"""The value of that entry if last values from before the watermark may be unread, so that no reply may omit them."""
 MAX_WATERMARK_HUBS: Final = 16
 """The most hubs whose watermarks a subscriber keeps. Hubs without a disk have a new NodeId at each start."""
 
@@ -149,6 +153,11 @@ def iter_positions(positions: Positions) -> Iterator[tuple[str, Origin]]:
         if topic != WATERMARKS_KEY:
             for name, (epoch, seq) in publishers.items():
                 yield topic, Origin(name.removesuffix(extra_epoch_key("", epoch)), epoch, seq)
+
+
+def compact_entry(since: Since) -> tuple[str, int] | None:
+    """Return the entry that marks positions as compact, if ``since`` has it."""
+    return since.get(WATERMARKS_KEY, {}).get(COMPACT_KEY) if isinstance(since, Mapping) else None
 
 
 def set_watermark(watermarks: dict[str, tuple[str, int]], hub: str, incarnation: str, number: int) -> None:

@@ -30,9 +30,8 @@ from __future__ import annotations
 
 import itertools
 from bisect import bisect_left, bisect_right
-from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice, pairwise, takewhile
+from itertools import islice, pairwise
 from operator import itemgetter
 from typing import Final
 
@@ -52,6 +51,7 @@ from broker.protocol.topics.entries import Entries
 from broker.protocol.topics.patterns import Peer, SubscribeOptions
 from broker.protocol.topics.positions import Origin, RingSince
 from broker.protocol.topics.sequence_table import SequenceTable, SequenceTableLimits
+from broker.protocol.topics.watermark_table import BLOCK_WATERMARKS, WatermarkTable
 
 __all__ = [
     "CAPACITY_BYTES",
@@ -74,16 +74,6 @@ CAPACITY_EVENTS: Final = 65_536
 That is the time a spoke needs to reconnect after a network outage, or to notice a gap, wait and request a repair.
 """
 CAPACITY_BYTES: Final = 64 * 1024 * 1024
-MAX_WATERMARKS: Final = 4_096
-"""The number of points in time from which a topic's ring buffer can resume a reconnecting subscriber: an hour of a busy
-topic.
-
-Each is a value of a hub-wide counter (a watermark). A subscriber that was disconnected for longer is assumed to have
-missed everything in the ring.
-"""
-MAX_REMOVED_WATERMARKS: Final = 16
-"""The number of watermarks that a stored topic keeps from before its oldest event, so that the metrics count the losses
-of a subscriber that was away briefly exactly."""
 MAX_GROWTH_FACTOR: Final = 2
 """The multiple of its capacity to which a topic's ring buffer may grow to keep events for a slow subscriber with policy
 ``block``.
@@ -139,12 +129,7 @@ class Ring:
         self._min_index = self._min_blocking_index = _NEVER
         self._bounds_stale = False
         self._backpressure = BackpressureClock(capacity_events)
-        self._watermarks: deque[tuple[int, int]] = deque(maxlen=MAX_WATERMARKS)
-        """The lookup table for where a reconnecting subscriber continues in the topic's log.
-
-        Each entry pairs a watermark (a hub-wide counter that subscribers resume from) with the log index of the first
-        event that arrived after the hub issued it.
-        """
+        self.watermarks = WatermarkTable()
 
     def __len__(self) -> int:
         return self.next_index - self.first_index
@@ -294,7 +279,9 @@ class Ring:
             sequence.newest = sequence.acked = sequence.stored = newest
             sequence.removed, sequence.last_evicted_index, sequence.watermark = removed, newest_index, watermark
             self.sequences.deactivate((publisher, epoch))
-            self._watermarks.append((watermark + 1, newest_index + 1))
+            if self.watermarks.floor[1] <= newest_evicted_index < newest_index:
+                self.watermarks.floor = watermark + 1, newest_evicted_index + 1
+            self.add_watermark(watermark + 1, newest_index + 1)
         self.sequences.late_starts.clear()
 
     def make_durable(self) -> None:
@@ -309,11 +296,11 @@ class Ring:
 
         Each run is its log position, the publisher's record, the first sequence number and the encoded events.
         """
-        if not self._watermarks or self._watermarks[-1][1] <= index:
+        if self.watermarks.end <= index:
             return self._entries.runs(index, self.next_index, max_events, max_bytes)
         # A run never spans a watermark, so the store can tell which events came after one.
-        later = takewhile(index.__lt__, map(itemgetter(1), reversed(self._watermarks)))
-        spans = pairwise([index, *sorted(later), self.next_index])
+        indexes = self.watermarks.indexes
+        spans = pairwise([index, *indexes[bisect_right(indexes, index) :], self.next_index])
         return (run for begin, end in spans for run in self._entries.runs(begin, end, max_events, max_bytes))
 
     def arrivals(self, begin: int, end: int) -> Sequence[int]:
@@ -394,21 +381,15 @@ class Ring:
 
     # Watermarks.
 
-    def add_watermark(self, number: int) -> None:
-        """Record that a subscriber that resumes from the watermark ``number`` needs only the events appended from now
-        on.
-
-        A watermark is a hub-wide counter that the hub gives to subscribers, and that they send back after a reconnect.
-        """
-        if not self._watermarks or self._watermarks[-1][1] != self.next_index:
-            self._watermarks.append((number, self.next_index))
-
-    def forget_watermarks(self, index: int) -> None:
-        """Forget the watermarks between the events before the log position ``index``, which the store has removed,
-        except the newest `MAX_REMOVED_WATERMARKS`."""
-        watermarks = self._watermarks
-        while len(watermarks) > MAX_REMOVED_WATERMARKS and watermarks[MAX_REMOVED_WATERMARKS][1] <= index:
-            watermarks.popleft()
+    def add_watermark(self, number: int, index: int | None = None) -> None:
+        """Record that a subscriber that resumes from a watermark needs the events from ``index``, or from now, on."""
+        table, index = self.watermarks, self.next_index if index is None else index
+        if table.end != index:
+            table.end = index
+            table.numbers.append(number)
+            table.indexes.append(index)
+            if len(table.numbers) > BLOCK_WATERMARKS:  # a commit reads the entries of its events
+                table.compress(self.stored if self.durable else self.first_index)
 
     def index_after_watermark(self, number: int) -> int:
         """Return the index in the topic's log at which a reconnecting subscriber continues.
@@ -416,17 +397,16 @@ class Ring:
         ``number`` is its watermark (a hub-wide counter that the hub gave it). The index is that of the first event that
         arrived after the hub issued that watermark.
         """
-        at = bisect_right(self._watermarks, number, key=itemgetter(0))
-        return self._watermarks[at - 1][1] if at else 0
+        return self.watermarks.index_after(number)
 
     def watermark_before(self, index: int, newest: int) -> int:
         """Return the newest watermark (the hub-wide counter from which subscribers resume) that precedes an event.
 
         ``index`` is that event's index in the topic's log, and ``newest`` is the hub's current watermark.
         """
-        if not self._watermarks or self._watermarks[-1][1] <= index:
+        if self.watermarks.end <= index:
             return newest
-        return self._watermarks[bisect_right(self._watermarks, index, key=itemgetter(1))][0] - 1
+        return self.watermarks.numbers[bisect_right(self.watermarks.indexes, index)] - 1
 
     @property
     def last_watermark(self) -> int:
@@ -435,7 +415,7 @@ class Ring:
 
         A watermark is recorded only if the topic has had new events since the one before.
         """
-        return self._watermarks[-1][0] if self._watermarks else 0
+        return self.watermarks.numbers[-1] if self.watermarks.numbers else 0
 
     # Lagging subscribers.
 

@@ -79,12 +79,13 @@ class SequenceTable:
         late_starts: New sequences that start above 1. The caller tells the subscribers, and empties the list.
         evicted: Sequences that were evicted. The caller tells the subscribers, and empties the list.
         newest_evicted_index: The topic index of the newest event of any evicted sequence, or -1.
-        evicted_count: The number of sequences evicted so far.
+        evicted_count: The number of sequences evicted so far because the table was full.
     """
 
     __slots__ = (
         "_buffered",
         "_idle",
+        "_newest_inactive",
         "_newest_inactive_index",
         "active",
         "current",
@@ -102,6 +103,8 @@ class SequenceTable:
         self.active: dict[Key, RingSequence] = {}
         self._newest_inactive_index = -1
         """An upper bound on the topic indexes of the events of sequences that are not active."""
+        self._newest_inactive: Key = "", ""
+        """The sequence that has set that bound."""
         self.returned: list[Return] = []
         self._buffered: dict[Key, RingSequence] = {}
         """The records of the topic's older publishers that still have events in the ring buffer, but are no longer
@@ -150,13 +153,16 @@ class SequenceTable:
     def deactivate(self, key: Key) -> None:
         """Record that a sequence is not expected to continue. If it does, it appears in ``returned``."""
         if (sequence := self.active.pop(key, None)) is not None:
-            self._newest_inactive_index = max(self._newest_inactive_index, sequence.newest_index)
+            if (index := sequence.newest_index) >= self._newest_inactive_index:
+                self._newest_inactive, self._newest_inactive_index = key, index
             sequence.indexes = sequence.indexes or _NO_INDEXES
 
     def recent(self, index: int) -> list[RingSequence]:
         """Return the sequences that are active or have an event at the topic index ``index`` or later."""
         if self._newest_inactive_index < index:
             return list(self.active.values())
+        if self._newest_inactive_index == index and (last := self.get(*self._newest_inactive)):
+            return list({**self.active, self._newest_inactive: last}.values())
         return [one for one in self.all() if one.newest_index >= index or (one.publisher, one.epoch) in self.active]
 
     def on_emptied(self, sequence: RingSequence) -> None:
@@ -183,10 +189,14 @@ class SequenceTable:
         if len(self._idle) < self.limits.idle + self.limits.eviction_batch:
             return
         for oldest in list(islice(self._idle, self.limits.eviction_batch)):
-            evicted = self._idle.pop(oldest)
-            self.evicted.append(evicted)
-            self.newest_evicted_index = max(self.newest_evicted_index, evicted.last_evicted_index)
+            self.evict(oldest)
         self.evicted_count += self.limits.eviction_batch
+
+    def evict(self, key: Key) -> None:
+        """Forget a sequence that has no events in the ring."""
+        self.active.pop(key, None)
+        self.evicted.append(evicted := self.current.pop(key, None) or self._idle.pop(key))
+        self.newest_evicted_index = max(self.newest_evicted_index, evicted.last_evicted_index)
 
     def all(self) -> list[RingSequence]:
         """Return what the hub remembers about each publisher of the topic, such as its newest sequence number.

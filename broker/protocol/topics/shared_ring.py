@@ -33,10 +33,9 @@ class Tentative(NamedTuple):
 class SharedRing(Ring):
     """A `Ring` that follows a shared log. A sequence whose ``watermark`` is 0 has no event in the log."""
 
-    def add_watermark(self, number: int) -> None:
-        index = min(self.stored, self.next_index)  # a watermark stands for the log, so tentative events come after it
-        if not self._watermarks or self._watermarks[-1][1] != index:
-            self._watermarks.append((number, index))
+    def add_watermark(self, number: int, index: int | None = None) -> None:
+        # A watermark stands for the log, so tentative events come after it.
+        Ring.add_watermark(self, number, min(self.stored, self.next_index) if index is None else index)
 
     def sequence_for(self, publisher: str, epoch: str, first: int) -> RingSequence:
         """Return the record of a sequence that the log has, where it begins with the number ``first``."""

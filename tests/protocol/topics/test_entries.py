@@ -62,7 +62,7 @@ def test_indexes_are_unchanged_by_compaction(kept: int) -> None:
     entries, frames = filled([3] * count)
     for index in range(count - kept):
         entries.evict(index)
-    assert len(entries) < COMPACTION_THRESHOLD + kept
+    assert len(entries) <= max(COMPACTION_THRESHOLD, kept + 1) + kept
     entries.append(SOURCE, count + 1, b"new", 0)
     assert entries.frames(count - kept, count + 1) == [*frames[-kept:], b"new"]
     assert entries.bytes(count - kept, count + 1) == 3 * (kept + 1)

@@ -1,0 +1,150 @@
+"""What a hub remembers and sends does not grow with a fleet's age, and subscribers still get exactly what is due."""
+
+import json
+from contextlib import AsyncExitStack
+
+import pytest
+
+from broker import connect
+from broker.hub.topics import expired, replies, watermarks
+from broker.protocol.topics import ring, watermark_table
+from broker.protocol.wire import STARTS_AT_LAST
+from broker.spoke import runtime
+from tests.groups.test_store_loss import replace_store
+from tests.hub.gossip.rig import event
+from tests.hub.topics.test_compact_positions import back_up
+from tests.hub.topics.test_departed_publishers import unread
+from tests.rig import TIMEOUT, a_hub, a_peer, cut, details, spokes, take, until
+
+KEY = bytes(range(32))
+
+
+@pytest.fixture(autouse=True)
+def small_bounds(monkeypatch):
+    monkeypatch.setattr(replies, "MAX_LISTED_DEPARTED", 2)
+    monkeypatch.setattr(expired, "MAX_EXPIRED_SEQUENCES", 0)
+
+
+async def reboots(hub, numbers, secret=KEY, ticket=None):
+    """Publish each number in an epoch of its own, and disconnect."""
+    async with a_peer(ticket or hub.ticket, secret=secret) as peer:
+        node_id = peer.endpoint.node_id
+        for number in numbers:
+            peer.send_frames(event(node_id, 1, number, topic="t", epoch=f"{number:016x}"))
+            await peer.receive("topic.ack", epoch=f"{number:016x}")
+            hub.router.watermarks.advance()
+    await until(lambda: node_id not in hub.router.sessions.by_node)
+
+
+def remembered(hub):
+    return len(hub.router.topics.by_name["t"].ring.sequences)
+
+
+def save(events):
+    return json.loads(json.dumps(events.positions()))
+
+
+async def test_only_subscribers_of_active_or_unstored_topics_get_frequent_watermarks(tmp_path, monkeypatch):
+    monkeypatch.setattr(watermarks, "WATERMARK_INTERVAL", 0.01)
+    names = "busy", "idle", "unstored"
+    async with (
+        a_hub(data=tmp_path, topics={"retention": {"unstored": False}}) as hub,
+        spokes(hub.ticket, *names) as (one, two, three),
+        one.subscribe("busy") as busy,
+        two.subscribe("idle") as idle,
+        three.subscribe("unstored") as unstored,
+    ):
+
+        async def publish():
+            before = dict(busy.marks)
+            await one.publish("busy", 0, confirm=True)
+            await until(lambda: before != busy.marks == unstored.marks)
+
+        for events in (busy, idle, unstored):
+            await events.settle(TIMEOUT)
+        await publish()
+        await until(lambda: idle.marks == busy.marks)
+        first = dict(idle.marks)
+        for _ in range(3):
+            await publish()
+        assert idle.marks == first
+        hub.router.watermarks.tick(hub.router.watermarks.next_deadline())
+        await until(lambda: idle.marks == busy.marks)
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+async def test_a_start_at_the_last_value_lists_no_earlier_push(tmp_path, monkeypatch, is_older):
+    if is_older:
+        monkeypatch.setattr(runtime, "CAPABILITIES", tuple(set(runtime.CAPABILITIES) - {STARTS_AT_LAST}))
+    async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "sub") as (spoke,):
+        await reboots(hub, range(10))
+        async with spoke.subscribe("t", since="last") as events:
+            await until(lambda: events.queued)
+            before = save(events)
+            assert (await unread(events), len(events.verdicts)) == ([9], 10 if is_older else 1)
+            cut(hub, "sub")
+            await reboots(hub, [10, 11])
+            assert await unread(events) == [10, 11]
+        async with spoke.subscribe("t", since=before) as events:
+            assert sorted(await unread(events)) == [9, 10, 11]
+
+
+@pytest.mark.slow
+async def test_a_hub_that_does_not_know_the_watermark_sends_no_replaced_value(tmp_path):
+    async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "sub") as (spoke,):
+        await reboots(hub, range(10))
+        async with spoke.subscribe("t", since="last") as events:
+            assert await unread(events) == [9]
+            hub.router.losses.incarnation = "0" * 16
+            cut(hub, "sub")
+            await reboots(hub, [10])
+            assert await events.settle(TIMEOUT) == "unknown"
+            assert details(await take(events, events.queued)) == [10]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_forgotten_runs_affect_only_resumes_from_beyond_retention(tmp_path, monkeypatch, restarts):
+    for module, name in (ring, "BLOCK"), (watermark_table, "BLOCK"), (watermark_table, "MAX"):
+        monkeypatch.setattr(module, f"{name}_WATERMARKS", 1)
+    config, saved = {"data": tmp_path, "topics": {"retention": {"t": {"events": 6}}}}, []
+    async with AsyncExitStack() as stack:
+        hub = await stack.enter_async_context(a_hub(**config))
+        await reboots(hub, [100], secret=bytes(32))
+        for numbers in range(20), range(20, 26):
+            async with connect(hub.ticket) as spoke, spoke.subscribe("t") as events:
+                await unread(events)
+                saved.append(save(events))
+            await reboots(hub, numbers)
+        await until(
+            lambda: remembered(hub) == 8
+        )  # the retained, the newest expired, and the other publisher's only run
+        if restarts:
+            await stack.aclose()
+            hub = await stack.enter_async_context(a_hub(**config))
+        assert len(hub.router.topics.by_name["t"].publishers) <= remembered(hub) == 8
+        async with connect(hub.ticket) as spoke, spoke.subscribe("t", since=saved[1]) as events:
+            assert await unread(events) == [*range(20, 26)]
+        async with connect(hub.ticket) as spoke, spoke.subscribe("t", since=saved[0]) as events:
+            assert (await events.settle(TIMEOUT)).startswith(("lost", "unknown"))
+            assert "lacks part of its history" in events.why
+            assert details(await take(events, events.queued)) == [*range(20, 26)]
+
+
+@pytest.mark.slow
+async def test_forgotten_runs_do_not_prevent_a_resend_after_a_restore(tmp_path):
+    data, copy, topics = tmp_path / "hub", tmp_path / "copy.db", {"retention": {"t": {"events": 2}}}
+    async with AsyncExitStack() as stack:
+        async with a_hub(data=data, topics=topics) as hub:
+            await reboots(hub, range(6))
+            await reboots(hub, [6])
+            await until(lambda: remembered(hub) == 3)
+            await back_up(data, copy)
+            (spoke,) = await stack.enter_async_context(spokes(hub.ticket, "pub"))
+            await spoke.publish("t", "lost", confirm=True)
+        replace_store(data, copy)
+        async with a_hub(data=data, topics=topics):
+            await spoke.publish("t", "next", confirm=True)
+            async with spoke.subscribe("t", since="start") as events:
+                await events.settle(TIMEOUT)
+                assert details(await take(events, events.queued))[-2:] == ["lost", "next"]
