@@ -45,7 +45,7 @@ async def press(page, name):
 
 
 def rows(page, table):
-    return page.locator(f"[aria-label={table}] [role=rowgroup] > *")
+    return page.locator(f"[aria-label='{table}'] [role=rowgroup] > *")
 
 
 async def test_a_page_offers_what_the_console_and_a_spoke_over_iroh_call(page):

@@ -158,7 +158,7 @@ def test_no_single_value_is_green_without_data() -> None:
 
 def test_every_column_of_a_table_has_its_heading_and_none_is_green_without_data() -> None:
     tables = [one for one in json.loads(dashboard(BOARDS[0]))["panels"] if one["type"] == "table"]
-    assert len(tables) == 4
+    assert len(tables) == 5
     for panel in tables:
         names, targets = panel["transformations"][-1]["options"]["renameByName"], panel["targets"]
         settings = {
@@ -181,3 +181,10 @@ def test_only_the_testbeds_dashboard_needs_its_services() -> None:
 def test_the_docs_name_every_single_value_and_table_of_the_overview() -> None:
     page = (Path(__file__).parents[2] / "docs/uses/alerts.md").read_text()
     assert [one.title for one in BOARDS[0].panels if one.kind != "series" and one.title not in page] == []
+
+
+def test_a_graph_draws_its_thresholds_if_it_has_any() -> None:
+    panels = [one for text in render_dashboards().values() for one in json.loads(text)["panels"]]
+    graphs = [one["fieldConfig"]["defaults"] for one in panels if one["type"] == "timeseries"]
+    styles = {(len(one["thresholds"]["steps"]) > 1, one["custom"]["thresholdsStyle"]["mode"]) for one in graphs}
+    assert styles == {(True, "dashed"), (False, "off")}

@@ -224,6 +224,9 @@ async def test_the_tables_add_up_a_cluster_and_are_not_green_without_one_of_its_
             await worker.flush(TIMEOUT)
             busy = await scrape(hub)
     first = busy | covering("config", received=500, offline=10, late=7) | covering("news", received=3, unreported=2)
+    device = 'broker_coverage_%s_subscriber_seconds{topic="x",spoke="%s",node_id="%s",status="%s",'
+    first |= {device % ("missing", "pump", "ab", "offline"): 1, device % ("absent", "pump", "ab", "gone"): 2}
+    first |= {device % ("absent", "till", "cd", "gone"): 5, device % ("absent", "door", "ef", "shut_down"): 7}
     second = idle | covering("config", received=487, behind=2, missed=1) | covering("news", received=4)
     start = int(time.time()) - 3600
     second_stops = [idle, second | covering("local", received=2)] + [{"up{": 0}] * 10
@@ -240,6 +243,8 @@ async def test_the_tables_add_up_a_cluster_and_are_not_green_without_one_of_its_
         assert both.column(COVERAGE, "Missing") == [(13, "orange"), (0, "green"), (0, "green")]
         named = {"Topic": "config", "Spoke": "pump", "NodeId": "ab", "Status": "offline", "For": 90}
         assert [both.rows("Missing subscribers", topic=topic) for topic in ("config", "news")] == [[named], []]
+        assert [(row["Spoke"], row["For"]) for row in both.rows("Missing subscribers")] == [("till", 5), ("pump", 90)]
+        assert both.rows("Shut down cleanly") == [{"Spoke": "door", "NodeId": "ef", "For": 7}]
         assert both.column("Hubs", "Connections free") == [(0.75, "green"), (1, "green")]
         assert [row["Store free"] for row in both.rows("Hubs")] == [pytest.approx(0.75, abs=0.01), 1]
 

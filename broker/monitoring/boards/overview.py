@@ -94,7 +94,7 @@ BROADCASTS: Final = [
         empty=NO_BROADCAST,
     ),
     _table(
-        _column("For", f"topk by (node_id) (1, {NAMED}) or on (node_id) {GONE}", "s"),
+        _column("For", f"topk(1, {NAMED}) by (node_id) or on (node_id) {GONE}", "s"),
         title="Missing subscribers",
         width=13,
         labels={"topic": "Topic", "spoke": "Spoke", "node_id": "NodeId", "status": "Status"},
