@@ -132,6 +132,12 @@ async def test_an_invite_admits_one_node_id_which_may_go_on_using_it(hub: Hub) -
     await join(relay_only_ticket(hub), secret)
 
 
+async def test_a_device_needs_no_invite_at_the_relay_once_it_has_enrolled(hub: Hub) -> None:
+    async with connect(await invite(hub, uses=3), name="k1", secret=(secret := identity()[0]), options=FAR):
+        pass
+    await join(relay_only_ticket(hub), secret)
+
+
 async def test_the_pin_admits_nobody(hub: Hub, caplog: pytest.LogCaptureFixture) -> None:
     await invite(hub)  # the hub itself lets strangers shake hands while an invite is unspent
     await assert_refused(relay_only_ticket(hub), "this NodeId is not on the relay's list or the hub's")

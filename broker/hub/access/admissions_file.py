@@ -53,7 +53,7 @@ class AdmissionsFile:
 
     def save(self, state: AdmissionState, change: Change) -> None:
         """Store a change, which ``state`` may have already. Raises ExecutionFailed if the disk refuses it."""
-        is_whole = self._is_behind or change.bans or change.invites is not None or not self._path.exists()
+        is_whole = self._is_behind or change.can_revoke or not self._path.exists()
         self._is_behind = True
         try:
             if is_whole:

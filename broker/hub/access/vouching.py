@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from broker import _gossip_ext as ext
 from broker.config import HubConfig
 from broker.hub.access.admission import Admission
+from broker.protocol.access.admissions import Change
 from broker.protocol.access.invites import RelayGrounds
 from broker.protocol.relay_ticket import relay_secrets
 
@@ -24,7 +25,14 @@ def vouching(endpoint: ext.Endpoint, admission: Admission) -> Iterator[ext.Vouch
     """Vouch at the endpoint's relays for those whom ``admission`` admits by name or by invite, and follow its
     changes."""
     voucher = ext.Voucher(endpoint, *admission.membership())
-    admission.add_listener(lambda _change: voucher.update(*admission.membership()))
+
+    def on_change(change: Change) -> None:
+        if change and not change.can_revoke:
+            voucher.add(list(change.admitted))
+        else:
+            voucher.update(*admission.membership())
+
+    admission.add_listener(on_change)
     try:
         yield voucher
     finally:
