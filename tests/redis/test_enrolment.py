@@ -11,6 +11,7 @@ from broker.errors import AccessDenied, Refused, ValidationFailed
 from broker.protocol.ticket import Ticket
 from tests import releases
 from tests.cli.processes import broker
+from tests.hub import test_fleet_size as fleet_size
 from tests.hub.access.rig import identity
 from tests.hub.calls.test_call_targets import becomes, kiosk
 from tests.hub.cluster.test_cluster_calls import knows, only
@@ -54,6 +55,31 @@ async def test_devices_that_enrol_together_at_three_hubs_get_each_name_and_use_o
         assert sum(await asyncio.gather(*(enrol(hub, invite, name) for hub in cluster))) == 1
     assert sum(await asyncio.gather(*(enrol(cluster[n % 3], invite, f"k{n}") for n in range(18)))) == 7
     await until(lambda: not any(hub.router.admission.has_usable_invites for hub in cluster))
+
+
+async def test_no_step_of_a_device_visits_the_fleet_at_either_hub(hubs):
+    await fleet_size.check_that_no_step_visits_the_fleet(*await hubs.cluster(2, **fleet_size.CONFIG))
+
+
+async def test_a_lone_hub_without_a_disk_confirms_only_what_redis_has(hubs, server):
+    hub, (key, node_id), access = await hubs.start(**CONFIG), identity(), DERIVED.redis_key("access")
+    invite = await fleet_invite([hub], 3)
+    async with device(hub, None, None, ADMIN) as admin:
+        server.client.client_pause(500, all=False)
+        async with device(hub, invite, "k1", key):
+            assert server.client.hexists(access, f"device {node_id}")
+        server.client.client_pause(500, all=False)
+        assert (await admin.call("hub.ban", {"node_id": node_id}))["durable"]
+        assert server.client.hexists(access, f"ban {node_id}")
+
+
+async def test_a_write_that_is_not_in_the_list_of_changes_is_read_too(hubs, server):
+    hub, (_, node_id), access = await hubs.start(**CONFIG), identity(), DERIVED.redis_key("access")
+    await ask(hub, "hub.ban", {"node_id": node_id})
+    await ask(hub, "hub.ban", {"node_id": identity()[1]})  # by now it has read its first write back
+    write = server.client.pipeline().hset(access, field := f"ban {node_id}", DERIVED.sign(field, 2))
+    write.set(DERIVED.redis_key("revision"), "ab").execute()  # as a hub of 0.4.0 does
+    await until(lambda: node_id not in hub.router.admission.policy.deny)
 
 
 async def test_a_call_reaches_the_holder_of_a_name_at_another_hub_or_nobody(hubs):
@@ -159,3 +185,29 @@ async def test_a_hub_of_an_earlier_release_prevents_uses_and_damages_no_name(com
         await spoke.publish("sales.k1", 1, confirm=True)
         with pytest.raises(AccessDenied):
             await spoke.publish("sales.k2", 1, confirm=True)
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("commit", releases.peers(["c40fe2a"]))
+async def test_names_uses_and_bans_hold_while_a_released_hub_is_replaced(commit, hubs, server, start, tmp_path):
+    new, env = await hubs.start(open=False), await asyncio.to_thread(releases.environment, commit)
+    env |= {"BROKER_STORE_ENGINE": server.url, "BROKER_CLUSTER_SECRET": SECRET}
+    old = start("hub", "--http", "off", "--json", "--data", tmp_path / "old", **env)
+    old.ready = await asyncio.to_thread(old.row)
+    old.node_id = Ticket.decode(old.ticket).node_id
+    await until(new.router.sessions.hubs, 3 * TIMEOUT)
+    invite, keys = await ask(old, "hub.invite", {"uses": 6}), [identity(), identity()]
+    await until(lambda: new.router.admission.has_usable_invites)
+    for hub, other, (key, node_id) in (old, new, keys[0]), (new, old, keys[1]):
+        assert await enrol(hub, invite, node_id[:9], key)
+        async with device(other, invite, node_id[:9], key) as spoke:
+            await ask(hub, "hub.ban", {"node_id": node_id})
+            await until(lambda: "banned" in (spoke.trouble() or ""))
+    for name in "abc":
+        assert sum(await asyncio.gather(enrol(old, invite, name), enrol(new, invite, name))) == 1
+    assert await uses_left(old) == await uses_left(new) == [1]
+    await asyncio.to_thread(old.end, signal.SIGKILL)
+    assert "Traceback" not in old.errors
+    hub = await hubs.start(open=False, data=tmp_path / "old")
+    assert not any([await enrol(hub, invite, "x", key) for key, _ in keys])
+    assert [await enrol(hub, invite, name) for name in "ade"] == [False, True, False]
