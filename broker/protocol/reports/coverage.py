@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from broker.protocol.files import Newest
 from broker.protocol.reports.departures import Visit
+from broker.protocol.reports.message import SequenceReport
 from broker.protocol.reports.positions import PositionTable
 from broker.protocol.topics.trie import TopicTrie
 
@@ -231,12 +232,10 @@ class CoverageTable:
         for node_id in self.listings if self.topics.keys() - before.keys() else ():
             self._join(node_id, added)
 
-    def on_arrival(self, node_id: str, topic: str, *, is_confirmed: bool) -> None:
-        """Take note that a subscriber has reported new events, which are confirmed if its position has advanced."""
-        if not is_confirmed:
-            self.unconfirmed.setdefault(topic, set()).add(node_id)
-        elif topic in self.topics:
-            self.confirmed.setdefault(topic, set()).add(node_id)
+    def on_arrival(self, node_id: str, row: SequenceReport, *, is_confirmed: bool) -> None:
+        """Take note of the new events in a report. They are confirmed if the subscriber's position has advanced."""
+        if row.counts.stream_events or row.counts.gossip_events:
+            (self.confirmed if is_confirmed else self.unconfirmed).setdefault(row.topic, set()).add(node_id)
 
     def on_report(self, node_id: str, topic: str) -> None:
         """Take note that a subscriber has reported its position on a topic."""

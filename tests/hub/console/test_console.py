@@ -10,7 +10,7 @@ from broker.hub.console.health import Health
 from broker.hub.metrics.groups import FAMILIES, GroupMetrics
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.monitoring.alerts.table import RULES
-from broker.protocol.reports.message import Counts
+from broker.protocol.reports.message import REPORTS, Counts
 from tests.rig import MetricValues, a_hub, a_peer, until
 
 
@@ -124,6 +124,25 @@ async def test_a_broadcast_is_shown_only_to_those_who_may_publish_it():
         await peer.receive("call.error", requestId="new", code="ACCESS_DENIED")
         ask(peer, "broadcast", "allowed", "ours")
         assert len((await item(peer, "allowed"))["rows"]) == 2
+
+
+async def test_missing_devices_are_named_only_to_the_publishers_of_their_topics():
+    scopes = {"one": {"call": ["hub.watch"], "subscribe": [">"], "publish": ["ours"]}, "all": {"publish": [">"]}}
+    async with (
+        a_hub(access={"default": ["one"], "scopes": scopes}) as hub,
+        a_peer(hub.ticket) as peer,
+        a_peer(hub.ticket, name="other") as other,
+    ):
+        invite = hub.router.admission.create_invite(("one", "all"), 60)[0]
+        other.send("hub.register", {"operations": [], "capabilities": [REPORTS], "invite": invite})
+        for one in (peer, other):
+            one.send("__subscribe", {"topics": ["ours", "theirs"]})
+        for topic in ("ours", "theirs"):
+            other.send(topic, 1)
+        await until(lambda: MetricValues(hub)("coverage_subscribers", status="behind") == 2)
+        for one, topics in ((peer, ["ours"]), (other, ["ours", "theirs"])):
+            ask(one, "missing")
+            assert [row["topic"] for row in (await item(one))["rows"].values()] == topics
 
 
 TROUBLES = {

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import replace
 from itertools import count
 
@@ -50,6 +50,30 @@ async def reaches(*hubs, timeout=TIMEOUT, **wanted):
         await until(lambda: counts(*hubs) == wanted, timeout)
     except TimeoutError:
         assert counts(*hubs) == wanted, missing(*hubs)
+
+
+@asynccontextmanager
+async def slow_line(port, hub_port, rate):
+    """Forward TCP connections to a hub, each at ``rate`` bytes a second."""
+    tasks = []
+
+    async def carry(source, sink):
+        with closing(sink), suppress(OSError):
+            while data := await source.read(4_000):
+                sink.write(data)
+                await asyncio.sleep(len(data) / rate)
+
+    async def forward(reader, writer):
+        from_hub, to_hub = await asyncio.open_connection("127.0.0.1", hub_port)
+        tasks.extend(map(asyncio.create_task, (carry(reader, to_hub), carry(from_hub, writer))))
+
+    with closing(await asyncio.start_server(forward, "127.0.0.1", port)):
+        try:
+            yield
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class Devices:

@@ -1,6 +1,7 @@
 """Who is gone, stalled or shut down, and whom the coverage metrics name."""
 
 import asyncio
+import os
 
 import pytest
 
@@ -11,9 +12,10 @@ from broker.protocol.codec import encode
 from broker.protocol.reports.coverage import MAX_TOPICS
 from broker.protocol.reports.message import REPORTS
 from tests.hub.cluster.test_cluster import two_hubs
-from tests.hub.reports.rig import TOPIC, counts, devices, missing, reaches, series  # noqa: F401 - a fixture
+from tests.hub.reports.rig import TOPIC, counts, devices, missing, reaches, series, slow_line  # noqa: F401 - a fixture
 from tests.hub.reports.test_coverage import CLOSED, fleet, hub, topics  # noqa: F401 - fixtures
 from tests.hub.reports.test_coverage_hubs import publish
+from tests.ports import free_port
 from tests.rig import MetricValues, a_hub, serving, until
 
 # ruff: noqa: F811
@@ -102,6 +104,23 @@ async def test_an_expired_event_excuses_only_devices_that_had_shut_down(devices,
         await reaches(a, b, received=1, late=2, missed=2)
         assert set(missing(a, b)) == {"dies", "dies-and-moves"}
         await devices.stop()
+
+
+@pytest.mark.slow
+async def test_a_receiver_of_files_on_a_slow_line_counts_as_downloading(tmp_path):
+    line, port = free_port(), free_port()
+    (tmp_path / "file").write_bytes(os.urandom(4_000_000))
+    async with (
+        a_hub(data=tmp_path / "data", http=f"127.0.0.1:{port}", web={"origins": [f"http://127.0.0.1:{line}"]}) as hub,
+        slow_line(line, port, 200_000),
+        connect(hub.ticket) as sender,
+        connect(f"ws://127.0.0.1:{line}") as device,
+    ):
+        await sender.send_file("firmware", tmp_path / "file")
+        receiving = asyncio.create_task(device.receive_file("firmware", tmp_path / "copy"))
+        await until(lambda: MetricValues(hub)("slow_consumers_downloading") == MetricValues(hub)("slow_consumers") == 1)
+        receiving.cancel()
+        await asyncio.wait([receiving])
 
 
 async def test_calls_to_an_absent_device_are_counted_apart():
