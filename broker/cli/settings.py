@@ -35,7 +35,7 @@ log = logging.getLogger("broker.config")
 
 Config = TypeVar("Config", bound="HubConfig | RelayConfig")
 
-OTHER_VARIABLES: Final = ("BROKER_TICKET", "BROKER_CONTAINER")
+OTHER_VARIABLES: Final = ("BROKER_TICKET", "BROKER_CONTAINER", "BROKER_FILE", "BROKER_FILE_SHA256")
 """The variables that are neither a config key nor an option of a command."""
 KUBERNETES_SERVICE: Final = re.compile(r".*_(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT_\d+_(TCP|UDP|SCTP)(_.*)?)")
 """Matches the variables that Kubernetes creates for each service, except ``NAME_PORT``, whose value is a URL."""

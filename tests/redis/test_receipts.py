@@ -15,6 +15,7 @@ from broker.protocol.reports.departures import FORGOTTEN, Departures
 from broker.protocol.ticket import Ticket
 from tests.redis.test_membership import SECRET, ask, at, hubs, linked, others  # noqa: F401 - hubs is a fixture
 from tests.rig import TIMEOUT, take, until
+from tests.spoke.test_follow_file import TOPIC, booted, status, until_status
 
 # ruff: noqa: F811
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
@@ -184,3 +185,18 @@ async def test_a_device_that_has_been_off_for_days_is_taken_over_and_listed_on_r
             assert await operator.receipts("config", event, timeout=TIMEOUT)
             receipts = await operator.receipts("config", event, max_offline=30 * DAY)
             assert [(one.name, round(one.offline_for / DAY)) for one in receipts.missing] == [("far", 2)]
+
+
+@pytest.mark.parametrize("leaving", [0, 1], ids=["the hub with the receipt", "the hub with the withdrawal"])
+async def test_a_withdrawn_file_receipt_stays_withdrawn_after_a_takeover(hubs, tmp_path, leaving):
+    both = await hubs.cluster(2)
+    async with at(heir := both[1 - leaving]) as operator:
+        await operator.send_file(TOPIC, __file__)
+        for hub, wanted in zip(both, ("received", "behind"), strict=True):
+            alone = SimpleNamespace(ticket=Ticket(hub.node_id, Ticket.decode(hub.ticket).addrs).encode())
+            async with booted(alone, tmp_path / "firmware") as installer:
+                installer.finish(succeeds=wanted == "received")
+                await until_status(operator, wanted)
+        await hubs.stop(both[leaving])
+        await until(lambda: not stored(heir, both[leaving]))
+        assert await status(operator) == "offline"

@@ -2,18 +2,21 @@
 
 import asyncio
 from contextlib import asynccontextmanager, nullcontext
+from unittest.mock import AsyncMock
 
 import pytest
 
 from broker import Client, Subscription, connect, keys
 from broker import _gossip_ext as ext
 from broker.admin import Admin, mark_restored
+from broker.errors import ExecutionFailed
+from broker.protocol.files import FileList
 from broker.runtime.tasks import in_background
 from broker.spoke.files import receiving
 from tests.cli.processes import Running, broker
 from tests.hub.cluster.test_cluster import cluster_invite
 from tests.hub.reports.rig import counts, devices  # noqa: F401
-from tests.releases import environment
+from tests.releases import environment, peers
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, take, until
 from tests.spoke.test_files import OLD, TOPIC, a_rig, content
 
@@ -29,7 +32,7 @@ class Installer:
     async def __call__(self, file):
         self.started.put_nowait(file)
         if not await self._outcomes.get():
-            raise RuntimeError("no luck")
+            raise ExecutionFailed("no luck")
 
     def finish(self, *, succeeds=True):
         self._outcomes.put_nowait(succeeds)
@@ -171,6 +174,19 @@ async def test_a_returning_device_downloads_only_the_newest_file(tmp_path, monke
         assert rig.device.stats().bytes_received < 2 * len(content(5))
 
 
+async def test_a_follower_does_not_go_back_at_a_hub_that_lacks_its_file(tmp_path, monkeypatch, caplog):
+    async with a_rig(tmp_path) as rig, in_background(rig.device.follow_file(TOPIC, rig.path)):
+        lists = []
+        for seed in (1, 2):
+            await rig.send(content(seed))
+            await until_status(rig.sender, "received", "device")
+            lists.append(FileList.read(await rig.sender.call("hub.files", {"topic": TOPIC})))
+        monkeypatch.setattr(receiving, "list_files", AsyncMock(return_value=lists[0]))
+        cut(rig.hub, "device")
+        await until(lambda: "has only an older one" in caplog.text)
+        assert rig.path.read_bytes() == content(2)
+
+
 async def test_a_slow_device_finishes_its_file_and_then_skips_to_the_newest(tmp_path, monkeypatch):
     """Two newer files are sent during its download, and the hub holds them back while the queue is full."""
     monkeypatch.setattr(receiving, "QUEUE_EVENTS", 1)
@@ -223,8 +239,9 @@ async def restored(directory):
 
 @pytest.mark.system
 @pytest.mark.parametrize("remedy", ["send", pytest.param("accept", marks=pytest.mark.extended)])
-async def test_after_a_restore_a_receiver_of_0_4_0_waits(tmp_path, remedy):
-    old, data = environment("c40fe2a"), await restored(tmp_path)
+@pytest.mark.parametrize("commit", peers(["c40fe2a"]))
+async def test_after_a_restore_a_receiver_of_0_4_0_waits(tmp_path, remedy, commit):
+    old, data = environment(commit), await restored(tmp_path)
     async with a_rig(tmp_path, data=data) as rig:
         with Running(
             "receive", rig.hub.ticket, TOPIC, rig.path, errors=tmp_path / "log", cwd=tmp_path, **old
@@ -239,3 +256,22 @@ async def test_after_a_restore_a_receiver_of_0_4_0_waits(tmp_path, remedy):
                 assert TOPIC in (await asyncio.to_thread(broker, *accept)).stderr
             assert await asyncio.to_thread(device.end) == 0
         assert rig.path.read_bytes() == (b"fix" if remedy == "send" else b"from the backup")
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("commit", peers(["c40fe2a"]))
+async def test_at_a_hub_of_0_4_0_the_receipt_waits_for_the_installer_too(tmp_path, commit):
+    with Running("hub", "--open", "--http", "off", "--json", errors=tmp_path / "log", **environment(commit)) as hub:
+        ticket, installer = (await asyncio.to_thread(hub.row))["ticket"], Installer()
+        async with (
+            connect(ticket) as spoke,
+            spoke.subscribe("fleet.>"),
+            in_background(spoke.follow_file(TOPIC, tmp_path / "copy", installer)),
+        ):
+            for _ in range(2):  # the first may be sent before the receiver has subscribed
+                sent = await spoke.send_file(TOPIC, __file__)
+                await installer.started.get()
+                early = await spoke.receipts(TOPIC, sent.first, sent.last, timeout=0.3)
+                installer.finish()
+                assert await spoke.receipts(TOPIC, sent.first, sent.last, timeout=TIMEOUT)
+            assert not early
