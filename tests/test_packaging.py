@@ -34,6 +34,7 @@ BUILD_TIMEOUT = 1200
 REPOSITORY_URL = "https://git.example.org/team/broker"
 CONSOLE = {path.relative_to(ROOT).as_posix() for path in (ROOT / "broker/hub/console/static").iterdir()}
 WAN_ROUTER = "broker/lab/wan_router.c"
+LINKED = "broker/lab/project/docker-compose.yml"
 TOOLS = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
 
 
@@ -50,7 +51,7 @@ def test_sdist_holds_what_a_build_needs_and_no_more(sdist: Path) -> None:
     with tarfile.open(sdist) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
     needed = {"pyproject.toml", "README.md", "gossip_ext/Cargo.lock", "gossip_ext/src/lib.rs", "broker/py.typed"}
-    assert sorted((needed | CONSOLE | {WAN_ROUTER, NOTICES.name}) - names) == []
+    assert sorted((needed | CONSOLE | {WAN_ROUTER, LINKED, NOTICES.name}) - names) == []
     assert sorted(name for name in names if name.startswith("tests/") or name.endswith((".so", ".pyc"))) == []
 
 
@@ -113,7 +114,7 @@ def test_make_wheels_builds_packages_that_pypi_accepts(wheel: Path) -> None:
         assert source.extractfile(f"iroh_broker-{VERSION}/PKG-INFO").read().decode() == metadata
     assert {name.partition("/")[0] for name in names} == {"broker", f"iroh_broker-{VERSION}.dist-info"}
     assert {"broker/_gossip_ext.abi3.so", "broker/_gossip_ext.pyi", "broker/py.typed", *CONSOLE} <= set(names)
-    assert {WAN_ROUTER, f"iroh_broker-{VERSION}.dist-info/licenses/{NOTICES.name}"} <= set(names)
+    assert {WAN_ROUTER, LINKED, f"iroh_broker-{VERSION}.dist-info/licenses/{NOTICES.name}"} <= set(names)
     assert f"Project-URL: Source, {REPOSITORY_URL}\n" in metadata
     assert f"]({REPOSITORY_URL}/blob/" in metadata
 
