@@ -3,6 +3,8 @@
 import pytest
 
 from tests.hub.store.test_newest_file import (  # noqa: F401 - a fixture, and tests that run again here
+    content,
+    is_whole,
     start_hub,
     test_a_full_store_takes_the_file_after_ordinary_events_and_before_awaited_ones,
     test_abandoned_transfers_do_not_push_the_file_out_of_its_rule,
@@ -14,3 +16,15 @@ pytestmark = pytest.mark.system
 @pytest.fixture
 def engine(server):
     return {"engine": server.url}
+
+
+async def test_a_file_outlasts_a_full_redis_and_a_restart(server, start_hub):  # noqa: F811
+    server.client.config_set("maxmemory", server.client.info("memory")["used_memory"] + 4_000_000)
+    for is_first in (True, False):
+        async with start_hub() as rig:
+            for number in range(200):
+                await rig.other.publish(f"sales.{number % 20}", "x" * 20_000, confirm=number % 20 == 19)
+            assert rig.hub.router.store.retention.is_disk_short
+            if is_first:
+                await rig.send(content(1, 400_000))
+            assert await is_whole(rig)
