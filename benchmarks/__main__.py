@@ -23,6 +23,7 @@ from benchmarks.delivery import describe_errors
 from benchmarks.files import measure as measure_files
 from benchmarks.fleet_rows import BASIC_ROWS, ROWS
 from benchmarks.many import measure as many
+from benchmarks.many import year
 from benchmarks.ordinary import measure as ordinary
 from benchmarks.ordinary.report import TITLES
 from benchmarks.ordinary.rows import make_rows
@@ -73,7 +74,7 @@ def main(
         typer.Argument(
             metavar="[BENCHMARK]...",
             help=f"Benchmarks to run. Default: {', '.join(selection.DEFAULT)}. Only on request: "
-            f"{', '.join(selection.ON_REQUEST)}. Parts of many: many-websocket, many-iroh. "
+            f"{', '.join(selection.ON_REQUEST)}. Parts of many: {', '.join(selection.MANY + selection.MANY_MORE)}. "
             f"Rows of ordinary: {', '.join(make_rows())}. A row of any other table can be named too.",
         ),
     ] = None,
@@ -97,7 +98,7 @@ def main(
         typer.Option(
             min=2,
             max=19_000,
-            help="Number of spokes for many (default: 10,000 over WebSocket, 5,000 over iroh), and for memory, scrape "
+            help="Number of spokes for many (default: 10,000, and 5,000 over iroh), and for memory, scrape "
             "and console (default: 1,000).",
         ),
     ] = None,
@@ -163,6 +164,7 @@ def main(
                 raise ValueError("the system `before` needs --against with the directory of another checkout")
             check_same_build(against)
         default_clients = {"websocket": 10_000, "iroh": 1_000 if "memory" in (figures or ()) else 5_000}
+        default_clients |= {"mosquitto": 10_000, "jetstream": 10_000}
         cases = [
             many.Case(name, spokes or count) for name, count in default_clients.items() if f"many-{name}" in chosen
         ]
@@ -183,6 +185,7 @@ def main(
         fleets = []
     compared = {system for row in rows.values() for system in selection.systems_of(row, names)}
     check_installed(SYSTEMS[system].server for system in compared)
+    check_installed(case.variant for case in cases)
     if "sweep" in chosen and importlib.util.find_spec("matplotlib") is None:
         raise SystemExit("sweep needs matplotlib: .venv/bin/python -m pip install --group pictures")
     if against:
@@ -204,7 +207,9 @@ def main(
                 asyncio.run(ordinary.measure(plan, files, directory, emit))
             for case in cases:
                 count = many_rounds or (1 if HEADLINE in chosen else rounds)
-                asyncio.run(many.measure(case, count, scale, directory, emit))
+                asyncio.run(many.measure(case, count, scale, files, directory, emit))
+            if "many-year" in chosen:
+                asyncio.run(year.measure(scale, directory, emit))
             if "console" in chosen:
                 asyncio.run(measure_console(spokes or 1_000, rounds, emit))
             if "files" in chosen:

@@ -12,6 +12,7 @@ __all__ = ["DEFAULT", "HEADLINE", "ON_REQUEST", "ordinary_systems", "select", "s
 HEADLINE = "headline"
 """The run that gives the figures of the README: the ordinary rows, many and a shortened fleet."""
 MANY = ("many-websocket", "many-iroh")
+MANY_MORE = ("many-mosquitto", "many-jetstream", "many-year")
 DEFAULT = ("ordinary", "many", "native", "cost", "scrape", "store", "transports", "console", "instructions", "fleet")
 ON_REQUEST = (HEADLINE, "gossip", "thousand", "sweep", "files")
 """gossip builds a Rust program, thousand needs 4 GB, sweep overwrites a picture, and files writes gigabytes."""
@@ -38,14 +39,14 @@ def select(names: Iterable[str], rows: Mapping[str, Row]) -> set[str]:
         HEADLINE: (HEADLINE, *ordinary, *MANY),
         ORDINARY: ordinary,
         **{name: starting(name) for name in TUNED},
-        "many": MANY,
+        "many": (*MANY, *MANY_MORE),
         "calls": starting("routed"),
         "direct": starting("call"),
         "fanout": starting("fanout"),
         "memory": ("many-iroh",),
         "kept": (*starting("store"), *starting("ack")),
     }
-    known = dict.fromkeys([*DEFAULT, *ON_REQUEST, *rows, *MANY, *groups])
+    known = dict.fromkeys([*DEFAULT, *ON_REQUEST, *rows, *MANY, *MANY_MORE, *groups])
     chosen: set[str] = set()
     for name in names:
         if name not in known:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 __all__ = ["certificates", "check_installed", "free_port", "nats_command", "redis_command"]
 
-PROGRAMS = {"nats": "nats-server", "jetstream": "nats-server", "redis": "redis-server"}
+PROGRAMS = {"nats": "nats-server", "jetstream": "nats-server", "redis": "redis-server", "mosquitto": "mosquitto"}
 
 
 def certificates(directory: Path) -> dict[str, str]:

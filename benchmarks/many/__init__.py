@@ -1,1 +1,1 @@
-"""Thousands of subscribers on one hub: their first connect, the hub's idle cost, and their return after its restart."""
+"""A fleet of devices on one server: its enrolment, readings, broadcasts, an outage, a restart and its age."""

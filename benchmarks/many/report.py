@@ -1,4 +1,4 @@
-"""The results of the benchmark ``many`` as a table, with a column for each transport."""
+"""The results of the benchmark ``many`` as tables."""
 
 from __future__ import annotations
 
@@ -10,34 +10,45 @@ from benchmarks.table import Table
 
 __all__ = ["tables"]
 
-TRANSPORTS = {"websocket": "WebSocket", "iroh": "iroh"}
+VARIANTS = {
+    "websocket": "over WebSocket",
+    "iroh": "over iroh",
+    "mosquitto": "on Mosquitto",
+    "jetstream": "on JetStream",
+}
 LINES = {
-    "First connect of all clients": "{connect_seconds:.1f} s",
-    "All back after a restart": "{back_seconds:.1f} s",
-    "The same, relative to the first connect": "{back_ratio:.2f} ×",
-    "Half of them back": "{back_p50_seconds:.1f} s",
-    "Connections that the restarted hub refused": "{refusals:,.0f}",
-    "Hub CPU time per client: first connect; coming back": "{connect_cpu_ms:.2f} ms; {back_cpu_ms:.2f} ms",
-    "Hub memory per client: idle; after the restart": "{kib_per_client:.0f} KiB; {kib_per_client_after:.0f} KiB",
-    "Idle hub, share of one core": "{idle_cpu_percent:.1f} %",
-    "Hub CPU time per delivery, above idle": "{delivery_cpu_us:.0f} µs",
-    "Delivery delay: p50; p99": "{delivery_p50_ms:.0f} ms; {delivery_p99_ms:.0f} ms",
-    "Missed events": "{missing:,}",
+    "Longest stall: when all disconnect; in any phase": "{disconnect_stall_ms:,.0f} ms; {stall_ms:,.0f} ms",
+    "CPU time: an enrolment; a later boot": "{enrol_cpu_ms:.2f} ms; {boot_cpu_ms:.2f} ms",
+    "An enrolment, in boots": "{enrol_ratio:.1f}",
+    "Memory: empty; with the fleet": "{empty_mib:,.0f} MiB; {readings_mib:,.0f} MiB",
+    "Share of a core: idle; with readings": "{idle_cpu_percent:.1f} %; {readings_cpu_percent:.1f} %",
+    "Written for a reading": "{readings_written_kb:.1f} kB",
+    "A broadcast reaches all": "{broadcast_seconds:.1f} s",
+    "Connections that the outage broke": "{dropped:,.0f}",
+    "All back: after the outage; after a restart": "{return_seconds:.1f} s; {restart_seconds:.1f} s",
+    "Missed events": "{missing:,} of {deliveries:,.0f}",
     "Verdicts: complete; repaired; pending; unknown; lost": (
         "{complete:g}; {repaired:g}; {pending:g}; {unknown:g}; {lost:g}"
     ),
 }
 
 
+def _cell(template: str, result: dict[str, Any]) -> str:
+    try:
+        return template.format_map(result)
+    except KeyError:  # the system has no such figure, or its round ended early
+        return ""
+
+
 def tables(figures: Sequence[dict[str, Any]]) -> Iterator[Table]:
-    """Yield the table, if the benchmark has run."""
-    if not (results := [one for one in figures if one["figure"] == "many"]):
-        return
-    rows = [
-        (name, *(template.format_map(one) if "back_seconds" in one else "" for one in results))
-        for name, template in LINES.items()
-    ]
-    if any(map(describe_errors, results)):
-        rows.append(("Delivery", *(describe_errors(one) or "ok" for one in results)))
-    columns = (f"{one['clients']:,} over {TRANSPORTS[one['transport']]}" for one in results)
-    yield Table("Many clients and a restart", ("Measurement", *columns), rows)
+    """Yield the tables of the parts that have run."""
+    if results := [one for one in figures if one["figure"] in ("many", "many-peer")]:
+        rows = [(name, *(_cell(template, one) for one in results)) for name, template in LINES.items()]
+        rows.append(("Syncs before it acknowledges", *("yes" if one["system"] == "ours" else "no" for one in results)))
+        if any(map(describe_errors, results)):
+            rows.append(("Delivery", *(describe_errors(one) or "ok" for one in results)))
+        columns = (f"{one['clients']:,} {VARIANTS[one['variant']]}" for one in results)
+        yield Table("A fleet on one server", ("Measurement", *columns), rows)
+    if ages := [one for one in figures if one["figure"] == "many-year"]:
+        rows = [(f"{one['readings']:,}", str(one["day"]), f"{one['kb']:.1f} kB") for one in ages]
+        yield Table("A simulated year", ("Readings a day", "Day", "Memory of a device's topic"), rows)

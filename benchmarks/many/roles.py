@@ -1,52 +1,58 @@
-"""The client processes: one publisher, and groups of subscribers. They reconnect and resume as any spoke does."""
+"""The client processes: the backend, and groups of devices."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
-import itertools
 import logging
 import math
 import os
+import random
 import time
-from collections import Counter
-from contextlib import AsyncExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from benchmarks.many.clients import BACKEND, CLIENTS, CONFIG
 from benchmarks.ordinary.client import random_text
 from benchmarks.processes import WorkerIO
-from broker import SpokeOptions, connect
-from broker.spoke import Subscription
 
-__all__ = ["publisher", "subscribers"]
+__all__ = ["backend", "devices"]
 
-TOPIC = "news"
+PING_INTERVAL = 0.1
 NICE_STEP = 1.25
 """The factor by which one step of niceness lowers a process's weight in Linux's scheduler."""
 
 
-async def publisher(job: dict[str, Any], io: WorkerIO) -> None:
-    """Publish numbered events between the requests ``start`` and ``stop``. Every response has their times."""
-    sent: list[float] = []
-    running: list[asyncio.Task[None]] = []
-    # It reconnects eagerly, so that its own backoff does not count as the subscribers'.
-    async with connect(job["ticket"], options=SpokeOptions(backoff_most=0.2, dial_timeout=2)) as spoke:
+async def backend(job: dict[str, Any], io: WorkerIO) -> None:
+    """Read all readings, push numbered configurations, and time round trips between ``watch`` and ``stall``."""
+    readings: list[int] = []
+    client = CLIENTS[job["variant"]](job, BACKEND, lambda message: readings.append(message["id"]))
+    watchers: list[asyncio.Task[float]] = []
 
-        async def broadcast() -> None:
-            for number in itertools.count():
-                sent.append(time.monotonic())
-                await spoke.publish(TOPIC, {"id": number, "text": random_text(number, 200)})
-                await asyncio.sleep(sent[0] + len(sent) * job["interval"] - time.monotonic())
+    async def watch() -> float:
+        longest = 0.0
+        while watchers:
+            began = time.monotonic()
+            await client.ping()
+            longest = max(longest, time.monotonic() - began)
+            await asyncio.sleep(PING_INTERVAL)
+        return longest
 
-        async def on_request(request: dict[str, Any]) -> dict[str, Any]:
-            if request["do"] == "start":
-                running.append(asyncio.create_task(broadcast()))
-            elif request["do"] == "stop":
-                running.pop().cancel()
-            return {"sent": sent}
+    async def on_request(request: dict[str, Any]) -> dict[str, Any]:
+        match request["do"]:
+            case "push":
+                await client.publish(CONFIG, {"id": request["id"], "text": random_text(request["id"], 200)})
+            case "watch":
+                watchers.append(asyncio.create_task(watch()))
+            case "stall":
+                return {"seconds": await watchers.pop()}
+            case _:
+                return {"ids": readings}
+        return {}
 
-        await io.serve(on_request)
+    await client.start()
+    await io.serve(on_request)
 
 
 def _share_priority(processes: int) -> None:
@@ -60,44 +66,43 @@ def _share_priority(processes: int) -> None:
         Path("/proc/self/autogroup").write_text(str(niceness))
 
 
-async def subscribers(job: dict[str, Any], io: WorkerIO) -> None:
-    """Connect ``count`` subscribers on request, at most ``concurrency`` at a time, and record their events."""
-    gc.disable()  # one collection over thousands of spokes would count as a delay of the hub
-    _share_priority(job["processes"])
-    logging.getLogger("broker").setLevel(logging.ERROR)
-    slots, failures = asyncio.Semaphore(job["concurrency"]), Counter[str]()
-    subscriptions: list[Subscription] = []
-    ids: list[list[int]] = []
-    times: list[list[float]] = []
-    tasks: list[asyncio.Task[None]] = []
+class _Device:
+    def __init__(self, job: dict[str, Any], number: int) -> None:
+        self.number, self.ids, self._is_configured = number, list[int](), asyncio.Event()
+        self.client = CLIENTS[job["variant"]](job, f"kiosk-{number}", self._on_config)
 
-    async def subscriber() -> None:
-        try:
-            async with AsyncExitStack() as stack:
-                async with slots:
-                    spoke = await stack.enter_async_context(connect(job["address"], timeout=job["timeout"]))
-                    events = await stack.enter_async_context(spoke.subscribe(TOPIC))
-                    await events.settle(job["timeout"])
-                subscriptions.append(events)
-                ids.append(own_ids := list[int]())
-                times.append(own_times := list[float]())
-                async for event in events:
-                    own_ids.append(event.detail["id"])
-                    own_times.append(time.monotonic())
-        except Exception as error:
-            failures[type(error).__name__] += 1
+    def _on_config(self, message: Any) -> None:
+        self.ids.append(message["id"])
+        self._is_configured.set()
+
+    async def boot(self, slots: asyncio.Semaphore) -> None:
+        async with slots:
+            await self.client.start()
+            await self._is_configured.wait()
+
+    async def send_reading(self, first_id: int, seconds: float) -> None:
+        await asyncio.sleep(random.uniform(0, seconds))
+        reading = {"id": first_id + self.number, "text": random_text(self.number, 100)}
+        await self.client.publish(f"sales.{self.client.name}", reading)
+
+
+async def devices(job: dict[str, Any], io: WorkerIO) -> None:
+    """Run the devices with the job's ``numbers``, of which at most ``concurrency`` boot at a time."""
+    gc.disable()  # one collection over thousands of clients would count as a delay of the server
+    _share_priority(job["processes"])
+    logging.disable(logging.ERROR)
+    slots, fleet = asyncio.Semaphore(job["concurrency"]), [_Device(job, number) for number in job["numbers"]]
 
     async def on_request(request: dict[str, Any]) -> dict[str, Any]:
         match request["do"]:
-            case "connect":
-                tasks.extend(asyncio.create_task(subscriber()) for _ in range(job["count"]))
-                return {}
-            case "subscribed":
-                return {"count": len(ids) + failures.total()}
+            case "boot":
+                await asyncio.gather(*(one.boot(slots) for one in fleet))
+            case "readings":
+                await asyncio.gather(*(one.send_reading(request["first"], request["seconds"]) for one in fleet))
             case "reached":
-                return {"count": sum(bool(own) and own[-1] >= request["id"] for own in ids) + failures.total()}
+                return {"all": all(request["id"] in one.ids for one in fleet)}
             case _:
-                verdicts = Counter(one.verdict.partition("(")[0] for one in subscriptions)
-                return {"ids": ids, "times": times, "verdicts": verdicts, "failures": failures}
+                return {"devices": [(one.ids, *one.client.status()) for one in fleet]}
+        return {}
 
     await io.serve(on_request)

@@ -68,11 +68,12 @@ def test_a_missing_message_fails_the_run_whether_subscribers_decode_or_count(tmp
     assert "native1, ours: 1 missing\n" in done.stderr
 
 
-def test_many_clients_come_back_and_miss_nothing():
-    (figure,), tables = run("many-websocket", "--spokes", "6", "--scale", "0.05")
-    assert figure["deliveries"] >= 6 * 10
-    assert figure["missing"] == 0
-    assert "| Measurement | 6 over WebSocket |" in tables
+def test_a_fleet_comes_back_to_each_server_and_misses_nothing():
+    figures, tables = run("many", "--spokes", "6", "--scale", "0.05")
+    assert [(one["deliveries"], one["missing"], one["failures"]) for one in figures[:4]] == [(66, 0, [])] * 4
+    assert "| Measurement | 6 over WebSocket | 6 over iroh | 6 on Mosquitto | 6 on JetStream |" in tables
+    sizes = {one["day"]: one["kb"] for one in figures[4:]}
+    assert 0 < sizes[365] < 1.25 * sizes[30]
 
 
 def test_the_peak_memory_of_sending_and_receiving_a_file_is_measured():

@@ -1,0 +1,168 @@
+"""A device's connection to each system, with that system's usual asyncio client. All reconnect and resume."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import random
+import ssl
+import uuid
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from functools import cache
+from typing import Any
+
+import aiomqtt
+import nats
+import orjson
+from nats.js.api import DeliverPolicy
+
+from broker import SpokeOptions, connect, keys
+from broker.errors import CallError
+
+__all__ = ["BACKEND", "CLIENTS", "CONFIG", "TIMEOUT", "Client"]
+
+BACKEND, CONFIG, SALES = "backend", "fleet.config", "sales.*"
+TIMEOUT = 300.0
+"""Seconds for any one step of the benchmark."""
+RETRY_SECONDS = 2.0
+MQTT_KEEP_ALIVE = 20
+"""Mosquitto drops a silent client after one and a half times this, which is the hub's 30 s."""
+
+
+@cache
+def _tls(ca: str) -> ssl.SSLContext:
+    return ssl.create_default_context(cafile=ca)
+
+
+class Client:
+    """A device, which follows the configuration from its last value, or the backend, which reads all readings."""
+
+    def __init__(self, job: dict[str, Any], name: str, on_message: Callable[[Any], None]) -> None:
+        self.job, self.name, self.on_message = job, name, on_message
+        self.is_backend = name == BACKEND
+        self.topic = SALES if self.is_backend else CONFIG
+
+    async def start(self) -> None:
+        """Connect and subscribe."""
+        raise NotImplementedError
+
+    async def publish(self, topic: str, message: Any) -> None:
+        """Publish, and wait for the server's acknowledgement."""
+        raise NotImplementedError
+
+    async def ping(self) -> None:
+        """Make one round trip to the server, unless the connection fails."""
+        raise NotImplementedError
+
+    def status(self) -> tuple[int, str]:
+        """Return the number of connections so far, and the verdict if the system has any."""
+        raise NotImplementedError
+
+
+class OurClient(Client):
+    async def start(self) -> None:
+        job, self._stack = self.job, AsyncExitStack()
+        secret = keys.load(job["key"]) if self.is_backend else hashlib.sha256(self.name.encode()).digest()
+        # The backend reconnects eagerly, so that its own backoff does not count as the devices'.
+        eager: dict[str, Any] = {"backoff_most": 0.2, "dial_timeout": 2} if self.is_backend else {}
+        options = SpokeOptions(hub_ca=job["ca"], **eager)
+        self._spoke = await connect(job["address"], name=self.name, secret=secret, options=options, timeout=TIMEOUT)
+        self._events = await self._stack.enter_async_context(self._spoke.subscribe(self.topic, since="last"))
+        self._reader = asyncio.create_task(self._read())
+
+    async def _read(self) -> None:
+        async for event in self._events:
+            self.on_message(event.detail)
+
+    async def publish(self, topic: str, message: Any) -> None:
+        await self._spoke.publish(topic, message, id=uuid.uuid4().hex, confirm=True, timeout=TIMEOUT)
+
+    async def ping(self) -> None:
+        with suppress(CallError):
+            await self._spoke.call("hub.dials", timeout=TIMEOUT)
+
+    def status(self) -> tuple[int, str]:
+        return self._spoke.counts()["connects"], self._events.verdict.partition("(")[0]
+
+
+class MosquittoClient(Client):
+    async def start(self) -> None:
+        self._connected, self._connects = asyncio.Event(), 0
+        self._reader = asyncio.create_task(self._read())
+        await self._connected.wait()
+
+    async def _read(self) -> None:
+        while True:
+            self._client = aiomqtt.Client(
+                "127.0.0.1",
+                self.job["port"],
+                identifier=self.name,
+                clean_session=False,
+                keepalive=MQTT_KEEP_ALIVE,
+                tls_context=_tls(self.job["ca"]),
+            )
+            with suppress(aiomqtt.MqttError):
+                async with self._client:
+                    if not self._connects:  # the session keeps it
+                        await self._client.subscribe(self.topic.replace(".", "/").replace("*", "+"), qos=1)
+                    self._connects += 1
+                    self._connected.set()
+                    async for message in self._client.messages:
+                        self.on_message(orjson.loads(message.payload))
+            self._connected.clear()
+            await asyncio.sleep(0.2 if self.is_backend else random.uniform(0, RETRY_SECONDS))
+
+    async def publish(self, topic: str, message: Any) -> None:
+        while await self._connected.wait():
+            with suppress(aiomqtt.MqttError):
+                await self._client.publish(topic.replace(".", "/"), orjson.dumps(message), qos=1, retain=True)
+                return
+            await asyncio.sleep(0.2)
+
+    async def ping(self) -> None:
+        with suppress(aiomqtt.MqttError):
+            await self._client.unsubscribe("none")
+
+    def status(self) -> tuple[int, str]:
+        return self._connects, ""
+
+
+class JetStreamClient(Client):
+    async def start(self) -> None:
+        self._client = await nats.connect(
+            f"tls://127.0.0.1:{self.job['port']}",
+            tls=_tls(self.job["ca"]),
+            max_reconnect_attempts=-1,
+            reconnect_time_wait=1 if self.is_backend else int(RETRY_SECONDS),
+            connect_timeout=30,
+        )
+        self._streams = self._client.jetstream(timeout=30)
+        for name, subject in (("config", CONFIG), ("sales", SALES)) if self.is_backend else ():
+            await self._streams.add_stream(name=name, subjects=[subject])
+
+        async def on_message(message: Any) -> None:
+            self.on_message(orjson.loads(message.data))
+
+        # A durable consumer would not be sent the configuration again at a boot.
+        await self._streams.subscribe(
+            self.topic, cb=on_message, ordered_consumer=True, deliver_policy=DeliverPolicy.LAST
+        )
+
+    async def publish(self, topic: str, message: Any) -> None:
+        headers = {"Nats-Msg-Id": uuid.uuid4().hex}
+        while True:
+            with suppress(nats.errors.Error):
+                await self._streams.publish(topic, orjson.dumps(message), RETRY_SECONDS, headers=headers)
+                return
+            await asyncio.sleep(0.2)
+
+    async def ping(self) -> None:
+        with suppress(nats.errors.Error):
+            await self._client.flush()
+
+    def status(self) -> tuple[int, str]:
+        return 1 + self._client.stats["reconnects"], ""
+
+
+CLIENTS = {"websocket": OurClient, "iroh": OurClient, "mosquitto": MosquittoClient, "jetstream": JetStreamClient}
