@@ -75,29 +75,28 @@ class Omissions:
         table = state.ring.sequences
         sequences, table.returned = [*table.returned, *map(Return.of, forgotten)], []
         for peer, omission in self._by_topic.get(state, {}).items():
-            self._send(peer, self._frames_for(state, omission, sequences))
+            if rows := _rows(state, omission.before, sequences):
+                self._send(peer, self.frames(omission.subscription, rows))
 
     def name_all(self, state: TopicState, peers: Iterable[int] | None = None) -> None:
         """Name all omitted sequences of a topic, to some connections or to all."""
+        shared: dict[int, list[StartRow]] = {}
         for peer in list(self._by_topic.get(state, ())) if peers is None else peers:
-            self._send(peer, self._take(state, peer))
+            self._send(peer, self._take(state, peer, shared))
 
     def take_all(self, peer: int) -> list[bytes]:
         """Return the frames that name all that a connection has not been told of. The caller must send them."""
-        return [frame for state in list(self._by_peer.get(peer, ())) for frame in self._take(state, peer)]
+        return [frame for state in list(self._by_peer.get(peer, ())) for frame in self._take(state, peer, {})]
 
-    def _take(self, state: TopicState, peer: int) -> list[bytes]:
+    def _take(self, state: TopicState, peer: int, shared: dict[int, list[StartRow]]) -> list[bytes]:
+        """End an omission, and return its frames. ``shared`` caches the rows, which much of a fleet has in common."""
         if not (omission := self.remove(state, peer)):
             return []
-        table = state.ring.sequences
-        return self._frames_for(state, omission, [*table.returned, *map(Return.of, [*table.evicted, *table.all()])])
-
-    def _frames_for(self, state: TopicState, omission: Omission, sequences: Iterable[Return]) -> list[bytes]:
-        rows = [
-            (state.topic, one.publisher, one.epoch, first)
-            for one, first, newest_index in sequences
-            if newest_index < omission.before
-        ]
+        if (rows := shared.get(omission.before)) is None:
+            table = state.ring.sequences
+            sequences = [*table.returned, *map(Return.of, [*table.evicted, *table.all()])]
+            shared.clear()  # connections with the same omission are neighbours
+            rows = shared[omission.before] = _rows(state, omission.before, sequences)
         return self.frames(omission.subscription, rows) if rows else []
 
     def on_topic_evicted(self, state: TopicState) -> None:
@@ -108,3 +107,7 @@ class Omissions:
         for state in list(self._by_peer.get(peer, ())):
             self.remove(state, peer)
         self._by_peer.pop(peer, None)
+
+
+def _rows(state: TopicState, before: int, sequences: Iterable[Return]) -> list[StartRow]:
+    return [(state.topic, one.publisher, one.epoch, first) for one, first, index in sequences if index < before]

@@ -1,0 +1,35 @@
+"""Hubs on one Redis forget and omit publishers' expired runs."""
+
+from contextlib import AsyncExitStack
+
+import pytest
+
+from broker import connect
+from broker.hub.topics import expired, replies
+from tests.hub.topics.test_age import reboots, remembered, save, unread
+from tests.redis.test_shared_log import SECRET, place
+from tests.rig import a_hub, until
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
+
+
+async def test_a_subscriber_that_was_not_told_of_expired_runs_moves_and_resumes_exactly(server, monkeypatch):
+    monkeypatch.setattr(replies, "MAX_LISTED_DEPARTED", 0)
+    monkeypatch.setattr(expired, "MAX_EXPIRED_SEQUENCES", 5)
+    config = {"store": {"engine": server.url}, "cluster": {"secret": SECRET}}
+    config["topics"] = {"retention": {"t": {"events": 3}}}
+    async with a_hub(**config) as stays, AsyncExitStack() as stack:
+        leaves = await stack.enter_async_context(a_hub(**config))
+        await until(leaves.router.sessions.hubs)
+        for numbers in range(20), [20, 21]:
+            await reboots(stays, numbers, ticket=place(stays))
+        await until(lambda: server.client.hlen("broker:log:sequences:t") <= 9 and remembered(stays) <= 10)
+        async with connect(place(leaves)) as spoke, spoke.subscribe("t", since="last") as events:
+            assert await unread(events) == [21]
+            assert len(events.verdicts) < remembered(leaves) <= 10
+            saved = save(events)
+            await stack.aclose()
+            await reboots(stays, [22], ticket=place(stays))
+            assert await unread(events) == [22]
+        async with a_hub(**config) as new, connect(place(new)) as spoke, spoke.subscribe("t", since=saved) as events:
+            assert await unread(events) == [22]
