@@ -11,7 +11,7 @@ import typer
 
 from broker import Published, Spoke
 from broker.cli.options import ClientOptions, TicketArgument, client_command
-from broker.cli.output import Columns, LineWriter, table
+from broker.cli.output import Columns, LineWriter
 from broker.cli.running import run
 from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_topic
@@ -123,4 +123,4 @@ async def _print_receipts(writer: LineWriter, receipts: Receipts, *, plain: bool
             "status": "status",
             "offline s": lambda row: None if row["offline_for"] is None else round(row["offline_for"]),
         }
-        await writer.text(table("Missing", columns, missing))
+        await writer.table("Missing", columns, missing)

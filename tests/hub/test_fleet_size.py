@@ -73,7 +73,7 @@ def is_counted(frame):
     """Return whether a frame is the hub's own work, other than its periodic work, which depends on the real time."""
     if not frame.f_globals.get("__name__", "").startswith(("broker.hub", "broker.protocol")):
         return False
-    while frame and frame.f_code.co_name not in ("tick", "_on_alarm", "_check_queues"):
+    while frame and frame.f_code.co_name not in ("tick", "_on_alarm"):
         frame = frame.f_back
     return frame is None
 
