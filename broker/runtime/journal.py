@@ -32,7 +32,8 @@ class Journal:
         values, self.size = [], 0
         for number, line in enumerate(lines, 1):
             try:
-                values.append(orjson.loads(line[: line.index(b"\n")]))
+                if line.strip():
+                    values.append(orjson.loads(line[: line.index(b"\n")]))
                 self.size += len(line)
             except ValueError:
                 if number < len(lines):

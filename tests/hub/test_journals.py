@@ -95,7 +95,7 @@ async def test_nothing_is_confirmed_until_it_is_written(tmp_path):
 @pytest.mark.parametrize("torn", [b"[2", b"[2]", b"\0\0]\n"])
 def test_a_torn_last_line_is_dropped_and_overwritten(tmp_path, torn):
     journal = Journal(tmp_path / "a.json")
-    journal.path.write_bytes(b"[1]\n" + torn)
+    journal.path.write_bytes(b"[1]\n\n" + torn)
     assert journal.read() == [[1]]
     journal.append([3])
     assert journal.read() == [[1], [3]]
