@@ -55,7 +55,7 @@ class Readings:
             message, size, connection = await self._queue.get()
             topic = ".".join(["readings", SITE, *message.topic.split("/")[1:]])
             try:
-                await app.publish(topic, parse(message.payload), confirm=True, timeout=math.inf)
+                await app.publish(topic, parse(bytes(message.payload)), confirm=True, timeout=math.inf)
             except (AccessDenied, EventTooLarge, NotJson, TopicError, UnicodeDecodeError) as error:
                 log.error("dropped %r: %s", message.topic, error)
             self._bytes -= size

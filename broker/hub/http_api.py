@@ -147,8 +147,9 @@ class HttpApi:
 
 async def _publish(connection: HttpConnection, topic: str, body: bytearray, options: Mapping[str, Any]) -> Any:
     meta = {name: options[name] for name in ("id", "key", "ttl") if name in options}
+    timeout = options.get("timeout", PUBLISH_TIMEOUT)
     try:
-        async with asyncio.timeout(timeout := options.get("timeout", PUBLISH_TIMEOUT)):
+        async with asyncio.timeout(timeout):
             event = await connection.publish(topic, _parse(body), meta)
     except TimeoutError:
         cause = connection.store_failure or "a slow subscriber, the store or the rate limit is delaying publishers"

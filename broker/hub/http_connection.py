@@ -76,7 +76,7 @@ class HttpConnection(BaseConnection):
             if (idle := next((name for name, one in sequences.items() if not one.waiting), None)) is None:
                 raise LimitReached(f"{MAX_HTTP_TOPICS} topics of this token have unacknowledged events")
             del sequences[idle]
-        sequence = sequences[topic] = sequences.pop(topic, None) or _Sequence()
+        sequence = sequences[topic] = sequences.pop(topic) if topic in sequences else _Sequence()
         if len(sequence.waiting) >= MAX_HTTP_UNACKED:
             raise LimitReached(f"{MAX_HTTP_UNACKED} events of this token on {topic} are unacknowledged")
         seq, now = sequence.acked + len(sequence.waiting) + 1, int(self.owner.clock.time() * 1000)
