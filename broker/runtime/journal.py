@@ -42,16 +42,17 @@ class Journal:
         return values
 
     def append(self, value: Any) -> None:
-        """Add a value, and flush it to disk."""
+        """Add a value, and flush it to disk. If that fails, the value is removed again."""
         line = orjson.dumps(value, option=orjson.OPT_APPEND_NEWLINE)
-        with open(self.path, "ab", opener=partial(os.open, mode=0o600)) as file:
-            if (start := min(file.tell(), self.size)) < file.tell():
-                file.truncate(start)  # a failed write has left part of a line
+        with contextlib.ExitStack() as undo, open(self.path, "ab", opener=partial(os.open, mode=0o600)) as file:
+            file.truncate(start := min(file.tell(), self.size))  # a crash may have left part of a line
+            undo.callback(os.truncate, self.path, start)
             file.write(line)
             file.flush()
             sync_file(file.fileno())
-        if not start:
-            sync_directory(self.path.parent)
+            if not start:
+                sync_directory(self.path.parent)
+            undo.pop_all()
         self.size = start + len(line)
 
     def clear(self) -> None:

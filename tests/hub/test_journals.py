@@ -4,6 +4,7 @@ import asyncio
 import json
 import shutil
 import signal
+from unittest.mock import patch
 
 import pytest
 
@@ -90,6 +91,25 @@ async def test_nothing_is_confirmed_until_it_is_written(tmp_path):
             await enrol(invite, "k1")
         journal.rmdir()
         assert await listed(hub) == ({}, [3])
+
+
+async def test_a_device_that_was_refused_because_a_sync_failed_stays_out(tmp_path):
+    async with closed_hub(tmp_path) as hub:
+        invite = await fleet_invite(hub, 2)
+        with patch("broker.runtime.journal.sync_file", side_effect=OSError), pytest.raises(Refused):
+            await enrol(invite, "k1")
+        node_ids = {await enrol(invite, name) for name in ("k1", "k2")}
+    assert set(AdmissionsFile(tmp_path).load().admitted) == node_ids
+
+
+async def test_an_older_file_beside_the_journal_brings_back_no_banned_device(tmp_path):
+    async with closed_hub(data := tmp_path / "data") as hub:
+        invite = await fleet_invite(hub)
+        shutil.copy(data / "admissions.json", tmp_path)
+        hub.router.admission.ban(node_id := await enrol(invite, "k1"))
+        shutil.copy(data / "admissions.journal", tmp_path)
+    async with closed_hub(tmp_path) as hub:
+        assert not hub.router.admission.admits(node_id)
 
 
 @pytest.mark.parametrize("torn", [b"[2", b"[2]", b"\0\0]\n"])

@@ -462,7 +462,7 @@ class Admission(Component):
         hub_admins = (node_id for hub, node_id in self._hub_admins.items() if hub not in rules.deny)
         return replace(
             rules,
-            allow=rules.allow.union(state.admitted, self._hubs),
+            allow=self._hubs.union(rules.allow, state.admitted),
             deny=rules.deny | bans.banned(state.bans),
             admins=rules.admins.union(self._extra_admins, invited_admins, hub_admins),
         )

@@ -1,8 +1,8 @@
 """Stores a hub's admissions, names, bans and invites in ``admissions.json`` and its journal (docs/decisions/0054).
 
-Admissions and names are appended to the journal. A change of bans or invites rewrites the file, so that a release that
-reads no journal admits nobody whom this one refuses. The journal is emptied only when the hub starts or stops, so a
-backup may copy the two in either order.
+Admissions, names and bans are appended to the journal. A change of bans or invites rewrites the file, so that a release
+that reads no journal admits nobody whom this one refuses. The journal is emptied only when the hub starts or stops, so
+a backup may copy the two in either order.
 """
 
 from __future__ import annotations
@@ -54,15 +54,15 @@ class AdmissionsFile:
     def save(self, state: AdmissionState, change: Change) -> None:
         """Store a change, which ``state`` may have already. Raises ExecutionFailed if the disk refuses it."""
         is_whole = self._is_behind or change.can_revoke or not self._path.exists()
-        self._is_behind = True
+        self._is_behind, path = True, self._path
         try:
             if is_whole:
                 self._write(state.draft(change))
-            elif change:
+            if change.bans or (change and not is_whole):
+                path = self._journal.path
                 self._journal.append(AdmissionState().draft(change).to_message(0.0, with_invites=False))
         except OSError as error:
-            name = (self._path if is_whole else self._journal.path).name
-            raise ExecutionFailed(f"the hub cannot write {name}: {error.strerror}") from None
+            raise ExecutionFailed(f"the hub cannot write {path.name}: {error.strerror}") from None
         self._is_behind = False
 
     def compact(self, state: AdmissionState) -> None:

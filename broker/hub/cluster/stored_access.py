@@ -258,7 +258,7 @@ class StoredAccess:
             else:
                 log.warning("%s has an entry without a valid signature, which is ignored: %.80r", self._keys[0], field)
 
-    def _differences(self, decided: Mapping[str, Any]) -> dict[str, Any]:
+    def _differences(self, decided: dict[str, Any]) -> dict[str, Any]:
         """Return the values to write by field, with None for an entry to delete. What Redis has is already merged.
 
         ``decided`` has the invites and the claimants' entries as the waiting claims leave them.
