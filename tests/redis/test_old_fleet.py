@@ -7,8 +7,9 @@ import pytest
 from broker import connect
 from broker.hub.topics import expired, replies
 from tests.hub.topics.test_age import reboots, remembered, save, unread
+from tests.redis.test_losses import backup, short_wait_for_dead_hubs  # noqa: F401 - a fixture
 from tests.redis.test_shared_log import SECRET, place
-from tests.rig import a_hub, until
+from tests.rig import TIMEOUT, a_hub, details, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
@@ -33,3 +34,22 @@ async def test_a_subscriber_that_was_not_told_of_expired_runs_moves_and_resumes_
             assert await unread(events) == [22]
         async with a_hub(**config) as new, connect(place(new)) as spoke, spoke.subscribe("t", since=saved) as events:
             assert await unread(events) == [22]
+
+
+async def test_forgotten_runs_do_not_prevent_a_resend_after_redis_has_lost_writes(server, tmp_path, monkeypatch):
+    monkeypatch.setattr(expired, "MAX_EXPIRED_SEQUENCES", 0)
+    config = {"data": tmp_path / "hub", "store": {"engine": server.url}, "topics": {"retention": {"t": {"events": 2}}}}
+    async with AsyncExitStack() as stack:
+        async with a_hub(**config) as hub:
+            for numbers in range(6), [6]:
+                await reboots(hub, numbers)
+            await until(lambda: server.client.hlen("broker:log:sequences:t") < 7)
+            restore = backup(server)
+            (spoke,) = await stack.enter_async_context(spokes(hub.ticket, "pub"))
+            await spoke.publish("t", "lost", confirm=True)
+        restore()
+        async with a_hub(**config):
+            await spoke.publish("t", "next", confirm=True)
+            async with spoke.subscribe("t", since="start") as events:
+                await events.settle(TIMEOUT)
+                assert details(await take(events, events.queued))[-2:] == ["lost", "next"]

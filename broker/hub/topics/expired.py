@@ -66,5 +66,6 @@ class ExpiredSequences(StoreListener):
             and state.publishers.get(key) not in self._sessions
             and state.announced.get(key, (0,))[-1] <= sequence.newest
             and state.ingress.is_direct
+            and not state.searched.has_files  # a receiver has no watermark, so its replay would read the whole topic
             and not self._cluster.crosses_by_link(state.topic, is_stored=True)
         )

@@ -15,6 +15,7 @@ from tests.hub.gossip.rig import event
 from tests.hub.topics.test_compact_positions import back_up
 from tests.hub.topics.test_departed_publishers import unread
 from tests.rig import TIMEOUT, a_hub, a_peer, cut, details, spokes, take, until
+from tests.spoke.test_files import TOPIC, a_rig, content
 
 KEY = bytes(range(32))
 
@@ -148,3 +149,15 @@ async def test_forgotten_runs_do_not_prevent_a_resend_after_a_restore(tmp_path):
             async with spoke.subscribe("t", since="start") as events:
                 await events.settle(TIMEOUT)
                 assert details(await take(events, events.queued))[-2:] == ["lost", "next"]
+
+
+@pytest.mark.slow
+async def test_expired_runs_of_a_sender_leave_no_doubt_about_its_file(tmp_path, caplog):
+    async with a_rig(tmp_path, data=tmp_path / "data", topics={"retention": {TOPIC: {"bytes": 900_000}}}) as rig:
+        for seed in range(7):
+            (tmp_path / "file").write_bytes(content(seed, 200_000))
+            async with connect(rig.hub.ticket, secret=KEY) as sender:
+                await sender.send_file(TOPIC, tmp_path / "file")
+        await until(lambda: rig.hub.router.store.topics[TOPIC].size <= 900_000)
+        await rig.receive()
+    assert "may have missed events" not in caplog.text
