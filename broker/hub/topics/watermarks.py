@@ -16,7 +16,6 @@ Older spokes send their position in each sequence instead, and topics.py answers
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from broker.hub.cluster_state import Cluster
@@ -148,8 +147,8 @@ class Watermarks:
         return self._number
 
     def _issue(self, number: int) -> None:
-        if len(self._always_owed) < len(self._lagging.last_watermarks):
-            self._owed.update(*map(self._subscriptions.match, map(attrgetter("topic"), self._registry.changed)))
+        for state in self._registry.changed:
+            self._owed.update(state.fan_out_set.members(), state.lagging, state.gossip_subscribers)
         self._number = number
         self._registry.add_watermark(number)
 
