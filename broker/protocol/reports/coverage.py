@@ -181,7 +181,7 @@ class CoverageTable:
         """The NodeIds whose listings are out of date."""
         self.confirmed: dict[str, set[str]] = {}
         self.unconfirmed: dict[str, set[str]] = {}
-        """With ``confirmed``, the NodeIds that `on_arrival` has noted since the last update, by topic."""
+        """With ``confirmed``, the NodeIds that have reported new events since the last update, by topic."""
         self.inherited: set[str] = set()
         """The topics on which adopted subscribers lack an event."""
 
@@ -232,14 +232,11 @@ class CoverageTable:
         for node_id in self.listings if self.topics.keys() - before.keys() else ():
             self._join(node_id, added)
 
-    def on_arrival(self, node_id: str, row: SequenceReport, *, is_confirmed: bool) -> None:
-        """Take note of the new events in a report. They are confirmed if the subscriber's position has advanced."""
+    def on_report(self, node_id: str, row: SequenceReport, *, is_confirmed: bool) -> None:
+        """Take note of a report. Its new events are confirmed if the subscriber's position has advanced."""
         if row.counts.stream_events or row.counts.gossip_events:
             (self.confirmed if is_confirmed else self.unconfirmed).setdefault(row.topic, set()).add(node_id)
-
-    def on_report(self, node_id: str, topic: str) -> None:
-        """Take note that a subscriber has reported its position on a topic."""
-        if (broadcast := self.topics.get(topic)) and broadcast.statuses.get(node_id) != "received":
+        if (broadcast := self.topics.get(row.topic)) and broadcast.statuses.get(node_id) != "received":
             broadcast.stale.add(node_id)
 
     def has_received(self, node_id: str, topic: str, events: Newest) -> bool:
