@@ -6,6 +6,7 @@
 x-confined: &confined
   image: ${BROKER_IMAGE:-iroh-broker:local}
   tmpfs: [/tickets]
+  healthcheck: {start_period: 2m}  # or `up --wait` gives up on a slow start after about 25 s
   restart: unless-stopped
   stop_grace_period: 30s
   read_only: true
