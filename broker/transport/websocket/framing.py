@@ -156,6 +156,8 @@ class FramedSocket(WSListener):
     def on_ws_disconnected(self, transport: WSTransport) -> None:
         self._alarm.cancel()
         self._heartbeat.cancel()
+        # The alarms refer to this object, which would keep its TLS buffers until a full garbage collection.
+        self._alarm = self._heartbeat = Alarm(self._clock, lambda: None)
         if self._close_info is None and transport.is_close_frame_sent and (sent := transport.close_handshake.sent):
             self._close_info = (sent.code.value, sent.reason, False)  # picows detected a protocol error and closed
         self._close_info = self._close_info or (None, "the connection broke", False)

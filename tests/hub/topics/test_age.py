@@ -1,6 +1,8 @@
 """What a hub remembers and sends does not grow with a fleet's age, and subscribers still get exactly what is due."""
 
+import gc
 import json
+import weakref
 from contextlib import AsyncExitStack
 
 import pytest
@@ -10,6 +12,7 @@ from broker.hub.topics import expired, replies, watermarks
 from broker.protocol.topics import ring, watermark_table
 from broker.protocol.wire import STARTS_AT_LAST
 from broker.spoke import runtime
+from broker.transport.websocket.framing import FramedSocket
 from tests.groups.test_store_loss import replace_store
 from tests.hub.gossip.rig import event
 from tests.hub.topics.test_compact_positions import back_up
@@ -43,6 +46,19 @@ def remembered(hub):
 
 def save(events):
     return json.loads(json.dumps(events.positions()))
+
+
+async def test_a_closed_websocket_is_freed_without_a_garbage_collection(monkeypatch, request):
+    sockets, on_connected = [], FramedSocket.on_ws_connected
+    monkeypatch.setattr(
+        FramedSocket, "on_ws_connected", lambda one, ws: sockets.append(weakref.ref(one)) or on_connected(one, ws)
+    )
+    request.addfinalizer(gc.enable)
+    gc.disable()
+    async with a_hub(http="127.0.0.1:0") as hub:
+        async with connect(f"ws://{hub.http_address}/ws") as spoke:
+            await spoke.publish("t", 0, confirm=True)
+        await until(lambda: sockets[0]() is None)  # the hub's end
 
 
 async def test_only_subscribers_of_active_or_unstored_topics_get_frequent_watermarks(tmp_path, monkeypatch):
