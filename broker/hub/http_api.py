@@ -42,6 +42,7 @@ PARAMETERS: Final = {"publish": ("id", "key", "ttl", "timeout", "receipts", "max
 MAX_SECONDS: Final = {"timeout": 60, "receipts": 60, "ttl": MAX_TTL, "max_offline": MAX_TTL}
 """The highest value of each parameter that is a number of seconds."""
 NO_TOKEN: Final = "send a token from `broker key token` in the header 'Authorization: Bearer TOKEN'"
+NOT_ADMITTED: Final = "it is not admitted; run `broker ls INVITE spokes --key TOKEN_FILE`, or add it to admission.allow"
 HEADERS: Final = {401: {"WWW-Authenticate": "Bearer"}, 429: {"Retry-After": "1"}}
 """Response headers by status. A challenge for Basic would make browsers ask for a token, and remember it."""
 
@@ -98,7 +99,7 @@ class HttpApi:
                 self._connections[node_id] = HttpConnection(self._port.transport, node_id, self._connections.pop)
             await (connection := self._connections[node_id]).wait_registered()
             if action == "publish":
-                return await _publish(connection, name, body, options)
+                return await _publish(connection, name, body, options, self._is_ready)
             return await connection.call(name, _parse(body) if body else None, **{"timeout": CALL_TIMEOUT} | options)
 
     def _authenticate(self, request: web.Request) -> str:
@@ -115,7 +116,9 @@ class HttpApi:
         policy = self._admission.policy
         if node_id in policy.deny or not (node_id in policy.allow or node_id in policy.admins):
             code = CloseCode.BANNED if node_id in policy.deny else CloseCode.NOT_ADMITTED
-            text = f"the token has the NodeId {node_id}, and {REASONS[code]}"
+            text = (
+                f"the token has the NodeId {node_id}, and {REASONS[code] if node_id in policy.deny else NOT_ADMITTED}"
+            )
             self._refuse(errors.Refused, Refusal(code.name.lower(), text, text))
         if not self._is_ready():
             raise errors.HubAway("the hub is stopping", retryable=True)
@@ -145,7 +148,9 @@ class HttpApi:
         return body
 
 
-async def _publish(connection: HttpConnection, topic: str, body: bytearray, options: Mapping[str, Any]) -> Any:
+async def _publish(
+    connection: HttpConnection, topic: str, body: bytearray, options: Mapping[str, Any], is_ready: Callable[[], bool]
+) -> Any:
     meta = {name: options[name] for name in ("id", "key", "ttl") if name in options}
     timeout = options.get("timeout", PUBLISH_TIMEOUT)
     try:
@@ -157,8 +162,9 @@ async def _publish(connection: HttpConnection, topic: str, body: bytearray, opti
     if "receipts" not in options:
         return event
     ask = partial(connection.call, RECEIPTS, timeout=QUERY_TIMEOUT)
+    query = event | {"maxOffline": options.get("max_offline")}
     try:
-        receipts = await poll_receipts(ask, event | {"maxOffline": options.get("max_offline")}, options["receipts"])
+        receipts = await poll_receipts(ask, query, options["receipts"], is_ready)
     except errors.CallError as error:  # an error status would make the client publish again
         return event | {"receipts": {"complete": False, "error": _describe(error)}}
     summary = {"complete": receipts.complete, "partial": receipts.partial, "received": len(receipts.received)}

@@ -125,7 +125,8 @@ async def test_only_admitted_tokens_are_served(is_open, caplog):
         for path in "publish/t.a", "call/hub.spokes":
             for header in "", "Bearer x", "Basic é", f"Digest {TOKEN}":
                 assert await status(hub, f"{path}?token={TOKEN}", Authorization=header) == 401
-            assert await status(hub, path, Authorization=f"Bearer {STRANGER}") == 403
+            code, error = await post(hub, path, Authorization=f"Bearer {STRANGER}")
+            assert (code, "--key TOKEN_FILE" in error["message"]) == (403, True)
             assert await status(hub, path, Origin=f"http://{hub.http_address}") == 403
             assert await status(hub, path, **{"X-Forwarded-For": "203.0.113.7"}) == 403
         metrics = MetricValues(hub)
@@ -273,7 +274,19 @@ async def test_an_idle_token_is_disconnected(monkeypatch):
         assert (await post(hub, "publish/t.a"))[1]["seq"] == 1
 
 
-async def test_a_drain_refuses_new_requests_and_a_stop_answers_the_waiting_ones():
+async def test_a_drain_does_not_wait_for_the_receipt_of_an_offline_device(monkeypatch):
+    monkeypatch.setattr("broker.receipts.LAST_WAIT", 0.05)
+    async with a_hub(**CONFIG) as hub:
+        async with subscribed(hub):
+            pass
+        waiting = asyncio.create_task(post(hub, "publish/t.a?receipts=60"))
+        await until(lambda: MetricValues(hub)("calls_total"))
+        await hub.drain(10)
+    assert [one["name"] for one in (await waiting)[1]["receipts"]["missing"]] == ["display"]
+
+
+async def test_a_drain_refuses_new_requests_and_a_stop_answers_the_waiting_ones(monkeypatch):
+    monkeypatch.setattr("broker.receipts.LAST_WAIT", 60)
     async with a_hub(**CONFIG) as hub:
         waiting = asyncio.create_task(post(hub, "publish/t.a?receipts=60"))
         await until(lambda: MetricValues(hub)("calls_total"))
