@@ -346,7 +346,7 @@ def _relay_admission(seen: Observations, relay: RelayTest) -> Finding:
     if relay.is_key_in_use:
         advice = "that program was not disturbed; stop it, or use another key, to test the path through the relay"
         return Finding("admission", "warning", relay.fault, advice)
-    if relay.cause == "refused":
+    if relay.cause == "refused" and read_relay_refusal(relay.fault) not in ("hub is away", "busy"):
         return Finding("admission", "failed", f"refuses this key: {relay.fault}", _key_advice(seen))
     return Finding("admission", "failed", relay.fault, RELAY_ADVICE.get(relay.cause, ""))
 

@@ -84,3 +84,9 @@ def test_the_exit_status_tells_a_fault_from_an_unusable_hub():
 def test_the_reason_for_an_unreached_hub_follows_from_the_facts(fact, text):
     hub = HubTest(name="hub", outcome="unreachable", reason="other words", findings=[DialFinding(fact, URL)])
     assert text in _diagnose(hub=hub)[0]["hub"].text
+
+
+@pytest.mark.parametrize("fault", ["hub not admitted: x", "busy: x", "banned: x"])
+def test_the_key_is_not_blamed_for_a_relay_that_is_busy_or_lacks_its_hub(fault):
+    found = _diagnose(relay=replace(RELAY, cause="refused", fault=fault))[0]["admission"]
+    assert (found.status, "this key" in found.text + found.advice) == ("failed", fault == "banned: x")
