@@ -36,8 +36,10 @@ def _block(page, word):
 def _paste(bed, commands, status=0):
     script = commands.replace("docker compose", shlex.quote(bed.program))
     options = {"cwd": _folder(bed), "env": bed.env, "stdin": subprocess.DEVNULL, "timeout": BUILD_TIMEOUT}
-    done = subprocess.run(["bash", "-ec", script], capture_output=True, text=True, **options)
-    sys.stdout.write(done.stdout + done.stderr)
+    done = subprocess.run(
+        ["bash", "-ec", script], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, **options
+    )
+    sys.stdout.write(done.stdout)
     assert done.returncode == status
     return done.stdout
 
@@ -64,7 +66,7 @@ def test_the_tutorials_file_reaches_ten_containers_with_fewer_copies_than_by_str
         output = _paste(project, _block("docs/start/tutorial.md", "--rm rollout") + " --json")
     finally:
         project.compose("--profile", "rollout", "down")
-    stream, auto = map(json.loads, output.splitlines()[-2:])
+    stream, auto = (json.loads(line) for line in output.splitlines() if line.startswith("{"))
     assert (stream["receipts"], auto["receipts"]) == (10, 10)
     assert auto["hub_copies"] < 7 < 10 <= stream["hub_copies"]
 
