@@ -12,6 +12,7 @@ import hashlib
 import os
 import shutil
 import stat
+import sys
 from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
@@ -142,10 +143,11 @@ def _copy_attributes(old: Path, new: int) -> None:
     for owner in (status.st_uid, -1), (-1, status.st_gid):
         with suppress(OSError):  # also EINVAL, for an id that a user namespace does not map
             os.fchown(new, *owner)
-    with suppress(OSError, AttributeError):  # only Linux has these functions
-        for name in set(os.listxattr(old)) - {"security.ima", "security.evm"}:  # these two sign the old content
-            with suppress(OSError):
-                os.setxattr(new, name, os.getxattr(old, name))
+    if sys.platform == "linux":
+        with suppress(OSError):
+            for name in set(os.listxattr(old)) - {"security.ima", "security.evm"}:  # these two sign the old content
+                with suppress(OSError):
+                    os.setxattr(new, name, os.getxattr(old, name))
     os.fchmod(new, stat.S_IMODE(status.st_mode))
 
 
