@@ -1,6 +1,7 @@
 """``broker send`` and ``broker receive``."""
 
 import json
+import shutil
 import os
 import signal
 
@@ -39,8 +40,8 @@ def test_files_reach_a_follower_and_the_status_says_who_lacks_one(hub, start, tm
 
 
 def test_exec_decides_the_receipt_and_the_status(hub, tmp_path):
-    def receive(script):
-        args = "receive", hub.ticket, "model", "$(copy)", "--key", "key", "--exec", f"sh -c '{script}'"
+    def receive(script, *flags):
+        args = "receive", hub.ticket, "model", "$(copy)", "--key", "key", "--exec", f"sh -c '{script}'", *flags
         return cli(*args, cwd=tmp_path).returncode, rows(cli("receipts", hub.ticket, "model").stdout)[0]["counts"]
 
     cli("key", "new", tmp_path / "key")
@@ -48,6 +49,8 @@ def test_exec_decides_the_receipt_and_the_status(hub, tmp_path):
     assert receive('cat > input; mv "$BROKER_FILE" $BROKER_FILE_SHA256') == (0, {"received": 1})
     assert (tmp_path / sent["sha256"]).stat().st_size == sent["size"]
     assert json.loads((tmp_path / "input").read_text()) | {"event": "sent"} == sent | {"changed": True}
+    shutil.copy(__file__, tmp_path / "$(copy)")
+    assert receive("sleep 60", "--timeout", "3") == (3, {"offline": 1})
     assert receive("true") == (0, {"received": 1})
     assert receive("false") == (1, {"offline": 1})
     for path in ("-", "models/"):

@@ -1,6 +1,7 @@
 """``follow_file``: installers and their receipts, restored hubs, and slow or returning devices."""
 
 import asyncio
+import shutil
 from contextlib import asynccontextmanager, nullcontext
 from unittest.mock import AsyncMock
 
@@ -174,8 +175,13 @@ async def test_a_returning_device_downloads_only_the_newest_file(tmp_path, monke
         assert rig.device.stats().bytes_received < 2 * len(content(5))
 
 
-async def test_a_follower_does_not_go_back_at_a_hub_that_lacks_its_file(tmp_path, monkeypatch, caplog):
-    async with a_rig(tmp_path) as rig, in_background(rig.device.follow_file(TOPIC, rig.path)):
+@pytest.mark.parametrize("transfer", [shutil.copy, shutil.move])
+async def test_a_follower_does_not_go_back_at_a_hub_that_lacks_its_file(tmp_path, monkeypatch, caplog, transfer):
+    running = tmp_path / "running"
+    async with (
+        a_rig(tmp_path) as rig,
+        in_background(rig.device.follow_file(TOPIC, rig.path, lambda _: transfer(rig.path, running))),
+    ):
         lists = []
         for seed in (1, 2):
             await rig.send(content(seed))
@@ -183,8 +189,8 @@ async def test_a_follower_does_not_go_back_at_a_hub_that_lacks_its_file(tmp_path
             lists.append(FileList.read(await rig.sender.call("hub.files", {"topic": TOPIC})))
         monkeypatch.setattr(receiving, "list_files", AsyncMock(return_value=lists[0]))
         cut(rig.hub, "device")
-        await until(lambda: "has only an older one" in caplog.text)
-        assert rig.path.read_bytes() == content(2)
+        await until(lambda: "has only an older one" in caplog.text or running.read_bytes() != content(2))
+        assert running.read_bytes() == content(2)
 
 
 async def test_a_slow_device_finishes_its_file_and_then_skips_to_the_newest(tmp_path, monkeypatch):

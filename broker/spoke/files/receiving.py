@@ -131,6 +131,8 @@ class Receiver:
                 raise
             if self._replaced and self._receipt.is_installed:  # it was only waiting for an overlapping transfer
                 return self._replaced
+            if self._installer and self._goal and self._attempted != _origin(self._goal):
+                self._report(self._goal, is_installed=False)
             kept = "; what has arrived is kept for the next attempt" if self._target.parts else ""
             raise CallTimeout(
                 f"no file of {self._topic} was installed at {self._path} in {timeout:g} s{kept}"
@@ -200,8 +202,8 @@ class Receiver:
         return self._has(transfer) or self._target.parts.get(transfer.sha256, -1) >= transfer.size
 
     def _keeps_own_file(self, files: FileList) -> bool:
-        """Return whether the path's file may be newer than the hub's, and if so log why."""
-        if (newest := files.newest) is None or not self._target.sha256 or self._has(newest):
+        """Return whether the device's file may be newer than the hub's, and if so log why."""
+        if (newest := files.newest) is None or not (self._target.sha256 or self._attempted) or self._has(newest):
             return False
         if files.is_restored:
             self._past_goals.clear()  # an operator decides
