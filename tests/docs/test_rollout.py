@@ -98,3 +98,8 @@ def test_receipts_and_prometheus_agree_with_what_is_installed(tmp_path, start, r
         assert hub.end(signal.SIGTERM) == 0
         start_hub()
         check("canary"), check("stable", "pune")
+
+    (parts := tmp_path / "rome/.firmware.bin.parts").rmdir(), parts.touch()  # it cannot write the next file
+    send("stable", "v3")
+    eventually(lambda: "cannot be replaced" in kiosks["rome"].errors)
+    assert administer("call", "@hub.ticket", "kiosk.status", "--to", "rome").returncode == 0
