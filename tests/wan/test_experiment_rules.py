@@ -201,6 +201,14 @@ def test_the_report_has_a_row_per_carrier_and_names_the_best():
     ]
 
 
+def test_a_verdict_that_is_still_pending_is_explained():
+    *_, warning, outcome = report(
+        plan(), result("gossip", node(), node()), result("stream", node(), node(verdict="pending"))
+    )
+    assert warning.startswith("warning: stream: 1 of the nodes got no final verdict")
+    assert outcome.startswith("PASSED")
+
+
 def test_a_carrier_that_loses_events_fails_and_cannot_win():
     results = result("stream", node(), node()), result("gossip", node(duplicates=1), node([100]), hub_bytes=1)
     assert report(plan(expectations=["p99<1m"]), *results)[5:] == [
