@@ -169,7 +169,7 @@ forget = _node_command("forget", "Remove an offline subscriber from receipts, un
 
 def _parse_node_id(node_id: str) -> str:
     if not re.fullmatch(r"[0-9a-fA-F]{64}", node_id):
-        where = "`broker ls TICKET spokes --json` lists the connected ones, `broker pub --receipts --json` offline ones"
+        where = "`broker ls TICKET spokes --json` lists connected ones, `broker receipts TICKET TOPIC --json` others"
         raise UsageError(f"{node_id[:80]!r} is not a NodeId, which is 64 hex digits\n{where}")
     return node_id.lower()
 

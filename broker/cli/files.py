@@ -82,7 +82,7 @@ def receive(
     timeout: Annotated[
         float | None, typer.Option(metavar="S", min=0.001, help="Give up after S seconds, with status 3.")
     ] = None,
-    execute: Annotated[
+    exec: Annotated[
         str | None,
         typer.Option(
             "--exec",
@@ -99,7 +99,7 @@ def receive(
         raise UsageError("--follow runs until it is stopped, so it takes no --timeout")
     check_topic(topic)
     address, target = http_address(http), Path(path)
-    command = None if execute is None else Command.from_command_line(topic, execute, "--exec")
+    command = None if exec is None else Command.from_command_line(topic, exec, "--exec")
     if path == "-" or (path.endswith("/") and not target.is_dir()):
         log.warning("PATH is neither stdout nor a directory: this writes a file named %r", str(target))
     status, variables = 0, {"BROKER_FILE": str(target.absolute())}

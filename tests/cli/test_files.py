@@ -1,8 +1,8 @@
 """``broker send`` and ``broker receive``."""
 
 import json
-import shutil
 import os
+import shutil
 import signal
 
 import pytest
