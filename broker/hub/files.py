@@ -161,7 +161,10 @@ class FileSearch:
             max_bytes, max_events, text = self._limits(query.topic)
             if is_cut and state and not state.searched.has_files and is_receiver:
                 text = f"{query.topic} has other events, and the hub looks for a file only among the last {MAX_READS}"
-            files = FileList(tuple(transfers), is_cut, max_bytes, max_events, text, positions, is_behind, is_restored)
+            lost_at = self._store.last_loss if state and state.stored else 0.0
+            files = FileList(
+                tuple(transfers), is_cut, max_bytes, max_events, text, positions, is_behind, is_restored, lost_at
+            )
             answer.set_result(files.to_json())
 
         self._find(state, finish, expects_files=True)

@@ -132,6 +132,8 @@ class FileList(Schema):
     """Whether the hub is still getting the topic's events from another hub, which may have a newer file."""
     is_restored: Flag = False
     """Whether the newest file is from before a loss of the store that nobody has accepted."""
+    lost_at: float = 0.0
+    """The Unix time of the store's last loss, accepted or not."""
 
     def with_state(self, state: str) -> list[Transfer]:
         return [transfer for transfer in self.transfers if transfer.state == state]

@@ -2,7 +2,7 @@
 
 import asyncio
 import shutil
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from unittest.mock import AsyncMock
 
 import pytest
@@ -234,6 +234,27 @@ async def test_after_a_restore_only_a_device_without_a_file_gets_the_backups(tmp
         assert f"may be older than theirs: {TOPIC}" in caplog.text
         await waiting
         assert rig.path.read_bytes() == b"from the backup"
+
+
+@pytest.mark.slow
+async def test_a_follower_that_returns_after_the_loss_was_accepted_gets_the_backups(tmp_path, monkeypatch):
+    data, backup = tmp_path / "data", tmp_path / "backup"
+    async with a_rig(tmp_path, data=data) as rig:
+        await rig.send(content(1))
+    shutil.copytree(data, backup)
+    async with AsyncExitStack() as running:
+        async with a_rig(tmp_path, data=data) as rig:
+            device = await running.enter_async_context(connect(rig.hub.ticket, name="lima", options=FAST))
+            await running.enter_async_context(in_background(device.follow_file(TOPIC, rig.path)))
+            await until_status(rig.sender, "received")
+            await rig.send(content(2))
+            await until_status(rig.sender, "received")
+            monkeypatch.setattr(device._link._dialler, "_dial", lambda _: asyncio.sleep(0))  # noqa: SLF001
+        mark_restored(backup)
+        async with a_hub(data=backup) as hub, connect(hub.ticket, secret=keys.load(data / "admin.key")) as admin:
+            await Admin(admin).accept_loss()
+            monkeypatch.undo()
+            await until(lambda: rig.path.read_bytes() == content(1))
 
 
 async def restored(directory):

@@ -99,6 +99,7 @@ class Receiver:
         self._receipt = FileReceipt(topic, name, has_installer=install is not None)
         self._goal: Transfer | None = None
         self._past_goals = deque[Origin](maxlen=MAX_PAST_GOALS)
+        self._last_goal_at = 0.0
         self._attempted: Origin | None = None
         """The transfer for which the installer has run last."""
         self.has_failed = False
@@ -205,8 +206,9 @@ class Receiver:
         """Return whether the device's file may be newer than the hub's, and if so log why."""
         if (newest := files.newest) is None or not (self._target.sha256 or self._attempted) or self._has(newest):
             return False
+        if files.is_restored or self._last_goal_at < files.lost_at:
+            self._past_goals.clear()  # an operator decides, or has decided
         if files.is_restored:
-            self._past_goals.clear()  # an operator decides
             why = "the hub's store was restored or has lost events, so its file may be older"
         elif _origin(newest) in list(self._past_goals)[:-1]:
             why = "this hub has only an older one"
@@ -234,6 +236,7 @@ class Receiver:
             self._goal = goal = newest
         if _origin(goal) not in self._past_goals:
             self._past_goals.append(_origin(goal))
+            self._last_goal_at = goal.at
         if not self._is_whole(goal):
             return False
         file = ReceivedFile(goal.size, goal.sha256, goal.author, not self._has(goal))
