@@ -23,26 +23,27 @@ class SizeIndex:
     """A set of topic names, ordered by size to within a factor of two. Every change takes constant time."""
 
     def __init__(self) -> None:
-        self._classes: dict[str, int] = {}
+        self.classes: dict[str, int] = {}
+        """The bit length of each topic's size. The work for each commit looks names up here, which saves a call."""
         self._names: list[dict[str, None]] = [{} for _ in range(65)]
         """The names by the bit length of their size."""
 
     def __contains__(self, name: str) -> bool:
-        return name in self._classes
+        return name in self.classes
 
     def __len__(self) -> int:
-        return len(self._classes)
+        return len(self.classes)
 
     def put(self, name: str, size: int) -> None:
         """Add a topic or update its size. A topic of size 0 is left out."""
-        if self._classes.get(name) != (bits := size.bit_length()):
+        if self.classes.get(name) != (bits := size.bit_length()):
             self.discard(name)
             if size > 0:
-                self._classes[name], self._names[bits][name] = bits, None
+                self.classes[name], self._names[bits][name] = bits, None
 
     def discard(self, name: str) -> bool:
         """Remove a topic, and return whether it was there."""
-        if (bits := self._classes.pop(name, None)) is not None:
+        if (bits := self.classes.pop(name, None)) is not None:
             del self._names[bits][name]
         return bits is not None
 
@@ -109,7 +110,8 @@ class Consumption:
         """Take note of a topic's new size. ``arriving`` is the size of an event that it is about to get."""
         name = topic.name
         if not topic.policy.until_acked:
-            index = self.awaited if name in self.awaited else self.files if name in self.files else self.spare
+            awaited, files = self.awaited, self.files
+            index = awaited if name in awaited.classes else files if name in files.classes else self.spare
             index.put(name, topic.size)
             return
         size = topic.size + topic.tail.bytes_from(topic.stored) + arriving

@@ -179,7 +179,7 @@ class Retention:
                 self._schedule_check(topic, run)
             else:
                 self._unread[topic.name] = None
-        if topic.name in self.consumption.files:  # its file may no longer be the newest
+        if topic.name in self.consumption.files.classes:  # its file may no longer be the newest
             self._soon[topic.name] = None
         self._check_size(topic)
         self.wake(URGENT_INTERVAL if self.is_disk_short and self._store.size > self.capacity else None)
