@@ -5,7 +5,8 @@ Each function in `MUTATIONS` takes pytest's MonkeyPatch and plants one bug (test
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import orjson
@@ -248,3 +249,12 @@ MUTATIONS: dict[str, Patch] = {
         events_relayed_by_another_hub_are_ignored,
     )
 }
+
+
+@contextmanager
+def small_limits(limits: Iterable[tuple[str, float]]) -> Iterator[None]:
+    """Give some constants, by full name, other values during a run."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in limits:
+            patch.setattr(name, value)
+        yield

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack
 from itertools import pairwise, product
 from typing import Any
-from unittest.mock import patch
 
 from broker.config import ScopeConfig
 from broker.hub.topics.resends import RETURN_TIMEOUT
@@ -23,6 +21,7 @@ from tests.sim.gossip import Gossip
 from tests.sim.groups import GroupWorkload
 from tests.sim.hub import SimHub, config
 from tests.sim.log_workload import LogWorkload
+from tests.sim.mutations import small_limits
 from tests.sim.network import Network
 from tests.sim.resume_checker import ResumeChecker
 from tests.sim.scenario import (
@@ -400,9 +399,7 @@ class Run:
     # -- running
 
     def run(self) -> None:
-        with unlogged(), ExitStack() as patches:
-            for name, value in self.scenario.hub_spec.age_limits:
-                patches.enter_context(patch(name, value))
+        with unlogged(), small_limits(self.scenario.hub_spec.age_limits):
             self._start_hub("h1")
             for spec in self.scenario.spokes:
                 self._start_spoke(spec)
