@@ -10,7 +10,7 @@ from tests.sim.shrink import find_failure
 
 pytestmark = pytest.mark.slow
 
-SEEDS = [WITH_LATE_HUBS + seed for seed in (0, 2, 3, 96, 140, 243)]
+SEEDS = [WITH_LATE_HUBS + seed for seed in (0, 2, 3, 96, 140, 243, 77_638)]
 
 
 def test_every_hub_keeps_the_order_of_turns():

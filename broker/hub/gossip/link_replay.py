@@ -103,7 +103,7 @@ class LinkReplay:
 
         def read_store(store: StoreReader) -> list[StoredRun]:
             starts = (run.start for origin in stored for run in store.find(state.topic, *origin, 1))
-            return store.read(state.topic, min(starts, default=ring_start) if index is None else index, MAX_READ_BYTES)
+            return store.read(state.topic, min([ring_start, *starts]) if index is None else index, MAX_READ_BYTES)
 
         if state.stored and stored and (index or 0) < ring_start:
             self._store.query(read_store, partial(self._make_page, then, ring_start))
