@@ -34,7 +34,7 @@ IDLE_SECONDS = 20.0
 """How long the server is watched while idle. It is a multiple of the usual keep-alive periods."""
 READING_SECONDS = 60.0
 OUTAGE_SECONDS = 45.0
-"""Longer than the 30 s after which each server drops a silent connection."""
+"""Longer than the 30 s after which the hub drops a silent connection."""
 PUSHES = 3
 SPARE_FILES = 200
 
