@@ -445,10 +445,13 @@ _TRAFFIC_RULES: Final = (
             {fleet.MAX_FAILED} devices, have lost their connection or lack a topic's newest event. Devices that have
             shut down cleanly or are catching up do not count.
 
-            The Overview dashboard and the console's Now page name the devices, newest failure first.
+            The Overview dashboard and the console's Now page name the devices, newest failure first. In Prometheus,
+            query `broker_coverage_absent_subscriber_seconds` for those that are `gone`, and
+            `broker_coverage_missing_subscriber_seconds` for the others.
 
             - If they are `gone` since just after a broadcast, that event may crash them. Publish the previous value.
             - If they share a site or a provider, check its power and its network.
+            - If they shut down while their hub was unreachable, they count until they return.
             - For the other statuses, see BroadcastIncomplete.
 
             No further outage pages while this alert fires, so remove retired devices with `broker forget`.

@@ -31,6 +31,7 @@ def test_the_defaults_are_the_committed_files(tmp_path, capsys):
     anchors = re.findall(r"runbook: docs/runbook\.md#(\w+)", written["alerts.yml"])
     assert anchors == [name.lower() for name in re.findall(r"^## (\w+)$", written["runbook.md"], re.MULTILINE)]
     assert "](" not in written["runbook.md"], "links into the manual would be broken"
+    assert "broker_coverage_absent_subscriber_seconds" in written["runbook.md"], "only this metric names who is gone"
 
 
 @pytest.mark.parametrize(
