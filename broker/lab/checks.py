@@ -78,6 +78,7 @@ LOST: Final = _growth("broker_spoke_events_lost_total", "$before")
 DROPPED: Final = _growth("broker_spoke_events_dropped_total", "$before")
 UNKNOWN: Final = _growth('broker_subscription_sequences{verdict="unknown"}', "$before")
 RECEIVED, RAISED = (f'broker_spoke_{name}_total{{node="guest"}}' for name in ("events_received", "handler_errors"))
+BACKLOG: Final = 'broker_spoke_listener_backlog{node="guest"}'
 UNLESS_FORGOTTEN: Final = (
     f"unless on () ({RESTARTED.format('$before')} and {HUBS} unless broker_cluster_lease_held "
     "and on () vector($hubs) > 1)"
@@ -173,6 +174,10 @@ CHECKS: Final = (
         "the handlers of {who} raise exceptions; see its log",
         f"{_growth(RAISED, '$lately')} > 0 "
         f"or {_growth(RAISED, '$before')} > 0 unless on (instance) {_growth(RECEIVED, '$lately')} > 0",
+    ),
+    Check(
+        "the handlers of {who} hang or are too slow, with {n} event{s} waiting",
+        f"{BACKLOG} > 0 unless {BACKLOG} < {BACKLOG} @ $lately",
     ),
     # Calls and jobs.
     Check(

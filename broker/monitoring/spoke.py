@@ -172,6 +172,8 @@ def spoke_families(spoke: SpokeCounts, batches: BatchSizes) -> Iterator[Metric]:
     counts = spoke.counts()
     text = "Calls whose handlers are currently running in this spoke."
     yield GaugeMetricFamily("broker_spoke_calls_running", text, value=counts["calls_running"])
+    text = "Received events that wait for this spoke's handlers outside consumer groups."
+    yield GaugeMetricFamily("broker_spoke_listener_backlog", text, value=counts["listener_backlog"])
     for name, key, text in COUNTERS:
         yield CounterMetricFamily(name, text, value=counts[key])
     text = "Times that this spoke has connected again after losing its hub. The first connection is not counted."

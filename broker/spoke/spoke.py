@@ -1201,7 +1201,7 @@ class Spoke:
             limit. ``datagrams_sent``, ``datagrams_unsent``, ``datagrams_received`` and ``datagrams_bad`` (malformed).
             ``dropped``: unread events that subscriptions discarded under the policy "drop_oldest". ``lost``: other
             events that they missed. ``listener_errors`` and ``group_errors``: failures of event handlers outside and in
-            consumer groups.
+            consumer groups. ``listener_backlog``: events that now wait for handlers outside consumer groups.
         """
         losses, log = self._subscriptions.loss_counts(), self._runtime.log
         return {
@@ -1213,6 +1213,7 @@ class Spoke:
             **self._datagrams.counts(),
             **losses,
             "lost": losses["lost"] + log.lost,
+            "listener_backlog": self._listeners.count_queued(),
             "listener_errors": self._pipeline.errors["listener"],
             "group_errors": self._pipeline.errors["group"],
         }

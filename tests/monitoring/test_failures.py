@@ -43,6 +43,22 @@ async def test_failures_of_listeners_are_counted():
         assert (value("handler_errors", kind="listener"), value("handler_errors", kind="group")) == (4, 0)
 
 
+async def test_events_behind_a_hanging_listener_are_its_backlog():
+    released = asyncio.Event()
+    async with a_hub() as hub, spokes(hub.ticket, "app") as (app,):
+        app.export_metrics(registry := CollectorRegistry())
+
+        @app.on("t")
+        async def listener(event):
+            await released.wait()
+
+        await until(lambda: len(hub.router.subscriptions))
+        await publish(app, "t", range(7))
+        await until(lambda: registry.get_sample_value("broker_spoke_listener_backlog") == 6)
+        released.set()
+        await until(lambda: registry.get_sample_value("broker_spoke_listener_backlog") == 0)
+
+
 async def test_failures_of_group_handlers_are_counted_but_chosen_retries_are_not():
     done = []
 

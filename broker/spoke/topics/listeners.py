@@ -122,6 +122,10 @@ class TopicListeners(Component):
         """Name the handlers for which an event is queued, or that are processing one."""
         return [str(one) for runner in list(self._runners) for one in runner.busy()]
 
+    def count_queued(self) -> int:
+        """Count the events that wait for handlers outside consumer groups."""
+        return sum(one.queued for one in list(self._runners) if isinstance(one, Listener))
+
     # Lifecycle.
 
     def on_started(self) -> None:
@@ -335,14 +339,17 @@ class Listener:
         """Return whether the handler has finished every event that the hub has announced."""
         return self._events is not None and self._events._is_settled() and not self.busy()
 
+    @property
+    def queued(self) -> int:
+        return 0 if (events := self._events) is None else events.queued
+
     def busy(self) -> list[Declared]:
         """Return the handler if it is running or an event is queued for it."""
-        return self.declared if self._runner.is_waiting or (self._events is not None and self._events.queued) else []
+        return self.declared if self._runner.is_waiting or self.queued else []
 
     def count_unfinished(self, *, including_current: bool) -> int:
         """Count the events from before the stop that the handler has not finished."""
-        queued = 0 if self._events is None else self._events.queued
-        return self._discarded + queued + (self._runner.is_waiting and including_current)
+        return self._discarded + self.queued + (self._runner.is_waiting and including_current)
 
     def on_drain_started(self) -> None:
         """Start counting lost events, and learn the size of the backlog in case `stop` gets no time to ask."""
