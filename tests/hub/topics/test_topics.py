@@ -401,7 +401,12 @@ async def test_a_subscriber_that_falls_behind_during_an_eviction_sees_the_gap() 
         await sub.call("hub.topics")
         state, key = hub.router.topics.get_or_open("a"), ("f" * 64, "0123456789abcdef")
 
+        real = state.fan_out_set
+
         class Full:
+            def __getattr__(self, name: str) -> Any:
+                return getattr(real, name)
+
             def __len__(self) -> int:
                 return 1
 
