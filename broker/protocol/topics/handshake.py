@@ -24,7 +24,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import replace
 from enum import Enum
 from typing import Any, Final, Generic, NamedTuple, TypeVar
@@ -193,11 +193,11 @@ class Handshake(Generic[T]):
         """The reason why the verdict can never be ``complete`` again, or an empty string."""
         return self.unknown_reason or _OWN_REASONS.get(self._sequences.doubt, "")
 
-    def why(self, *, connected: bool, paused: bool) -> str:
+    def why(self, verdict: Callable[[], str]) -> str:
         """Return the reason for the verdict ``unknown``, also if that only lasts until parked gaps are repaired."""
         if self.lasting_reason or not self._sequences.parked_summary.forgotten:
             return self.lasting_reason
-        return _OWN_REASONS["forgotten"] if self.status(connected=connected, paused=paused) == "unknown" else ""
+        return _OWN_REASONS["forgotten"] if verdict() == "unknown" else ""
 
     def accepts(self, topic: str) -> bool:
         """Return whether the subscription knows where it starts in ``topic``, and so may take its events."""

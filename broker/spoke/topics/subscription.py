@@ -266,7 +266,7 @@ class Subscription(Readable):
 
     @property
     def why(self) -> str:
-        why = self.handshake.why(connected=self._owner.connected, paused=self._paused)
+        why = self.handshake.why(lambda: self.verdict)
         return why or ("datagrams have no sequence numbers, so losses cannot be noticed" if self.only_datagrams else "")
 
     def _status(self, *, pending: bool = False) -> str:

@@ -30,6 +30,16 @@ async def test_too_many_publishers(caplog):
     assert "more publishers" in events.why
 
 
+async def test_an_ended_subscription_keeps_its_reason_without_a_hub():
+    limit_sequences(events := (hub := FakeHub()).subscribe(), 1)
+    hub.send_begin(row(1, 3, author="a"), row(1, 0, author="b"))
+    hub.manager.end(events)
+    events.finish(None)
+    hub.manager.on_hub_disconnected()
+    assert events.verdict == "unknown"
+    assert "more publishers" in events.why
+
+
 async def test_an_unconfirmed_start_also_after_its_sequence_was_parked(caplog):
     limit_sequences(events := (hub := FakeHub()).subscribe(), 1)
     hub.connect()
