@@ -11,6 +11,7 @@ back or made its publisher resend: the consumer has rightly gone past it.
 Completeness: a consumer finishes every event that the disk has stored, unless retention deleted it and it is counted as
 lost. Events that a restore erased are not counted, and so no verdict may be ``complete`` after a restore.
 Only a log reader starts afresh, in a process that resumes from positions that were saved under ``unknown``.
+A log reader does not go back for an event that it has counted as lost, even if a restore brings the event back.
 
 Retention: an ``until_acked`` event leaves the disk only after every group has handled it or has a dead letter for it.
 """
@@ -62,6 +63,8 @@ class LogChecker:
         """The events that the disk has ever stored and deleted, without those of a history that a restore undid."""
         self._erased, self._undeleted = set(), set()
         """The events whose storing, and those whose deletion, a restore has undone."""
+        self._revived = set()
+        """The deleted events that a restore has put back at their old place in the log."""
         self._backup, self._restores_before, self._newest_stored = None, {}, {}
 
     def on_publish(self, process, topic, key):
@@ -115,6 +118,7 @@ class LogChecker:
         self._count("erased by a restore", len(self._stored - stored))
         self._erased |= self._stored - stored
         self._undeleted |= self._deleted - deleted
+        self._revived |= (self._deleted - deleted) & stored
         self._stored, self._deleted = stored, deleted
         self.restores += 1
 
@@ -153,14 +157,19 @@ class LogChecker:
             raise Failure(f"false verdict: {consumer.name} is complete after a restore")
         self._count("unknown after a restore", restored and verdict == "unknown")
 
-    def check_finished(self, consumer, lost, *, exact=False):
+    def check_finished(self, consumer, lost, *, exact=False, passed=0):
         """Check, once the run has settled, that a consumer has finished every stored event or counts it in ``lost``.
 
         ``lost`` is None if there is no count to check, as for a log reader that has reported ``unknown``.
+        ``passed`` is the number of deleted events that a log reader has gone past and counted.
         """
         due = {number for number in self._stored if consumer.covers(self.published[number].topic)}
         missed = due - consumer.finished
-        if there := missed - self._deleted:
+        there = missed - self._deleted
+        if len(revived := there & self._revived) <= passed:
+            there -= revived
+            self._count("lost and then restored", len(revived))
+        if there:
             raise Failure(f"skipped: {consumer.name} never finished {self._describe(min(there))}, which is stored")
         if lost is None:
             return

@@ -59,7 +59,10 @@ class LogReader:
         lost = self._lost_before + subscription.summary.lost
         self._was_unknown |= bool(subscription.why)
         self._checker.check_finished(
-            self.consumer, None if self._was_unknown else lost, exact=not self._has_resumed and not restores
+            self.consumer,
+            None if self._was_unknown else lost,
+            exact=not self._has_resumed and not restores,
+            passed=lost,
         )
         if self._was_unknown and not restores:
             raise Failure(f"false verdict: {self.consumer.name} reported an unknown history without a restore")

@@ -508,8 +508,10 @@ class Run:
         spoke whose subscriptions all block."""
         non_blocking = {one.host for one in self.checker.records if one.policy != "block"}
         for one in self.checker.records:
-            if one.sub.why and not one.interrupted and "refused" not in one.sub.why:
-                raise Failure(f"{one.name}: everything is stored, but it reports that {one.sub.why}")
+            # A subscription that has ended requests no repairs, so the gaps of its parked sequences stay open.
+            why = one.sub.handshake.lasting_reason if one.ended and one.small_table else one.sub.why
+            if why and not one.interrupted and "refused" not in why:
+                raise Failure(f"{one.name}: everything is stored, but it reports that {why}")
             for key, numbers in one.reported_lost.items() if one.host not in non_blocking else ():
                 if there := (numbers & self.checker.stored.get(key, set())) - self.checker.gone.get(key, set()):
                     raise Failure(f"{one.name}: was told that {key[0]} {sorted(there)[:5]} are lost, which are stored")

@@ -12,8 +12,10 @@ from broker.hub.store.consumers import Consumption
 from broker.hub.topics.topics import Topics
 from broker.protocol.groups.progress import GroupProgress
 from broker.spoke.topics.stream import StreamSender
+from tests.sim.network import NetworkProfile
+from tests.sim.regression_rig import play
 from tests.sim.runner import run
-from tests.sim.scenario import WITH_LOG, draw
+from tests.sim.scenario import WITH_LOG, Action, DiskSpec, HubSpec, SpokeSpec, draw
 from tests.sim.shrink import find_failure
 
 pytestmark = pytest.mark.slow
@@ -134,3 +136,24 @@ def test_a_planted_bug_is_found(plant, monkeypatch):
     check, first = BUGS[plant]
     failures = (find_failure(draw(WITH_LOG + seed)) for seed in range(first, first + 40))
     assert any(str(failure).startswith(f"Failure: {check}: ") for failure in failures)
+
+
+def test_a_log_reader_is_not_owed_lost_events_that_a_restore_brings_back():
+    retention = (("t.logs.>", {"events": 2}), ("t.jobs.>", True))
+    result = play(
+        WITH_LOG,
+        [SpokeSpec(name="s1"), SpokeSpec(name="s3"), SpokeSpec(name="s6")],
+        [
+            Action(1.0, "publish_keyed", "s6", (1, 1)),
+            Action(1.5, "crash", "s3", (4.0, 0.1, True)),
+            Action(2.0, "publish_keyed", "s6", (2, 1)),
+            Action(2.5, "back_up", "h1", ()),
+            Action(3.0, "publish_keyed", "s6", (2, 1)),
+            Action(4.0, "depart", "s6", ()),
+            Action(7.0, "restore", "h1", (0.1, 0.1)),
+        ],
+        NetworkProfile(),
+        HubSpec(disk=DiskSpec(seconds=0.001, fails=0.0, retention=retention)),
+        length=8.0,
+    )
+    assert result.counts()["lost and then restored"] == 2

@@ -429,3 +429,20 @@ def test_events_that_a_returning_publisher_is_not_asked_for_are_not_promised() -
         length=12.0,
     )
     assert result.spokes["s7"].subs[0].verdict != "pending"
+
+
+def test_a_subscription_may_end_with_a_gap_in_a_parked_sequence() -> None:
+    """The checker blamed the hub's store for a gap that the subscription no longer asked for."""
+    slow = SubSpec(patterns=(">",), since="start", policy="disconnect", bound=2, sequences=1)
+    result = play(
+        1,
+        [SpokeSpec(name="s1"), SpokeSpec(name="s2", speed=1, pause=0.3)],
+        [
+            Action(1.0, "publish", "s1", ("t.a", 2, 0)),
+            Action(1.5, "publish", "s1", ("t.b", 5, 0)),
+            Action(2.0, "subscribe", "s2", (slow,)),
+        ],
+        NetworkProfile(),
+        HubSpec(disk=DiskSpec(seconds=0.01, fails=0.0, retention=())),
+    )
+    assert "more publishers than it can remember" in result.spokes["s2"].subs[0].why
