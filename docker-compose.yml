@@ -86,7 +86,7 @@ x-hub: &hub
       if [ -e /data/topics.db ]; then sed -i '/^.store/,$$d' /tmp/hub.toml; fi
       exec tini -- broker-line python3 -m broker lab supervise -- python3 -m broker "$$@"
     - broker
-  healthcheck: &frequent {interval: 3s, retries: 20}
+  healthcheck: &frequent {interval: 3s, timeout: 10s, retries: 60}
 
 # Unused volumes of the image are replaced with a tmpfs. Otherwise each new container would leave a volume behind.
 x-tools: &tools
