@@ -22,16 +22,20 @@ pytestmark = pytest.mark.slow
 FREE = ("--http", "127.0.0.1:0")
 
 
-def test_a_demo_shows_calls_and_events() -> None:
-    done = broker("demo", "--spokes", 2, "--seconds", 2.5, "--json", *FREE)
-    assert (done.returncode, done.stderr) == (0, "")
-    ready, *happenings, summary = rows(done.stdout)
+def test_a_demo_shows_calls_and_events(start: Start) -> None:
+    demo, seen = start("demo", "--spokes", 2, "--json", *FREE), []
+    awaited = {"host.host-1.load", "host.host-2.load", "host.load", "host.memory"}
+    while awaited:
+        seen.append(row := demo.row())
+        awaited -= {row.get("type"), row.get("operation")}
+    demo.process.send_signal(signal.SIGINT)
+    ready, *happenings, summary = seen + demo.rest()
+    assert (demo.end(), demo.errors) == (130, "")
     assert ready["event"] == "ready"
     assert ready["ticket"].startswith("hub1")
     events = [row for row in happenings if "type" in row]
     assert {row["type"] for row in events} == {"host.host-1.load", "host.host-2.load"}
     calls = {row["operation"]: row for row in happenings if row.get("event") == "call"}
-    assert set(calls) >= {"host.load", "host.memory"}
     assert calls["host.memory"]["output"]["total"] == psutil.virtual_memory().total
     assert all(row["ms"] > 0 for row in calls.values())
     assert summary["event"] == "summary"
