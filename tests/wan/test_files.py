@@ -22,6 +22,7 @@ SIZE = 4_000_000
 SAVED = 'broker_swarm_compression_saved_bytes_total{direction="out"}'
 
 
+@pytest.mark.alone  # if the receivers lack processor time, the hub finds gossip too slow and uses streams
 @pytest.mark.timeout(1200)  # the first run on a machine builds the release
 @pytest.mark.parametrize("commit", releases.peers(releases.since("76e1512")))
 async def test_a_slow_a_late_a_killed_and_an_older_member_get_every_byte(commit, tmp_path):
