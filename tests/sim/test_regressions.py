@@ -5,6 +5,8 @@ Scenarios are written out, because a seed's scenario changes whenever the genera
 
 from __future__ import annotations
 
+import pytest
+
 from broker.protocol.topics.sequence import SequenceLimits, Sequences
 from tests.sim.network import NetworkProfile
 from tests.sim.regression_rig import play
@@ -446,3 +448,26 @@ def test_a_subscription_may_end_with_a_gap_in_a_parked_sequence() -> None:
         HubSpec(disk=DiskSpec(seconds=0.01, fails=0.0, retention=())),
     )
     assert "more publishers than it can remember" in result.spokes["s2"].subs[0].why
+
+
+@pytest.mark.parametrize(
+    ("then", "events"),
+    [(Action(3.0, "depart", "s1", ()), 15), (Action(4.1, "publish", "s1", ("t.a", 1, 0)), 16)],
+    ids=["departed", "continued"],
+)
+def test_a_gap_in_a_forgotten_sequence_is_repaired_from_the_store(then: Action, events: int) -> None:
+    """A hub that restarted during a replay forgot a sequence that it had listed, whose stored events were lost."""
+    publishers = [f"s{number}" for number in range(1, 6)]
+    result = play(
+        1,
+        [*(SpokeSpec(name=name) for name in publishers), SpokeSpec(name="s7")],
+        [
+            *(Action(0.2 * at, "publish", name, ("t.a", 3, 0)) for at, name in enumerate(publishers, 1)),
+            then,
+            Action(4.0, "subscribe", "s7", (SubSpec(patterns=("t.a",), since="start"),)),
+            Action(4.05, "crash", "h1", (0.1, 0.1, False)),
+        ],
+        NetworkProfile(),
+        HubSpec(events=10, sequence_limits=(2, 2, 1), disk=DiskSpec(seconds=0.2, fails=0.0, retention=())),
+    )
+    assert result.spokes["s7"].subs[0].summary.received == events

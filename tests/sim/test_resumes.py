@@ -21,6 +21,10 @@ def test_a_resume_repeats_nothing_of_a_restarted_publisher_that_was_quiet(seed):
     assert find_failure(draw(WITH_TURNS + seed)) is None
 
 
+def test_a_resume_does_not_repair_the_part_of_a_forgotten_sequence_that_it_has_read():
+    assert find_failure(draw(WITH_RESUMES + 61)) is None
+
+
 def test_subscriptions_that_are_not_told_of_departed_publishers_get_what_is_due():
     assert [find_failure(draw(WITH_DEPARTURES + seed)) for seed in range(20)] == [None] * 20
 

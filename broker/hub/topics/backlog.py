@@ -44,10 +44,12 @@ wants them live."""
 
 class _Gap(NamedTuple):
     """A subscriber's queued request for one publisher's missing events, up to the sequence number ``last``, which must
-    be read from the store."""
+    be read from the store. ``sequence`` is None if the hub has no record of the first of them."""
 
     state: TopicState
-    sequence: RingSequence
+    publisher: str
+    epoch: str
+    sequence: RingSequence | None
     last: int
 
 
@@ -314,6 +316,16 @@ class Backlog(LaggingSubscribers):
             connection.reads.wake()
         return still_lagging
 
+    def _repair_due(self, peer: int, topic: str, publisher: str, epoch: str, first: int, last: int) -> None:
+        state = self._registry.by_name.get(topic)
+        if state and state.stored and state.ring.sequences.newest_evicted_index >= state.stored.first:
+            # The store has events of forgotten sequences. One that has continued since has a record with a later start.
+            sequence = state.ring.sequences.get(publisher, epoch)
+            if sequence is None or first < sequence.first:
+                self._queue_gap(peer, _Gap(state, publisher, epoch, None, last), first)
+                return
+        self._repair(peer, topic, publisher, epoch, first, last)
+
     def _repair(self, peer: int, topic: str, publisher: str, epoch: str, first: int, last: int) -> None:
         state = self._registry.by_name.get(topic)
         if state and state.stored and (sequence := state.ring.sequences.get(publisher, epoch)):
@@ -321,14 +333,17 @@ class Backlog(LaggingSubscribers):
                 return  # the log may fill the gap, and the subscriber asks again
             state.expire(self._store.now())
             if max(first, sequence.first) <= min(last, state.ring.oldest_seq(sequence) - 1):
-                connection, gap = self._connection(peer), _Gap(state, sequence, last)
-                if len(connection.gaps) >= MAX_QUEUED_GAPS:
-                    self._metrics.record_limit("repairs")
-                elif gap not in connection.gaps:  # a repeated request is answered once
-                    connection.gaps[gap] = first
-                    connection.reads.add(gap)
+                self._queue_gap(peer, _Gap(state, publisher, epoch, sequence, last), first)
                 return
         super()._repair(peer, topic, publisher, epoch, first, last)
+
+    def _queue_gap(self, peer: int, gap: _Gap, first: int) -> None:
+        connection = self._connection(peer)
+        if len(connection.gaps) >= MAX_QUEUED_GAPS:
+            self._metrics.record_limit("repairs")
+        elif gap not in connection.gaps:  # a repeated request is answered once
+            connection.gaps[gap] = first
+            connection.reads.add(gap)
 
     def _has_pending_repairs(self, peer: int) -> bool:
         connection = self._connections.get(peer)
@@ -444,23 +459,36 @@ class Backlog(LaggingSubscribers):
 
     def _read_gap(self, connection: _Connection, peer: int, gap: _Gap) -> bool:
         """Read and send one batch of the missing events that a subscriber requested, and queue the rest."""
-        state, sequence, _ = gap
+        state, publisher, epoch, sequence, _ = gap
         if not (topic := self._readable_topic(state, peer)):
             del connection.gaps[gap]
             self._answer_sync(peer)
             return False
-        key, first = (topic.name, sequence.publisher, sequence.epoch), connection.gaps[gap]
-        begin, last = max(first, sequence.removed + 1), min(gap.last, state.ring.oldest_seq(sequence) - 1)
+        key, first = (topic.name, publisher, epoch), connection.gaps[gap]
+        if sequence:
+            begin, last = max(first, sequence.removed + 1), min(gap.last, state.ring.oldest_seq(sequence) - 1)
+        else:
+            continued = state.ring.sequences.get(publisher, epoch)
+            begin, last = first, min(gap.last, continued.first - 1) if continued else gap.last
 
-        def found(runs: list[StoredRun]) -> None:
+        def send(record: RingSequence, start: int, runs: list[StoredRun], before: list[bytes]) -> None:
             until = min(last, runs[-1].last) if runs else last
             self._store.report_damaged(runs)
-            frames, events, lost = frames_for_range(self._store, topic, sequence, first, until, runs)
-            self.send_in_order(peer, [*self._begin_frames(state, *key[1:], first), *frames], {state: events})
+            frames, events, lost = frames_for_range(self._store, topic, record, start, until, runs)
+            self.send_in_order(peer, [*before, *frames], {state: events})
             self.count_lost(state, peer, lost)
-            del connection.gaps[gap]
             if until < gap.last:
-                self._repair(peer, *key, until + 1, gap.last)
+                (self._repair if sequence else self._repair_due)(peer, *key, until + 1, gap.last)
+
+        def found(runs: list[StoredRun]) -> None:
+            del connection.gaps[gap]
+            kept = [] if sequence else [run.from_index(topic.first) for run in runs if run.end > topic.first]
+            if sequence:
+                send(sequence, first, runs, self._begin_frames(state, publisher, epoch, first))
+            elif kept and (start := max(first, kept[0].first)) <= last:
+                send(RingSequence(publisher, epoch, start), start, kept, [])
+            else:  # the sequence may be new, so what the store lacks is not known to be lost
+                self._repair(peer, *key, first, gap.last)
             self._answer_sync(peer)
 
         self._store.query(lambda store: store.find(*key, begin, MAX_RUN_BYTES), self._end_read(connection, peer, found))

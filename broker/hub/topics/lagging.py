@@ -568,12 +568,17 @@ class LaggingSubscribers:
         self.omissions.remove(state, peer)
         self.remove(state, peer)
 
-    def repair(self, peer: int, topic: str, publisher: str, epoch: str, first: int, last: int) -> None:
+    def repair(
+        self, peer: int, topic: str, publisher: str, epoch: str, first: int, last: int, *, due: bool = False
+    ) -> None:
         """Answer a subscriber's request for the events ``first..last``: send those that the hub has, and report those
-        that it no longer has as lost."""
+        that it no longer has as lost. ``due`` is as in `RepairMessage`."""
         state = self._registry.by_name.get(topic)
         if state is not None:
             state.ingress.on_repair_requested()
+        (self._repair_due if due else self._repair)(peer, topic, publisher, epoch, first, last)
+
+    def _repair_due(self, peer: int, topic: str, publisher: str, epoch: str, first: int, last: int) -> None:
         self._repair(peer, topic, publisher, epoch, first, last)
 
     def _repair(self, peer: int, topic: str, publisher: str, epoch: str, first: int, last: int) -> None:

@@ -746,7 +746,9 @@ class SubscriptionManager(Component):
             else:
                 self.repairs += 1
                 ordered = any(one._order and one._order.wants_replay(repair) for one in self.matching(repair.topic))
-                self._send("topic.repair", repair.to_json() | ({"ordered": True} if ordered else {}))
+                due = any(one._sequences.is_due(repair) for one in self.matching(repair.topic))
+                flags = ({"ordered": True} if ordered else {}) | ({"due": True} if due else {})
+                self._send("topic.repair", repair.to_json() | flags)
 
 
 def _add_losses(losses: tuple[int, int], subscription: Subscription) -> tuple[int, int]:

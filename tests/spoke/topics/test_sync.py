@@ -13,7 +13,7 @@ from broker.spoke.topics.subscription import Subscription
 from tests.clock import ManualClock
 from tests.spoke.topics.rig import HUB, INCARNATION, A, E, T, events
 
-REPAIR = ("topic.repair", {"topic": T, "author": A, "epoch": E, "from": 2, "to": 2})
+REPAIR = ("topic.repair", {"topic": T, "author": A, "epoch": E, "from": 2, "to": 2, "due": True})
 
 
 class Hub:
