@@ -142,7 +142,7 @@ def heads_are_announced_for_too_few_publishers(patch: pytest.MonkeyPatch) -> Non
         return []
 
     patch.setattr(HeadTimers, "on_event", few)
-    patch.setattr(Watermarks, "broadcast", lambda self, *, swarms: self.checkpoint())
+    patch.setattr(Watermarks, "broadcast", lambda self, **_: self.checkpoint())
 
 
 FOUND: dict[str, Patch] = {
