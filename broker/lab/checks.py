@@ -231,7 +231,7 @@ SUBJECTS: Final = {
         f"{_growth(RECEIVED, '$mark')} > 0"
     ),
 }
-"""What the checks can have left out, each with a query that is empty if they have."""
+"""The activities that a run may leave unchecked, each with a query that is empty if it has."""
 
 
 def query(scenario: Scenario, **placeholders: float) -> str:

@@ -14,7 +14,7 @@ __all__ = ["Summary"]
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """What a run has found, and what it has left out.
+    """The results of a run of fault scenarios, with the scenarios and checks that it has left out.
 
     Attributes:
         planned: The scenarios that the testbed can run.

@@ -104,7 +104,7 @@ class Newest:
 
 
 class Searched(NamedTuple):
-    """What the last search has found among a topic's events before the topic index ``end``."""
+    """The result of the last search for files among a topic's events before the topic index ``end``."""
 
     end: int = -1
     has_files: bool = False

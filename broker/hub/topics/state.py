@@ -224,7 +224,7 @@ class TopicState:
         self.changed_sequences: dict[RingSequence, None] = {}
         """The sequences of a stored topic whose rows the next commit must write or delete."""
         self.searched = Searched()
-        """What hub/files.py knows of the topic's newest file."""
+        """The result of the last search for the topic's newest file (hub/files.py)."""
         self.searched_at = 0
         """The index of the oldest stored event when the hub last looked for expired sequences (expired.py)."""
         self.replaced = -1

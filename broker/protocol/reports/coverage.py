@@ -171,7 +171,7 @@ class CoverageTable:
         self.version = 0
         """A number that grows with each change of the listings."""
         self.offline: dict[str, Listing] = {}
-        """Those of them that have no connection."""
+        """The listing of each subscriber that has no connection, by NodeId."""
         self.patterns: dict[str, set[str]] = {}
         """The NodeIds of the counted subscribers, by pattern."""
         self.standings: dict[str, dict[str, Standing]] = {}
