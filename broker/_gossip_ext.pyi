@@ -12,9 +12,9 @@ from typing import Any, Final, Literal, final
 __all__ = [
     "BATCH", "CALLS", "CLOSED", "DATAGRAM", "DIAL_FAILED", "DRAINED", "FRAMES", "HEAD", "LAGGED", "NEIGHBOUR", "OPENED",
     "OPT_LEVEL", "SWARM_DRAINED", "TOPICS", "ConnectionStats", "Diagnostics", "Endpoint", "Frames", "Group", "Overview",
-    "Relay", "Swarm", "Voucher", "arrived", "begin_batch", "drive", "end_batch", "event_hash", "forget",
-    "generate_secret", "is_node_id", "node_id", "open_batch", "run_parts", "runtime_stats", "set_relay_grounds", "sign",
-    "start_thread", "topic_id", "verify",
+    "Relay", "Swarm", "Voucher", "arrived", "begin_batch", "compress", "decompress", "drive", "end_batch", "event_hash",
+    "forget", "generate_secret", "is_node_id", "node_id", "open_batch", "run_parts", "runtime_stats",
+    "set_relay_grounds", "sign", "start_thread", "topic_id", "verify",
 ]  # fmt: skip
 
 # Inbox item kinds: the first member of each tuple that Endpoint.drain returns.
@@ -55,6 +55,16 @@ def is_node_id(text: str) -> bool:
 
 def node_id(secret: bytes) -> str:
     """Return the NodeId (the public key as 64 hex digits) of a secret key. Raises ValueError unless it is 32 bytes."""
+
+def compress(data: bytes, base: bytes = ...) -> bytes:
+    """Compress data with Zstandard, without the GIL. With a base, the result is a patch as of ``zstd --patch-from``."""
+
+def decompress(data: bytes, limit: int, base: bytes = ...) -> bytes:
+    """Reverse :func:`compress`, without the GIL. A wrong base can give wrong bytes and no error.
+
+    Raises:
+        ValueError: The data is invalid, or the result has more than ``limit`` bytes.
+    """
 
 def sign(secret: bytes, message: bytes) -> bytes:
     """Sign a message with Ed25519 and return the 64-byte signature."""

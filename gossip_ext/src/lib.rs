@@ -37,6 +37,8 @@ mod _gossip_ext {
     #[pymodule_export]
     use crate::python::batch::{event_hash, open_batch, run_parts, topic_id};
     #[pymodule_export]
+    use crate::python::compress::{compress, decompress};
+    #[pymodule_export]
     use crate::python::diagnostics::Diagnostics;
     #[pymodule_export]
     use crate::python::endpoint::{Endpoint, arrived};

@@ -4,6 +4,7 @@
 
 pub mod args;
 pub mod batch;
+pub mod compress;
 pub mod diagnostics;
 pub mod endpoint;
 pub mod error;
