@@ -146,7 +146,7 @@ fn bind_error(address: SocketAddr, error: &SpawnError) -> Error {
                     "another program uses that port, for TCP or for UDP; choose another, or 0 for a free one".to_owned()
                 }
                 std::io::ErrorKind::AddrNotAvailable => {
-                    "this machine has no such address".to_owned()
+                    "this machine has no such address; behind NAT, bind 0.0.0.0 and give it as --name".to_owned()
                 }
                 std::io::ErrorKind::PermissionDenied => {
                     "ports below 1024 require root or CAP_NET_BIND_SERVICE".to_owned()
