@@ -159,7 +159,7 @@ class FileSearch:
                     answer.set_exception(ExecutionFailed(message, retryable=True))
                     return
             max_bytes, max_events, text = self._limits(query.topic)
-            if is_cut and state and not state.searched.has_files and is_receiver:
+            if is_cut and state and not state.file_search.has_files and is_receiver:
                 text = f"{query.topic} has other events, and the hub looks for a file only among the last {MAX_READS}"
             lost_at = self._store.last_loss if state and state.stored else 0.0
             files = FileList(
@@ -188,7 +188,7 @@ class FileSearch:
         """
         if (state := self._topics.get(topic)) is None:
             return None
-        found, end = state.searched, state.ring.next_index
+        found, end = state.file_search, state.ring.next_index
         if found.has_files and not (or_sending and (found.is_sending or found.end != end)):
             return found.file
         return (origin := state.ring.origin_before(end)) and Newest(*origin, origin.seq)
@@ -197,18 +197,18 @@ class FileSearch:
         """Return whether the sequence of a topic, publisher and epoch has the topic's newest file or event."""
         if (state := self._topics.get(key[0])) is None:
             return False
-        file, sequence = state.searched.file, state.ring.sequences.get(*key[1:])
+        file, sequence = state.file_search.file, state.ring.sequences.get(*key[1:])
         has_file = file is not None and (file.author, file.epoch) == key[1:]
         return has_file or (sequence is not None and sequence.newest_index == state.ring.next_index - 1)
 
     def refresh(self, state: TopicState) -> bool:
         """Search a topic again if it may have a new file. Return False until its first search has ended."""
-        if state.searched.end == state.ring.next_index or not _may_have_files(state):
+        if state.file_search.end == state.ring.next_index or not _may_have_files(state):
             return True
         if state.topic not in self._refreshing:
             self._refreshing.add(state.topic)
             self._find(state, lambda *_: self._refreshing.remove(state.topic))
-        return state.searched.end >= 0
+        return state.file_search.end >= 0
 
     def _find(
         self, state: TopicState | None, then: Callable[[list[Transfer], bool], None], *, expects_files: bool = False
@@ -218,7 +218,7 @@ class FileSearch:
             then([], False)
             return
         end = state.stored.stored if state.stored else state.ring.next_index
-        expects_files |= state.searched.has_files
+        expects_files |= state.file_search.has_files
         heads, read = self._prepare(state)
 
         def search(store: StoreReader | None) -> tuple[list[Transfer], bool]:
@@ -227,11 +227,12 @@ class FileSearch:
 
         def finish(found: tuple[list[Transfer], bool]) -> None:
             by_state = {one.state: one for one in found[0]}
-            file = state.searched.file if state.replaced < 0 else None  # devices keep a file that the hub has deleted
+            # Devices keep a file that the hub has deleted.
+            file = state.file_search.file if state.replaced < 0 else None
             if one := by_state.get("finished"):
                 file = Newest(one.author, one.epoch, one.first, one.last, one.size, one.sha256)
             has_files = bool(by_state) or (expects_files and not state.has_last(self._store.now()))
-            state.searched = Searched(end, has_files, file, "sending" in by_state)
+            state.file_search = Searched(end, has_files, file, "sending" in by_state)
             then(*found)
 
         if state.stored is None:
@@ -304,7 +305,7 @@ class FileSearch:
 def _may_have_files(state: TopicState) -> bool:
     """Return False if a topic is known to have ordinary events without reading the store."""
     ring = state.ring
-    return state.searched.has_files or ring.first_index == ring.next_index or b'"sha256"' in ring.newest_frame()
+    return state.file_search.has_files or ring.first_index == ring.next_index or b'"sha256"' in ring.newest_frame()
 
 
 def _ends_with_piece(heads: _Heads, read: Callable[[Origin], Found | None]) -> bool:

@@ -137,7 +137,7 @@ class Coverage(Component, Collector):
             self._search()
         for topic, broadcast in table.topics.items():
             state = self._topics.by_name.get(topic)
-            if state and files.refresh(state) and ((newest := files.newest(topic)) or state.searched.has_files):
+            if state and files.refresh(state) and ((newest := files.newest(topic)) or state.file_search.has_files):
                 broadcast.observe(
                     newest, state.ring.next_index - 1, self._clock.time(), 0 if is_final else REPORT_GRACE
                 )
@@ -158,7 +158,7 @@ class Coverage(Component, Collector):
         table, sessions, files = self._table, self._sessions, self._receipts.files
         self._downloads = {key: at for key, at in self._downloads.items() if now - at < STALL_SECONDS}
         for topic, nodes in table.unconfirmed.items():
-            if (state := self._topics.by_name.get(topic)) and files.refresh(state) and state.searched.has_files:
+            if (state := self._topics.by_name.get(topic)) and files.refresh(state) and state.file_search.has_files:
                 self._downloads |= {(node_id, topic): now for node_id in nodes}
                 table.confirmed.setdefault(topic, set()).update(nodes)
         for topic, broadcast in table.topics.items():

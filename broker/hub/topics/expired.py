@@ -42,9 +42,9 @@ class ExpiredSequences(StoreListener):
     def on_events_removed(self, topic: str) -> None:
         state = self._by_name[topic]
         table, first = state.ring.sequences, state.stored.first if state.stored and state.durable else 0
-        if not 2 < len(table) <= (first - state.searched_at) * VISITS_PER_REMOVAL:
+        if not 2 < len(table) <= (first - state.swept_index) * VISITS_PER_REMOVAL:
             return
-        state.searched_at = first
+        state.swept_index = first
         sequences = sorted(table.all(), key=attrgetter("newest_index"))
         latest = {one.publisher: one for one in sequences}
         for one in [one for one in sequences if 0 <= one.newest_index < first and latest[one.publisher] != one][:-1]:
@@ -66,6 +66,6 @@ class ExpiredSequences(StoreListener):
             and state.publishers.get(key) not in self._sessions
             and state.announced.get(key, (0,))[-1] <= sequence.newest
             and state.ingress.is_direct
-            and not state.searched.has_files  # a receiver has no watermark, so its replay would read the whole topic
+            and not state.file_search.has_files  # a receiver has no watermark, so its replay would read the whole topic
             and not self._cluster.crosses_by_link(state.topic, is_stored=True)
         )

@@ -157,6 +157,7 @@ class TopicState:
         "durable",
         "expiries",
         "fan_out_set",
+        "file_search",
         "forgotten",
         "gossip_bytes",
         "gossip_subscribers",
@@ -174,10 +175,9 @@ class TopicState:
         "replicated",
         "resends",
         "ring",
-        "searched",
-        "searched_at",
         "stored",
         "swarm_first",
+        "swept_index",
         "throttled",
         "topic",
         "unacked",
@@ -223,9 +223,9 @@ class TopicState:
         self.stored: StoredTopic | None = None
         self.changed_sequences: dict[RingSequence, None] = {}
         """The sequences of a stored topic whose rows the next commit must write or delete."""
-        self.searched = Searched()
+        self.file_search = Searched()
         """The result of the last search for the topic's newest file (hub/files.py)."""
-        self.searched_at = 0
+        self.swept_index = 0
         """The index of the oldest stored event when the hub last looked for expired sequences (expired.py)."""
         self.replaced = -1
         """The log position at which another hub had an event that this one will not get, if any."""
