@@ -27,6 +27,7 @@ from broker.monitoring.http import keeping_open
 from broker.protocol.access.login import secret_of
 from broker.protocol.reports.message import RECEIPTS
 from broker.protocol.topics.retention import MAX_KEY_CHARS, MAX_TTL
+from broker.protocol.units import DURATION_FORMS, parse_duration
 from broker.protocol.values import loads
 from broker.protocol.wire import CloseCode
 from broker.receipts import QUERY_TIMEOUT, poll_receipts
@@ -40,7 +41,7 @@ BODY_SECONDS: Final = 30.0
 PUBLISH_TIMEOUT, CALL_TIMEOUT = 10.0, 30.0
 PARAMETERS: Final = {"publish": ("id", "key", "ttl", "timeout", "receipts", "max_offline"), "call": ("to", "timeout")}
 MAX_SECONDS: Final = {"timeout": 60, "receipts": 60, "ttl": MAX_TTL, "max_offline": MAX_TTL}
-"""The highest value of each parameter that is a number of seconds."""
+"""The highest value of each parameter that is a duration, in seconds."""
 NO_TOKEN: Final = "send a token from `broker key token` in the header 'Authorization: Bearer TOKEN'"
 NOT_ADMITTED: Final = "it is not admitted; run `broker ls INVITE spokes --key TOKEN_FILE`, or add it to admission.allow"
 HEADERS: Final = {401: {"WWW-Authenticate": "Bearer"}, 429: {"Retry-After": "1"}}
@@ -60,13 +61,13 @@ STATUSES: Final = {
 
 
 class HttpApi:
-    """Serves the requests of admitted tokens, and owns the connection of each. ``is_ready`` is false during a drain."""
+    """Serves the requests of admitted tokens while the hub ``is_ready``, and owns the connection of each."""
 
     def __init__(self, port: Web, admission: Admission, metrics: HubMetrics, is_ready: Callable[[], bool]) -> None:
         self._port, self._admission, self._metrics, self._is_ready = port, admission, metrics, is_ready
         self._connections: dict[str, HttpConnection] = {}
-        self.requests: dict[int, bytearray] = {}
-        """The body of each request in progress, by the request's ``id``."""
+        self.requests: dict[int, tuple[str, bytearray]] = {}
+        """The NodeId and body of each request in progress, by the request's ``id``."""
 
     def route(self) -> web.RouteDef:
         return web.post("/{action:publish|call}/{name:.*}", self._on_request)
@@ -89,12 +90,12 @@ class HttpApi:
             self.requests.pop(id(request), None)
 
     async def _serve(self, request: web.Request) -> Any:
-        self._authenticate(request)
+        node_id = self._authenticate(request)
         action, name = request.match_info["action"], request.match_info["name"]
         options = _read_options(request, PARAMETERS[action])
         with keeping_open(request):
-            body = await self._read_body(request)
-            node_id = self._authenticate(request)  # again, because the rules may have changed meanwhile
+            body = await self._read_body(request, node_id)
+            self._authenticate(request)  # again, because the rules may have changed meanwhile
             if node_id not in self._connections:
                 self._connections[node_id] = HttpConnection(self._port.transport, node_id, self._connections.pop)
             await (connection := self._connections[node_id]).wait_registered()
@@ -113,6 +114,8 @@ class HttpApi:
             node_id = ext.node_id(secret_of(token if scheme.lower() in ("basic", "bearer") else None))
         except ValueError:
             self._refuse(_NoToken, Refusal("not_admitted", NO_TOKEN, "it has no well-formed token"))
+        if not self._is_ready():  # a starting hub has yet to learn whom its cluster has admitted or banned
+            raise errors.HubAway("the hub is starting or stopping; try again", retryable=True)
         policy = self._admission.policy
         if node_id in policy.deny or not (node_id in policy.allow or node_id in policy.admins):
             code = CloseCode.BANNED if node_id in policy.deny else CloseCode.NOT_ADMITTED
@@ -120,20 +123,23 @@ class HttpApi:
                 f"the token has the NodeId {node_id}, and {REASONS[code] if node_id in policy.deny else NOT_ADMITTED}"
             )
             self._refuse(errors.Refused, Refusal(code.name.lower(), text, text))
-        if not self._is_ready():
-            raise errors.HubAway("the hub is stopping", retryable=True)
         return node_id
 
     def _refuse(self, kind: type[errors.BrokerError], refusal: Refusal) -> NoReturn:
         self._port.record_refusal(refusal, "an HTTP request")
         raise kind(refusal.message)
 
-    async def _read_body(self, request: web.Request) -> bytearray:
+    def _charged_bodies(self, node_id: str) -> list[bytearray]:
+        """Return the bodies in progress. A token's own count twice, so that it leaves as much free as it takes."""
+        requests = self.requests.values()
+        return [body for _, body in requests] + [body for owner, body in requests if owner == node_id]
+
+    async def _read_body(self, request: web.Request, node_id: str) -> bytearray:
         if request.headers.get("Content-Encoding", "").lower() in ("gzip", "deflate", "br", "zstd"):
             raise errors.UsageError("the body must not be compressed; send it without Content-Encoding")
-        if len(self.requests) >= MAX_HTTP_REQUESTS:
-            raise LimitReached(f"{MAX_HTTP_REQUESTS} HTTP requests are in progress, which is the limit")
-        body = self.requests[id(request)] = bytearray()
+        if len(self._charged_bodies(node_id)) >= MAX_HTTP_REQUESTS:
+            raise LimitReached(f"this token has used its share of the {MAX_HTTP_REQUESTS} concurrent HTTP requests")
+        self.requests[id(request)] = node_id, (body := bytearray())
         try:
             async with asyncio.timeout(BODY_SECONDS):
                 async for chunk in request.content.iter_any():
@@ -141,8 +147,8 @@ class HttpApi:
                     if len(body) > (limit := self._port.transport.max_frame_bytes):
                         message = f"the body has more than {limit} bytes (limits.max_frame_bytes)"
                         raise errors.EventTooLarge(message, size=len(body), limit=limit)
-                    if sum(map(len, self.requests.values())) > MAX_HTTP_BODY_BYTES:
-                        raise LimitReached(f"the requests in progress have more than {MAX_HTTP_BODY_BYTES} bytes")
+                    if sum(map(len, self._charged_bodies(node_id))) > MAX_HTTP_BODY_BYTES:
+                        raise LimitReached(f"this token has used its share of {MAX_HTTP_BODY_BYTES} bytes for requests")
         except (OSError, web.RequestPayloadError, HttpProcessingError):  # TimeoutError is an OSError
             raise errors.UsageError(f"the body is damaged, or did not arrive within {BODY_SECONDS:g} s") from None
         return body
@@ -191,9 +197,9 @@ def _read_options(request: web.Request, names: tuple[str, ...]) -> dict[str, Any
 
 def _seconds(name: str, text: str) -> float:
     with suppress(ValueError):
-        if 0 <= float(text) <= MAX_SECONDS[name]:
-            return float(text)
-    raise errors.UsageError(f"{name} must be from 0 to {MAX_SECONDS[name]} seconds, not {text!r:.60}")
+        if 0 <= (seconds := parse_duration(text)) <= MAX_SECONDS[name]:
+            return seconds
+    raise errors.UsageError(f"{name} must be {DURATION_FORMS}, from 0 to {MAX_SECONDS[name]} s, not {text!r:.60}")
 
 
 def _parse(body: bytearray) -> Any:

@@ -400,7 +400,7 @@ class Hub:
             on_cluster_changed=self._update_ticket,
             not_ready=self._not_ready_reason,
         )
-        self._http_api = HttpApi(web, router.admission, metrics, lambda: self.ready)
+        self._http_api = HttpApi(web, router.admission, metrics, lambda: self.ready and bool(self.ticket))
         if config.cluster.secret is not None:
             router.links.status.joined_at = SystemClock().time()
         if self._saved_state.port is not None:

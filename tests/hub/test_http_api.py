@@ -9,13 +9,15 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing
 import aiohttp
 import pytest
 
-from broker import HubConfig, keys
+from broker import HubConfig, connect, keys
 from broker import _gossip_ext as ext
 from broker.errors import CallError
 from broker.hub import http_api, http_connection
+from broker.hub.hub import Hub
 from broker.monitoring import http
 from tests.cli.processes import Running
 from tests.hub.cluster.rig import invite_ticket
+from tests.ports import free_port
 from tests.rig import MetricValues, a_hub, details, serving, spokes, take, until
 
 TOKEN, STRANGER = "tok_" + "1" * 64, "tok_" + "2" * 64
@@ -74,7 +76,7 @@ async def waiting_call(hub):
 @pytest.mark.parametrize("carrier", ["stream", "gossip"])
 async def test_the_requests_of_a_token_form_one_sequence(carrier):
     async with a_hub(**CONFIG, topics={"carrier": carrier}) as hub, subscribed(hub, pattern="t.a") as events:
-        _, first = await post(hub, "publish/t.a?id=caf%C3%A9&key=k&ttl=60", b'{\n "cents": 199\n}')
+        _, first = await post(hub, "publish/t.a?id=caf%C3%A9&key=k&ttl=1m", b'{\n "cents": 199\n}')
         (event,) = await take(events, 1)
         assert first == {"topic": "t.a", "author": NODE_ID, "epoch": event.meta["epoch"], "seq": 1}
         assert (event.detail, event.id, event.meta["key"], event.meta["ttl"]) == ({"cents": 199}, "café", "k", 60)
@@ -98,7 +100,7 @@ async def test_bad_input_publishes_nothing(monkeypatch, caplog):
             assert await status(hub, "publish/t.a", body) == 400, body
         for topic in "", "t.*", "t/a", "t.%ff", "hub.register", "__subscribe":
             assert await status(hub, f"publish/{topic}") == 400, topic
-        for query in "retain=1", "ttl=-1", "key=", "key=" + "k" * 256, "id=1&id=2", "receipts=nan", "timeout=61":
+        for query in "retain=1", "ttl=-1", "key=", "key=" + "k" * 256, "id=1&id=2", "receipts=nan", "timeout=1m1s":
             code, error = await post(hub, f"publish/t.a?{query}")
             assert (code, query.partition("=")[0] in error["message"]) == (400, True)
         assert await status(hub, "publish/t.a?max_offline=1") == 400
@@ -196,7 +198,7 @@ async def test_receipts_cover_a_cluster_and_name_who_is_missing():
             _, answer = await post(hub, "publish/t.a?receipts=20")
             assert answer["receipts"].items() >= {"complete": True, "received": 2, "missing": []}.items()
         assert (await post(hub, "publish/t.a?receipts=20&max_offline=0"))[1]["receipts"]["complete"]
-        code, answer = await post(hub, "publish/t.a?receipts=0")
+        code, answer = await post(hub, "publish/t.a?receipts=0&max_offline=30d")
         assert (code, answer["receipts"]["complete"]) == (200, False)
         assert ("far", "offline") in [(one["name"], one["status"]) for one in answer["receipts"]["missing"]]
 
@@ -242,11 +244,13 @@ async def test_the_publish_rate_applies():
         assert 504 in await asyncio.gather(*(status(hub, "publish/t.a?timeout=0.3") for _ in range(10)))
 
 
-@pytest.mark.parametrize(("limit", "value"), [("MAX_HTTP_REQUESTS", 1), ("MAX_HTTP_BODY_BYTES", 4)])
+@pytest.mark.parametrize(("limit", "value"), [("MAX_HTTP_REQUESTS", 2), ("MAX_HTTP_BODY_BYTES", 8)])
 async def test_requests_in_progress_are_limited(monkeypatch, limit, value):
     monkeypatch.setattr(http_api, limit, value)
-    async with a_hub(**CONFIG) as hub, half_sent(hub) as (reader, writer):
+    both = {"admission": {"allow": [NODE_ID, ext.node_id(keys.secret_of(STRANGER))]}}
+    async with a_hub(**CONFIG | both) as hub, half_sent(hub) as (reader, writer):
         assert await status(hub, "publish/t.a", b"123") == 429
+        assert await status(hub, "publish/t.a", b"123", Authorization=f"Bearer {STRANGER}") == 200
         assert MetricValues(hub)("limited_total", limit="http_requests") == 1
         writer.write(b"34")
         assert b" 200 " in await reader.readline()
@@ -297,3 +301,18 @@ async def test_a_drain_refuses_new_requests_and_a_stop_answers_the_waiting_ones(
     code, answer = await waiting
     assert (code, answer["seq"], answer["receipts"]["complete"]) == (200, 1, False)
     assert "stopping" in answer["receipts"]["error"]["message"]
+
+
+@pytest.mark.slow
+async def test_a_joining_hub_says_try_again_until_it_knows_the_clusters_tokens(monkeypatch):
+    address, start_task, early = f"127.0.0.1:{free_port()}", Hub._start_task, []  # noqa: SLF001
+
+    async def request_first(hub, *args):
+        if hub.http_address:
+            early.append(await status(address, "publish/t.a"))
+        await start_task(hub, *args)
+
+    async with a_hub() as first, connect(invite_ticket(first).encode(), secret=keys.secret_of(TOKEN)):
+        monkeypatch.setattr(Hub, "_start_task", request_first)
+        async with a_hub(join=invite_ticket(first, "realm").encode(), http=address):
+            assert (set(early), await status(address, "publish/t.a")) == ({503}, 200)
