@@ -124,3 +124,15 @@ def test_the_expiry_agrees_with_openssl(tmp_path, days):
     openssl(f"req -x509 -newkey rsa:2048 -nodes -subj /CN=hub -days {days} -keyout key.pem -out cert.pem")
     expected = ssl.cert_time_to_seconds(openssl("x509 -in cert.pem -noout -enddate").stdout.strip().partition("=")[2])
     assert earliest_expiry((tmp_path / "cert.pem").read_bytes()) == expected
+
+
+async def test_a_client_that_hangs_up_during_the_handshake_is_not_logged(tmp_path, caplog):
+    files = Authority(tmp_path).issue("server", ["127.0.0.1"], validity=timedelta(days=90))
+    async with a_hub(http="127.0.0.1:0", web={"cert": files.cert, "key": files.key}) as running:
+        reader, writer = await asyncio.open_connection(*split_address(running.http_address))
+        writer.write(b"\x16")
+        writer.write_eof()
+        await reader.read()
+        writer.close()
+    logging.getLogger("asyncio").warning("another failure", exc_info=ConnectionResetError())
+    assert [one.getMessage() for one in caplog.records if one.exc_info] == ["another failure"]

@@ -4,6 +4,7 @@ codes, and emulates datagrams."""
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 import sys
 from contextlib import suppress
@@ -46,6 +47,10 @@ RFC_CLOSE_CODES: Final = {
     1009: CloseCode.FRAME_TOO_LARGE,
 }
 """The hub protocol's close code for each standard WebSocket close code."""
+
+# If a peer hangs up during the TLS handshake, aiofastnet 1.2 reports this class in place of an instance. It then misses
+# its own check for network errors, and logging fails to format it.
+logging.getLogger("asyncio").addFilter(lambda record: ConnectionResetError not in (record.exc_info or ())[1:2])
 
 
 class WebSocketConnection(FramedSocket, BaseConnection):
