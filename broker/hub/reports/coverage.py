@@ -164,7 +164,8 @@ class Coverage(Component, Collector):
         for topic, broadcast in table.topics.items():
             held_back = state.held_back if (state := self._topics.by_name.get(topic)) else ()
             waiting = (sessions[peer].node_id for peer in held_back if peer in sessions)
-            broadcast.note_progress(chain(table.confirmed.get(topic, ()), waiting), self._clock.time())
+            advancing = chain(table.confirmed.get(topic, ()), waiting)
+            broadcast.note_progress(advancing, self._clock.time(), partial(table.patience, topic))
         table.confirmed, table.unconfirmed = {}, {}
 
     def _count_lagging_downloads(self) -> int:
@@ -209,8 +210,9 @@ class Coverage(Component, Collector):
         )
         yield GaugeTable(
             "broker_coverage_states",
-            "Subscribers of a broadcast topic that are gone (not missing, but lost without a clean shutdown), stalled "
-            f"(behind, without progress for {STALL_SECONDS:g} s) or shut_down (closed normally, and have a key).",
+            "Subscribers of a broadcast topic that are gone (not missing, but lost or in a crash loop), stalled "
+            f"(behind, not installing, no progress for {STALL_SECONDS:g} s) or shut_down (closed normally, and have a "
+            "key).",
             ("topic", "state"),
             [((topic, state), count) for topic, one in topics.items() for state, count in one.states.items()],
         )

@@ -450,6 +450,7 @@ _TRAFFIC_RULES: Final = (
             `broker_coverage_missing_subscriber_seconds` for the others.
 
             - If they are `gone` since just after a broadcast, that event may crash them. Publish the previous value.
+            - If they are `gone` although connected, they keep crashing or losing their connection; see the hub's log.
             - If they share a site or a provider, check its power and its network.
             - If they shut down while their hub was unreachable, they count until they return.
             - For the other statuses, see BroadcastIncomplete.

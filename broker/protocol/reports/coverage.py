@@ -6,6 +6,7 @@ the newest file.
 
 Three *states* add what a status does not tell. A subscriber is *gone* if it is not missing but has lost its connection,
 *stalled* if it is behind and receives nothing, and *shut down* if it has closed normally and so has no status.
+One that keeps losing its connection, as in a crash loop, is *flapping*, and stays gone during its brief returns.
 
 Only the subscribers for which something has changed are judged again, so a quiet fleet costs nothing. Times are Unix
 seconds, because they outlast the process.
@@ -15,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -33,6 +34,10 @@ MAX_CLOSED: Final = 10_000
 """The most subscribers that have closed normally whose standings are kept for their return."""
 STALL_SECONDS: Final = 60.0
 """Seconds without progress after which a subscriber that is behind is stalled."""
+INSTALL_SECONDS: Final = 1_800.0
+"""Replaces `STALL_SECONDS` while a subscriber's installer runs."""
+FLAP_LOSSES, FLAP_SECONDS = 3, 600.0
+"""A subscriber flaps after this many lost connections within this time, and for as long again as they took."""
 MISSING: Final = ("behind", "offline", "missed")
 """The statuses of a subscriber that is known to lack an event that it should have."""
 CLOSED: Final = "closed"
@@ -113,15 +118,15 @@ class Broadcast:
         stalled = self.counts["behind"] - len(self.advancing)
         return {"gone": len(self.gone), "stalled": stalled, "shut_down": len(self.shut_down)}
 
-    def note_progress(self, nodes: Iterable[str], now: float) -> None:
+    def note_progress(self, nodes: Iterable[str], now: float, patience: Callable[[str], float]) -> None:
         """Take note that these subscribers are catching up, and let those stall that have stopped."""
         self.advancing = {
             node_id: at
             for node_id, at in (self.advancing | dict.fromkeys(nodes, now)).items()
-            if abs(now - at) < STALL_SECONDS and self.statuses.get(node_id) == "behind"
+            if self.statuses.get(node_id) == "behind" and abs(now - at) < patience(node_id)
         }
 
-    def set_standing(self, node_id: str, standing: Standing | None) -> None:
+    def set_standing(self, node_id: str, standing: Standing | None, flapped_at: float | None = None) -> None:
         """Count a member by its standing or, with None, stop counting a subscriber."""
         if before := self.statuses.pop(node_id, None):
             self.counts[before] -= 1
@@ -137,6 +142,8 @@ class Broadcast:
                 self.advancing[node_id] = standing.since
         elif not self.members[node_id].is_connected:
             self.gone[node_id] = self.members[node_id].heard
+        elif flapped_at is not None:
+            self.gone[node_id] = flapped_at
 
     def observe(self, newest: Newest | None, topic_index: int, now: float, grace: float) -> None:
         """Take note of the topic's newest event, and advance the target if that is due.
@@ -184,6 +191,28 @@ class CoverageTable:
         """With ``confirmed``, the NodeIds that have reported new events since the last update, by topic."""
         self.inherited: set[str] = set()
         """The topics on which adopted subscribers lack an event."""
+        self._losses: dict[str, list[float]] = {}
+        """The times at which each subscriber has last lost a connection."""
+        self._flapping: set[str] = set()
+
+    def on_lost(self, node_id: str, now: float) -> None:
+        """Take note that a subscriber has crashed, or that its connection has failed."""
+        self._losses[node_id] = [*self._losses.get(node_id, ()), now][-FLAP_LOSSES:]
+
+    def update_flapping(self, known: Container[str], now: float) -> None:
+        """Find the subscribers that flap, and forget the losses that are old or whose NodeId is not ``known``."""
+        self._losses = {
+            one: at for one, at in self._losses.items() if 0 <= now - at[-1] < FLAP_SECONDS and one in known
+        }
+        repeated = ((one, at[0], at[-1]) for one, at in self._losses.items() if len(at) == FLAP_LOSSES)
+        flapping = {one for one, first, last in repeated if now - last < last - first <= FLAP_SECONDS}
+        self.changed |= flapping ^ self._flapping
+        self._flapping = flapping
+
+    def patience(self, topic: str, node_id: str) -> float:
+        """Return the seconds without progress after which a subscriber is stalled."""
+        file = self._positions.file(node_id, topic)
+        return INSTALL_SECONDS if file and file.is_installing and node_id not in self._flapping else STALL_SECONDS
 
     def set_listings(self, node_id: str, listings: list[Listing]) -> None:
         """Replace what a subscriber is counted for."""
@@ -286,7 +315,7 @@ class CoverageTable:
                 standing = Standing("late", target.received.event)
             else:
                 standing = _standing(before, outcome, listing, target)
-            broadcast.set_standing(node_id, standing)
+            broadcast.set_standing(node_id, standing, self._losses[node_id][-1] if node_id in self._flapping else None)
             if standing is not before:
                 standings[topic] = standing
                 changed.append(node_id)

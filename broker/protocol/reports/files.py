@@ -33,6 +33,7 @@ class FileReceipt(Schema):
     is_installed: bool = False
     at: float = 0.0
     """The Unix time of its arrival, which the hub sets."""
+    is_installing: bool = False
 
     @property
     def key(self) -> tuple[str, str, str]:

@@ -247,6 +247,8 @@ class Receiver:
                 return True
             self._replaced, self._replays = file, (None, 0)
         if must_install := self._installer is not None and self._attempted != _origin(goal):
+            if file.changed or self._attempted:  # the repeat at each start must not withdraw the receipt
+                self._report(goal, is_installed=False, is_installing=True)
             await self._install(file)
             self._attempted = _origin(goal)
         self._report(goal, is_installed=not self.has_failed)
@@ -275,9 +277,11 @@ class Receiver:
                 self._pause.reschedule(0)
         return True
 
-    def _report(self, one: Transfer, *, is_installed: bool) -> None:
+    def _report(self, one: Transfer, *, is_installed: bool, is_installing: bool = False) -> None:
         events: dict[str, Any] = {"author": one.author, "epoch": one.epoch, "first": one.first}
-        receipt = replace(self._receipt, **events, last=one.last, is_installed=is_installed)
+        receipt = replace(
+            self._receipt, **events, last=one.last, is_installed=is_installed, is_installing=is_installing
+        )
         if receipt != self._receipt:
             self._receipt = receipt
             self._runtime.reporter.report_file(receipt)

@@ -10,13 +10,17 @@ from broker.errors import OperationNotFound
 from broker.hub.reports.coverage import MAX_NAMED
 from broker.protocol.codec import encode
 from broker.protocol.reports.coverage import MAX_TOPICS
-from broker.protocol.reports.message import REPORTS
+from broker.protocol.reports.message import CRASHED, REPORTS
+from broker.runtime.tasks import in_background
 from tests.hub.cluster.test_cluster import two_hubs
 from tests.hub.reports.rig import TOPIC, counts, devices, missing, reaches, series, slow_line  # noqa: F401 - a fixture
 from tests.hub.reports.test_coverage import CLOSED, fleet, hub, topics  # noqa: F401 - fixtures
 from tests.hub.reports.test_coverage_hubs import publish
 from tests.ports import free_port
 from tests.rig import MetricValues, a_hub, serving, until
+from tests.spoke.test_files import TOPIC as FILES
+from tests.spoke.test_files import a_rig, content
+from tests.spoke.test_follow_file import booted
 
 # ruff: noqa: F811
 
@@ -44,6 +48,41 @@ def test_devices_that_have_the_event_are_gone_or_shut_down_until_they_return(hub
     hub.router.receipts.forget(f"{close[1]:064x}")
     fleet.wait()
     assert (counts(hub), states(hub), absent(hub)) == ({"received": 2}, {}, [])
+
+
+@pytest.mark.parametrize(
+    ("ending", "uptime", "is_loop"),
+    [({}, 20, True), (CLOSED | {"reason": CRASHED}, 280, True), ({}, 320, False), (CLOSED, 20, False)],
+)
+def test_a_device_in_a_crash_loop_stays_gone_until_it_has_run_for_longer(hub, fleet, ending, uptime, is_loop):
+    conn = node = fleet.join(TOPIC)
+    fleet.publish(to=(conn, fleet.join(TOPIC)))
+    for crashes in range(1, 5):
+        fleet.end(conn, **ending)
+        fleet.report(conn := fleet.join(TOPIC, node=node))
+        fleet.wait(uptime)
+        gone = [(f"d{node}", "gone")] * (is_loop and crashes >= 3)
+        assert (counts(hub), states(hub).get("gone", 0), absent(hub)) == ({"received": 2}, len(gone), gone)
+    fleet.wait(uptime + 4)
+    assert states(hub) == {}
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("devices")
+@pytest.mark.parametrize("ending", ["fails", "hangs"])
+async def test_a_device_that_installs_is_not_stalled(tmp_path, monkeypatch, ending):
+    async with a_rig(tmp_path) as rig, booted(rig.hub, rig.path) as installer:
+        await rig.send(content(1))
+        await installer.started.get()
+        async with in_background(rig.other.follow_file(FILES, tmp_path / "other", lambda _: 1 / 0)):
+            await until(lambda: (tmp_path / "other").exists() and counts(rig.hub, topic=FILES) == {"behind": 2})
+            monkeypatch.setattr("broker.protocol.reports.coverage.STALL_SECONDS", 0)
+            await until(lambda: states(rig.hub) == {"stalled": 1})
+            if ending == "fails":
+                installer.finish(succeeds=False)
+            else:
+                monkeypatch.setattr("broker.protocol.reports.coverage.INSTALL_SECONDS", 0)
+            await until(lambda: states(rig.hub) == {"stalled": 2})
 
 
 @pytest.mark.parametrize("is_file", [False, True])

@@ -5,6 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from broker.monitoring.exposition import encode
+from broker.protocol.wire import CloseCode
+from tests.hub.reports.rig import TOPIC
+from tests.hub.reports.test_coverage import fleet, hub  # noqa: F401 - fixtures
 from tests.monitoring.alerts import replay
 from tests.monitoring.alerts.replay import FAILED, Target
 
@@ -62,9 +66,25 @@ def test_the_share_is_that_of_the_whole_fleet_and_a_crash_loop_counts():
         "stalled": [scrape(behind=60, stalled=60)] * 24,
         "crash loop": [scrape(received=60, gone=gone) for gone in (60, 60, 0)] * 8,
     }
-    found = notifications([hub for job, scrapes in fleets.items() for hub in hubs(job, scrapes)], INTERVAL)
+    found = notifications([one for job, scrapes in fleets.items() for one in hubs(job, scrapes)], INTERVAL)
     assert sorted(one["job"] for one, *_ in found if one["severity"] == "page") == ["crash loop", "stalled"]
     assert spans(found, job="transfer") == []
+
+
+@pytest.mark.parametrize(("crashes", "pages"), [(3, 0), (12, 1)])
+def test_a_lasting_crash_loop_pages_although_every_scrape_finds_the_devices_connected(hub, fleet, crashes, pages):  # noqa: F811
+    conns, scrapes = (nodes := [fleet.join(TOPIC) for _ in range(5)]), []
+    fleet.publish(to=conns)
+    for step in range(20):
+        if step < crashes:  # a killed process falls silent, and the hub closes its connection when the next one arrives
+            hub.endpoint.silences = lambda killed=conns: [(conn, 7.0) for conn in killed]
+            fleet.wait(2)
+            fleet.end(*conns, code=CloseCode.NORMAL, reason="silent")
+            fleet.report(*(conns := [fleet.join(TOPIC, node=node) for node in nodes]))
+        fleet.wait(28)
+        scrapes.append(scrape("other") | replay.parse(encode(hub.router.coverage, openmetrics=False).decode()))
+    found = spans(notifications(hubs("hubs", scrapes), 30), severity="page")
+    assert [crashes <= last < 19 for _, last in found] == [True] * pages
 
 
 def test_a_lost_hub_neither_ends_nor_relabels_nor_starts_an_alert():
