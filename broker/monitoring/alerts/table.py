@@ -70,7 +70,7 @@ _PROCESS_RULES: Final = (
 
             For a hub that has left service discovery, the alert ends after {in_words(targets.VANISHED_FOR["hub"])}.
             Silence it for that long when you remove a hub on purpose, or rename its job. A hub with `cluster.secret`
-            that stops in order needs no silence, as long as one of its peers is scraped.
+            that shuts down cleanly needs no silence, as long as one of its peers is scraped.
             """,
     ),
     Rule(
@@ -114,7 +114,7 @@ _PROCESS_RULES: Final = (
             restart one with `--join` and the other's current ticket.
 
             Without Redis, the alert for a hub that was retired on purpose stays until you
-            [remove it from the cluster](operate/cluster.md#remove-a-hub). With Redis, a hub that stops in order raises
+            [remove it from the cluster](operate/cluster.md#remove-a-hub). With Redis, a hub that stops cleanly raises
             no alert. The alert for one that died ends when it returns, when a new hub starts, or after an hour.
             """,
         console=Console("Events may not cross between the hubs. Check that the peer runs and that UDP reaches it."),
@@ -263,8 +263,9 @@ _PROCESS_RULES: Final = (
         wait=30,
         summary=f"relay {{instance}} refused {{value:connection}} {RECENTLY}",
         runbook="""
-            NodeIds that the relay does not admit keep trying to connect. They can be spokes that the hub admits but the
-            relay's `--allow-file` does not list, holders of invites, or strangers.
+            NodeIds that the relay does not admit keep trying to connect. They can be uninvited spokes of an open hub,
+            holders of spent or expired invites, or strangers. The relay's log has
+            [the reason](operate/security.md#admission-at-a-relay).
             """,
     ),
     Rule(
@@ -544,7 +545,7 @@ _TRAFFIC_RULES: Final = (
             - `broker_subscriber_lost_events_total`: a gap could not be repaired. See EventsLost. History that
               `since="start"` no longer finds is not counted.
 
-            Browsers and spokes of older versions send no reports, so their drops are not counted.
+            Spokes before 0.3.0 and browsers without `receipts: true` send no reports, so their losses are not counted.
             """,
         console=Console(
             "A program reads too slowly under the policy drop_oldest, or a gap could not be repaired.", "spokes"
