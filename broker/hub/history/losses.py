@@ -86,7 +86,7 @@ class LogStart(NamedTuple):
     Attributes:
         token: The reader's position once it has been told of ``lost`` and ``unknown``.
         lost: The number of matching events that were removed before the reader got them.
-        unknown: Empty, or why it may have missed more: a key of `broker.protocol.log.incarnations.REASONS`.
+        unknown: Empty, or why it may have missed more: a key of `broker.protocol.log.messages.REASONS`.
         indexes: For every matching topic, the index of the first event to read.
         provisional: Whether the token counts removals that a crash could undo. If so, it must pass through
             `Losses.confirm` and `Losses.issue` before it leaves the hub.

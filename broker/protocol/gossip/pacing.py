@@ -25,6 +25,7 @@ from collections import deque
 from operator import itemgetter
 from typing import Final
 
+from broker.protocol.gossip.progress import REPORT_EVENTS
 from broker.protocol.topics.patterns import Peer
 
 __all__ = [
@@ -38,7 +39,6 @@ __all__ = [
     "MAX_WINDOW",
     "MIN_LEAD",
     "MIN_WINDOW",
-    "REPORT_EVENTS",
     "Key",
     "Pacing",
 ]  # fmt: skip
@@ -62,11 +62,6 @@ GROWTH_FACTOR: Final = 1.12
 
 The send window grows by it. The number of events by which the publisher may be ahead of the slowest member grows or
 shrinks by it.
-"""
-REPORT_EVENTS: Final = 512
-"""The number of events that a gossip swarm member receives between its progress reports to the hub.
-
-They cost the hub about 0.1 us for each event and member, where a stream costs 1 us.
 """
 MAX_QUEUE_DELAY: Final = 0.1
 """The most seconds that events should spend in a gossip swarm's queues.

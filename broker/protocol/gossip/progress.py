@@ -38,7 +38,16 @@ from broker.protocol.gossip.policy import (
 )
 from broker.protocol.gossip.topology import CHILDREN
 
-__all__ = ["BURST_BYTES", "REPORT_BYTES", "REPORT_DELAY", "WINDOW_BYTES", "Lagging", "SwarmProgress", "report_due"]
+__all__ = [
+    "BURST_BYTES",
+    "REPORT_BYTES",
+    "REPORT_DELAY",
+    "REPORT_EVENTS",
+    "WINDOW_BYTES",
+    "Lagging",
+    "SwarmProgress",
+    "report_due",
+]
 
 Key = tuple[str, str]
 """A publisher's NodeId and epoch, which identify its numbered sequence of events on a topic."""
@@ -51,6 +60,11 @@ It equals what a member can queue for one neighbour (gossip_ext/src/gossip/link.
 REPORT_BYTES: Final = WINDOW_BYTES // 4
 """The bytes that a gossip swarm member may receive since its last progress report before it reports to the hub
 immediately."""
+REPORT_EVENTS: Final = 512
+"""The number of events that a gossip swarm member receives between its progress reports to the hub.
+
+They cost the hub about 0.1 us for each event and member, where a stream costs 1 us.
+"""
 REPORT_DELAY: Final = 0.25
 """Seconds after which a gossip swarm member reports its progress to the hub during a burst, and between the hub's
 checks of that progress."""

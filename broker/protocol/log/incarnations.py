@@ -14,19 +14,10 @@ from typing import Any, Final, NamedTuple
 from broker.protocol.groups.durability import hides_events
 from broker.protocol.log.token import Token
 
-__all__ = ["MAX_INCARNATIONS", "REASONS", "Ended", "Incarnations"]
+__all__ = ["MAX_INCARNATIONS", "Ended", "Incarnations"]
 
 MAX_INCARNATIONS: Final = 1_000
 """Maximum number of ended incarnations that a store remembers. A token of an older one is not recognised."""
-REASONS: Final = {
-    "other_log": "the position is from another hub or store, or the hub has restarted without a disk",
-    "restored": "the hub's store has lost events, was restored from a backup, or was down while other hubs ran",
-    "rules": "retention rules excluded some of the topics for a time",
-    "patterns": "the position was saved with other patterns",
-    "forgot": "the hub cannot count the earlier events that it has deleted or may never have had",
-    "missed": "events were published that did not reach this hub's log",
-}
-"""The explanation for each code with which a hub says that it cannot tell what a reader of its log has missed."""
 
 
 class Ended(NamedTuple):
@@ -78,7 +69,7 @@ class Incarnations(NamedTuple):
         return self._asdict() | {"ended": list(map(list, self.ended))}
 
     def check(self, token: Token, patterns: Sequence[str], head: int, version: int) -> tuple[int | None, str]:
-        """Return the offset at which the holder of a token resumes, and a key of `REASONS` if its history is unknown.
+        """Return the offset at which a token resumes, and a key of `messages.REASONS` if its history is unknown.
 
         The offset is None if the token says nothing about this log. ``head`` and ``version`` are the store's now.
         """

@@ -12,8 +12,7 @@ import orjson
 
 from broker.errors import FrameError
 from broker.protocol.codec import Message, new_tuple
-from broker.protocol.log.incarnations import REASONS
-from broker.protocol.log.messages import LogBatch
+from broker.protocol.log.messages import REASONS, LogBatch
 from broker.protocol.log.token import Token
 from broker.protocol.topics.handshake import UNKNOWN_HISTORY_REASONS
 from broker.protocol.topics.positions import WATERMARKS_KEY, iter_positions, parse_since

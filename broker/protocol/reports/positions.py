@@ -11,10 +11,10 @@ from itertools import islice
 from typing import Final, Literal, NamedTuple
 
 from broker.protocol.reports.files import FileReceipt
-from broker.protocol.reports.message import MAX_LOST_RANGES, SequenceReport
+from broker.protocol.reports.message import MAX_LOST_RANGES, SequenceKey, SequenceReport
 from broker.protocol.topics.tracker import Range, add_range
 
-__all__ = ["MAX_AGE", "MAX_POSITIONS", "Outcome", "PositionTable", "Received", "ReportedPosition", "SequenceKey"]
+__all__ = ["MAX_AGE", "MAX_POSITIONS", "Outcome", "PositionTable", "Received", "ReportedPosition"]
 
 MAX_POSITIONS: Final = 100_000
 """The most records of what one subscriber has received from one publisher on one topic that the hub keeps for delivery
@@ -26,8 +26,6 @@ MAX_FILE_RECEIVERS, MAX_FILE_TOPICS = 50_000, 50
 SEARCHED_SUBSCRIBERS, SEARCHED_POSITIONS = 4, 16
 """How far one eviction searches for a position that is not of a topic's newest event. The next goes on from there."""
 
-SequenceKey = tuple[str, str, str]
-"""The topic, publisher and epoch that identify a sequence of events."""
 Received = tuple[SequenceKey, tuple[Range, ...]]
 """The events of one sequence that a subscriber has."""
 Outcome = Literal["received", "missed", "late"]

@@ -23,8 +23,7 @@ from broker.protocol.codec import Parts, Run, decode, decode_batch, decode_parts
 from broker.protocol.gossip import membership as m
 from broker.protocol.gossip.heartbeat import HeadSchedule
 from broker.protocol.gossip.membership import Membership
-from broker.protocol.gossip.pacing import REPORT_EVENTS
-from broker.protocol.gossip.progress import REPORT_BYTES, report_due
+from broker.protocol.gossip.progress import REPORT_BYTES, REPORT_EVENTS, report_due
 from broker.protocol.gossip.references import Frame, split_runs
 from broker.protocol.messages import Contact, InvitationMessage, PeerList
 from broker.protocol.reports.sizes import stream_bytes

@@ -19,7 +19,7 @@ from broker.errors import BrokerError, Closed
 from broker.events import Event
 from broker.protocol.backoff import backoff_delay
 from broker.protocol.log.progress import LogProgress
-from broker.protocol.reports.positions import SequenceKey
+from broker.protocol.reports.message import SequenceKey
 from broker.protocol.topics.handshake import Phase
 from broker.runtime.clock import Clock
 from broker.spoke.component import Component, ConnectedHub

@@ -28,7 +28,7 @@ from broker.protocol.messages import (
     StartsMessage,
     SyncMessage,
 )
-from broker.protocol.reports.positions import SequenceKey
+from broker.protocol.reports.message import SequenceKey
 from broker.protocol.reports.sizes import parts_bytes
 from broker.protocol.topics.handshake import CONFIRMED, HubWatermark
 from broker.protocol.topics.interleaved import MAX_INTERLEAVED_BYTES, decode_interleaved

@@ -24,7 +24,7 @@ from typing import Any, Literal, Protocol, Self, get_args
 
 from broker.errors import BrokerError, SlowConsumer, TopicError
 from broker.events import Event
-from broker.protocol.reports.positions import SequenceKey
+from broker.protocol.reports.message import SequenceKey
 from broker.protocol.topics.checkpoints import Checkpoints
 from broker.protocol.topics.handshake import CONFIRMED, Handshake, HubWatermark, Phase
 from broker.protocol.topics.order import GossipOrder, GossipRun

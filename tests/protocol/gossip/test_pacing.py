@@ -18,10 +18,10 @@ from broker.protocol.gossip.pacing import (
     MIN_LEAD,
     MIN_WINDOW,
     OVERRUN_COOLDOWN,
-    REPORT_EVENTS,
     Key,
     Pacing,
 )
+from broker.protocol.gossip.progress import REPORT_EVENTS
 from tests.protocol.gossip.rig import member_positions, paced_sequence
 
 KEY: Key = ("author", "epoch")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker.protocol.gossip.pacing import REPORT_EVENTS
+from broker.protocol.gossip.progress import REPORT_EVENTS
 from tests.protocol.gossip.rig import member_positions
 from tests.rig import TIMEOUT, until
 from tests.spoke.gossip.rig import TOPIC, outbox_of, publish, reading, resume_receiving, stop_receiving, swarm_of
