@@ -407,7 +407,7 @@ class HubRouter(Router):
         self.receipts = receipts
         self.coverage = Coverage(receipts, topics, lagging, sessions, queries, metrics, clock)
         metrics.registry.register(self.coverage)
-        savings = GossipSavings(sessions, topics, swarms, self.bursts, clock)
+        savings = GossipSavings(sessions, swarms, self.bursts, clock)
         metrics.registry.register(savings)
         TopicHistory(topics.by_name, topic_store, admission, operations)
         health = Health(metrics.registry.collect, not_ready)

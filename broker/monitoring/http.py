@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import socket
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
@@ -29,7 +28,6 @@ from broker.runtime.descriptors import open_file_limit
 
 __all__ = ["keeping_open", "serve_http"]
 
-log = logging.getLogger("broker.hub")
 
 SHUTDOWN_SECONDS: Final = 1.0
 """Seconds that a running request gets to finish when the HTTP server stops."""

@@ -11,7 +11,6 @@ The limits of a single connection are enforced by the extension and by the call 
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Collection, Iterator
 from typing import Any, Final
@@ -35,7 +34,6 @@ from broker.transport import Transport
 
 __all__ = ["MAX_EVENTS_OVER_RATE", "QUEUE_CHECK_INTERVAL", "NodeLimits", "TokenBucket"]
 
-log = logging.getLogger("broker.hub")
 
 MAX_EVENTS_OVER_RATE: Final = 65_536
 """The number of events by which a publisher may exceed its rate limit before it is disconnected. It equals a spoke's

@@ -17,7 +17,6 @@ from broker.hub.gossip.bursts import BurstChooser
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.sessions import Sessions
 from broker.hub.topics.state import TopicState
-from broker.hub.topics.topics import Topics
 from broker.monitoring.exposition import GaugeTable
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.reports.savings import Problem, Totals, diagnose
@@ -57,10 +56,8 @@ class _Meter:
 class GossipSavings(Component, Collector):
     """Measures whether gossip saves the hub any bytes on each topic."""
 
-    def __init__(
-        self, sessions: Sessions, topics: Topics, swarms: SwarmManager, bursts: BurstChooser, clock: Clock
-    ) -> None:
-        self._sessions, self._topics, self._swarms, self._bursts = sessions, topics, swarms, bursts
+    def __init__(self, sessions: Sessions, swarms: SwarmManager, bursts: BurstChooser, clock: Clock) -> None:
+        self._sessions, self._swarms, self._bursts = sessions, swarms, bursts
         self._meters: dict[str, _Meter] = {}
         now = clock.monotonic()
         self._poll_at, self._evaluate_at, self._log_at = now + POLL_INTERVAL, now + WINDOW, now

@@ -12,7 +12,6 @@ admission too.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -37,7 +36,6 @@ from broker.transport import Transport
 
 __all__ = ["GRANT_SECONDS", "Introductions"]
 
-log = logging.getLogger("broker.hub")
 
 GRANT_SECONDS: Final = 120.0
 """Lifetime in seconds of a grant: the hub's signed permission for one spoke to call another directly. It limits both

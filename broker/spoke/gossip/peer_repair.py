@@ -11,7 +11,6 @@ hub can report events as lost.
 from __future__ import annotations
 
 import hmac
-import logging
 from collections import deque
 from collections.abc import Mapping
 from hashlib import blake2b
@@ -31,7 +30,6 @@ from broker.spoke.link.link import Link
 
 __all__ = ["PeerRepair", "membership_proof"]
 
-log = logging.getLogger("broker.spoke")
 
 MAX_OUTGOING: Final = 4
 """The most gossip swarm members to which a spoke has connections open to fetch missed events. A gap that would need

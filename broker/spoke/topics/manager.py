@@ -6,7 +6,6 @@ The spoke unsubscribes from a pattern only when its last subscription ends.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
@@ -46,7 +45,6 @@ from broker.spoke.topics.unread import copy_events, copy_value
 
 __all__ = ["SubscriptionManager"]
 
-log = logging.getLogger("broker.spoke")
 
 MAX_PATTERNS_PER_MESSAGE = 1_000
 """The most topic patterns in one subscribe request, chosen so that it fits in a frame together with the offsets to
