@@ -62,6 +62,7 @@ FUZZ_STAMP := .venv/.fuzz
 PICTURES_STAMP := .venv/.pictures
 DOCS_STAMP := .venv/.docs
 WHEELS_STAMP := .venv/.wheels
+TORRENT_STAMP := .venv/.torrent
 # Ignore the stamps if the extension is missing, as after git clean or in a copied tree.
 ifeq ($(wildcard $(EXTENSION)),)
 .PHONY: $(EXTENSION_STAMP) $(RELEASE_STAMP)
@@ -114,6 +115,10 @@ $(PICTURES_STAMP): $(TOOLS_STAMP)
 	.venv/bin/python -m pip install --quiet --group pictures
 	@touch $@
 
+$(TORRENT_STAMP): $(TOOLS_STAMP)
+	.venv/bin/python -m pip install --quiet --group torrent
+	@touch $@
+
 $(DOCS_STAMP): $(TOOLS_STAMP)
 	.venv/bin/python -m pip install --quiet --group docs
 	@touch $@
@@ -161,6 +166,7 @@ test-all:  ## Run the quick, slow and system tests of CI, even if some fail
 
 .PHONY: release-check
 release-check: setup system-packages more-tools  ## Run what CI leaves out, or some areas of it (ARGS="nat redis", --help)
+	$(MAKE) $(TORRENT_STAMP)
 	PYTHONHASHSEED=0 .venv/bin/python -m tests.release_check --workers $(AT_ONCE) $(ARGS)
 
 .PHONY: budget

@@ -21,7 +21,7 @@ from benchmarks.build import check_same_build, warn_of_development_build
 from benchmarks.console import measure as measure_console
 from benchmarks.delivery import describe_errors
 from benchmarks.files import measure as measure_files
-from benchmarks.fleet_rows import BASIC_ROWS, ROWS
+from benchmarks.fleet_rows import BASIC_ROWS, FLEET_ROWS, REALISTIC_ROWS
 from benchmarks.many import measure as many
 from benchmarks.many import year
 from benchmarks.ordinary import measure as ordinary
@@ -33,6 +33,7 @@ from benchmarks.report import details, machine, markdown
 from benchmarks.selection import HEADLINE
 from benchmarks.servers import certificates, check_installed
 from benchmarks.thousand import measure as thousand
+from benchmarks.transfer import measure as transfer
 from benchmarks.tuned import rows as tuned
 from benchmarks.tuned.gossip import build_bare
 from benchmarks.tuned.rows import GOSSIP_PARTS
@@ -40,13 +41,16 @@ from broker.errors import UsageError
 
 RESULTS = Path(__file__).parent / "results"
 FLEET_DEFAULTS = {
-    "fleet": (",".join(ROWS), "", ",".join(fleet.SYSTEMS)),
+    "fleet": (",".join(FLEET_ROWS), "", ",".join(fleet.SYSTEMS)),
+    "brokers": (",".join(REALISTIC_ROWS), "", "ours,nats,mosquitto"),
+    "transfer": (",".join(transfer.ALL_ROWS), "", "ours,libtorrent"),
     "thousand": (",".join(thousand.ROWS), "", "ours"),
     "sweep": ("warm,cold", "10,30,100,300,1000", "ours"),
 }
 """The default rows, subscriber counts and systems of the fleet benchmarks. Without counts, each row has its own."""
+FLEET_MODULES = {"fleet": fleet, "brokers": fleet, "transfer": transfer, "thousand": thousand, "sweep": thousand}
 ALWAYS_SAVED = (HEADLINE, "thousand", "sweep")
-VERIFIED = (*TITLES, "many", "fleet", "thousand", "files")
+VERIFIED = (*TITLES, "many", *FLEET_MODULES, "files")
 """The results whose delivery errors fail the run."""
 LOG_TAIL_CHARS = 6_000
 log = partial(print, file=sys.stderr, flush=True)
@@ -117,23 +121,24 @@ def main(
     fleet_rows: Annotated[
         str,
         typer.Option(
-            help=f"Comma-separated rows of fleet ({', '.join(ROWS)}) or of thousand "
-            f"({', '.join(thousand.ROWS)}). Default: all."
+            help=f"Comma-separated rows of fleet ({', '.join(FLEET_ROWS)}), brokers ({', '.join(REALISTIC_ROWS)}), "
+            f"transfer ({', '.join(transfer.ALL_ROWS)}) or thousand ({', '.join(thousand.ROWS)}). Default: all."
         ),
     ] = "",
     fleet_systems: Annotated[
         str,
         typer.Option(
-            help="Systems of fleet (default: ours,stream,nats) or of thousand and sweep "
+            help="Systems of fleet (default: ours,stream,nats), brokers (default: ours,nats,mosquitto), "
+            f"transfer ({', '.join(transfer.SYSTEMS)}; default: ours,libtorrent), or thousand and sweep "
             f"({', '.join(thousand.SYSTEMS)}; default: ours)."
         ),
     ] = "",
     fleet_subscribers: Annotated[
         str,
-        typer.Option(help="Subscriber counts of fleet, thousand (default: by row) and sweep (default: 10 to 1,000)."),
+        typer.Option(help="Subscriber counts of those benchmarks. Default: by row, and 10 to 1,000 in sweep."),
     ] = "",
     fleet_parallel: Annotated[
-        int, typer.Option(min=1, max=16, help="Runs of stream and nats at a time, each on its own network.")
+        int, typer.Option(min=1, max=16, help="Runs of stream and of other products at a time.")
     ] = 1,
     plot: Annotated[Path, typer.Option(help="Where sweep writes its picture.")] = fleet_plot.PICTURE,
     against: Annotated[
@@ -142,7 +147,7 @@ def main(
     keep: Annotated[str, typer.Option(help="Save the results under this name in benchmarks/results.")] = "",
 ) -> None:
     """Compare the hub with NATS, JetStream and Redis Streams in the same run. The benchmarks use loopback, except
-    fleet, thousand and sweep, which use an emulated wide-area network and need root."""
+    fleet, brokers, transfer, thousand and sweep, which use an emulated wide-area network and need root."""
     parts, names = gossip_parts.split(","), systems.split(",")
     try:
         rows = make_rows(_numbers(inflight), _numbers(subscribers or "100"), processes)
@@ -159,9 +164,9 @@ def main(
             raise ValueError(f"unknown loop {loop!r}; choose from {', '.join(ordinary.LOOPS)}")
         if wrong := set(parts) - set(GOSSIP_PARTS):
             raise ValueError(f"unknown gossip part {', '.join(wrong)}; choose from {', '.join(GOSSIP_PARTS)}")
-        if "before" in (*names, *fleet_systems.split(",")):
+        if older := transfer.OLD_EVERY.keys() & {*names, *fleet_systems.split(",")}:
             if not (against and Path(against, "broker").is_dir()):
-                raise ValueError("the system `before` needs --against with the directory of another checkout")
+                raise ValueError(f"the system `{min(older)}` needs --against with the directory of another checkout")
             check_same_build(against)
         default_clients = {"websocket": 10_000, "iroh": 1_000 if "memory" in (figures or ()) else 5_000}
         default_clients |= {"mosquitto": 10_000, "jetstream": 10_000}
@@ -175,7 +180,7 @@ def main(
         raise typer.BadParameter(str(error)) from None
     try:
         for one in fleets:
-            (fleet.check if one.figure == "fleet" else thousand.check)(one)
+            FLEET_MODULES[one.figure].check(one)
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
     except UsageError as error:
@@ -218,7 +223,7 @@ def main(
                 command = [*KILL_WITH_PARENT, sys.executable, "-m", "benchmarks.work"]
                 subprocess.run(command, stdout=sys.stderr, check=True)
             for one in fleets:
-                asyncio.run((fleet.measure if one.figure == "fleet" else thousand.measure)(one, directory, emit, log))
+                asyncio.run(FLEET_MODULES[one.figure].measure(one, directory, emit, log))
             failed = [
                 f"{line.get('row', line['figure'])}, {line['system']}: {errors}"
                 for line in results.lines

@@ -1,4 +1,4 @@
-"""The peak memory of ``broker send`` and ``broker receive`` for a small and a large file, over loopback."""
+"""The peak memory of the hub, ``broker send`` and ``broker receive`` for a small and a large file, over loopback."""
 
 from __future__ import annotations
 
@@ -23,7 +23,12 @@ SIZES = (50_000_000, 500_000_000)
 BLOCK_BYTES = 1 << 20
 TOPIC = "files.measured"
 DEADLINE_SECONDS = 1_200
-ROLES = {"send": "broker send", "waiting": "broker receive, waiting", "late": "broker receive, late"}
+ROLES = {
+    "hub": "broker hub",
+    "send": "broker send",
+    "waiting": "broker receive, waiting",
+    "late": "broker receive, late",
+}
 PRINT_PEAK = """
 import resource, subprocess, sys
 subprocess.run(sys.argv[1:], stdout=subprocess.DEVNULL, check=True)
@@ -62,7 +67,7 @@ async def _run(size: int, directory: Path, log: Path) -> Figure:
         file.writelines(os.urandom(min(BLOCK_BYTES, size - at)) for at in range(0, size, BLOCK_BYTES))
     async with AsyncExitStack() as cleanup:
         async with asyncio.timeout(READY_TIMEOUT):
-            await start(*BROKER, "hub", "--open", "--data", "data", "--ticket-file", "ticket", "--http", "off")
+            hub = await start(*BROKER, "hub", "--open", "--data", "data", "--ticket-file", "ticket", "--http", "off")
             while not (directory / "ticket").exists():  # noqa: ASYNC110
                 await asyncio.sleep(POLL_SECONDS)
             waiting = await start_measured("receive", "waiting")
@@ -70,8 +75,14 @@ async def _run(size: int, directory: Path, log: Path) -> Figure:
                 pass
         peaks = {"send": await _output(await start_measured("send", "original")), "waiting": await _output(waiting)}
         peaks["late"] = await _output(await start_measured("receive", "late"))
+        peaks["hub"] = _peak_so_far(hub)
     same = [filecmp.cmp(directory / "original", directory / name, shallow=False) for name in ("waiting", "late")]
     return {role: int(kib) / 1024 for role, kib in peaks.items()} | {"missing": same.count(False)}
+
+
+def _peak_so_far(process: Process) -> str:
+    """Return the peak of a running process in KiB."""
+    return Path(f"/proc/{process.pid}/status").read_text().partition("VmHWM:")[2].split()[0]
 
 
 async def _output(command: Process) -> str:

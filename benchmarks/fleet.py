@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import getpass
 import math
 import os
 import random
@@ -12,7 +13,7 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
@@ -22,8 +23,11 @@ import psutil
 
 from benchmarks.delivery import ERRORS, percentile
 from benchmarks.deployment import DeploymentRig
-from benchmarks.fleet_rows import BASIC_ROWS, ROWS, SLOW_UP_MBIT, Scenario
+from benchmarks.fleet_rows import BASIC_ROWS, FLEET_ROWS, NETWORK_ROWS, REALISTIC_ROWS, ROWS, SLOW_UP_MBIT, Scenario
 from benchmarks.processes import AGAINST_VARIABLE
+from benchmarks.servers import PROGRAMS
+from benchmarks.thousand.lines import HUB_DELAY_MS, mixed_lines
+from benchmarks.wan_lines import connect_lines
 from broker.errors import UsageError
 from broker.lab.deployment import BROKER, HUB_PORT, POLL_SECONDS, START_SECONDS
 from broker.lab.fleet import Fleet, FleetError, FleetSubscriberReport
@@ -39,10 +43,13 @@ __all__ = [
     "collect",
     "count_errors",
     "environment",
+    "finite",
     "hub_config",
     "measure",
     "median_of",
+    "meter_cpu",
     "summarise",
+    "take_turns",
 ]
 
 TOPIC = "fleet.news"
@@ -56,9 +63,18 @@ LINGER_SECONDS = 1.0
 MIN_DEADLINE_SECONDS = 100
 PROCESS_SUBSCRIBERS = 100
 """The most subscribers per process. With more, the process's one core would limit the result instead of the network."""
-NATS_PORT = 4222
+PEER_PORT = 4222
+PEER_CONFIGS = {
+    # With its default write deadline of 10 s, NATS would disconnect subscribers that wait for the uplink.
+    "nats": 'listen: "{address}:{port}"\nwrite_deadline: "{deadline}s"\n',
+    # By default, Mosquitto would drop messages once 1,000 wait for a subscriber.
+    "mosquitto": (
+        "user {user}\nmax_queued_messages 0\nset_tcp_nodelay true\nlistener {port} {address}\nallow_anonymous true\n"
+    ),
+}
 SYSTEMS = ("ours", "stream", "nats")
 GOSSIPING = ("ours", "before")
+MOSTLY_WAITING = ("stream", "nats", "mosquitto", "libtorrent")
 MEDIANS = ("seconds", "p99", "slowest", "hub_bytes", "copies_down", "copies_up")
 
 Figure = dict[str, Any]
@@ -87,22 +103,23 @@ class Plan:
     rounds: int
     scale: float = 1.0
     parallel: int = 1
-    """The most runs of ``stream`` and ``nats`` that may overlap. Gossip needs all cores and always runs alone."""
+    """The most runs of MOSTLY_WAITING that may overlap. Gossip needs all cores and always runs alone."""
 
 
 def check(plan: Plan) -> None:
     """Raise ValueError for an invalid plan, and UsageError if this machine cannot run it."""
-    check_names(plan, ROWS, (*SYSTEMS, "before"))
+    check_names(plan, REALISTIC_ROWS if plan.figure == "brokers" else FLEET_ROWS, (*SYSTEMS, "mosquitto", "before"))
     if not (cases := _cases(plan)):
-        raise ValueError(f"nats runs only in the rows {', '.join(BASIC_ROWS)}")
+        raise ValueError(f"{plan.systems[0]} runs only in the rows {', '.join(BASIC_ROWS)}")
     for count in plan.subscribers:
         if not spoke_hosts(count):
             raise ValueError("a fleet needs at least 1 subscriber")
     check_requirements()
-    if any(ROWS[row].site_size for row in plan.rows) and not shutil.which("nft"):
+    if any(ROWS[row].site_size or row in REALISTIC_ROWS for row in plan.rows) and not shutil.which("nft"):
         raise UsageError("the rows with NAT routers need `nft` (Debian package nftables)")
-    if any(case.system == "nats" for case in cases) and not shutil.which("nats-server"):
-        raise UsageError("the comparison needs nats-server; install it, or leave nats out with --fleet-systems")
+    for system in {case.system for case in cases} & PEER_CONFIGS.keys():
+        if not shutil.which(program := PROGRAMS[system]):
+            raise UsageError(f"the comparison needs {program}; install it, or leave {system} out with --fleet-systems")
 
 
 def check_names(plan: Plan, rows: Collection[str], systems: Collection[str]) -> None:
@@ -127,7 +144,7 @@ def _cases(plan: Plan) -> list[Case]:
         for row in plan.rows
         for count in plan.subscribers or [ROWS[row].subscribers]
         for system in plan.systems
-        if system != "nats" or row in BASIC_ROWS
+        if system not in PEER_CONFIGS or row not in NETWORK_ROWS
     ]
 
 
@@ -135,28 +152,37 @@ async def measure(plan: Plan, directory: Path, emit: Callable[[Figure], None], l
     """Run every case once per round, each time on a new network with a new hub, and report the medians."""
     cases = _cases(plan)
     runs: dict[Case, list[list[Figure]]] = {case: [] for case in cases}
-    slots = asyncio.Semaphore(plan.parallel)
 
     async def run(case: Case, seed: int) -> None:
-        async with slots:
-            bursts = await _run(case, ROWS[case.row].scaled(plan.scale), directory, seed)
+        bursts = await _run(case, ROWS[case.row].scaled(plan.scale), directory, seed)
         runs[case].append(bursts)
         log(f"round {seed + 1}, {case}: {bursts}")
 
     try:
-        for seed in range(plan.rounds):
-            for case in cases:
-                if case.system in GOSSIPING:
-                    await run(case, seed)
-            async with asyncio.TaskGroup() as group:
-                for case in cases:
-                    if case.system not in GOSSIPING:
-                        group.create_task(run(case, seed))
+        await take_turns(plan, cases, run)
     finally:  # an interrupted benchmark still reports the runs that it has finished
         for case in cases:
             for index, name in enumerate(("first", "second")):
                 if turns := [bursts[index] for bursts in runs[case] if index < len(bursts)]:
                     emit(summarise(plan, case, name, turns))
+
+
+async def take_turns(plan: Plan, cases: Collection[Case], run: Callable[[Case, int], Awaitable[None]]) -> None:
+    """Call ``run`` with each case and the seed of each round."""
+    slots = asyncio.Semaphore(plan.parallel)
+
+    async def run_in_slot(case: Case, seed: int) -> None:
+        async with slots:
+            await run(case, seed)
+
+    for seed in range(plan.rounds):
+        for case in cases:
+            if case.system not in MOSTLY_WAITING:
+                await run(case, seed)
+        async with asyncio.TaskGroup() as group:
+            for case in cases:
+                if case.system in MOSTLY_WAITING:
+                    group.create_task(run_in_slot(case, seed))
 
 
 async def _run(case: Case, row: Scenario, parent: Path, seed: int) -> list[Figure]:
@@ -165,7 +191,10 @@ async def _run(case: Case, row: Scenario, parent: Path, seed: int) -> list[Figur
     deadline = math.ceil(max(MIN_DEADLINE_SECONDS, row.events * row.size * len(hosts) / 1e6))
     with tempfile.TemporaryDirectory(dir=parent) as directory:
         async with DeploymentRig(Path(directory), seed=seed) as lab:
-            lines, addresses = _configure(lab.wan, row, hosts)
+            if case.row in REALISTIC_ROWS:
+                lines, addresses = _configure_realistic(lab.wan, row, hosts, seed)
+            else:
+                lines, addresses = _configure(lab.wan, row, hosts)
             count = max(row.hubs, math.ceil(len(hosts) / PROCESS_SUBSCRIBERS))
             publisher, *processes = await _start_system(lab, case.system, row.hubs, 1 + count, deadline)
             fleets = {fleet: hosts[index::count] for index, fleet in enumerate(processes)}
@@ -193,6 +222,12 @@ def _configure(wan: Wan, row: Scenario, hosts: list[int]) -> tuple[list[int], di
     return lines, {host: address(host) for host in hosts}
 
 
+def _configure_realistic(wan: Wan, row: Scenario, hosts: list[int], seed: int) -> tuple[list[int], dict[int, str]]:
+    wan.configure(HUB, up_mbit=row.hub_mbit, delay=HUB_DELAY_MS / 1_000)
+    network = connect_lines(wan, mixed_lines(len(hosts), seed))
+    return list(network.lines), network.addresses
+
+
 async def collect(fleets: Fleets, *, reset: bool = True) -> list[FleetSubscriberReport]:
     """Return the reports of the subscribers at which events are expected."""
     parts = await asyncio.gather(*(fleet.report(reset=reset) for fleet in fleets))
@@ -201,16 +236,15 @@ async def collect(fleets: Fleets, *, reset: bool = True) -> list[FleetSubscriber
 
 async def _start_system(lab: DeploymentRig, system: str, hubs: int, processes: int, deadline: int) -> list[Fleet]:
     """Start the system's servers, and return ``processes`` processes for its clients, which use the hubs in turn."""
-    if system != "nats":
+    if system not in PEER_CONFIGS:
         env = environment(system)
         await lab.start_hub("--data", "data", config=hub_config(system), env=env)
         tickets = [lab.ticket, await _join_hub(lab, env)] if hubs == 2 else [lab.ticket]
         return [await lab.start_fleet(env=env, server=tickets[index % hubs]) for index in range(processes)]
-    listen = f"{address(HUB)}:{NATS_PORT}"
-    # With its default write deadline of 10 s, the server would disconnect subscribers that wait for the uplink.
-    (lab.directory / "nats.conf").write_text(f'listen: "{listen}"\nwrite_deadline: "{deadline}s"\n')
-    await lab.start_server(["nats-server", "--config", "nats.conf"], HUB, NATS_PORT, log="nats")
-    command, server = (sys.executable, "-m", "benchmarks.fleet_nats"), f"nats://{listen}"
+    values = {"address": address(HUB), "port": PEER_PORT, "deadline": deadline, "user": getpass.getuser()}
+    (lab.directory / "server.conf").write_text(PEER_CONFIGS[system].format_map(values))
+    await lab.start_server([PROGRAMS[system], "-c", "server.conf"], HUB, PEER_PORT, log=system)
+    command, server = (sys.executable, "-m", f"benchmarks.fleet_{system}"), f"{system}://{address(HUB)}:{PEER_PORT}"
     return [await lab.start_fleet(command=command, server=server) for _ in range(processes)]
 
 
@@ -260,7 +294,7 @@ async def _burst(
         with contextlib.suppress(FleetError):  # events that are never acknowledged show up as missing
             await publisher.flush(deadline)
 
-    meter, overruns, cpu_before = wan.meter(), wan.overruns(), psutil.cpu_times()
+    meter, overruns, busy = wan.meter(), wan.overruns(), meter_cpu()
     publishing = publisher.publish(*topics, count=row.events, size=row.size, rate=row.rate, flush=False)
     burst, _ = await asyncio.gather(publishing, kill())
     flushing = asyncio.create_task(flush())
@@ -268,7 +302,7 @@ async def _burst(
     waits = (fleet.wait(row.events, timeout=timeout, hosts=hosts) for fleet, hosts in fleets.items())
     complete = all(await asyncio.gather(*waits))
     flushing.cancel()
-    hub_bytes, cpu_after = meter(HUB).sent_bytes + meter(SECOND_HUB).sent_bytes, psutil.cpu_times()
+    hub_bytes, cpu_busy = meter(HUB).sent_bytes + meter(SECOND_HUB).sent_bytes, busy()
     traffic = [meter(line) for line in lines if line not in victims]
     if complete:
         await asyncio.sleep(LINGER_SECONDS)
@@ -278,6 +312,7 @@ async def _burst(
     delays = [delay for report in reports for delay in report.latencies]
     times = {"seconds": last - burst.started_at, "p99": percentile(delays, 99), "slowest": max(delays, default=0)}
     payload = row.events * row.size * len(traffic)
+    ends = [one.deliveries[-1].received_at if len(one.deliveries) >= row.events else math.inf for one in reports]
     return {
         **{name: None if errors["missing"] else round(value, 3) for name, value in times.items()},
         "hub_bytes": hub_bytes,
@@ -285,9 +320,21 @@ async def _burst(
         "copies_up": round(sum(line.sent_bytes for line in traffic) / payload, 2),
         **errors,
         "on_gossip": sum("gossip" in report.carriers.values() for report in reports),
-        "cpu_busy": round(1 - (cpu_after.idle - cpu_before.idle) / max(sum(cpu_after) - sum(cpu_before), 0.01), 2),
+        "cpu_busy": cpu_busy,
         "overruns": wan.overruns() - overruns,
+        "finished": [finite(end - burst.started_at) for end in sorted(ends)],
     }
+
+
+def meter_cpu() -> Callable[[], float]:
+    """Return a function that gives the share of all processors that has been in use since this call."""
+    before = psutil.cpu_times()
+
+    def busy() -> float:
+        after = psutil.cpu_times()
+        return round(1 - (after.idle - before.idle) / max(sum(after) - sum(before), 0.01), 2)
+
+    return busy
 
 
 def count_errors(reports: Sequence[FleetSubscriberReport], numbers: Sequence[int]) -> dict[str, int]:
@@ -302,8 +349,23 @@ def count_errors(reports: Sequence[FleetSubscriberReport], numbers: Sequence[int
 
 def median_of(turns: Sequence[Figure], name: str) -> Any:
     """Return the median of a figure. None stands for a run that did not finish, which is slower than all others."""
-    middle = median(math.inf if turn[name] is None else turn[name] for turn in turns)
-    return round(middle, 3) if math.isfinite(middle) else None
+    return _median([turn[name] for turn in turns])
+
+
+def _median(values: Sequence[float | None]) -> float | None:
+    return finite(median(math.inf if value is None else value for value in values))
+
+
+def finite(value: float) -> float | None:
+    """Round a figure. Infinity, the time of what did not finish, becomes None."""
+    return round(value, 3) if math.isfinite(value) else None
+
+
+def _summarise_devices(turns: Sequence[Figure]) -> Figure:
+    """Return the median times of the first, second and each further device to finish, and those of the middle one."""
+    by_rank = list(zip(*(turn["finished"] for turn in turns), strict=True))
+    middle = by_rank[len(by_rank) // 2]
+    return {"p50": _median(middle), "p50_turns": list(middle), "finished": [_median(times) for times in by_rank]}
 
 
 def summarise(plan: Plan, case: Case, burst: str, turns: Sequence[Figure]) -> Figure:
@@ -317,6 +379,7 @@ def summarise(plan: Plan, case: Case, burst: str, turns: Sequence[Figure]) -> Fi
         "events": row.events,
         "size": row.size,
         **medians,
+        **(_summarise_devices(turns) if case.row in REALISTIC_ROWS else {}),
         "hub_copies": round(medians["hub_bytes"] / (row.events * row.size), 1),
         **{name: sum(turn[name] for turn in turns) for name in (*ERRORS, "overruns")},
         "parallel": 1 if case.system in GOSSIPING else plan.parallel,

@@ -22,7 +22,7 @@ from broker.lab.wan import BYTES_PER_MBIT
 
 __all__ = ["PICTURE", "draw"]
 
-PICTURE = Path(__file__).parent.parent / "docs/images/broadcast.png"
+PICTURE = Path(__file__).parent / "results/sweep.png"
 COLOURS = {"ours": "#1971c2", "uncompressed": "#9c36b5", "stream": "#868e96", "before": "#2f9e44"}
 LINES = {"warm": ("o-", "after one small event"), "cold": ("o--", "as the topic's first event")}
 PANELS = (("seconds", 1.0, "Seconds until every subscriber has every event"), ("hub_bytes", 1e6, "MB sent by the hub"))

@@ -9,7 +9,17 @@ from benchmarks.delivery import ERRORS, describe_errors
 from benchmarks.fleet_rows import BASIC_ROWS, NETWORK_ROWS
 from benchmarks.table import Table, format_ratio
 
-__all__ = ["COLUMNS", "NAMES", "all_delivered", "describe_delivery", "format_seconds", "label", "rows", "tables"]
+__all__ = [
+    "COLUMNS",
+    "NAMES",
+    "Figure",
+    "all_delivered",
+    "describe_delivery",
+    "format_seconds",
+    "label",
+    "rows",
+    "tables",
+]
 
 COLUMNS = ("row", "subscribers", "system", "seconds", "× NATS", "hub MB", "copies", "× NATS", "delivery")
 NAMES = {
@@ -17,7 +27,11 @@ NAMES = {
     "uncompressed": "ours, uncompressed",
     "stream": "ours, stream",
     "nats": "core NATS",
+    "mosquitto": "Mosquitto",
+    "libtorrent": "libtorrent",
     "before": "the other checkout",
+    "old": "our hub, old receivers",
+    "some-old": "our hub, a quarter old",
 }
 NETWORK_COLUMNS = (
     *("Scenario", "Subscribers", "System", "Slowest delivery, s", "p99, s", "× stream", "× one hub"),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-__all__ = ["BASIC_ROWS", "BURST", "NETWORK_ROWS", "ROWS", "SLOW_UP_MBIT", "Scenario"]
+__all__ = ["BASIC_ROWS", "BURST", "FLEET_ROWS", "NETWORK_ROWS", "REALISTIC_ROWS", "ROWS", "SLOW_UP_MBIT", "Scenario"]
 
 SLOW_UP_MBIT = 0.5
 
@@ -61,4 +61,10 @@ NETWORK_ROWS = {
     "asymmetric": Scenario(1_000, 4_000, 20, hub_mbit=0, up_mbit=1, down_mbit=4),
 }
 """The rows that each have a network of their own. They are compared with streams."""
-ROWS = BASIC_ROWS | NETWORK_ROWS
+REALISTIC_ROWS = {
+    "slow-hub": BURST._replace(subscribers=50, warm_up=False),
+    "fast-hub": BURST._replace(subscribers=50, warm_up=False, hub_mbit=1_000),
+}
+"""The rows of ``brokers``. Their subscribers have the lines of the realistic fleet, which each round draws anew."""
+FLEET_ROWS = BASIC_ROWS | NETWORK_ROWS
+ROWS = FLEET_ROWS | REALISTIC_ROWS

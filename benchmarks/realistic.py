@@ -26,7 +26,7 @@ from benchmarks.fleet import COLD_IDLE_SECONDS, Case, Figure, median_of
 from benchmarks.processes import AGAINST_VARIABLE
 from benchmarks.table import Table
 from benchmarks.thousand.deployment import LockstepDeployment
-from benchmarks.thousand.lines import Line, equal_lines, mixed_lines, outages
+from benchmarks.thousand.lines import HUB_DELAY_MS, Line, equal_lines, mixed_lines, outages
 from benchmarks.thousand.lockstep import Lockstep
 from benchmarks.thousand.measure import SYSTEMS, WARM_UP_BYTES
 from broker.errors import UsageError
@@ -36,7 +36,6 @@ from broker.lab.wan import check_requirements
 __all__ = ["ROWS", "Row", "excess", "run"]
 
 TICK_NANOSECONDS = 4_000_000
-HUB_DELAY_MS = 2
 PAUSE_SECONDS = 20
 """The pause after a warm-up or a burst, in which a topic returns to streams."""
 FACTOR, ALLOWANCE = 1.2, 1.5

@@ -13,13 +13,14 @@ from typing import Any
 
 import psutil
 
-from benchmarks import build, console, files, fleet_report
+from benchmarks import brokers, build, console, files, fleet_report
 from benchmarks.delivery import ERRORS
 from benchmarks.many import report as many_report
 from benchmarks.ordinary import report as ordinary_report
 from benchmarks.ordinary.systems import SYSTEMS
 from benchmarks.table import COLUMNS, SummaryRow, Table
 from benchmarks.thousand import report as thousand_report
+from benchmarks.transfer import report as transfer_report
 
 __all__ = ["break_even", "details", "machine", "markdown", "summary_rows"]
 
@@ -43,6 +44,8 @@ def machine() -> dict[str, Any]:
         "tcp_congestion_control": Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip(),
         "python": platform.python_version(),
         **{name: _package_version(name) for name in ("uvloop", "orjson", "nats-py", "redis", "hiredis")},
+        **{name: _package_version(name) for name in ("aiomqtt", "libtorrent")},
+        "mosquitto": _command_output("mosquitto", "-h").partition("\n")[0],
         "nats-server": _command_output("nats-server", "--version"),
         "redis-server": _command_output("redis-server", "--version"),
         "commit": _command_output("git", "-C", str(Path(__file__).parent), "rev-parse", "--short", "HEAD"),
@@ -129,6 +132,8 @@ def markdown(figures: Figures) -> str:
     tables = [*ordinary_report.tables(figures), *many_report.tables(figures), *fleet_report.tables(figures)]
     tables += [
         *thousand_report.tables(figures),
+        *brokers.tables(figures),
+        *transfer_report.tables(figures),
         *files.tables(figures),
         Table("Summary", COLUMNS, summary_rows(figures)),
     ]
@@ -139,7 +144,7 @@ def details(figures: Figures) -> str:
     """Format every result with its load average, as a Markdown table."""
     rows = []
     for one in figures[1:]:
-        hidden = ("figure", "system", "load")
+        hidden = ("figure", "system", "load", "finished")
         shown = [
             f"{key} {_format_value(value)}"
             for key, value in one.items()

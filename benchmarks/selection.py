@@ -10,12 +10,12 @@ from benchmarks.ordinary.systems import PEERS, VARIANTS
 __all__ = ["DEFAULT", "HEADLINE", "ON_REQUEST", "ordinary_systems", "select", "systems_of"]
 
 HEADLINE = "headline"
-"""The run that gives the figures of the README: the ordinary rows, many and a shortened fleet."""
+"""The ordinary rows, many and a shortened fleet."""
 MANY = ("many-websocket", "many-iroh")
 MANY_MORE = ("many-mosquitto", "many-jetstream", "many-year")
 DEFAULT = ("ordinary", "many", "native", "cost", "scrape", "store", "transports", "console", "instructions", "fleet")
-ON_REQUEST = (HEADLINE, "gossip", "thousand", "sweep", "files")
-"""gossip builds a Rust program, thousand needs 4 GB, sweep overwrites a picture, and files writes gigabytes."""
+ON_REQUEST = (HEADLINE, "gossip", "thousand", "sweep", "files", "brokers", "transfer")
+"""gossip builds a Rust program, thousand and sweep need 4 GB, files writes gigabytes, and the rest need root."""
 TUNED = ("native", "cost", "scrape", "store", "transports", "gossip")
 SYSTEMS = (*VARIANTS, *PEERS)
 SYSTEM_ALIASES = {

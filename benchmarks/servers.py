@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Iterable
 from pathlib import Path
 
-__all__ = ["certificates", "check_installed", "free_port", "nats_command", "redis_command"]
+__all__ = ["PROGRAMS", "certificates", "check_installed", "free_port", "nats_command", "redis_command"]
 
 PROGRAMS = {"nats": "nats-server", "jetstream": "nats-server", "redis": "redis-server", "mosquitto": "mosquitto"}
 

@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeVar
 
 from broker.lab.wan import FIRST_SPOKE
 
-__all__ = ["Line", "Nat", "equal_lines", "mixed_lines", "outages"]
+__all__ = ["HUB_DELAY_MS", "MOBILE", "OUTAGE_SECONDS", "Line", "Nat", "equal_lines", "mixed_lines", "outages"]
 
 T = TypeVar("T")
 
@@ -48,6 +48,7 @@ TECHNOLOGIES = {
 LOSSES = {0.0: 75, 0.002: 17, 0.007: 5, 0.012: 2, 0.02: 1}
 MOBILE_ROUTERS = {Nat.CHANGES_PORT: 60, Nat.SYMMETRIC: 40}
 FIXED_ROUTERS = {Nat.KEEPS_PORT: 85, Nat.NONE: 10, Nat.SYMMETRIC: 5}
+HUB_DELAY_MS = 2
 SHARE_IN_SITES = 0.2
 SITE_SIZES = (3, 8)
 RATE_FACTORS = (0.6, 1.4)
@@ -61,10 +62,10 @@ def equal_lines(devices: int, down: float, up: float) -> list[Line]:
     return [Line(down, up, 10 + 2 * (7 * host % 16)) for host in range(FIRST_SPOKE, FIRST_SPOKE + devices)]
 
 
-def mixed_lines(devices: int, seed: int) -> list[Line]:
+def mixed_lines(devices: int, seed: int, in_sites: float = SHARE_IN_SITES) -> list[Line]:
     """Draw a fleet's lines. With an odd seed, a line's delay says nothing about its speed."""
     rng, sizes = random.Random(seed), list[int]()
-    while sum(sizes) + SITE_SIZES[0] <= SHARE_IN_SITES * devices:
+    while sum(sizes) + SITE_SIZES[0] <= in_sites * devices:
         sizes.append(rng.randint(*SITE_SIZES))
     sizes += [1] * (devices - sum(sizes))
     typical = _deal(TECHNOLOGIES, len(sizes), rng)

@@ -20,7 +20,7 @@ from benchmarks.thousand.lockstep import Lockstep
 from broker.lab.namespace import Namespace
 from broker.lab.wan import check_requirements
 
-__all__ = ["ROWS", "SYSTEMS", "check", "measure", "summarise"]
+__all__ = ["ROWS", "SYSTEMS", "check", "measure", "reduce_turns", "summarise"]
 
 ROWS = {
     "warm": BURST._replace(subscribers=1_000),
@@ -100,16 +100,23 @@ async def _run(
         watching.cancel()
 
 
-def summarise(plan: Plan, case: Case, turns: Sequence[Figure]) -> Figure:
-    """Reduce the rounds of one case to a result line. A run that did not finish counts as the slowest, and fails."""
-    row = ROWS[case.row].scaled(plan.scale)
-    result: Figure = {"figure": "thousand", **case._asdict(), "events": row.events, "size": row.size}
+def reduce_turns(turns: Sequence[Figure]) -> Figure:
+    """Return the sums of the rounds' errors, and the median and all values of each other figure."""
+    result: Figure = {}
     for name in turns[0]:
         values = [turn[name] for turn in turns]
         if name in SUMMED:
             result[name] = sum(values)
         else:
             result |= {name: median_of(turns, name), f"{name}_turns": values}
+    return result
+
+
+def summarise(plan: Plan, case: Case, turns: Sequence[Figure]) -> Figure:
+    """Reduce the rounds of one case to a result line. A run that did not finish counts as the slowest, and fails."""
+    row = ROWS[case.row].scaled(plan.scale)
+    result: Figure = {"figure": "thousand", **case._asdict(), "events": row.events, "size": row.size}
+    result |= reduce_turns(turns)
     unfinished = result["seconds_turns"].count(None)
     result["failures"] = [f"{unfinished} of {len(turns)} runs unfinished"] if unfinished else []
     return result | {"load": [round(one, 2) for one in os.getloadavg()]}

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import fleet_plot
+from benchmarks import brokers
 from broker.monitoring.boards.panel import Board, Panel
 from grafana.boards import BOARDS
 from grafana.pictures import FOLDER, colour_of, format_value, legend, step
@@ -23,7 +23,7 @@ def test_readers_without_grafana_see_a_picture(board: Board) -> None:
 
 
 def test_no_picture_is_left_over() -> None:
-    drawn = {board.name for board in BOARDS} | {"console-now", "console-spokes", fleet_plot.PICTURE.stem}
+    drawn = {board.name for board in BOARDS} | {"console-now", "console-spokes", brokers.PICTURE.stem}
     assert {path.stem for path in FOLDER.iterdir()} == drawn
 
 

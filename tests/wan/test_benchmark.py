@@ -10,8 +10,13 @@ from benchmarks.delivery import describe_errors
 from benchmarks.fleet_rows import BURST
 from benchmarks.thousand import deployment
 from benchmarks.thousand import measure as thousand
+from benchmarks.thousand.lines import Line, Nat
+from benchmarks.transfer import measure as transfer
+from benchmarks.transfer.spoke_worker import path_of
+from benchmarks.transfer.systems import Spokes
+from benchmarks.wan_lines import connect_lines
 from broker.lab.sites import add_routers
-from broker.lab.wan import HUB, Wan, address
+from broker.lab.wan import HUB, RELAY, Wan, address
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
@@ -65,6 +70,60 @@ async def test_json_is_measured_with_and_without_compression_and_a_file_arrives(
     assert compressed < 0.7 < 1 < min(uncompressed, file)
     tables = report.markdown([report.machine(), *figures])
     assert [title in tables for title in ("random text", "compressible JSON", "a random file")] == [False, True, True]
+
+
+@pytest.mark.extended
+async def test_three_brokers_deliver_on_realistic_lines(tmp_path):
+    plan, figures = fleet.Plan("brokers", ["slow-hub"], [5], ["ours", "nats", "mosquitto"], 1, 0.2, parallel=2), []
+    fleet.check(plan)
+    await fleet.measure(plan, tmp_path, figures.append, print)
+    assert [describe_errors(one) for one in figures] == ["", "", ""]
+    assert all(0 < one["finished"][0] <= one["p50"] <= one["finished"][4] == one["seconds"] for one in figures)
+    assert all(5 * 0.75 <= one["hub_copies"] < 5 for one in figures[1:])  # their clients compress
+    assert "| 20 | 5 | Mosquitto |" in report.markdown([report.machine(), *figures])
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("row", "receivers"), [("late", 4), ("shops", 8)])
+async def test_a_file_is_timed_beside_libtorrent(tmp_path, row, receivers):
+    plan, figures = fleet.Plan("transfer", [row], [receivers], ["ours", "libtorrent"], 1, 0.2), []
+    transfer.check(plan)
+    await transfer.measure(plan, tmp_path, figures.append, print)
+    assert [describe_errors(one) for one in figures] == ["", ""]
+    for figure in figures:
+        assert figure["seconds"] >= figure["size"] * 8 / 10e6
+        assert figure["copies_down"] >= 1
+        assert figure["event_p95"] >= 0.04
+    assert figures[1]["copies_down"] < 2  # a shop's devices share their pieces
+    assert f"| {row} | {receivers} | libtorrent |" in report.markdown([report.machine(), *figures])
+
+
+@pytest.mark.extended
+async def test_a_wrong_file_counts_as_missing(tmp_path, monkeypatch):
+    async def wait_and_damage(self, hosts, until):
+        times = await wait(self, hosts, until)
+        next(tmp_path.glob(f"*/{path_of(hosts[0])}")).write_bytes(b"wrong")
+        return times
+
+    wait, figures = Spokes.wait, []
+    monkeypatch.setattr(Spokes, "wait", wait_and_damage)
+    await transfer.measure(fleet.Plan("transfer", ["changed"], [2], ["ours"], 1, 0.05), tmp_path, figures.append, print)
+    assert [(one["seconds"], describe_errors(one)) for one in figures] == [(None, "1 missing")]
+
+
+@pytest.mark.parametrize("nat", Nat)
+def test_a_router_chooses_ports_by_its_kind(tmp_path, nat):
+    with Wan(tmp_path) as wan, wan.namespace.call(lambda: socket.socket(type=socket.SOCK_DGRAM)) as device:
+        device.bind((connect_lines(wan, [Line(10, 10, 1, nat=nat)]).addresses[10], 40_000))
+        sources = set()
+        for host in (HUB, RELAY, HUB):
+            with wan.open_socket(host) as server:
+                server.settimeout(10)
+                device.sendto(b"hello", server.getsockname())
+                sources.add(server.recvfrom(99)[1])
+    assert {ip for ip, _ in sources} == {address(10)}
+    assert (len(sources) > 1) == (nat is Nat.SYMMETRIC)
+    assert ((address(10), 40_000) in sources) == (nat in (Nat.NONE, Nat.KEEPS_PORT))
 
 
 def test_a_site_has_one_public_address_and_admits_only_replies(tmp_path):

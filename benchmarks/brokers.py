@@ -1,0 +1,84 @@
+"""The table and the plot of the benchmark ``brokers``, which fleet.py runs.
+
+    python -m benchmarks.brokers RESULTS.json... [--picture FILE]      draws saved runs; the last result counts
+
+The plot needs matplotlib (the dependency group ``pictures``).
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import orjson
+
+from benchmarks.fleet_report import NAMES, Figure, describe_delivery, format_seconds
+from benchmarks.fleet_rows import REALISTIC_ROWS
+from benchmarks.table import Table
+
+__all__ = ["PICTURE", "draw", "tables"]
+
+PICTURE = Path(__file__).parent.parent / "docs/images/broadcast.png"
+COLOURS = {"ours": "#1971c2", "stream": "#868e96", "before": "#2f9e44", "nats": "#e8590c", "mosquitto": "#9c36b5"}
+DASHES = {"nats": "--", "mosquitto": ":"}
+COLUMNS = (
+    *("Uplink, Mbit/s", "Devices", "System", "Median device, s", "Last device, s"),
+    *("MB sent by the server", "Processors busy, at most", "Delivery"),
+)
+
+
+def tables(figures: Sequence[Figure]) -> Iterator[Table]:
+    """Yield the table of the benchmark, if it has run."""
+    rows = [
+        (
+            f"{REALISTIC_ROWS[one['row']].hub_mbit:,}",
+            str(one["subscribers"]),
+            NAMES[one["system"]],
+            format_seconds(one, "p50"),
+            format_seconds(one),
+            f"{one['hub_bytes'] / 1e6:.1f}",
+            f"{100 * max(one['cpu_busy_turns']):.0f} %",
+            describe_delivery(one),
+        )
+        for one in figures
+        if one["figure"] == "brokers"
+    ]
+    if rows:
+        yield Table("Broadcast beside other brokers", COLUMNS, rows)
+
+
+def draw(figures: Sequence[Figure], path: Path) -> None:
+    """Draw the number of finished devices over time. Each step is at the median of the rounds' times for it."""
+    results = {(one["row"], one["system"]): one for one in figures if one["figure"] == "brokers"}
+    workloads = {(one["subscribers"], one["events"] * one["size"]) for one in results.values()}
+    if len(workloads) != 1:
+        raise SystemExit("the plot needs results of brokers, all with the same --scale and number of subscribers")
+    ((devices, payload),), rows = workloads, dict.fromkeys(row for row, _ in results)
+    # Imported by name, so that mypy passes where the optional group is not installed.
+    picture = importlib.import_module("matplotlib.figure").Figure(figsize=(10, 3.6), layout="constrained")
+    panels = dict(zip(rows, picture.subplots(1, len(rows), sharex=True, sharey=True, squeeze=False)[0], strict=True))
+    for (row, system), result in results.items():
+        times = [0, *(seconds for seconds in result["finished"] if seconds is not None)]
+        label = "iroh-broker" if system == "ours" else NAMES[system]
+        style = {"color": COLOURS[system], "linestyle": DASHES.get(system, "-"), "linewidth": 2}
+        panels[row].step(times, range(len(times)), where="post", label=label, **style)
+    for row, axes in panels.items():
+        axes.set(title=f"Server with an uplink of {REALISTIC_ROWS[row].hub_mbit:,} Mbit/s", xlabel="Seconds")
+        axes.set(xlim=(0, None), ylim=(0, 1.03 * devices))
+        axes.grid(alpha=0.3)
+        axes.spines[["top", "right"]].set_visible(False)
+    picture.axes[0].set_ylabel("Devices that have every event")
+    picture.axes[-1].legend(frameon=False, loc="lower right")
+    picture.suptitle(f"{payload / 1e6:g} MB to {devices} devices on emulated lines, from fibre to mobile")
+    picture.savefig(path, dpi=110)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description="Draw the plot of saved runs of brokers.")
+    parser.add_argument("results", type=Path, nargs="+")
+    parser.add_argument("--picture", type=Path, default=PICTURE)
+    arguments = parser.parse_args()
+    lines = [line for path in arguments.results for line in path.read_bytes().splitlines()]
+    draw([orjson.loads(line) for line in lines], arguments.picture)

@@ -1,0 +1,75 @@
+"""The rows of ``transfer``: their networks and files, and libtorrent's settings for each."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import NamedTuple
+
+from benchmarks.thousand.lines import Line, Nat, equal_lines, mixed_lines
+
+__all__ = ["FILE_BYTES", "ROWS", "Row", "Tuning", "edit"]
+
+FILE_BYTES = 2_000_000
+SHOP_DEVICES = 6
+MIXED_SEED = 6
+"""All rounds have the same mixed lines, because the slowest of them limits the result."""
+EDITS, EDIT_SHARE = 20, 0.001
+
+
+class Tuning(NamedTuple):
+    """The settings of libtorrent that are chosen for each row."""
+
+    origin_peers: int
+    neighbours: int
+    requests: int = 6
+    """The most requests that are outstanding on one connection."""
+
+
+class Row(NamedTuple):
+    lines: Callable[[int], list[Line]]
+    """Returns the lines for a number of receivers."""
+    hub_mbit: float
+    tuning: Tuning
+    receivers: int = 32
+    firewalled: int = 0
+    """The number of receivers on mobile lines that only the hub can reach."""
+    late: float = 0.0
+    """The share of receivers that start when the others have finished. Only they are measured."""
+    is_update: bool = False
+    """Whether the receivers have the previous version."""
+
+
+def _equal(receivers: int) -> list[Line]:
+    return equal_lines(receivers, 10, 2)
+
+
+def _mixed(receivers: int) -> list[Line]:
+    lines = mixed_lines(receivers, MIXED_SEED, in_sites=0)
+    return [line._replace(down=line.down / 10, up=line.up / 10, nat=Nat.NONE) for line in lines]
+
+
+def _shops(receivers: int) -> list[Line]:
+    lines = equal_lines(receivers, 5, 1)
+    return [
+        lines[first]._replace(nat=Nat.KEEPS_PORT, devices=min(SHOP_DEVICES, receivers - first))
+        for first in range(0, receivers, SHOP_DEVICES)
+    ]
+
+
+ROWS = {
+    "equal": Row(_equal, 6, Tuning(6, 5)),
+    "mixed": Row(_mixed, 6, Tuning(3, 6), firewalled=2),
+    "late": Row(_equal, 6, Tuning(6, 6), late=0.5),
+    "shops": Row(_shops, 4, Tuning(5, 4, requests=3), receivers=30),
+    "changed": Row(_equal, 2, Tuning(2, 4), is_update=True),
+}
+
+
+def edit(previous: bytes, rng: random.Random) -> bytes:
+    """Return the next version of a file, in which 1 % is overwritten and 1 % inserted."""
+    data, length = bytearray(previous), round(EDIT_SHARE * len(previous))
+    for replaced in (0, length) * (EDITS // 2):
+        start = rng.randrange(len(data))
+        data[start : start + replaced] = rng.randbytes(length)
+    return bytes(data)

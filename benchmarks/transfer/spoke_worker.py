@@ -1,0 +1,55 @@
+"""A fleet process whose spokes also send and receive files.
+
+It imports nothing from ``benchmarks``, so that it also runs with the package of another checkout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from pathlib import Path
+
+import broker
+from broker.lab.fleet_worker import SpokeWorker, serve
+from broker.spoke.files.receiving import receiving
+
+__all__ = ["TOPIC", "path_of"]
+
+TOPIC = "fleet.firmware"
+
+
+def path_of(host: int) -> Path:
+    """Return where a host has the file, relative to the directory of the run."""
+    return Path(f"host-{host}", "file")
+
+
+class TransferWorker(SpokeWorker):
+    def __init__(self) -> None:
+        super().__init__()
+        self._followers: list[asyncio.Task[None]] = []
+        self._installed_at: dict[int, float] = {}
+
+    async def send_file(self, path: str) -> None:
+        (spoke,) = self._spokes.values()
+        await spoke.send_file(TOPIC, path)
+
+    async def follow(self, hosts: list[int]) -> None:
+        """Start to receive as ``broker receive --follow`` does, on those of the hosts that this process runs."""
+        self._followers += [asyncio.create_task(self._follow(host)) for host in hosts if host in self._spokes]
+
+    async def _follow(self, host: int) -> None:
+        async with receiving(self._spokes[host]._runtime, TOPIC, path_of(host)) as receiver:  # 0.4.0 lacks follow_file
+            while True:
+                await receiver.receive(until_changed=True, timeout=None, progress=None)
+                self._installed_at[host] = time.monotonic()
+
+    async def installed(self) -> dict[int, float]:
+        """Return when each receiver last replaced its file. Raise the error of a receiver that has ended."""
+        for follower in self._followers:
+            if follower.done():
+                follower.result()
+        return self._installed_at
+
+
+if __name__ == "__main__":
+    broker.run(serve(TransferWorker()))
