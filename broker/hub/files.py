@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -49,7 +50,7 @@ class _FilesQuery(Schema):
     positions: bool = False
     after: tuple[Name, Name, Seq] | None = None
     restored: bool = False
-    """Whether the caller heeds `FileList.is_restored`. Other callers are not told of such a file."""
+    """Whether the caller heeds `FileList.is_restored`. Other callers are made to wait for such a file."""
 
 
 class _Span(NamedTuple):
@@ -153,8 +154,12 @@ class FileSearch:
         def finish(transfers: list[Transfer], is_cut: bool) -> None:
             is_restored = bool(state and state.stored) and self._is_restored(transfers)
             if is_restored and not query.restored:
-                transfers = [one for one in transfers if one.state == "sending"]
-                if is_receiver and not transfers:  # only an error makes a receiver of 0.4.0 ask again
+                # Only an error makes a receiver of 0.4.0 ask again, but its first query is the same as a sender's.
+                # So the file's last piece is listed as being sent, and the query for positions to replay it fails.
+                sending = [one for one in transfers if one.state == "sending"]
+                finished = (one for one in transfers if one.state == "finished")
+                transfers = sending or [replace(one, state="sending", first=one.last, size=0) for one in finished]
+                if query.positions and not sending:
                     message = f"the file of {query.topic} is from a restored store; send a new one, or accept the loss"
                     answer.set_exception(ExecutionFailed(message, retryable=True))
                     return

@@ -1,7 +1,10 @@
 """``follow_file``: installers and their receipts, restored hubs, and slow or returning devices."""
 
 import asyncio
+import os
 import shutil
+import subprocess
+import sys
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from unittest.mock import AsyncMock
 
@@ -22,6 +25,15 @@ from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, take, until
 from tests.spoke.test_files import OLD, TOPIC, a_rig, content
 
 KEY = ext.generate_secret()
+BACKUP = content(9)
+SUBSCRIBE_AND_SEND = """
+import asyncio, sys, broker
+async def main(ticket, topic):
+    async with broker.connect(ticket) as spoke, spoke.subscribe(topic) as events:
+        await events.settle()
+        await spoke.send_file(topic, "fix")
+asyncio.run(main(*sys.argv[1:]))
+"""
 
 
 class Installer:
@@ -233,7 +245,7 @@ async def test_after_a_restore_only_a_device_without_a_file_gets_the_backups(tmp
             await Admin(admin).accept_loss()
         assert f"may be older than theirs: {TOPIC}" in caplog.text
         await waiting
-        assert rig.path.read_bytes() == b"from the backup"
+        assert rig.path.read_bytes() == BACKUP
 
 
 @pytest.mark.slow
@@ -259,7 +271,7 @@ async def test_a_follower_that_returns_after_the_loss_was_accepted_gets_the_back
 
 async def restored(directory):
     async with a_rig(directory, data=(data := directory / "data")) as rig:
-        await rig.send(b"from the backup")
+        await rig.send(BACKUP)
     mark_restored(data)
     return data
 
@@ -267,7 +279,7 @@ async def restored(directory):
 @pytest.mark.system
 @pytest.mark.parametrize("remedy", ["send", pytest.param("accept", marks=pytest.mark.extended)])
 @pytest.mark.parametrize("commit", peers(["c40fe2a"]))
-async def test_after_a_restore_a_receiver_of_0_4_0_waits(tmp_path, remedy, commit):
+async def test_after_a_restore_a_receiver_of_0_4_0_waits_and_a_subscriber_can_send(tmp_path, remedy, commit):
     old, data = environment(commit), await restored(tmp_path)
     async with a_rig(tmp_path, data=data) as rig:
         with Running(
@@ -277,12 +289,13 @@ async def test_after_a_restore_a_receiver_of_0_4_0_waits(tmp_path, remedy, commi
             assert rig.path.read_bytes() == OLD
             if remedy == "send":
                 (tmp_path / "fix").write_bytes(b"fix")
-                await asyncio.to_thread(broker, "send", rig.hub.ticket, TOPIC, "fix", cwd=tmp_path, **old)
+                send = sys.executable, "-c", SUBSCRIBE_AND_SEND, rig.hub.ticket, TOPIC
+                await asyncio.to_thread(subprocess.check_call, send, cwd=tmp_path, env=os.environ | old, timeout=40)
             else:
                 accept = "group", rig.hub.ticket, "--accept-loss", "--key", data / "admin.key"
                 assert TOPIC in (await asyncio.to_thread(broker, *accept)).stderr
             assert await asyncio.to_thread(device.end) == 0
-        assert rig.path.read_bytes() == (b"fix" if remedy == "send" else b"from the backup")
+        assert rig.path.read_bytes() == (b"fix" if remedy == "send" else BACKUP)
 
 
 @pytest.mark.system
