@@ -6,7 +6,15 @@ import pytest
 
 from broker import connect
 from broker.hub.topics import expired, replies
-from tests.hub.topics.test_age import reboots, remembered, save, unread
+from tests.hub.topics.test_age import (
+    THREE_EVENTS,
+    reboots,
+    remembered,
+    resume_run,
+    resume_without_watermark,
+    save,
+    unread,
+)
 from tests.redis.test_losses import backup, short_wait_for_dead_hubs  # noqa: F401 - a fixture
 from tests.redis.test_shared_log import SECRET, place
 from tests.rig import TIMEOUT, a_hub, details, spokes, take, until
@@ -53,3 +61,28 @@ async def test_forgotten_runs_do_not_prevent_a_resend_after_redis_has_lost_write
             async with spoke.subscribe("t", since="start") as events:
                 await events.settle(TIMEOUT)
                 assert details(await take(events, events.queued))[-2:] == ["lost", "next"]
+
+
+async def test_another_hub_knows_how_far_a_forgotten_run_went(server, monkeypatch):
+    monkeypatch.setattr(expired, "MAX_EXPIRED_SEQUENCES", 0)
+    config = {"store": {"engine": server.url}, "cluster": {"secret": SECRET}, "topics": THREE_EVENTS}
+    async with a_hub(**config) as first:
+        await reboots(first, range(10))
+        await until(lambda: server.client.hlen("broker:log:sequences:t") == 4)
+        async with a_hub(**config) as second, connect(place(first)) as spoke, spoke.subscribe("t") as events:
+            await until(second.router.sessions.hubs)
+            assert await resume_without_watermark(second, 7, 1) == ("complete", [8, 9])
+            for number, seq in (0, 1), (1, 2), (99, 1):
+                await resume_run(place(second), number, acked=0, seq=seq)
+            assert await unread(events) == ["1.2", "99.1"]
+
+
+async def test_a_new_run_on_an_old_topic_is_answered_while_redis_is_away(server, monkeypatch):
+    monkeypatch.setattr(expired, "MAX_EXPIRED_SEQUENCES", 0)
+    async with a_hub(store={"engine": server.url}, cluster={"secret": SECRET}, topics=THREE_EVENTS) as hub:
+        await reboots(hub, range(10))
+        await until(lambda: remembered(hub) == 4)
+        server.kill()
+        await until(lambda: hub.router.store.failure)
+        assert await resume_run(hub.ticket, 99, acked=0, seq=0) == 0
+        server.start()

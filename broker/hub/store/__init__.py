@@ -55,6 +55,7 @@ __all__ = [
     "BLOCK_OFFSETS",
     "FORMER_INCARNATION_RECORD",
     "INCARNATION_RECORD",
+    "MAX_FORGOTTEN_SEQUENCES",
     "LogPage",
     "PlainPage",
     "SequenceRow",
@@ -74,6 +75,8 @@ __all__ = [
 
 BLOCK_OFFSETS: Final = 512
 """Number of offsets in a block of the log. Block n begins at offset n * BLOCK_OFFSETS, and one commit fills it."""
+MAX_FORGOTTEN_SEQUENCES: Final = 5_120
+"""The number of a topic's forgotten sequences for which a persistent store keeps `StoreReader.newest_seq`."""
 BLOCK_BYTES: Final = 262_144
 """Maximum bytes of the events in a block of the log, unless it holds a single event."""
 INCARNATION_RECORD: Final = ("marks", "life")
@@ -314,6 +317,9 @@ class StoreReader(Protocol):
     def rows_from(self, topics: Set[str], offset: int) -> dict[str, StoredRun]:
         """Return the header of each topic's first row that has an event at ``offset`` or later. Topics without such a
         row are left out."""
+
+    def newest_seq(self, topic: str, publisher: str, epoch: str) -> int:
+        """Return the newest number ever stored of a sequence, even of one that the hub has forgotten, or else 0."""
 
     def next_row(self, offset: int) -> StoredRun | None:
         """Return the header of the row, of any topic, with the lowest last offset that is at least ``offset``."""

@@ -9,7 +9,15 @@ from itertools import islice
 from operator import attrgetter
 from typing import Final, TypeVar
 
-from broker.hub.store import BLOCK_OFFSETS, LogPage, PlainPage, StoredRun, StoreState, WriteBatch
+from broker.hub.store import (
+    BLOCK_OFFSETS,
+    MAX_FORGOTTEN_SEQUENCES,
+    LogPage,
+    PlainPage,
+    StoredRun,
+    StoreState,
+    WriteBatch,
+)
 
 __all__ = ["MemoryStore", "take_bytes"]
 
@@ -29,6 +37,7 @@ class MemoryStore:
         self._state = StoreState()
         self._runs: dict[str, list[StoredRun]] = {}
         self._by_publisher: dict[tuple[str, str, str], list[StoredRun]] = {}
+        self._forgotten: dict[str, list[tuple[tuple[str, str, str], int]]] = {}
         self._rows: dict[int, StoredRun] = {}
         """All rows, by their last offset."""
         self._log: list[int] = []
@@ -43,6 +52,7 @@ class MemoryStore:
         for topic in batch.deleted & state.topics.keys():
             self._cut(topic, state.topics.pop(topic).next)
             self._runs.pop(topic, None)
+            self._forgotten.pop(topic, None)
         if batch.deleted:
             state.sequences = {key: one for key, one in state.sequences.items() if key[0] not in batch.deleted}
         for topic, index in batch.cuts.items():
@@ -56,6 +66,10 @@ class MemoryStore:
                 self._rows[run.offsets[-1]] = run
                 self._log.append(run.offsets[-1])
                 self._by_publisher.setdefault((run.topic, run.publisher, run.epoch), []).append(run)
+        for key, row in batch.sequences.items() if self.persistent else ():
+            if row is None and key in state.sequences:
+                self._forgotten.setdefault(key[0], []).append((key, state.sequences[key].newest))
+                del self._forgotten[key[0]][:-MAX_FORGOTTEN_SEQUENCES]
         _update(state.sequences, batch.sequences)
         _update(state.records, batch.records)
 
@@ -116,6 +130,10 @@ class MemoryStore:
             for topic in topics
             if (at := bisect_left(runs := self._runs.get(topic, []), offset, key=_last_offset)) < len(runs)
         }
+
+    def newest_seq(self, topic: str, publisher: str, epoch: str) -> int:
+        row = self._state.sequences.get(key := (topic, publisher, epoch))
+        return row.newest if row else dict(self._forgotten.get(topic, ())).get(key, 0)
 
     def next_row(self, offset: int) -> StoredRun | None:
         return next((run._replace(frames=[]) for run in self._rows_from(offset)), None)

@@ -197,6 +197,9 @@ class RedisStore:
     def rows_from(self, topics: Set[str], offset: int) -> dict[str, StoredRun]:
         return self._run(self._history.rows_from(topics, offset))
 
+    def newest_seq(self, topic: str, publisher: str, epoch: str) -> int:
+        return self._run(self._history.newest_seq(topic, publisher, epoch))
+
     def next_row(self, offset: int) -> StoredRun | None:
         return self._run(self._history.next_row(offset))
 

@@ -6,6 +6,7 @@ topics, records    hashes of JSON values
 runs:TOPIC         a stream of runs; an entry's id is the topic index after its run
 index:TOPIC        the topic's runs by sequence and last sequence number
 sequences:TOPIC    a hash of JSON values
+forgotten:TOPIC    a list with a digest and the newest number of each forgotten sequence, latest first
 log                the runs of all topics, as "INDEX TOPIC", by the offset of their last event
 changes            the topics, sequences and records that have changed lately, by the version of their last change
 tombstones         the records of deleted topics, likewise
@@ -107,6 +108,10 @@ return found
 # Redis 7 sends a score as text or as a double, depending on the protocol version. From a script it is always text.
 _SCORES: Final = """#!lua flags=no-writes
 return redis.call('ZRANGE', KEYS[1], ARGV[1], ARGV[2], 'BYSCORE', 'LIMIT', 0, ARGV[3], 'WITHSCORES')
+"""
+_NEWEST_SEQ: Final = """#!lua flags=no-writes
+local row, at = redis.call('HGET', KEYS[1], ARGV[1]), redis.call('LPOS', KEYS[2], redis.sha1hex(ARGV[1]):sub(1, 24))
+return row and cjson.decode(row)[2] or at and redis.call('LINDEX', KEYS[2], at + 1) or 0
 """
 _HEAD_TYPES: Final = (int, str, str, int, int, int, int, int | float, int | float)
 
@@ -221,6 +226,11 @@ class History:
             found = await self._search(names[at : at + MAX_RUNS], offset, 1)
             indexes |= {own[0].topic: own[0].end - 1 for own in found if own}
         return {topic: run for topic, run in (await self.rows_at(indexes, None)).items() if run}
+
+    async def newest_seq(self, topic: str, publisher: str, epoch: str) -> int:
+        """Read like `StoreReader.newest_seq`."""
+        keys = [self.key("sequences", topic), self.key("forgotten", topic)]
+        return int(await self._server.execute(script(_NEWEST_SEQ, keys, orjson.dumps((publisher, epoch)))))
 
     async def next_row(self, offset: int) -> StoredRun | None:
         """Read like `StoreReader.next_row`."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.hub.store import BLOCK_OFFSETS, log_history
+from broker.hub.store import BLOCK_OFFSETS, MAX_FORGOTTEN_SEQUENCES, log_history
 from broker.hub.store.log_history import TOMBSTONE_RECORDS
 from broker.hub.store.shared_log import MISSED_RECORDS, LogHead
 from broker.hub.store.timeline import MAX_STEP
@@ -120,7 +120,7 @@ local function erase(topic)
   for _, member in ipairs(call('ZRANGE', key('index', topic), 0, -1)) do
     call('ZREM', LOG, member:match('%d*$') .. ' ' .. topic)
   end
-  call('UNLINK', key('runs', topic), key('index', topic), key('sequences', topic))
+  call('UNLINK', key('runs', topic), key('index', topic), key('sequences', topic), key('forgotten', topic))
   call('HDEL', TOPICS, topic)
 end
 local function run_steps(steps, at)
@@ -306,6 +306,8 @@ function steps.forget(topic, id, newest_index)
   if row and sequence and sequence[4] == tonumber(newest_index) then
     row[5], sequences[name] = math.max(row[5], sequence[4]), false
     call('HDEL', key('sequences', topic), id)
+    call('LPUSH', key('forgotten', topic), int(sequence[2]), redis.sha1hex(id):sub(1, 24))
+    call('LTRIM', key('forgotten', topic), 0, {2 * MAX_FORGOTTEN_SEQUENCES - 1})
   end
 end
 function steps.expire(topic, next_index, expires)

@@ -177,7 +177,7 @@ class SqliteStore:
             topics = db.execute(f"SELECT *{'' if has_offsets else f', {NO_OFFSETS}'} FROM topic")
             return StoreState(
                 {row[0]: TopicRow(*row[1:]) for row in topics},
-                {row[:3]: SequenceRow(*row[3:]) for row in db.execute("SELECT * FROM sequence")},
+                {row[:3]: SequenceRow(*row[3:]) for row in db.execute("SELECT * FROM sequence WHERE topic < '~'")},
                 {row[:2]: row[2] for row in db.execute("SELECT * FROM record")},
                 read_head(db) if has_offsets else 0,
             )
@@ -350,6 +350,9 @@ class SqliteStore:
 
     def rows_from(self, topics: Set[str], offset: int) -> dict[str, StoredRun]:
         return self._read(lambda reader: reader.rows_from(topics, offset))
+
+    def newest_seq(self, topic: str, publisher: str, epoch: str) -> int:
+        return self._read(lambda reader: reader.newest_seq(topic, publisher, epoch))
 
     def next_row(self, offset: int) -> StoredRun | None:
         return self._read(lambda reader: reader.next_row(offset))

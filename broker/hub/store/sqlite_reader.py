@@ -100,6 +100,10 @@ class SqliteReader:
                 runs.update((topic, run) for run in self._first(_BY_OFFSET, (topic, offset), 1, self._headers))
         return {topic: runs[topic] for topic in rowids if topic in runs}
 
+    def newest_seq(self, topic: str, publisher: str, epoch: str) -> int:
+        query = "SELECT max(newest) FROM sequence WHERE topic IN (?, ?) AND author = ? AND epoch = ?"
+        return self._db.execute(query, (topic, f"~{topic}", publisher, epoch)).fetchone()[0] or 0
+
     def next_row(self, offset: int) -> StoredRun | None:
         return next((run for rowid in intact_rowids(self._db, "run", offset) for run in self._headers([rowid])), None)
 

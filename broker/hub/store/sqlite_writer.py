@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import orjson
 
-from broker.hub.store import BLOCK_BYTES, BLOCK_OFFSETS, StoredRun, WriteBatch, pack
+from broker.hub.store import BLOCK_BYTES, BLOCK_OFFSETS, MAX_FORGOTTEN_SEQUENCES, StoredRun, WriteBatch, pack
 from broker.hub.store.damage import is_corrupt
 from broker.hub.store.sqlite_format import block_end, read_head
 from broker.hub.store.sqlite_space import Compactor, empty_wal, shrink
@@ -113,6 +113,7 @@ class SqliteWriter:
             self._cut(db, dict.fromkeys(batch.deleted, _ALL_INDEXES))
             for table in ("sequence", "topic"):
                 _delete(db, table, ["topic"], [(topic,) for topic in batch.deleted])
+            _delete(db, "sequence", ["topic"], [(f"~{topic}",) for topic in batch.deleted])
         self._cut(db, cuts)
         implied = block_end(batch.topics[runs[-1].topic].last_offset) if runs else 0
         if batch.deleted or batch.cuts or head > max(stored_head, implied):
@@ -123,7 +124,7 @@ class SqliteWriter:
         sequences = batch.sequences.items()
         _replace(db, "sequence", kept := [key + one for key, one in sequences if one])
         if len(kept) < len(sequences):
-            _delete(db, "sequence", ["topic", "author", "epoch"], [key for key, one in sequences if not one])
+            _forget(db, [key for key, one in sequences if not one])
         if records := batch.records.items():
             _replace(db, "record", [(*key, one) for key, one in records if one is not None])
             _delete(db, "record", ["kind", "key"], [key for key, one in records if one is None])
@@ -189,6 +190,15 @@ def _replace_statement(table: str, width: int, rows: int) -> tuple[str, Iterable
     slots = ",".join([f"({','.join('?' * width)})"] * count)
     source = f"VALUES {slots}" if count == rows else f"SELECT * FROM (VALUES {slots}) WHERE column1 IS NOT NULL"
     return f"REPLACE INTO {table} {source}", (None, *[0] * (width - 1)) * (count - rows)
+
+
+def _forget(db: sqlite3.Connection, keys: list[tuple[str, str, str]]) -> None:
+    """Move the rows of sequences to the name ``~TOPIC``, which sorts after every topic and is not loaded."""
+    move = "UPDATE OR REPLACE sequence SET topic = '~' || topic WHERE topic = ? AND author = ? AND epoch = ?"
+    db.executemany(move, keys)
+    end = f"SELECT place FROM sequence WHERE topic = ? ORDER BY place DESC LIMIT 1 OFFSET {MAX_FORGOTTEN_SEQUENCES}"
+    for name in {f"~{key[0]}" for key in keys}:
+        db.execute(f"DELETE FROM sequence WHERE topic = ? AND place <= ({end})", (name, name))
 
 
 def _delete(db: sqlite3.Connection, table: str, columns: list[str], keys: list[tuple[str, ...]]) -> None:

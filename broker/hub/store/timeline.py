@@ -195,6 +195,9 @@ class CorrectedReader:
     def rows_from(self, topics: Set[str], offset: int) -> dict[str, StoredRun]:
         return {topic: self._correct(run) for topic, run in self._store.rows_from(topics, offset).items()}
 
+    def newest_seq(self, topic: str, publisher: str, epoch: str) -> int:
+        return self._store.newest_seq(topic, publisher, epoch)
+
     def next_row(self, offset: int) -> StoredRun | None:
         run = self._store.next_row(offset)
         return run and self._correct(run)

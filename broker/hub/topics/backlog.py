@@ -197,14 +197,15 @@ class Backlog(LaggingSubscribers):
             ring.move_cursor(peer, after or 0, back=True)
             return
         assert replay, "only a replay looks up its start"
+        oldest = ring.sequences.newest_evicted_index + 1 if state.is_past_forgotten(since) else 0
         for sequence, received in ring.received_up_to(since).items() if since is not None else ():
             if (first := max(received + 1, sequence.first)) <= sequence.removed:
-                ring.move_cursor(peer, 0, back=True)
+                ring.move_cursor(peer, oldest, back=True)
             elif first < ring.oldest_seq(sequence):
                 first_seqs, key = replay.target(state).first_seqs, (sequence.publisher, sequence.epoch)
                 first_seqs[key] = min(first, first_seqs.get(key, first))
         # Positions say nothing of the sequences that the ring has forgotten, but the store still has their events.
-        if since is None or ring.sequences.newest_evicted_index >= (after or 0):
+        if since is None or ring.sequences.newest_evicted_index >= max(oldest, after or 0):
             if not watermark:
                 ring.move_cursor(peer, 0, back=True)
             elif after is not None and after < ring.first_index:

@@ -92,7 +92,7 @@ class SharedTopics(Topics, StoreListener):
             self._lagging.flush_topic(state)
         self._ingress.extend(state, publisher, epoch, seq, frames, replicated=True)
 
-    def on_publisher_head(self, peer: int, publisher: str, head: ProgressMessage) -> None:
+    def _answer_head(self, peer: int, publisher: str, head: ProgressMessage) -> None:
         state, key = self.by_name.get(head.topic), (publisher, head.epoch)
         if state and isinstance(state.stored, SharedTopic) and (sequence := state.ring.sequences.get(*key)):
             kept, sequence.forwarded = max(sequence.stored, sequence.newest_direct), None
@@ -101,7 +101,7 @@ class SharedTopics(Topics, StoreListener):
                 self._lagging.flush_topic(state)
                 _ring(state).forget_after(sequence, kept)
                 self._lagging.on_reordered()
-        super().on_publisher_head(peer, publisher, head)
+        super()._answer_head(peer, publisher, head)
         if state and state.stored:  # any tentative events of the publisher that remain are now this hub's to append
             self._store.on_appended(state.stored)
 

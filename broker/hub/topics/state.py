@@ -271,6 +271,28 @@ class TopicState:
         for table in (self.publishers, self.forgotten, self.resends):
             table.pop(key, None)
 
+    @property
+    def forgot_only_expired(self) -> bool:
+        """Whether the topic has forgotten expired sequences, and no others. A table that has overflowed stays large."""
+        table, first = self.ring.sequences, self.stored.first if self.stored and self.durable else 0
+        return 0 <= table.newest_evicted_index < first and len(table) < table.limits.idle
+
+    def without_returned(self, positions: dict[str, tuple[str, int]]) -> dict[str, tuple[str, int]]:
+        """Drop the positions in forgotten sequences that have returned, which are listed after newer epochs."""
+        if not self.forgot_only_expired:
+            return positions
+        get = self.ring.sequences.get
+        return {name: at for name, at in positions.items() if (one := get(name, at[0])) and one.first == 1}
+
+    def is_past_forgotten(self, since: RingSince) -> bool:
+        """Return whether the topic has forgotten sequences, and positions name a later epoch than each of them."""
+        if not (isinstance(since, dict) and self.forgot_only_expired):
+            return False
+        table = self.ring.sequences
+        named = ((table.get(name, epoch), seq) for name, (epoch, seq) in self.without_returned(since).items())
+        passed = {one.publisher for one, seq in named if one and seq >= one.removed}
+        return all(one.publisher in passed for one in table.all() if one.removed)
+
     def expire(self, now: float) -> None:
         """Drop the stored events from the ring if the ttl of any may have passed, so that the store serves them.
 
@@ -332,6 +354,8 @@ class TopicState:
             key = sequence.publisher, sequence.epoch
             if isinstance(since, dict) and (after is None or since.get(sequence.publisher, ("",))[0] == sequence.epoch):
                 first = received.get(sequence, sequence.newest) + 1
+                if first == 1 < sequence.first and self.forgot_only_expired:  # `is_past_forgotten` judges the rest
+                    first = sequence.first
             elif after is not None:
                 if changed_only and sequence.newest_index < after:
                     continue

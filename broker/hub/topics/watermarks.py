@@ -127,6 +127,8 @@ class Watermarks:
         """Whether a subscriber in ``_owed`` has not yet been sent the hub's current watermark."""
         self._owed: set[int] = set()
         """The subscribers that get the next periodic watermark."""
+        self._owed_topics: set[TopicState] = set()
+        """The topics whose subscribers get it too. Only `broadcast` visits those, so that a subscribe does not."""
         self._always_owed: set[int] = set()
         """The subscribers of topics that are not durable."""
         self._all_due: float | None = None
@@ -147,15 +149,20 @@ class Watermarks:
         return self._number
 
     def _issue(self, number: int) -> None:
-        for state in self._registry.changed:
-            self._owed.update(state.fan_out_set.members(), state.lagging, state.gossip_subscribers)
+        self._owed_topics.update(self._registry.changed)
         self._number = number
         self._registry.add_watermark(number)
+
+    def _owe_subscribers(self, states: set[TopicState]) -> None:
+        for state in self._owed_topics & states:
+            self._owed.update(state.fan_out_set.members(), state.lagging, state.gossip_subscribers)
+            self._owed_topics.remove(state)
 
     def on_topic_evicted(self, state: TopicState) -> None:
         """Record that an evicted topic's events are gone, so that subscribers resuming from before them are told that
         they may have missed some. The topic may have been evicted before, and have had no event since."""
         self.advance()
+        self._owe_subscribers({state})
         self._losses.record_evicted(state.topic, state.ring.last_watermark - 1)
         if state.stored:
             self._evicting[state] = state.beginnings(None)
@@ -208,7 +215,7 @@ class Watermarks:
         if not isinstance(since, Mapping):
             return StartPosition(since)
         if WATERMARKS_KEY not in since:
-            return StartPosition(since.get(state.topic, {}))
+            return StartPosition(state.without_returned(since.get(state.topic, {})))
         known = self.watermark_of(since, is_stored=state.stored is not None)
         return StartPosition(
             since.get(state.topic), state.ring.index_after_watermark(known or 0), known is not None, known or 0
@@ -235,6 +242,8 @@ class Watermarks:
         number, known = self.advance(), self.watermark_of(since, is_stored=is_stored)
         last_sent = self._lagging.last_watermarks.setdefault(peer, number)
         checked = () if since == "last" else states  # forgotten publishers do not matter for a last value
+        if known == 0 and isinstance(since, Mapping):
+            checked = [state for state in states if not state.is_past_forgotten(since.get(state.topic))]
         unlisted = self._unlisted_events(checked, known) if tag and since is not None and known is not None else {}
         rows: list[list[Any]] = []
         for state in states:
@@ -354,6 +363,7 @@ class Watermarks:
         """
         in_swarms = [state for state in self._registry.by_name.values() if state.gossip_subscribers]
         number, skipped, last_sent = self.advance(), set(self._lagging.behind), self._lagging.last_watermarks
+        self._owe_subscribers(self._owed_topics)
         owed = set(last_sent) if idle else last_sent.keys() & (self._owed | self._always_owed)
         for state in in_swarms:
             members = [peer for peer in state.gossip_subscribers if peer in owed and peer not in skipped]
@@ -405,6 +415,7 @@ class SharedWatermarks(Watermarks):
         return incarnation, number + any(state.stored is None for state in self._registry.changed)
 
     def on_topic_evicted(self, state: TopicState) -> None:
+        self._owe_subscribers({state})
         if state.stored is None:
             watermark = self._number if state in self._registry.changed else state.ring.last_watermark - 1
             self._losses.record_evicted(state.topic, watermark)

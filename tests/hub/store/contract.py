@@ -5,7 +5,15 @@ import random
 
 import pytest
 
-from broker.hub.store import BLOCK_OFFSETS, SequenceRow, StoredRun, StoreState, TopicRow, WriteBatch
+from broker.hub.store import (
+    BLOCK_OFFSETS,
+    MAX_FORGOTTEN_SEQUENCES,
+    SequenceRow,
+    StoredRun,
+    StoreState,
+    TopicRow,
+    WriteBatch,
+)
 from broker.hub.store.blocks import assign_offsets, frames_in_order
 
 ANN, BOB, EPOCH = "a" * 64, "b" * 64, "0123456789012345"
@@ -162,6 +170,17 @@ class Contract(ReadContract):
         assert again.read_log({"t", "u", "v"}, 0, left.head, ALL).runs == [others[0], recreated]
         assert again.read("t", 0, ALL) == again.find("t", ANN, EPOCH, 1, ALL) == [recreated]
         again.close()
+
+    def test_the_latest_forgotten_sequences_keep_their_newest_number(self, store):
+        rows = {("t", ANN, str(at)): SequenceRow(1, at + 5, 0, at, 1) for at in range(MAX_FORGOTTEN_SEQUENCES + 1)}
+        store.write(batch_of(*RUNS, sequences=rows))
+        assert store.newest_seq("t", ANN, "0") == 5
+        for _ in range(2):
+            store.write(batch_of(*RUNS, sequences=dict.fromkeys(rows)))
+        assert not store.load().sequences
+        assert [store.newest_seq("t", *key) for key in ((ANN, "0"), (ANN, "1"), (BOB, "1"))] == [0, 6, 0]
+        store.write(WriteBatch(deleted={"t"}))
+        assert store.newest_seq("t", ANN, "1") == 0
 
     def test_a_read_of_the_log_can_start_inside_a_row_and_skips_what_was_cut(self, store):
         store.write(batch := batch_of(*RUNS))

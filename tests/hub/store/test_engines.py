@@ -29,7 +29,7 @@ def count_sqlite_steps(monkeypatch):
 class TestMemory(Contract):
     @pytest.fixture
     def opened(self):
-        store = MemoryStore()
+        store = MemoryStore(persistent=True)
         return lambda: store
 
 

@@ -2,6 +2,7 @@
 
 import gc
 import json
+import time
 import weakref
 from contextlib import AsyncExitStack
 
@@ -9,8 +10,9 @@ import pytest
 
 from broker import connect
 from broker.hub.topics import expired, replies, watermarks
+from broker.hub.topics import topics as hub_topics
 from broker.protocol.topics import ring, watermark_table
-from broker.protocol.wire import STARTS_AT_LAST
+from broker.protocol.wire import STARTS_AT_LAST, CloseCode
 from broker.spoke import runtime
 from broker.transport.websocket.framing import FramedSocket
 from tests.groups.test_store_loss import replace_store
@@ -21,6 +23,7 @@ from tests.rig import TIMEOUT, a_hub, a_peer, cut, details, spokes, take, until
 from tests.spoke.test_files import TOPIC, a_rig, content
 
 KEY = bytes(range(32))
+THREE_EVENTS = {"retention": {"t": {"events": 3}}}
 
 
 @pytest.fixture(autouse=True)
@@ -38,6 +41,24 @@ async def reboots(hub, numbers, secret=KEY, ticket=None):
             await peer.receive("topic.ack", epoch=f"{number:016x}")
             hub.router.watermarks.advance()
     await until(lambda: node_id not in hub.router.sessions.by_node)
+
+
+async def resume_run(ticket, number, *, acked, seq):
+    """Reconnect as a run of `reboots` that has ``seq`` events, send what the hub lacks, and return how many it had."""
+    async with a_peer(ticket, secret=KEY) as peer:
+        node_id, epoch = peer.endpoint.node_id, f"{number:016x}"
+        peer.send("topic.head", {"topic": "t", "epoch": epoch, "seq": seq, "first": 1, "acked": acked})
+        had = (await peer.receive("topic.ack"))["seq"]
+        for one in range(had + 1, seq + 1):
+            peer.send_frames(event(node_id, one, f"{number}.{one}", topic="t", epoch=epoch))
+            await peer.receive("topic.ack", seq=one)
+        return had
+
+
+async def age(hub):
+    """Leave a topic that retains three events with the runs 7 to 9, and 6 as the successor of the forgotten ones."""
+    await reboots(hub, range(10))
+    await until(lambda: remembered(hub) == 4)
 
 
 def remembered(hub):
@@ -165,6 +186,96 @@ async def test_forgotten_runs_do_not_prevent_a_resend_after_a_restore(tmp_path):
             async with spoke.subscribe("t", since="start") as events:
                 await events.settle(TIMEOUT)
                 assert details(await take(events, events.queued))[-2:] == ["lost", "next"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_forgotten_run_that_missed_an_acknowledgement_stores_nothing_twice(tmp_path, restarts):
+    async with AsyncExitStack() as stack:
+        await age(hub := await stack.enter_async_context(a_hub(data=tmp_path, topics=THREE_EVENTS)))
+        if restarts:
+            await stack.aclose()
+            hub = await stack.enter_async_context(a_hub(data=tmp_path, topics=THREE_EVENTS))
+        async with connect(hub.ticket) as spoke, spoke.subscribe("t") as events:
+            for number, seq in (0, 1), (1, 2), (99, 1):
+                await resume_run(hub.ticket, number, acked=0, seq=seq)
+            assert await unread(events) == ["1.2", "99.1"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hours", [0, 2])
+async def test_a_restored_store_takes_back_exactly_the_events_that_it_lost(tmp_path, hours):
+    data, copy = tmp_path / "hub", tmp_path / "copy.db"
+    async with a_hub(data=data, topics=THREE_EVENTS) as hub:
+        await age(hub)
+        await back_up(data, copy)
+        await resume_run(hub.ticket, 0, acked=1, seq=2)
+        await reboots(hub, [10])
+    replace_store(data, copy)
+    async with a_hub(data=data, topics=THREE_EVENTS) as hub, connect(hub.ticket) as spoke:
+        hub.router.store.record_loss(time.time() - 3_600 * hours)
+        async with spoke.subscribe("t") as events:
+            for number, seq in (0, 2), (1, 1), (10, 1):
+                await resume_run(hub.ticket, number, acked=seq, seq=seq)
+            assert await unread(events) == ["0.2", "10.1"]
+
+
+@pytest.mark.slow
+async def test_the_publishers_that_wait_for_the_store_are_limited(tmp_path, monkeypatch):
+    monkeypatch.setattr(hub_topics, "MAX_WAITING_HEADS", 1)
+    async with a_hub(data=tmp_path, topics=THREE_EVENTS) as hub, a_peer(hub.ticket) as peer:
+        await age(hub)
+        assert [await resume_run(hub.ticket, number, acked=0, seq=1) for number in (0, 1)] == [1, 1]
+        monkeypatch.setattr(hub.router.store, "query", lambda *_: None)
+        for epoch in "a" * 16, "b" * 16:
+            peer.send("topic.head", {"topic": "t", "epoch": epoch, "seq": 1, "first": 1, "acked": 0})
+        await until(lambda: peer.ended)
+        assert peer.ended[0] == CloseCode.LIMIT
+
+
+async def resume_without_watermark(hub, number, seq):
+    """Return the verdict and the events after a position in a run of `reboots`. A loss that is not exact is unknown."""
+    async with connect(hub.ticket, secret=KEY) as spoke:
+        since = {"t": {spoke.node_id: [f"{number:016x}", seq]}}
+        async with spoke.subscribe("t", since=since) as events:
+            verdict = await events.settle(TIMEOUT)
+            return "unknown" if events.why else verdict, details(await take(events, events.queued))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_positions_without_a_watermark_are_complete_within_retention(tmp_path, restarts):
+    async with AsyncExitStack() as stack:
+        await age(hub := await stack.enter_async_context(a_hub(data=tmp_path, topics=THREE_EVENTS)))
+        if restarts:
+            await stack.aclose()
+            hub = await stack.enter_async_context(a_hub(data=tmp_path, topics=THREE_EVENTS))
+        assert await resume_without_watermark(hub, 6, 1) == ("complete", [7, 8, 9])
+        assert await resume_without_watermark(hub, 7, 0) == ("repaired(1)", [7, 8, 9])
+        for position in (2, 1), (6, 0):
+            assert await resume_without_watermark(hub, *position) == ("unknown", [7, 8, 9])
+        await resume_run(hub.ticket, 0, acked=1, seq=1)
+        assert await resume_without_watermark(hub, 8, 1) == ("complete", [9])
+        assert await resume_without_watermark(hub, 0, 1) == ("unknown", [7, 8, 9])
+
+
+@pytest.mark.slow
+async def test_positions_do_not_pass_the_forgotten_runs_of_a_publisher_that_they_do_not_name(tmp_path):
+    async with a_hub(data=tmp_path, topics=THREE_EVENTS) as hub:
+        await reboots(hub, [100, 101], secret=bytes(32))
+        await reboots(hub, range(6))
+        await reboots(hub, [102], secret=bytes(32))
+        await until(lambda: remembered(hub) == 5)
+        assert await resume_without_watermark(hub, 4, 1) == ("unknown", [5, 102])
+
+
+@pytest.mark.slow
+async def test_runs_beside_an_older_process_of_their_key_are_counted_as_lost(tmp_path):
+    async with a_hub(data=tmp_path, topics=THREE_EVENTS) as hub:
+        await reboots(hub, range(3))
+        await resume_run(hub.ticket, 0, acked=1, seq=4)
+        await until(lambda: hub.router.store.topics["t"].first == 3)
+        assert await resume_without_watermark(hub, 0, 1) == ("lost([1, 1], [1, 1])", ["0.2", "0.3", "0.4"])
 
 
 @pytest.mark.slow
