@@ -98,15 +98,15 @@ class Coverage(Component, Collector):
 
     def named(self) -> tuple[list[Named], list[Named]]:
         """Return the newest missing subscribers, each once before any twice, and those that are gone or shut down."""
-        topics, listings = self.topics(), self._table.listings
+        topics, listings, heard = self.topics(), self._table.listings, self._table.heard
 
         def newest(by_topic: dict[str, dict[str, float]], state: str = "") -> Iterator[list[Named]]:
             merged = dict[str, float]()
             for times in by_topic.values():
                 merged |= times
             # A new event does not make a device that died long ago a new failure.
-            heard = {one: min(merged[one], listings[one][-1].heard) for one in merged.keys() & listings.keys()}
-            for one in nlargest(MAX_NAMED, heard, key=lambda one: (heard[one], one)):
+            ranks = ((min(since, heard[one]), one) for one, since in reversed(merged.items()) if one in heard)
+            for _, one in nlargest(MAX_NAMED, ranks):  # which is fastest if the newest come first
                 name = listings[one][-1].name
                 found = sorted((times[one], topic) for topic, times in by_topic.items() if one in times)
                 yield [Named(topic, name, one, state or topics[topic].statuses[one], since) for since, topic in found]

@@ -175,6 +175,8 @@ class CoverageTable:
         self._names = TopicTrie()
         self.listings: dict[str, list[Listing]] = {}
         """The subscribers that are counted or shut down, by NodeId. Of those that match a topic, the last applies."""
+        self.heard: dict[str, float] = {}
+        """When the hub last heard each of them, which a scrape needs for the whole fleet after an outage."""
         self.version = 0
         """A number that grows with each change of the listings."""
         self.offline: dict[str, Listing] = {}
@@ -225,8 +227,9 @@ class CoverageTable:
             self.patterns.setdefault(pattern, set()).add(node_id)
         self.closed.pop(node_id, None)
         self.offline.pop(node_id, None)
+        self.heard.pop(node_id, None)
         if counted or (listings and listings[-1].is_shut_down):
-            self.listings[node_id] = listings
+            self.listings[node_id], self.heard[node_id] = listings, listings[-1].heard
             if not listings[-1].is_connected:
                 self.offline[node_id] = max(reversed(listings), key=lambda one: one.status == "offline")
         if not counted and node_id in self.standings:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from itertools import islice
+from sys import intern
 from typing import Final, Literal, NamedTuple
 
 from broker.protocol.reports.files import FileReceipt
@@ -44,13 +45,17 @@ class ReportedPosition(NamedTuple):
     def merged(self, row: SequenceReport) -> ReportedPosition:
         """Return this record of a subscriber's received events, updated with a row of its newest report. What was once
         received stays received."""
-        received, start = list(self.received), row.first
-        for a, b in (*sorted(row.lost), (row.last + 1, row.last + 1)):
-            if start <= (end := min(a - 1, row.last)):
-                add_range(received, start, end)
-            start = max(start, b + 1)
-        newest = tuple(received[-MAX_LOST_RANGES - 1 :])
-        return ReportedPosition(min(self.subscribed_from, row.first), max(self.settled, row.last), newest)
+        first, last, known = row.first, row.last, self.received
+        if not row.lost and first <= last and (not known or (first <= known[0][0] and known[-1][1] <= last)):
+            known = ((first, last),)  # the usual report, which includes all earlier ones
+        else:
+            received, start = list(known), first
+            for a, b in (*sorted(row.lost), (last + 1, last + 1)):
+                if start <= (end := min(a - 1, last)):
+                    add_range(received, start, end)
+                start = max(start, b + 1)
+            known = tuple(received[-MAX_LOST_RANGES - 1 :])
+        return ReportedPosition(min(self.subscribed_from, first), max(self.settled, last), known)
 
     def outcome(self, first: int, last: int) -> Outcome | None:
         """Return whether the subscriber ``received`` or ``missed`` the events ``first`` to ``last``, or subscribed too
@@ -82,7 +87,7 @@ class PositionTable:
     ) -> None:
         self._capacity, self._size, self._is_newest = capacity, 0, is_newest
         self._subscribers: OrderedDict[str, _Subscriber] = OrderedDict()
-        self.files: OrderedDict[str, dict[str, FileReceipt]] = OrderedDict()
+        self._files: OrderedDict[str, dict[str, FileReceipt]] = OrderedDict()
         """The latest file receipts, by NodeId and topic. They overrule the positions."""
 
     def __len__(self) -> int:
@@ -91,7 +96,7 @@ class PositionTable:
     def get(self, node_id: str, key: SequenceKey) -> ReportedPosition | None:
         subscriber = self._subscribers.get(node_id)
         position = None if subscriber is None else subscriber.positions.get(key)
-        if node_id not in self.files or (file := self.file(node_id, key[0])) is None:
+        if node_id not in self._files or (file := self.file(node_id, key[0])) is None:
             return position
         received = list(position.received if position else ())
         if file.key == key:
@@ -101,7 +106,18 @@ class PositionTable:
         return ReportedPosition(1, 0, tuple(received[-MAX_LOST_RANGES - 1 :]))  # a file may always still arrive
 
     def file(self, node_id: str, topic: str) -> FileReceipt | None:
-        return self.files.get(node_id, {}).get(topic)
+        return self._files[node_id].get(topic) if node_id in self._files else None
+
+    def files(self, only: Iterable[str] | None) -> dict[str, tuple[FileReceipt, ...]]:
+        """Return a copy of the file receipts by NodeId, of all subscribers or of ``only`` these."""
+        held = self._files
+        return {one: tuple(held[one].values()) for one in (held if only is None else only) if one in held}
+
+    def forget_file(self, node_id: str, topic: str) -> None:
+        del self._files[node_id][topic]
+
+    def forget_files(self, node_id: str) -> None:
+        self._files.pop(node_id, None)
 
     def record_file(self, node_id: str, receipt: FileReceipt, now: float) -> int:
         """Store a file receipt if it replaces the known one, and return the number of records evicted."""
@@ -110,10 +126,10 @@ class PositionTable:
             return 0
         if known is not None and known.last and (position := self.get(node_id, known.key)):
             evicted += self._set(node_id, known.key, position, now)  # for the receipts of earlier files
-        files = self.files[node_id] = self.files.pop(node_id, {})
+        files = self._files[node_id] = self._files.pop(node_id, {})
         files.pop(receipt.topic, None)
         files[receipt.topic] = receipt
-        for table, limit in (files, MAX_FILE_TOPICS), (self.files, MAX_FILE_RECEIVERS):
+        for table, limit in (files, MAX_FILE_TOPICS), (self._files, MAX_FILE_RECEIVERS):
             if len(table) > limit:
                 del table[next(iter(table))]
                 evicted += 1
@@ -128,16 +144,19 @@ class PositionTable:
             return 0
         return file.at if file.key == key and file.first <= seq <= file.last else 1
 
-    def record(self, node_id: str, row: SequenceReport, now: float, *, returning: bool) -> bool:
-        """Store what one row of a subscriber's delivery report says it has received, and return whether an older record
-        was evicted for it.
+    def record(
+        self, node_id: str, row: SequenceReport, now: float, is_returning: Callable[[], bool]
+    ) -> tuple[bool, bool]:
+        """Store one row of a report, and return whether the position has advanced and whether another was evicted.
 
         Args:
-            returning: The NodeId has subscribed to the topic before. Events before ``row.first`` may then have been
-                published while it was offline, so they count as missed.
+            is_returning: Returns whether the NodeId has subscribed to the topic before. Events before ``row.first``
+                may then have been published while it was offline, so they count as missed.
         """
-        known = self.get(node_id, row[:3]) or ReportedPosition(1 if returning else row.first, 0, ())
-        return self._set(node_id, row[:3], known.merged(row), now)
+        if (known := self.get(node_id, key := row[:3])) is None:
+            known = ReportedPosition(1 if is_returning() else row.first, 0, ())
+            key = intern(row.topic), intern(row.author), intern(row.epoch)  # all subscribers share one copy
+        return row.last > known.settled, self._set(node_id, key, known.merged(row), now)
 
     def newest(self, node_id: str, count: int) -> tuple[Received, ...]:
         """Return what a subscriber has of the ``count`` sequences that it has reported last."""

@@ -12,10 +12,8 @@ from typing import Any, Final
 
 from broker.protocol.reports.departures import FORGOTTEN, is_unnamed
 
-__all__ = ["ANY_AGE", "merge_receipts", "select_receipts"]
+__all__ = ["merge_receipts", "select_receipts"]
 
-ANY_AGE: Final = 1e12
-"""The ``maxOffline`` that leaves nobody out. JSON has no infinity."""
 PRECEDENCE: Final = ("received", "missed", "behind", "unreported", "offline", "late")
 """The statuses of a receipt. Of those that the hubs give a subscriber, the first in this order applies."""
 

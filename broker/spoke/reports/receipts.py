@@ -6,8 +6,7 @@ import math
 from typing import Any
 
 from broker.errors import OperationNotFound
-from broker.protocol.reports.message import RECEIPTS
-from broker.protocol.reports.receipts import ANY_AGE
+from broker.protocol.reports.message import ANY_AGE, RECEIPTS
 from broker.receipts import QUERY_TIMEOUT, Receipt, Receipts, poll_receipts
 from broker.spoke.calls.client import CallClient
 from broker.spoke.reports.reporter import Reporter

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import product
 from unittest.mock import patch
 
 import pytest
@@ -44,11 +45,21 @@ def test_the_hub_lists_as_received_only_what_was_delivered(steps):
             delivered.update(sequences.on_lost(*KEY, seq, seq, 0.0))
         elif (verdict := sequences.verdict(*KEY)) is not None:
             for one in tally.rows({"1": SequenceView(verdict)}, Arrivals()):
-                table.record("n", one, 0.0, returning=False)
+                table.record("n", one, 0.0, lambda: False)
     position = table.get("n", KEY)
     listed = {seq for seq in range(1, 81) if position and position.outcome(seq, seq) == "received"}
     assert listed <= delivered
     assert max(listed, default=0) == max(delivered, default=0)
+
+
+def test_a_position_is_the_union_of_its_reports_in_any_order():
+    ranges = [(first, last) for first in range(1, 5) for last in range(first - 1, 5)]
+    for reports in product(ranges, repeat=3):
+        table = PositionTable()
+        for first, last in reports:
+            table.record("n", row(first, last), 0.0, lambda: False)
+        listed = {seq for seq in range(1, 6) if table.get("n", KEY).outcome(seq, seq) == "received"}
+        assert listed == {seq for first, last in reports for seq in range(first, last + 1)}, reports
 
 
 def test_merging_many_lost_ranges_never_claims_a_lost_event():
@@ -57,7 +68,7 @@ def test_merging_many_lost_ranges_never_claims_a_lost_event():
         sequences.on_lost(*KEY, seq, seq, 0.0)
         sequences.on_event(*KEY, seq + 1, None, 0.0)
     (report,) = Tally().rows({"1": SequenceView(sequences.verdict(*KEY))}, Arrivals())
-    table.record("n", report, 0.0, returning=False)
+    table.record("n", report, 0.0, lambda: False)
     assert {table.get("n", KEY).outcome(seq, seq) for seq in range(1, 100, 2)} == {"missed"}
     assert table.get("n", KEY).outcome(100, 100) == "received"
 
@@ -66,7 +77,7 @@ def test_events_before_an_uncertain_start_are_missed_and_not_late():
     sequences, table = Sequences(), PositionTable()
     sequences.on_event(*KEY, 5, None, 0.0)
     (report,) = Tally().rows({"1": SequenceView(replace(sequences.verdict(*KEY), unsure=True))}, Arrivals())
-    table.record("n", report, 0.0, returning=False)
+    table.record("n", report, 0.0, lambda: False)
     assert [table.get("n", KEY).outcome(seq, seq) for seq in (4, 5)] == ["missed", "received"]
 
 
@@ -90,11 +101,11 @@ def test_latency_samples_are_few_and_spread_over_all_events():
 
 def test_positions_are_bounded_and_a_flood_evicts_only_its_own():
     table = PositionTable(capacity=10)
-    table.record("honest", row(1, 1), 0.0, returning=False)
-    evicted = sum(table.record("flood", row(1, 1, str(number)), 1.0, returning=False) for number in range(100))
+    table.record("honest", row(1, 1), 0.0, lambda: False)
+    evicted = sum(table.record("flood", row(1, 1, str(number)), 1.0, lambda: False)[1] for number in range(100))
     assert (len(table), evicted) == (10, 91)
     assert table.get("honest", KEY).outcome(1, 1) == "received"
-    table.record("flood", row(1, 1, "a day later"), MAX_AGE, returning=False)
+    table.record("flood", row(1, 1, "a day later"), MAX_AGE, lambda: False)
     assert (len(table), table.get("honest", KEY)) == (10, None)
 
 
