@@ -5,16 +5,16 @@ To add a feature to the hub, write a `Component` and add it in wiring.py.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from broker.hub.session import Session
 from broker.protocol.liveness import Liveness
 from broker.runtime.clock import Alarm, Clock
 
-__all__ = ["Component", "ControlHandler", "Scheduler", "earliest"]
+__all__ = ["AccessChange", "Component", "ControlHandler", "Scheduler", "earliest"]
 
 RETRY_DELAY: Final = 1.0
 """Seconds after which a component's ``tick`` is called again if its ``tick`` or ``flush`` raised because of a bug."""
@@ -22,6 +22,15 @@ RETRY_DELAY: Final = 1.0
 ControlHandler = Callable[[Session, Any], None]
 """A function that handles the payload of one type of control message from a connection. It may raise FrameError, which
 closes the connection."""
+
+
+class AccessChange(NamedTuple):
+    """Whom a change of the access policy concerns."""
+
+    sessions: Sequence[Session]
+    """The connections whose permissions have changed."""
+    affected: Collection[str] | None
+    """The NodeIds whose access may have changed, without newcomers; None stands for all."""
 
 
 class Component:
@@ -49,8 +58,8 @@ class Component:
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         """Handle the end of a connection. ``code`` is its close code, or None if it broke."""
 
-    def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        """Handle a change of the access policy. ``sessions`` are the connections whose permissions have changed."""
+    def on_access_changed(self, change: AccessChange) -> None:
+        """Handle a change of the access policy."""
 
     def tick(self, now: float) -> None:
         """Run timed work. The scheduler calls this at the earliest deadline that :meth:`flush` has returned, even if a

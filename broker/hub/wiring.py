@@ -192,7 +192,9 @@ class HubRouter(Router):
             config, transport, clock, rng,
             data=config.data, admins=admins, state=admissions, check_keys=factories.check_keys,
             is_dialled=lambda node_id: any(not one.incoming for one in sessions.by_node.get(node_id, {}).values()),
-            on_change=lambda ended: self.notify(Component.on_access_changed, self.gate.refresh_permissions(ended)),
+            on_change=lambda ended, affected: self.notify(
+                Component.on_access_changed, self.gate.refresh_permissions(ended, affected)
+            ),
         )  # fmt: skip
         limits = self.limits = NodeLimits(
             config.limits, transport, sessions, calls, subscriptions, metrics, scheduler, clock
@@ -379,7 +381,7 @@ class HubRouter(Router):
 
         # The hub's own operations.
         queries = ClusterQueries(config.name, cluster, sessions, admission, metrics, scheduler, clock)
-        listings = self.listings = Listings(
+        listings = Listings(
             transport, sessions, calls, topics, subscriptions, log_subscriptions, operations, queries, clock,
             lag_of=lambda peer: lagging.lag_of(peer) + log.count_waiting(peer),
         )  # fmt: skip

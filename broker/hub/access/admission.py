@@ -87,7 +87,8 @@ class Admission(Component):
         state: Initial state, used instead of reading it from ``data``.
         check_keys: Raises ValueError unless all the NodeIds are valid public keys.
         is_dialled: Returns whether a NodeId has a connection that the hub has dialled.
-        on_change: Called after each change, with the connections that the transport closed because of it.
+        on_change: Called after each change, with the connections that the transport closed because of it, and
+            the NodeIds for `AccessChange.affected`.
     """
 
     def __init__(
@@ -102,7 +103,7 @@ class Admission(Component):
         state: AdmissionState | None = None,
         check_keys: Callable[[Iterable[str]], None] = check_node_ids,
         is_dialled: Callable[[str], bool] = lambda _node_id: False,
-        on_change: Callable[[list[int]], None] = lambda _ended: None,
+        on_change: Callable[[list[int], Collection[str] | None], None] = lambda _ended, _affected: None,
     ) -> None:
         self._data, self._transport, self._clock, self._rng = config.data, transport, clock, rng
         self._is_dialled, self._on_change, self._check_keys = is_dialled, on_change, check_keys
@@ -121,8 +122,6 @@ class Admission(Component):
         self._open_claims = 0
         self._draining: list[str] | None = None
         self._listeners: list[Callable[[Change], None]] = []
-        self.affected: Collection[str] | None = None
-        """The NodeIds whose access the latest change may have altered, without newcomers; None stands for all."""
         self._open_except: frozenset[str] | None = None
         """The transport's deny list, if it lets in everybody else."""
         self._expiry_alarm = Alarm(clock, self._on_expiry)
@@ -507,8 +506,7 @@ class Admission(Component):
         self._announce(sorted(affected))
 
     def _announce(self, affected: Collection[str] | None) -> None:
-        self.affected = affected
-        self._on_change(self._update_transport())
+        self._on_change(self._update_transport(), affected)
 
     def _update_transport(self) -> list[int]:
         """Give the transport the lists that it needs, and return the connections that it closed as a result."""

@@ -11,14 +11,14 @@ In a cluster on Redis, a connection that presents an invite waits until Redis ha
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
 from broker.errors import FrameError
 from broker.hub.access.admission import Admission
 from broker.hub.access.limits import NodeLimits
-from broker.hub.component import Component, Scheduler
+from broker.hub.component import AccessChange, Component, Scheduler
 from broker.hub.log_limit import LimitedLog
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
@@ -204,8 +204,8 @@ class Gate(Component):
             self._metrics.record_disconnect(code)
         return session
 
-    def refresh_permissions(self, ended: list[int]) -> list[Session]:
-        """Apply a changed access policy to the sessions that it affects, and return those whose permissions changed.
+    def refresh_permissions(self, ended: list[int], affected: Collection[str] | None) -> AccessChange:
+        """Apply a changed access policy to the sessions that it affects, and return whom it concerns.
 
         ``ended`` are the connections that the transport closed; frames already received from them are no longer
         processed. It lets unknown NodeIds stay while invites exist or the hub drains, so those are closed here.
@@ -214,7 +214,7 @@ class Gate(Component):
             if (gone := self._sessions.get(conn)) is not None:
                 gone.closing = True
         changed: list[Session] = []
-        for session in self._sessions.of_nodes(self._admission.affected):
+        for session in self._sessions.of_nodes(affected):
             if session.incoming and not session.closing and not self._admission.policy.admitted(session.node_id):
                 session.closing = True
                 self._refuse(session.peer, session.node_id, NOT_ADMITTED)
@@ -223,7 +223,7 @@ class Gate(Component):
                 session.lost_topics = before.lost_in(session.permissions, "publish")
                 session.update_identity()
                 changed.append(session)
-        return changed
+        return AccessChange(changed, affected)
 
     def tick(self, now: float) -> None:
         for conn in [conn for conn, (_, until) in self.guests.items() if until <= now]:

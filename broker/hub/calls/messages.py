@@ -7,12 +7,12 @@ The routing decisions are in protocol/calls/table.py, and the hub's own operatio
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 from broker.hub.access.limits import NodeLimits
 from broker.hub.calls.starting import StartingCalls
-from broker.hub.component import Component, ControlHandler, earliest
+from broker.hub.component import AccessChange, Component, ControlHandler, earliest
 from broker.hub.log_limit import LimitedLog
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
@@ -125,8 +125,8 @@ class CallRouter(Component):
             if session.permissions.may("offer", operation.id):
                 self._metrics.expect_operation(operation.id)
 
-    def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        for session in sessions:
+    def on_access_changed(self, change: AccessChange) -> None:
+        for session in change.sessions:
             self.perform(self.table.end_streams(session.peer, session.permissions.check, self._clock.monotonic()))
 
     def tick(self, now: float) -> None:

@@ -10,13 +10,13 @@ The routing is in protocol/calls/table.py, and the record of other hubs' provide
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
 from broker.errors import FrameError
 from broker.hub.calls.messages import CallRouter
-from broker.hub.component import Component, Scheduler
+from broker.hub.component import AccessChange, Component, Scheduler
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
@@ -81,8 +81,8 @@ class ClusterCalls(Component):
             if session.peer in link.announced or _is_spoke(session):
                 link.changed[session.peer] = None
 
-    def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        for session in sessions:
+    def on_access_changed(self, change: AccessChange) -> None:
+        for session in change.sessions:
             self.on_registered(session)
 
     def on_liveness_changed(self, session: Session, before: Liveness) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
@@ -26,7 +26,7 @@ from broker.hub.calls.listings import Listings
 from broker.hub.calls.operations import HubOperations, HubStream
 from broker.hub.cluster_lists import ClusterList, Merged
 from broker.hub.cluster_queries import ClusterQueries, KeyedRows, Row
-from broker.hub.component import Component, Scheduler
+from broker.hub.component import AccessChange, Component, Scheduler
 from broker.hub.console.broadcasts import Broadcasts
 from broker.hub.console.health import READING_INTERVAL, Health
 from broker.hub.metrics.metrics import close_label
@@ -175,7 +175,7 @@ class ConsoleWatch(Component):
         key = f"{at:020.6f} {next(self._departure_ids):012} {self._queries.own_id[:10]}"
         self._departures.append((key, {**row, "at": at}))
 
-    def on_access_changed(self, sessions: Sequence[Session]) -> None:
+    def on_access_changed(self, change: AccessChange) -> None:
         for one in self._watchers:
             try:
                 if one.list[0] == "broadcast" and one.stream.is_open:

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 
 from broker.hub.access.admission import Admission
-from broker.hub.component import Component
+from broker.hub.component import AccessChange, Component
 from broker.hub.gossip.context import SwarmContext
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.session import Session
@@ -143,14 +143,14 @@ class SwarmMembers(Component):
 
     # -- access rules
 
-    def on_access_changed(self, sessions: Sequence[Session]) -> None:
+    def on_access_changed(self, change: AccessChange) -> None:
         """Remove from each gossip swarm the NodeIds that may no longer read its topic, and give the swarm a new id if
         they know the current one."""
         now, admission = self._clock.monotonic(), self._admission
         policy = admission.policy
         # Only a change of the rules takes admission away without a ban.
-        doubtful = self.peers.node_ids() if admission.affected is None else ()
-        peers = [session.peer for session in self._sessions.of_nodes(admission.affected)]
+        doubtful = self.peers.node_ids() if change.affected is None else ()
+        peers = [session.peer for session in self._sessions.of_nodes(change.affected)]
         banned = {node_id for node_id in doubtful if not admission.admits(node_id)}
         banned.discard(self._cluster.hub)  # the other hubs list it as their peer, and it is not on its own allow list
         if policy.deny is not self._denied:

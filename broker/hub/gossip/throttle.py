@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from broker.errors import TopicError
-from broker.hub.component import Component, Scheduler
+from broker.hub.component import AccessChange, Component, Scheduler
 from broker.hub.gossip.bursts import POLL_INTERVAL, UNTHROTTLED_BYTES, BurstChooser
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.metrics.metrics import HubMetrics
@@ -186,7 +186,7 @@ class IngressThrottle(Component, IngressHandler):
         held = [key for key in state.throttled if key[0] == session.node_id]
         return bool(ends) and all(max(state.throttled[key]) <= ends.get(key, 0) for key in held)
 
-    def on_access_changed(self, sessions: Sequence[Session]) -> None:
+    def on_access_changed(self, change: AccessChange) -> None:
         self._release_matching(lambda publisher, topic: not self._swarms.directory.may_publish(publisher, topic))
 
     def stop(self) -> None:

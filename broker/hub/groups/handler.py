@@ -4,7 +4,7 @@ administrators change it."""
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -13,7 +13,7 @@ from broker.hub.access.admission import Admission
 from broker.hub.admin import ADMINS_ONLY
 from broker.hub.calls.listings import Listings, rows_from_dict
 from broker.hub.calls.operations import HubOperations
-from broker.hub.component import Component
+from broker.hub.component import AccessChange, Component
 from broker.hub.groups.coordinator_proxy import CoordinatorProxy
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
@@ -105,10 +105,10 @@ class GroupHandler(Component):
         else:
             self._groups.on_silence_changed(connection)
 
-    def on_access_changed(self, sessions: Sequence[Session]) -> None:
+    def on_access_changed(self, change: AccessChange) -> None:
         """Make the consumer group members on these connections join again if they have lost one of their topics, so
         that their permissions are checked."""
-        for session in sessions:
+        for session in change.sessions:
             if (connection := self._connections.get(session.peer)) is not None and connection.may_have_lost_access():
                 connection.patterns.clear()
                 self._groups.on_member_disconnected(connection)

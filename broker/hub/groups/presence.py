@@ -17,14 +17,14 @@ leaves out the presence of such a program's past runs.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import partial
 from typing import Annotated, Any, Final
 
 from broker.errors import TopicError
 from broker.hub.access.admission import Admission
 from broker.hub.cluster_state import MAX_HUBS, Cluster
-from broker.hub.component import Component, Scheduler, earliest
+from broker.hub.component import AccessChange, Component, Scheduler, earliest
 from broker.hub.groups.publisher import HubPublisher
 from broker.hub.groups.restarts import RestartDetector, identity_of
 from broker.hub.metrics.metrics import HubMetrics
@@ -211,9 +211,9 @@ class PresenceTracker(Component, StoreListener):
             self._table.drop_will(session.node_id, self._now())  # a NodeId that is no longer admitted publishes nothing
         self._apply_changes()
 
-    def on_access_changed(self, sessions: Sequence[Session]) -> None:
+    def on_access_changed(self, change: AccessChange) -> None:
         """Check again the wills that were refused."""
-        for session in sessions:
+        for session in change.sessions:
             presence, record = self._announced.get(session.peer), self._table.online.get(session.node_id)
             counts = session.peer in self._connections.get(session.node_id, ())
             if presence and record and counts and presence.will and record.will is None:

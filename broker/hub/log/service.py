@@ -18,7 +18,7 @@ from typing import Any, Final
 from broker.errors import TopicError
 from broker.hub.access.limits import NodeLimits
 from broker.hub.cluster_state import Cluster
-from broker.hub.component import Component
+from broker.hub.component import AccessChange, Component
 from broker.hub.history.losses import Losses
 from broker.hub.history.reads import ReadQueues, Reads
 from broker.hub.log.reader import Batch, LogReader
@@ -210,8 +210,8 @@ class LogService(Component, StoreListener):
             del self._connections[session.peer]
             connection.unsent.clear()
 
-    def on_access_changed(self, sessions: Sequence[Session]) -> None:
-        for session in sessions:
+    def on_access_changed(self, change: AccessChange) -> None:
+        for session in change.sessions:
             connection = self._connections.get(session.peer)
             for id, serial in list(connection.readers.items()) if connection else ():
                 try:

@@ -12,7 +12,7 @@ admission too.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from random import Random
@@ -21,7 +21,7 @@ from typing import Any, Final
 from broker.errors import AccessDenied, CallError, ExecutionFailed, ValidationFailed
 from broker.hub.access.admission import Admission
 from broker.hub.calls.operations import HubOperations
-from broker.hub.component import Component, Scheduler
+from broker.hub.component import AccessChange, Component, Scheduler
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
@@ -268,11 +268,11 @@ class Introductions(Component):
             message = f"{session.name} disconnected before it answered"
             self._conclude(ref, "not_here", ExecutionFailed(message, retryable=True))
 
-    def on_access_changed(self, sessions: Sequence[Session]) -> None:
+    def on_access_changed(self, change: AccessChange) -> None:
         """Revoke the permissions for direct calls between spokes, and end the direct connections, that the changed
         access rules no longer allow."""
         admission, now = self._admission, self._clock.monotonic()
-        if (affected := admission.affected) is not None and not affected:
+        if (affected := change.affected) is not None and not affected:
             return
         # Evaluated lazily, because revoking a node also removes its other grants.
         left = (one for one in list(self._grants.items()) if one[0] in self._grants)
@@ -290,7 +290,7 @@ class Introductions(Component):
         if affected is None or not all(map(admission.admits, affected)):
             for session in [one for one in self._sessions.values() if one.introduced]:
                 self._watch_peers(session, session.introduced)
-        for session in sessions:
+        for session in change.sessions:
             self._revoke_unknown_grants(session)
 
     def _revoke_unknown_grants(self, session: Session) -> None:

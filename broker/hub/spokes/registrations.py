@@ -6,7 +6,7 @@ The message's schema is in protocol/registration.py.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -14,7 +14,7 @@ from broker import _gossip_ext as ext
 from broker.config import HubConfig, relay_url
 from broker.hub.access.admission import Admission
 from broker.hub.access.limits import NodeLimits
-from broker.hub.component import Component
+from broker.hub.component import AccessChange, Component
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.log_limit import LimitedLog
 from broker.hub.session import Session
@@ -178,9 +178,9 @@ class Registrations(Component):
             )
             self._other_names.warn(self._clock.monotonic(), claimed, text, recorded, claimed, session.node_id)
 
-    def on_access_changed(self, sessions: Sequence[Session]) -> None:
+    def on_access_changed(self, change: AccessChange) -> None:
         """Tell spokes that earlier refusals no longer count, and check their operations again."""
-        for session in sessions:
+        for session in change.sessions:
             if session.is_hub:
                 continue
             if session.registration.capabilities:  # other clients may not ignore a new type

@@ -11,7 +11,7 @@ Grants are issued by introductions.py; the caller's side is spoke/direct/shortcu
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from broker.config import CallsConfig, HubConfig, LimitsConfig
 from broker.errors import CallError, ExecutionFailed
-from broker.hub.component import Component, Scheduler
+from broker.hub.component import AccessChange, Component, Scheduler
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
@@ -191,11 +191,11 @@ class ShortcutGrants(Component):
         if session.registration.operations:
             self.on_providers_changed()
 
-    def on_access_changed(self, sessions: Sequence[Session]) -> None:
+    def on_access_changed(self, change: AccessChange) -> None:
         """Withdraw the automatic direct connections of callers whose permission scopes changed, because their signed
         permissions carry the old scopes."""
         self._changed = True
-        for session in sessions:
+        for session in change.sessions:
             for callee in self._callers[session.peer].callees if session.peer in self._callers else ():
                 self._restrict(session.peer, callee, {})
 

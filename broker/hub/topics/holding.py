@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
@@ -22,7 +22,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from broker.errors import TopicError
-from broker.hub.component import Component, Scheduler
+from broker.hub.component import AccessChange, Component, Scheduler
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.store.redis_memory import RUN_OVERHEAD, TOPIC_OVERHEAD
@@ -290,9 +290,9 @@ class Holding(Component, Collector):
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         self._forget(session.peer)
 
-    def on_access_changed(self, sessions: Sequence[Session]) -> None:
+    def on_access_changed(self, change: AccessChange) -> None:
         """Refuse the held events of the topics on which their connection may no longer publish."""
-        for session in sessions:
+        for session in change.sessions:
             if (queue := self._queues.get(session.peer)) is None:
                 continue
             denied = [topic for topic in queue.topics() if not session.permissions.may("publish", topic)]
