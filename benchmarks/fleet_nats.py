@@ -27,6 +27,9 @@ class BoundTransport(TcpTransport):
         super().__init__()  # type: ignore[no-untyped-call]
         self._address = address
 
+    def __bool__(self) -> bool:
+        return True  # nats-py replaces a transport that is false, as its own are until they connect
+
     async def connect(self, uri: ParseResult, buffer_size: int, connect_timeout: int) -> None:
         async with asyncio.timeout(connect_timeout):
             streams = await asyncio.open_connection(
