@@ -25,7 +25,7 @@ COLOURS = {"ours": "#1971c2", "stream": "#868e96", "before": "#2f9e44", "nats": 
 DASHES = {"nats": "--", "mosquitto": ":"}
 COLUMNS = (
     *("Uplink, Mbit/s", "Devices", "System", "Median device, s", "Last device, s"),
-    *("MB sent by the server", "Processors busy, at most", "Delivery"),
+    *("MB sent by the server", "CPU time of all devices, s", "Delivery"),
 )
 
 
@@ -39,7 +39,7 @@ def tables(figures: Sequence[Figure]) -> Iterator[Table]:
             format_seconds(one, "p50"),
             format_seconds(one),
             f"{one['hub_bytes'] / 1e6:.1f}",
-            f"{100 * max(one['cpu_busy_turns']):.0f} %",
+            f"{one['fleet_cpu']:.1f}",
             describe_delivery(one),
         )
         for one in figures
@@ -58,7 +58,7 @@ def draw(figures: Sequence[Figure], path: Path) -> None:
     ((devices, payload),), rows = workloads, dict.fromkeys(row for row, _ in results)
     # Imported by name, so that mypy passes where the optional group is not installed.
     picture = importlib.import_module("matplotlib.figure").Figure(figsize=(10, 3.6), layout="constrained")
-    panels = dict(zip(rows, picture.subplots(1, len(rows), sharex=True, sharey=True, squeeze=False)[0], strict=True))
+    panels = dict(zip(rows, picture.subplots(1, len(rows), sharey=True, squeeze=False)[0], strict=True))
     for (row, system), result in results.items():
         times = [0, *(seconds for seconds in result["finished"] if seconds is not None)]
         label = "iroh-broker" if system == "ours" else NAMES[system]
@@ -70,8 +70,8 @@ def draw(figures: Sequence[Figure], path: Path) -> None:
         axes.grid(alpha=0.3)
         axes.spines[["top", "right"]].set_visible(False)
     picture.axes[0].set_ylabel("Devices that have every event")
-    picture.axes[-1].legend(frameon=False, loc="lower right")
-    picture.suptitle(f"{payload / 1e6:g} MB to {devices} devices on emulated lines, from fibre to mobile")
+    picture.axes[-1].legend(frameon=False, loc="upper left")
+    picture.suptitle(f"{payload / 1e3:,.0f} kB to {devices} devices on emulated lines, from fibre to mobile")
     picture.savefig(path, dpi=110)
 
 

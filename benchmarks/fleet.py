@@ -24,7 +24,7 @@ import psutil
 from benchmarks.delivery import ERRORS, percentile
 from benchmarks.deployment import DeploymentRig
 from benchmarks.fleet_rows import BASIC_ROWS, FLEET_ROWS, NETWORK_ROWS, REALISTIC_ROWS, ROWS, SLOW_UP_MBIT, Scenario
-from benchmarks.processes import AGAINST_VARIABLE
+from benchmarks.processes import AGAINST_VARIABLE, CpuMeter
 from benchmarks.servers import PROGRAMS
 from benchmarks.thousand.lines import HUB_DELAY_MS, mixed_lines
 from benchmarks.wan_lines import connect_lines
@@ -294,7 +294,7 @@ async def _burst(
         with contextlib.suppress(FleetError):  # events that are never acknowledged show up as missing
             await publisher.flush(deadline)
 
-    meter, overruns, busy = wan.meter(), wan.overruns(), meter_cpu()
+    meter, overruns, busy = wan.meter(), wan.overruns(), meter_cpu(fleets)
     publishing = publisher.publish(*topics, count=row.events, size=row.size, rate=row.rate, flush=False)
     burst, _ = await asyncio.gather(publishing, kill())
     flushing = asyncio.create_task(flush())
@@ -302,7 +302,7 @@ async def _burst(
     waits = (fleet.wait(row.events, timeout=timeout, hosts=hosts) for fleet, hosts in fleets.items())
     complete = all(await asyncio.gather(*waits))
     flushing.cancel()
-    hub_bytes, cpu_busy = meter(HUB).sent_bytes + meter(SECOND_HUB).sent_bytes, busy()
+    hub_bytes, cpu = meter(HUB).sent_bytes + meter(SECOND_HUB).sent_bytes, busy()
     traffic = [meter(line) for line in lines if line not in victims]
     if complete:
         await asyncio.sleep(LINGER_SECONDS)
@@ -320,19 +320,22 @@ async def _burst(
         "copies_up": round(sum(line.sent_bytes for line in traffic) / payload, 2),
         **errors,
         "on_gossip": sum("gossip" in report.carriers.values() for report in reports),
-        "cpu_busy": cpu_busy,
+        **cpu,
         "overruns": wan.overruns() - overruns,
         "finished": [finite(end - burst.started_at) for end in sorted(ends)],
     }
 
 
-def meter_cpu() -> Callable[[], float]:
-    """Return a function that gives the share of all processors that has been in use since this call."""
-    before = psutil.cpu_times()
+def meter_cpu(fleets: Fleets) -> Callable[[], Figure]:
+    """Return a function that gives the share of all processors in use, and the busiest fleet's CPU seconds."""
+    before, meters = psutil.cpu_times(), [CpuMeter(fleet.process.pid) for fleet in fleets]
 
-    def busy() -> float:
+    def busy() -> Figure:
         after = psutil.cpu_times()
-        return round(1 - (after.idle - before.idle) / max(sum(after) - sum(before), 0.01), 2)
+        return {
+            "cpu_busy": round(1 - (after.idle - before.idle) / max(sum(after) - sum(before), 0.01), 2),
+            "fleet_cpu": round(max(meter.lap()["all"] for meter in meters), 2),
+        }
 
     return busy
 
@@ -362,10 +365,11 @@ def finite(value: float) -> float | None:
 
 
 def _summarise_devices(turns: Sequence[Figure]) -> Figure:
-    """Return the median times of the first, second and each further device to finish, and those of the middle one."""
+    """Return the median times of the first, second and each further device to finish, and their CPU time."""
     by_rank = list(zip(*(turn["finished"] for turn in turns), strict=True))
     middle = by_rank[len(by_rank) // 2]
-    return {"p50": _median(middle), "p50_turns": list(middle), "finished": [_median(times) for times in by_rank]}
+    times = {"p50": _median(middle), "p50_turns": list(middle), "finished": [_median(rank) for rank in by_rank]}
+    return {**times, "fleet_cpu": median_of(turns, "fleet_cpu")}
 
 
 def summarise(plan: Plan, case: Case, burst: str, turns: Sequence[Figure]) -> Figure:

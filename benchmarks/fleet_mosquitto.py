@@ -30,6 +30,8 @@ class MosquittoWorker(FleetWorker):
 
     async def open_client(self, host: int, address: str, settings: Json) -> None:
         server = urlsplit(settings["server"])
+        assert server.hostname is not None
+        assert server.port is not None
         client = self._clients[host] = aiomqtt.Client(
             server.hostname,
             server.port,

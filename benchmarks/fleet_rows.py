@@ -62,8 +62,8 @@ NETWORK_ROWS = {
 }
 """The rows that each have a network of their own. They are compared with streams."""
 REALISTIC_ROWS = {
-    "slow-hub": BURST._replace(subscribers=50, warm_up=False),
-    "fast-hub": BURST._replace(subscribers=50, warm_up=False, hub_mbit=1_000),
+    "slow-hub": Scenario(25, 20_000, 30, warm_up=False, hub_mbit=5),
+    "fast-hub": Scenario(25, 20_000, 30, warm_up=False, hub_mbit=100),
 }
 """The rows of ``brokers``. Their subscribers have the lines of the realistic fleet, which each round draws anew."""
 FLEET_ROWS = BASIC_ROWS | NETWORK_ROWS

@@ -103,14 +103,14 @@ async def _run(lab: DeploymentRig, case: Case, size: int, rng: random.Random) ->
         if len(await system.wait(early, time.monotonic() + deadline)) < len(early):
             raise FleetError(f"the file did not reach every early receiver in {case}")
 
-    copies, busy, hub_cpu = _meter_copies(lab.wan, network, timed, len(data)), fleet.meter_cpu(), CpuMeter(lab.hub.pid)
-    began = time.monotonic()
+    copies, busy = _meter_copies(lab.wan, network, timed, len(data)), fleet.meter_cpu(system.fleets)
+    hub_cpu, began = CpuMeter(lab.hub.pid), time.monotonic()
     async with asyncio.TaskGroup() as group:
         group.create_task(system.follow(late) if late else system.send())
         waiting = group.create_task(system.wait(hosts, began + deadline))
         ticking = group.create_task(_time_small_events(ticker, system, waiting.done))
         installed = await waiting
-        used = copies() | {"cpu_busy": busy(), "hub_cpu": round(hub_cpu.lap()["all"], 2)}
+        used = copies() | busy() | {"hub_cpu": round(hub_cpu.lap()["all"], 2)}
     result = ticking.result() | used | {"overruns": lab.wan.overruns()}
     right = {host: at for host, at in installed.items() if (lab.directory / path_of(host)).read_bytes() == data}
     result["missing"] += len(hosts) - len(right)

@@ -59,7 +59,7 @@ def _shops(receivers: int) -> list[Line]:
 
 ROWS = {
     "equal": Row(_equal, 6, Tuning(6, 5)),
-    "mixed": Row(_mixed, 6, Tuning(3, 6), firewalled=2),
+    "mixed": Row(_mixed, 6, Tuning(3, 8, requests=2), firewalled=2),
     "late": Row(_equal, 6, Tuning(6, 6), late=0.5),
     "shops": Row(_shops, 4, Tuning(5, 4, requests=3), receivers=30),
     "changed": Row(_equal, 2, Tuning(2, 4), is_update=True),

@@ -74,13 +74,14 @@ async def test_json_is_measured_with_and_without_compression_and_a_file_arrives(
 
 @pytest.mark.extended
 async def test_three_brokers_deliver_on_realistic_lines(tmp_path):
-    plan, figures = fleet.Plan("brokers", ["slow-hub"], [5], ["ours", "nats", "mosquitto"], 1, 0.2, parallel=2), []
+    plan, figures = fleet.Plan("brokers", ["slow-hub"], [5], ["ours", "nats", "mosquitto"], 1, 0.4, parallel=2), []
     fleet.check(plan)
     await fleet.measure(plan, tmp_path, figures.append, print)
     assert [describe_errors(one) for one in figures] == ["", "", ""]
     assert all(0 < one["finished"][0] <= one["p50"] <= one["finished"][4] == one["seconds"] for one in figures)
     assert all(5 * 0.75 <= one["hub_copies"] < 5 for one in figures[1:])  # their clients compress
-    assert "| 20 | 5 | Mosquitto |" in report.markdown([report.machine(), *figures])
+    assert all(one["copies_down"] >= 0.75 for one in figures)  # each client is on its own line
+    assert "| 5 | 5 | Mosquitto |" in report.markdown([report.machine(), *figures])
 
 
 @pytest.mark.extended
