@@ -76,6 +76,7 @@ ROWS = {
     "1-gbit": Row(hub_mbit=1_000, bursts=2),
     "catalogue": Row(40, 1_000, payload="json"),
     "slow-lines": Row(32, 6, 2_000, 2_000_000, "file", lines=equal_lines(32, 10, 2)),
+    "firmware": Row(24, 20, 3_000, 3_000_000, "file"),
     "standby": Row(40, topics=8, warm_up=True, idle_seconds=180),
     "lossy-lines": Row(5, 1_000, 4_000, lines=[Line(25, 6, 38, 400, loss=0.01)] * 5),
 }

@@ -47,9 +47,8 @@ class FileWorker(SpokeWorker):
         for topic in settings["topics"]:
             spoke.on(TICK_TOPIC)(self._on_tick)
             self._cleanups[host].callback(asyncio.create_task(self._follow(host, topic)).cancel)
-            while not spoke._runtime.subscriptions.matching(topic):  # noqa: ASYNC110
-                await asyncio.sleep(POLL_SECONDS)
-            await spoke.call("hub.topics", timeout=settings["timeout"])  # answered after the subscription
+            await asyncio.sleep(POLL_SECONDS)  # the clock stands still until the receiver waits for the hub
+            await spoke.call("hub.topics", timeout=settings["timeout"])  # answered after the receiver's request
 
     async def _follow(self, host: int, topic: str) -> None:
         """Receive as ``broker receive --follow`` does. A loop of ``receive_file`` would unsubscribe after each file."""
