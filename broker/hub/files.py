@@ -7,11 +7,11 @@ Receipts, coverage and retention use the same search, so that all mean the same 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from broker.config import TopicsConfig
 from broker.errors import AccessDenied, ExecutionFailed, FrameError, TopicError, ValidationFailed
@@ -20,7 +20,7 @@ from broker.hub.access.admission import Admission
 from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster_queries import Row
 from broker.hub.history.losses import Losses
-from broker.hub.store import StoreReader
+from broker.hub.store import StoredRun, StoreReader
 from broker.hub.store.retention import FILES_SHARE
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.stored_topic import StoredTopic
@@ -38,8 +38,12 @@ __all__ = ["FileSearch"]
 MAX_PENDING: Final = 256
 """The most calls of ``hub.files`` that wait for the store. Further callers try again."""
 TOPICS_PER_READ: Final = 1_000
+MAX_EARLIER: Final = 3
+"""The files before a topic's newest from which a patch is made."""
 
+T = TypeVar("T")
 _Heads = list[tuple[int, Origin]]
+_Read = Callable[[Origin], Found | None]
 
 
 class _FilesQuery(Schema):
@@ -75,9 +79,10 @@ class FileSearch:
         clock: Clock,
         is_behind: Callable[[str], bool],
         on_query: Callable[[str, str], bool],
+        on_found: Callable[[str, list[Transfer]], None],
         losses: Losses,
     ) -> None:
-        self._is_behind, self._on_query, self._losses = is_behind, on_query, losses
+        self._is_behind, self._on_query, self._on_found, self._losses = is_behind, on_query, on_found, losses
         self._refreshing: set[str] = set()
         self._config, self._topics, self._store, self._admission = config, topics, store, admission
         self._clock, self._started_at, self._pending = clock, clock.monotonic(), 0
@@ -152,6 +157,7 @@ class FileSearch:
         is_behind = was_behind or self._is_behind(query.topic)
 
         def finish(transfers: list[Transfer], is_cut: bool) -> None:
+            self._on_found(query.topic, transfers)
             is_restored = bool(state and state.stored) and self._is_restored(transfers)
             if is_restored and not query.restored:
                 # Only an error makes a receiver of 0.4.0 ask again, but its first query is the same as a sender's.
@@ -215,6 +221,69 @@ class FileSearch:
             self._find(state, lambda *_: self._refreshing.remove(state.topic))
         return state.file_search.end >= 0
 
+    def search(self, topic: str, then: Callable[[], None]) -> None:
+        """Search a topic and pass its transfers to ``on_found``, as each call of ``hub.files`` does."""
+
+        def finish(transfers: list[Transfer], _is_cut: bool) -> None:
+            self._on_found(topic, transfers)
+            then()
+
+        self._find(self._topics.get(topic), finish, expects_files=True)
+
+    def count_arrived(self, topic: str, transfer: Transfer) -> int:
+        """Return how many of a transfer's pieces need not be waited for, because they can be read or are gone."""
+        state = self._topics.get(topic)
+        if not (state and (sequence := state.ring.sequences.get(transfer.author, transfer.epoch))):
+            return transfer.count
+        return min(transfer.count, (sequence.stored if state.stored else sequence.newest) + 1 - transfer.first)
+
+    def read_pieces(
+        self,
+        topic: str,
+        transfer: Transfer,
+        indexes: Sequence[int],
+        convert: Callable[[int, bytes], bytes],
+        then: Callable[[bytes | None], None],
+    ) -> None:
+        """Pass ``then`` some pieces, converted and joined, or None if one is gone or is not as the transfer says."""
+
+        def join(_heads: _Heads, read: _Read) -> bytes | None:
+            converted = []
+            for index in indexes:
+                piece = Piece.of(found.detail) if (found := read(transfer.origin(transfer.first + index))) else None
+                right = transfer.sha256, transfer.size, transfer.step, index * transfer.step
+                if not piece or piece != Piece(*right, piece.data) or (data := piece.decode()) is None:
+                    return None
+                converted.append(convert(index, data))
+            return b"".join(converted)
+
+        self._read_later(topic, join, then)
+
+    def find_earlier(self, topic: str, later: Transfer, sha256: str, then: Callable[[Transfer | None], None]) -> None:
+        """Pass ``then`` the file with this hash, if it is among the last ones before another."""
+
+        def search(heads: _Heads, read: _Read) -> Transfer | None:
+            one: Transfer | None = later
+            for _ in range(MAX_EARLIER):
+                if one and one.sha256 != sha256:
+                    before = one.origin(one.first - 1)
+                    heads = [(index, before if head[:2] == before[:2] else head) for index, head in heads]
+                    found = find_transfers([head for head in heads if head[1].seq], read)[0]
+                    one = found[0] if found and found[0].state == "finished" else None
+            return one if one and one.sha256 == sha256 else None
+
+        self._read_later(topic, search, then)
+
+    def _read_later(self, topic: str, job: Callable[[_Heads, _Read], T], then: Callable[[T | None], None]) -> None:
+        if (state := self._topics.get(topic)) is None:
+            self._clock.call_soon(then, None)
+            return
+        heads, read = self._prepare(state)
+        if state.stored:
+            self._store.query(lambda store: job(heads, partial(read, store)), then)
+        else:
+            self._clock.call_soon(then, job(heads, partial(read, None)))
+
     def _find(
         self, state: TopicState | None, then: Callable[[list[Transfer], bool], None], *, expects_files: bool = False
     ) -> None:
@@ -271,9 +340,16 @@ class FileSearch:
         heads = [] if state.is_replaced else [head for head in heads if head[0] >= state.replaced]
         # Senders need time to return to a hub that has just started.
         now, max_age = self._store.now(), self._clock.monotonic() - self._started_at
+        runs: list[StoredRun] = []
 
         def read_store(store: StoreReader, origin: Origin) -> Found | None:
-            for run in store.find(state.topic, *origin, 1):
+            if origin[:2] not in spans:
+                return None
+            if not any(
+                (run.publisher, run.epoch) == origin[:2] and run.first <= origin.seq <= run.last for run in runs
+            ):
+                runs[:] = store.find(state.topic, *origin, 1)
+            for run in runs:
                 if max(run.first, (span := spans[origin[:2]]).oldest) <= origin.seq and not run.loss_reason(now):
                     detail = decode(run.frames[origin.seq - run.first]).detail
                     index, age = run.start + origin.seq - run.first, min(now - run.at, max_age)

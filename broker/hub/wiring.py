@@ -7,6 +7,7 @@ sockets and tasks.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from random import Random
@@ -36,6 +37,8 @@ from broker.hub.console.health import Health
 from broker.hub.console.history import TopicHistory
 from broker.hub.console.watch import ConsoleWatch
 from broker.hub.data_dir import HubState
+from broker.hub.exchange.distribution import Context
+from broker.hub.exchange.followers import Followers
 from broker.hub.files import FileSearch
 from broker.hub.gossip.bursts import BurstChooser
 from broker.hub.gossip.messages import OpenBatch, SwarmMessages
@@ -174,6 +177,7 @@ class HubRouter(Router):
         shared_store = topic_store if isinstance(topic_store, SharedStore) else None
         subscriptions = SubscriptionTable(shared_store.add_interest) if shared_store else SubscriptionTable()
         log_subscriptions = SubscriptionTable()  # its keys are readers, not connections
+        followers = SubscriptionTable(lambda topic, is_followed: self.followers.on_followed(topic, is_followed))
         self.subscriptions, self.log_subscriptions = subscriptions, log_subscriptions
 
         calls = self.calls = factories.calls(
@@ -275,7 +279,7 @@ class HubRouter(Router):
             watermarks=watermarks, missing=missing, resends=resends, reservations=self.reservations,
             send=limits.send, make_ring=factories.ring,
         )  # fmt: skip
-        metrics.registry.register(TopicGauges(registry.by_name, sessions, missing, log_subscriptions))
+        metrics.registry.register(TopicGauges(registry.by_name, sessions, missing, log_subscriptions, followers))
         swarms: SwarmManager = SwarmManager(
             config, transport, endpoint, sessions, topics, subscriptions, lagging, missing, topic_store, cluster,
             admission, limits, metrics, scheduler, clock, rng, addrs=addrs, make_sequences=factories.sequences,
@@ -382,7 +386,7 @@ class HubRouter(Router):
         # The hub's own operations.
         queries = ClusterQueries(config.name, cluster, sessions, admission, metrics, scheduler, clock)
         listings = Listings(
-            transport, sessions, calls, topics, subscriptions, log_subscriptions, operations, queries, clock,
+            transport, sessions, calls, topics, subscriptions, log_subscriptions, followers, operations, queries, clock,
             lag_of=lambda peer: lagging.lag_of(peer) + log.count_waiting(peer),
         )  # fmt: skip
         add_admin_operations(
@@ -401,12 +405,16 @@ class HubRouter(Router):
         files = FileSearch(
             config.topics, topics.by_name, topic_store, admission, operations, clock, swarms.is_behind,
             on_query=lambda node_id, topic: receipts.on_file_query(node_id, topic), losses=losses,
+            on_found=lambda topic, transfers: self.followers.on_found(topic, transfers),
         )  # fmt: skip
         receipts: ReceiptService = ReceiptService(
-            sessions, subscriptions, files, admission, queries, operations, listings, metrics, scheduler, clock,
-            restarted=saved_state.port is not None, file=roster, shared=shared_roster,
+            sessions, subscriptions, followers, files, admission, queries, operations, listings, metrics, scheduler,
+            clock, restarted=saved_state.port is not None, file=roster, shared=shared_roster,
         )  # fmt: skip
         self.receipts = receipts
+        context = Context(transport, sessions, swarms, clock, rng, Counter())
+        self.followers: Followers = Followers(context, receipts, admission, limits, topic_store, fan_out, scheduler)
+        metrics.registry.register(self.followers)
         self.coverage = Coverage(receipts, topics, lagging, sessions, queries, metrics, clock)
         metrics.registry.register(self.coverage)
         savings = GossipSavings(sessions, swarms, self.bursts, clock)
@@ -426,6 +434,7 @@ class HubRouter(Router):
             self.registrations,
             self.throttle,  # must see a disconnect before others discard that connection's state
             receipts,  # likewise
+            self.followers,
             self.bursts,
             topics,
             self.reservations,
@@ -477,7 +486,10 @@ class HubRouter(Router):
 
     def count_subscribers(self, topic: str) -> int:
         """Return the number of a topic's connected subscribers and consumer groups, without other hubs."""
-        peers, by_node = self.subscriptions.match(topic), self.sessions.by_node
+        peers, by_node = (
+            {*self.subscriptions.match(topic), *self.receipts.followers.match(topic)},
+            self.sessions.by_node,
+        )
         hubs = sum(peer in peers for hub in self.cluster.others for peer in by_node.get(hub, ()))
         return len(peers) - hubs + len(self.log_subscriptions.match(topic)) + self.groups.log.count_groups(topic)
 
@@ -486,6 +498,7 @@ class HubRouter(Router):
         to this hub."""
         peers = list(self.sessions.by_node.get(node_id, ()))
         for peer in peers:
+            self.followers.drop(self.sessions[peer])
             self.sessions.close(peer, CloseCode.KICKED, reason)
         self.introductions.revoke_node(node_id, reason)
         return len(peers)

@@ -167,7 +167,7 @@ class SpokeCounts(Protocol):
     def direct_counts(self) -> Mapping[str, int]: ...
 
 
-def spoke_families(spoke: SpokeCounts, batches: BatchSizes) -> Iterator[Metric]:
+def spoke_families(spoke: SpokeCounts, batches: BatchSizes, pieces: Mapping[str, int]) -> Iterator[Metric]:
     """Yield those metrics of one spoke that can be summed over several, except those of its endpoint."""
     counts = spoke.counts()
     text = "Calls whose handlers are currently running in this spoke."
@@ -183,6 +183,11 @@ def spoke_families(spoke: SpokeCounts, batches: BatchSizes) -> Iterator[Metric]:
     yield from swarm_families(spoke.gossip_counts(), spoke.verdict_counts())
     yield from direct_families(spoke.direct_counts())
     yield batch_family(batches)
+    text = "Pieces of files and patches, by kind: received, sent to a neighbour, or dropped as wrong."
+    family = CounterMetricFamily("broker_spoke_file_pieces", text, labels=["kind"])
+    for kind, count in pieces.items():
+        family.add_metric([kind], count)
+    yield family
 
 
 class Source(Protocol):

@@ -8,6 +8,7 @@ unless a later one was sent while it was stalled.
 from __future__ import annotations
 
 import heapq
+from binascii import a2b_base64
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -61,6 +62,13 @@ class Piece(Schema):
     def is_last(self) -> bool:
         return self.offset + self.step >= self.size
 
+    def decode(self) -> bytes | None:
+        """Return the piece's bytes, or None if they are not as many as it says."""
+        with suppress(ValueError):
+            if len(data := a2b_base64(self.data)) == min(self.step, self.size - self.offset):
+                return data
+        return None
+
 
 class Transfer(Record):
     """A transfer whose first piece has the sequence number ``first``. The hub has the events from ``oldest`` on."""
@@ -83,6 +91,10 @@ class Transfer(Record):
     @property
     def last(self) -> int:
         return self.seq_at(self.size)
+
+    @property
+    def count(self) -> int:
+        return self.last - self.first + 1
 
     def origin(self, seq: int) -> Origin:
         return Origin(self.author, self.epoch, seq)

@@ -96,4 +96,4 @@ class MetricsExporter(Component):
 
     def families(self) -> Iterator[Metric]:
         """Yield the spoke's metrics for its current run."""
-        return spoke_families(self._spoke, self._runtime.batches)
+        return spoke_families(self._spoke, self._runtime.batches, self._runtime.file_counts)

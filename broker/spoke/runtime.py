@@ -207,6 +207,8 @@ class SpokeRuntime:
         self.on_event = self.subscriptions.on_event
         self.on_datagram = self.datagrams.on_datagram
         self.batches = BatchSizes()
+        self.file_counts = dict.fromkeys(("received", "sent", "wrong"), 0)
+        """The pieces of files that this spoke has exchanged."""
         self._draining = False
         self.offers_again = False
         """Whether the spoke offers its operations although it has drained; see `prepare_to_close`."""

@@ -25,6 +25,7 @@ from broker.protocol.topics.patterns import check_pattern, check_topic, is_reser
 from broker.protocol.wire import CloseCode
 from tests.ext.test_batches import AUTHOR, EPOCH, MAX_SEQ, signed, u
 from tests.fuzz import machines
+from tests.fuzz.exchange import exchange
 from tests.fuzz.groups import groups
 from tests.fuzz.hub import hub
 from tests.fuzz.script import Script
@@ -325,5 +326,6 @@ TARGETS: Final[dict[str, Target]] = {
         hub,
         groups,
         batches,
+        exchange,
     )
 }

@@ -17,7 +17,7 @@ from broker import Client, Spoke, connect
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, CallTimeout, FileError, UsageError, ValidationFailed
 from broker.protocol import files
-from broker.spoke.files import receiving
+from broker.spoke.files import follower, receiving
 from broker.testing import in_memory
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, not_reading, spokes, until
 
@@ -79,9 +79,16 @@ async def a_rig(directory, **config):
         yield Rig(hub, directory, *connected)
 
 
-@pytest.fixture(params=["stored", "not stored"])
-async def rig(request, tmp_path):
-    async with a_rig(tmp_path, **({"data": tmp_path / "data"} if request.param == "stored" else {})) as rig:
+def use_events(monkeypatch):
+    """Have receivers take the hub for one without exchanges."""
+    monkeypatch.setattr(follower, "EXCHANGE", "absent")
+
+
+@pytest.fixture(params=["stored", "not stored", "by events"])
+async def rig(request, tmp_path, monkeypatch):
+    if request.param == "by events":
+        use_events(monkeypatch)
+    async with a_rig(tmp_path, **({"data": tmp_path / "data"} if request.param != "not stored" else {})) as rig:
         yield rig
 
 

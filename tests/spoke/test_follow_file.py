@@ -22,7 +22,7 @@ from tests.hub.cluster.test_cluster import cluster_invite
 from tests.hub.reports.rig import counts, devices  # noqa: F401
 from tests.releases import environment, peers
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, take, until
-from tests.spoke.test_files import OLD, TOPIC, a_rig, content
+from tests.spoke.test_files import OLD, TOPIC, a_rig, content, use_events
 
 KEY = ext.generate_secret()
 BACKUP = content(9)
@@ -130,7 +130,10 @@ async def test_a_withdrawal_at_another_hub_holds_after_both_have_restarted(tmp_p
         await until_status(operator, "received", "device")
 
 
-async def test_during_an_install_the_next_file_is_read_and_the_path_stays(tmp_path, monkeypatch):
+@pytest.mark.parametrize("uses_events", [False, True])
+async def test_during_an_install_the_next_file_is_read_and_the_path_stays(tmp_path, monkeypatch, uses_events):
+    if uses_events:
+        use_events(monkeypatch)
     monkeypatch.setattr(receiving, "QUEUE_EVENTS", 2)
     async with a_rig(tmp_path) as rig, booted(rig.hub, rig.path) as installer:
         await rig.send(content(1))
@@ -207,6 +210,7 @@ async def test_a_follower_does_not_go_back_at_a_hub_that_lacks_its_file(tmp_path
 
 async def test_a_slow_device_finishes_its_file_and_then_skips_to_the_newest(tmp_path, monkeypatch):
     """Two newer files are sent during its download, and the hub holds them back while the queue is full."""
+    use_events(monkeypatch)
     monkeypatch.setattr(receiving, "QUEUE_EVENTS", 1)
     monkeypatch.setattr(Subscription, "_resume_if_drained", lambda _: None)
     write, installed, seeds = receiving.Receiver._write_queued, [], [1, 2]  # noqa: SLF001

@@ -89,6 +89,7 @@ class Listings:
         topics: Topics,
         subscriptions: SubscriptionTable,
         log_subscriptions: SubscriptionTable,
+        followers: SubscriptionTable,
         operations: HubOperations,
         queries: ClusterQueries,
         clock: Clock,
@@ -97,7 +98,7 @@ class Listings:
         self._queries, self._clock, self._lag_of = queries, clock, lag_of
         self._too_large = LimitedLog("more than %d lists exceeded the frame limit; no more are logged for %d s")
         self._transport, self._sessions, self._calls, self._topics = transport, sessions, calls, topics
-        self._subscriptions, self._log_subscriptions = subscriptions, log_subscriptions
+        self._subscriptions, self._log_subscriptions, self._followers = subscriptions, log_subscriptions, followers
         self._topic_names = SortedNames()
         self._max_bytes = sessions.max_frame_bytes - ENVELOPE_BYTES
         self._max_spokes = min(MAX_SPOKES_PER_ROW, max(1, sessions.max_frame_bytes // MAX_SPOKE_BYTES))
@@ -261,12 +262,13 @@ class Listings:
     def _topic_rows(self, after: str) -> Iterator[tuple[str, Row]]:
         topics = self._topics
         patterns = Counter(dict(self._subscriptions.rows())) + Counter(dict(self._log_subscriptions.rows()))
+        patterns.update(dict(self._followers.rows()))
         for name in self._topic_names.after(after, topics.by_name, patterns):
             if (state := topics.by_name.get(name)) is None:
                 nothing = {"by_gossip": 0, "carrier": "stream", "authors": 0, "events": 0, "kept": 0, "stored": None}
                 yield name, {"topic": name, "subscribers": patterns[name], **nothing}
             else:
-                subscribers = self._subscriptions.match(name)
+                subscribers = self._subscriptions.match(name).keys() | self._followers.match(name)
                 row = {
                     "topic": name,
                     "subscribers": len(subscribers) + len(self._log_subscriptions.match(name)),

@@ -45,7 +45,7 @@ from broker.protocol.shortcuts import SHORTCUT
 from broker.protocol.ticket import is_host
 from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS
 from broker.protocol.topics.publication import ACK_LISTS
-from broker.protocol.wire import CloseCode
+from broker.protocol.wire import EXCHANGE, CloseCode
 from broker.runtime.clock import Clock
 from broker.transport import Transport
 
@@ -74,6 +74,7 @@ CAPABILITIES = (
     wire.REMOVED,
     REPORTS,
     FILE_RECEIPTS,
+    EXCHANGE,
     COVERAGE,
     wire.LEAVING,
 )

@@ -47,7 +47,7 @@ class FanOut:
         self._listeners: list[Callable[[TopicState, list[bytes]], None]] = []
 
     def add_listener(self, listener: Callable[[TopicState, list[bytes]], None]) -> None:
-        """Have a function called with a topic's new events that were published at this hub, as they are sent."""
+        """Have a function called when a topic's new events are sent, with those that were published at this hub."""
         self._listeners.append(listener)
 
     def send_pending(self, state: TopicState) -> Sequence[int]:
@@ -66,7 +66,7 @@ class FanOut:
         state.published_bytes += size
         counters.published += count
         counters.originated += count - state.replicated
-        if self._listeners and count > state.replicated:
+        if self._listeners:
             for listener in self._listeners:
                 listener(state, pending[state.replicated :])
         state.replicated = 0

@@ -20,9 +20,15 @@ class TopicGauges(Collector):
     """A Prometheus collector for topics' subscribers, and for the topics that lack a label or another hub's events."""
 
     def __init__(
-        self, topics: Mapping[str, TopicState], sessions: Sessions, missing: MissingTopics, log: SubscriptionTable
+        self,
+        topics: Mapping[str, TopicState],
+        sessions: Sessions,
+        missing: MissingTopics,
+        log: SubscriptionTable,
+        followers: SubscriptionTable,
     ) -> None:
         self._topics, self._sessions, self._missing, self._log = topics, sessions, missing, log
+        self._followers = followers
 
     def collect(self) -> Iterator[Metric]:
         yield self._subscribers()
@@ -57,6 +63,7 @@ class TopicGauges(Collector):
             lagging = len(state.lagging.keys() - state.gossip_subscribers) if state.lagging else 0
             row[0] += len(state.fan_out_set) + lagging - sum(hub in state.fan_out_set for hub in hubs)
             row[0] += len(self._log.match(state.topic)) if has_log_subscribers and state.stored else 0
+            row[0] += self._followers.count_peers(state.topic)
             row[1] += len(state.gossip_subscribers) - len(hubs & state.gossip_subscribers)
         family = GaugeMetricFamily(
             "broker_topic_subscribers",

@@ -251,6 +251,9 @@ class SubscriptionTable:
         """Return the number of patterns that a peer is subscribed to."""
         return len(self._patterns.get(peer, ()))
 
+    def count_peers(self, pattern: str) -> int:
+        return len(self._subscribers.get(pattern, ()))
+
     def rows(self) -> list[tuple[str, int]]:
         """Return each pattern with its number of subscribers, sorted by pattern."""
         return sorted((pattern, len(peers)) for pattern, peers in self._subscribers.items())

@@ -15,6 +15,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from broker import _gossip_ext as ext
@@ -184,6 +185,7 @@ class DirectPeers:
         self.stopping = False
         self.hub_introduces = False
         """Whether the hub supports setting up direct connections between spokes, and resuming their calls."""
+        self._also_admitted = Counter[str]()
         self.by_id: dict[str, DirectPeer] = {}
         self._revoked: dict[str, float] = {}
         """The NodeIds whose permission for direct calls the hub has revoked, each with the expiry of its last known
@@ -339,11 +341,17 @@ class DirectPeers:
         self.check_grants(peer)
         return True
 
+    def also_admit(self, node_id: str, change: int) -> None:
+        """Count one more or one fewer reason of another component to let a NodeId connect."""
+        self._also_admitted += Counter({node_id: change})
+        with suppress(Closed):
+            self._update_allow_list()
+
     def _update_allow_list(self) -> None:
         """Configure the iroh endpoint to admit connections from the current direct peers, and from everyone if
         `SpokeOptions.accept` is set."""
         if (endpoint := self._link.endpoint) is not None:
-            endpoint.admit(open=self._link.options.accept, allow=list(self.by_id), deny=[])
+            endpoint.admit(open=self._link.options.accept, allow=[*self.by_id, *self._also_admitted], deny=[])
 
     def drop(self, peer: DirectPeer, code: int, reason: str) -> None:
         """Forget a direct peer, and close the connection to it with this code and reason."""

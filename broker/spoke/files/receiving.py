@@ -2,8 +2,10 @@
 
 Arriving pieces only go into parts (target.py). Whenever a transfer ends, lacks a piece or falls silent, the receiver
 asks the hub which file is the newest. That becomes its *goal*: it replaces the path if its part is whole, and otherwise
-the hub replays the pieces that it lacks. So all receivers of a hub end with the same file, in whatever order the events
+it fetches the pieces that it lacks. So all receivers of a hub end with the same file, in whatever order the events
 reach them. A goal whose pieces are on their way is finished first, or a slow device might never get any file.
+
+The pieces come from an exchange (follower.py) or, where that is not possible or has failed, as the topic's events.
 """
 
 from __future__ import annotations
@@ -13,22 +15,21 @@ import hashlib
 import inspect
 import logging
 import math
-import threading
-from base64 import b64decode
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from broker.errors import BrokerError, CallError, CallTimeout, Closed, ConnectionLost, FileError
 from broker.events import Event
 from broker.protocol.files import STALL_TIMEOUT, FileList, Piece, Transfer
 from broker.protocol.reports.files import FileReceipt
 from broker.protocol.topics.positions import Origin, Positions
-from broker.runtime.files import describe_error
 from broker.runtime.tasks import in_background
+from broker.spoke.files.assembly import PIECES_PER_WRITE
+from broker.spoke.files.follower import Follower
 from broker.spoke.files.results import Installer, Progress, ReceivedFile
 from broker.spoke.files.search import list_files
 from broker.spoke.files.target import Target
@@ -39,12 +40,9 @@ __all__ = ["Receiver", "follow", "receiving"]
 
 log = logging.getLogger("broker.spoke")
 
-T = TypeVar("T")
-
 QUEUE_BYTES: Final = 8 * 1024 * 1024
 """The bytes of pieces that wait for the disk before the hub is asked to pause."""
 QUEUE_EVENTS: Final = 4_096
-PIECES_PER_WRITE: Final = 32
 MAX_REPLAYS: Final = 2
 """The replays from one offset of a transfer after which it counts as damaged."""
 BEHIND_INTERVAL: Final = 1.0
@@ -89,9 +87,11 @@ class Receiver:
 
     def __init__(self, runtime: SpokeRuntime, topic: str, path: Path, install: Installer | None) -> None:
         self._runtime, self._topic, self._path, self._installer = runtime, topic, path, install
-        self._target, self._disk_lock, self.cleanup = Target(path), threading.Lock(), AsyncExitStack()
+        self._target, self.cleanup = Target(path), AsyncExitStack()
         self._subscribed = AsyncExitStack()
         self._events: Subscription | None = None
+        """The subscription, unless the follower brings the pieces."""
+        self._follower = Follower(runtime, topic, self._target)
         self._pause: asyncio.Timeout | None = None
         """The timeout of the current wait for a piece."""
         self._must_ask = False
@@ -117,9 +117,10 @@ class Receiver:
         self._logged = ""
 
     async def start(self) -> None:
-        self.cleanup.push_async_callback(self._on_disk, self._target.close)
+        self.cleanup.push_async_callback(self._target.run, self._target.close)
         self.cleanup.push_async_callback(lambda: self._subscribed.aclose())
-        await self._on_disk(self._refresh)
+        self.cleanup.callback(self._follower.stop)
+        await self._target.run(self._refresh)
 
     async def receive(self, *, until_changed: bool, timeout: float | None, progress: Progress | None) -> ReceivedFile:
         """Return when the path has the newest file or, with ``until_changed``, when it has been replaced."""
@@ -166,7 +167,9 @@ class Receiver:
                 if not wanted:
                     self._check_stalled(files, set() if self._replaced else awaited)
                 if is_final and is_kept:
-                    return ReceivedFile((await self._on_disk(self._path.stat)).st_size, self._target.sha256, "", False)
+                    return ReceivedFile(
+                        (await self._target.run(self._path.stat)).st_size, self._target.sha256, "", False
+                    )
                 if is_final and newest is not None:
                     return ReceivedFile(newest.size, newest.sha256, newest.author, self._replaced is not None)
                 await self._follow(wanted, files)
@@ -182,11 +185,20 @@ class Receiver:
     async def _ask(self) -> FileList:
         """Return the hub's files as of a moment after the subscription began, and look at the path again."""
         while True:
-            events, self._must_ask = await self._subscription(), False
+            events, self._must_ask = None if await self._uses_follower() else await self._subscription(), False
             files = await self._list_files()
-            if not events._ended:
-                await self._on_disk(self._refresh)
+            if self._follower.is_active if events is None else not events._ended:
+                await self._target.run(self._refresh)
+                if events is None:
+                    self._following = self._follower.coming
                 return files
+
+    async def _uses_follower(self) -> bool:
+        if await self._follower.start():
+            self._events = None
+            await self._subscribed.aclose()
+            self._runtime.reporter.report_file(self._receipt)
+        return self._follower.is_active
 
     async def _list_files(self, **query: Any) -> FileList:
         after, self._finished = self._finished, None
@@ -200,7 +212,7 @@ class Receiver:
         return transfer.sha256 == self._target.sha256 or _origin(transfer) == self._attempted
 
     def _is_whole(self, transfer: Transfer) -> bool:
-        return self._has(transfer) or self._target.parts.get(transfer.sha256, -1) >= transfer.size
+        return self._has(transfer) or self._target.has(transfer)
 
     def _keeps_own_file(self, files: FileList) -> bool:
         """Return whether the device's file may be newer than the hub's, and if so log why."""
@@ -220,18 +232,19 @@ class Receiver:
     async def _advance(self, files: FileList, newest: Transfer | None, progress: Progress | None) -> bool:
         """Choose the goal, and install it if its part is whole. Return whether ``files`` is out of date after that."""
         goal, events = self._goal, self._events
-        assert events is not None
         listed = {one.sha256 for one in (*files.transfers, goal) if one and one.state != "stalled"}
-        await self._on_disk(self._target.keep, listed - {self._target.sha256})
+        self._follower.keep(listed)
+        await self._target.run(self._target.keep, listed - {self._target.sha256})
         self._following &= listed
         if files.newest is not None and not self._has(files.newest):
             self._report(files.newest, is_installed=False)
         if newest is None:
             self._goal = None
             return False
-        while events.queued and not self._is_whole(newest):  # the hub's answer has waited behind these pieces
+        while events is not None and events.queued and not self._is_whole(newest):  # the answer has waited behind these
             await self._write_queued(events, [], progress)
-        is_coming = goal and goal.sha256 in self._following and (self._is_whole(goal) or not events.summary.lost)
+        is_intact = events is None or not events.summary.lost
+        is_coming = goal and goal.sha256 in self._following and (self._is_whole(goal) or is_intact)
         if goal is None or not is_coming or self._has(goal) or self._is_whole(newest):
             self._goal = goal = newest
         if _origin(goal) not in self._past_goals:
@@ -242,10 +255,12 @@ class Receiver:
         file = ReceivedFile(goal.size, goal.sha256, goal.author, not self._has(goal))
         self._following.discard(goal.sha256)
         if file.changed:
-            if not await self._on_disk(self._target.replace, goal.sha256):
+            if not await self._target.run(self._target.replace, goal.sha256):
                 log.warning("%s: the file does not match its hash, and is fetched again", self._topic)
+                self._follower.use_events()
                 return True
-            self._replaced, self._replays = file, (None, 0)
+            self._replaced, self._replays, self._follower.prefers_events = file, (None, 0), False
+            self._follower.report(progress)
         if must_install := self._installer is not None and self._attempted != _origin(goal):
             if file.changed or self._attempted:  # the repeat at each start must not withdraw the receipt
                 self._report(goal, is_installed=False, is_installing=True)
@@ -257,11 +272,25 @@ class Receiver:
     async def _install(self, file: ReceivedFile) -> None:
         """Run the installer. Meanwhile the next file goes into its part, because a full queue would delay others."""
         async with in_background(self._call_installer(file)) as installing:
+            if self._events is None:
+                async with in_background(self._fetch_ahead()):
+                    await asyncio.wait([installing])
             while not installing.done():
                 self._must_ask = False
                 with suppress(FileError):  # it must not interrupt the installer, and recurs when that file is fetched
                     await self._read(None, expects_pieces=False)
             self.has_failed = not installing.result()
+
+    async def _fetch_ahead(self) -> None:
+        """Follow newer files during an install. An error recurs afterwards."""
+        while await self._uses_follower():
+            files = await self._list_files()
+            newest = [] if self._keeps_own_file(files) else files.with_state("finished")
+            self._want([*newest, *files.with_state("sending")])
+            await self._follower.wait(None, None)
+
+    def _want(self, wanted: list[Transfer]) -> None:
+        self._follower.want([self._goal, *wanted] if self._goal and self._target.has(self._goal) else wanted)
 
     async def _call_installer(self, file: ReceivedFile) -> bool:
         assert self._installer is not None
@@ -303,7 +332,10 @@ class Receiver:
         )
 
     async def _follow(self, wanted: list[Transfer], files: FileList) -> None:
-        """Have the hub replay the pieces that are missing, unless they are on their way."""
+        """Fetch the pieces that are missing, unless they are on their way."""
+        if self._events is None:
+            self._want(wanted)
+            return
         starts = {
             one: one.seq_at(self._target.parts.get(one.sha256, 0))
             for one in wanted
@@ -320,7 +352,7 @@ class Receiver:
             raise _Unavailable(f"the file on {self._topic} is damaged, so {self._path} is unchanged; send it again")
         positions = (await self._list_files(positions=True)).positions or {}
         is_unseen = all(one.state == "finished" and one.sha256 not in self._target.parts for one in starts)
-        if is_unseen and self._events is not None and self._events.summary.received:
+        if is_unseen and self._events.summary.received:
             await self._subscribed.aclose()  # or the hub would first send the older files that wait for a slow link
         await self._subscribe({self._topic: positions | {one.publisher: (one.epoch, one.seq) for one in origins}})
         self._following, self._broken = {one.sha256 for one in starts}, set()
@@ -359,6 +391,9 @@ class Receiver:
 
     async def _read(self, progress: Progress | None, *, expects_pieces: bool, patience: float = 0.0) -> None:
         """Write arriving pieces into their parts, until there is a reason to ask the hub or a pause of ``patience``."""
+        if self._events is None:
+            await self._follower.wait(progress, patience or (STALL_TIMEOUT + 1 if expects_pieces else None))
+            return
         former, events = self._events, await self._subscription()
         while events is former and not self._must_ask:
             try:
@@ -379,7 +414,7 @@ class Receiver:
         """Write a batch and some queued events after it. Return whether they had a useful piece."""
         batch += [await anext(events) for _ in range(min(events.queued, PIECES_PER_WRITE))]
         try:
-            must_ask, latest = await self._on_disk(self._write, batch)
+            must_ask, latest = await self._target.run(self._write, batch)
         except FileError:
             self._following.clear()
             raise
@@ -407,7 +442,7 @@ class Receiver:
                 continue
             if latest is None:
                 self._refresh(to_write=True)
-            skip, data = target.parts.get(piece.sha256, 0) - piece.offset, _decode(piece)
+            skip, data = target.parts.get(piece.sha256, 0) - piece.offset, piece.decode()
             if skip < 0 or data is None:
                 must_ask |= piece.sha256 not in self._broken
                 self._broken = {*list(self._broken)[-PIECES_PER_WRITE:], piece.sha256}
@@ -418,16 +453,6 @@ class Receiver:
                 latest = piece
         return must_ask, latest
 
-    async def _on_disk(self, work: Callable[..., T], *args: Any) -> T:
-        def locked() -> T:
-            with self._disk_lock:  # a cancelled call's thread may still run
-                return work(*args)
-
-        try:
-            return await asyncio.to_thread(locked)
-        except OSError as error:
-            raise FileError(f"{self._path} cannot be replaced: {describe_error(error, self._path)}") from None
-
     def _log_once(self, level: int, message: str) -> None:
         if message != self._logged:
             self._logged = message
@@ -436,11 +461,3 @@ class Receiver:
 
 def _origin(transfer: Transfer) -> Origin:
     return Origin(transfer.author, transfer.epoch, transfer.first)
-
-
-def _decode(piece: Piece) -> bytes | None:
-    """Return a piece's bytes, or None if they are not as many as it says."""
-    with suppress(ValueError):
-        if len(data := b64decode(piece.data)) == min(piece.step, piece.size - piece.offset):
-            return data
-    return None

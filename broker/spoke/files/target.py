@@ -1,11 +1,13 @@
 """The path at which a file is received, and the unfinished files (*parts*) beside it.
 
 The parts are in the directory ``.NAME.parts``, each named by the hash of its whole file. So any later transfer of the
-same content continues a part. All methods block, and run in a thread.
+same content continues a part. Names with a suffix after that hash belong to it (assembly.py). The methods block, so
+call them through `Target.run`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import fcntl
 import hashlib
@@ -13,16 +15,19 @@ import os
 import shutil
 import stat
 import sys
-from collections.abc import Container
+import threading
+from collections.abc import Callable, Container
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, BinaryIO, Final, TypeVar
 
 from broker.errors import FileError, UsageError
-from broker.protocol.files import MAX_SENDING
-from broker.runtime.files import sync_directory, sync_file
+from broker.protocol.files import MAX_SENDING, Transfer
+from broker.runtime.files import describe_error, sync_directory, sync_file
 
 __all__ = ["Target"]
+
+T = TypeVar("T")
 
 MAX_PARTS: Final = MAX_SENDING + 1
 MAX_NAME_BYTES: Final = 240
@@ -34,12 +39,25 @@ class Target:
     def __init__(self, path: Path) -> None:
         self.given = self._path = self._directory = path.absolute()
         """The path before its links are resolved."""
+        self._shown, self._thread_lock = path, threading.Lock()
         self._lock: int | None = None
         self._stamp: tuple[int, ...] | None = None
         self.sha256 = ""
         """The hash of the file at the path, as of the last `refresh` or `replace`; empty if there is none."""
         self.parts: dict[str, int] = {}
         """The size of each part, the one that has grown last at the end."""
+
+    async def run(self, work: Callable[..., T], *args: Any) -> T:
+        """Do work on the disk in a thread."""
+
+        def locked() -> T:
+            with self._thread_lock:  # a cancelled call's thread may still run
+                return work(*args)
+
+        try:
+            return await asyncio.to_thread(locked)
+        except OSError as error:
+            raise FileError(f"{self._shown} cannot be replaced: {describe_error(error, self._shown)}") from None
 
     def open(self, *, to_write: bool) -> bool:
         """Take the path for this receiver alone, and find the parts that an earlier one has left.
@@ -95,23 +113,50 @@ class Target:
 
         A new part displaces the oldest ones, except that with the hash ``spare``.
         """
-        have = self.parts.pop(sha256, 0)
+        have = self.parts.get(sha256, 0)
         try:
             if not have:
-                self.keep([spare, *list(self.parts)[1 - MAX_PARTS :]])
+                newest = dict.fromkeys(map(_file_of, [sha256, *reversed(self.parts)]))
+                self.keep([spare, *list(newest)[:MAX_PARTS]])
                 if size > (free := shutil.disk_usage(self._directory).free):
                     raise OSError(errno.ENOSPC, f"the new file has {size} bytes, and the disk has {free} free")
             with (self._directory / sha256).open("ab") as part:
                 part.write(data)
         except OSError:
-            (self._directory / sha256).unlink(missing_ok=True)
+            self.discard(sha256)
             raise
-        self.parts[sha256] = have + len(data)
+        # In one step, since the event loop reads it.
+        self.parts = {name: one for name, one in self.parts.items() if name != sha256} | {sha256: have + len(data)}
+
+    def write_at(self, name: str, blocks: dict[int, bytes]) -> None:
+        """Write blocks at their offsets into a file that belongs to a part. If that fails, delete both."""
+        self.parts[name] = 0
+        try:
+            with open(os.open(self._directory / name, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+                for offset, data in blocks.items():
+                    file.seek(offset)
+                    file.write(data)
+        except OSError:
+            self.discard(_file_of(name))
+            raise
+
+    def reader(self, name: str) -> BinaryIO:
+        """Open a part, or the path if it still has the file with this hash."""
+        if name != self.sha256:
+            return (self._directory / name).open("rb")
+        if _stamp(os.fstat((file := self._path.open("rb")).fileno())) != self._stamp:
+            file.close()
+            raise FileNotFoundError(self._path)
+        return file
+
+    def has(self, file: Transfer) -> bool:
+        """Return whether the path or a part has all of a file. This does not block."""
+        return self.parts.get(file.sha256, -1) >= file.size or file.sha256 == self.sha256
 
     def replace(self, sha256: str) -> bool:
         """Replace the path with a finished part and return True, or delete the part if it does not match its hash."""
         part = self._directory / sha256
-        del self.parts[sha256]
+        self.discard(f"{sha256}.")
         try:
             with part.open("rb") as file:
                 if hashlib.file_digest(file, "sha256").hexdigest() != sha256:
@@ -127,14 +172,26 @@ class Target:
                 raise OSError(errno.EBUSY, "it is a mount point; mount its directory instead") from None
             part.unlink(missing_ok=True)
             raise
+        finally:
+            del self.parts[sha256]
         sync_directory(self._path.parent)
         return True
 
     def keep(self, hashes: Container[str]) -> None:
         """Delete all other parts."""
-        for sha256 in [one for one in self.parts if one not in hashes]:
-            del self.parts[sha256]
-            (self._directory / sha256).unlink(missing_ok=True)
+        for name in [one for one in self.parts if _file_of(one) not in hashes]:
+            del self.parts[name]
+            (self._directory / name).unlink(missing_ok=True)
+
+    def discard(self, prefix: str) -> None:
+        """Delete the parts whose names begin so."""
+        for name in {prefix, *(one for one in self.parts if one.startswith(prefix))}:
+            self.parts.pop(name, None)
+            (self._directory / name).unlink(missing_ok=True)
+
+
+def _file_of(name: str) -> str:
+    return name.partition(".")[0]
 
 
 def _copy_attributes(old: Path, new: int) -> None:

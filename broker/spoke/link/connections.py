@@ -166,9 +166,11 @@ class PeerConnections:
     def on_incoming(self, conn: int, node_id: str) -> None:
         """Accept an incoming connection if its NodeId alone admits it, or else hold it until its first
         message arrives."""
-        if (accept := self.admit(node_id, None)) is not None:
-            accept(conn, node_id)
-        elif len(self._pending) < MAX_PENDING:
+        (self.admit(node_id, None) or self.await_registration)(conn, node_id)
+
+    def await_registration(self, conn: int, node_id: str) -> None:
+        """Hold an incoming connection until its first message arrives."""
+        if len(self._pending) < MAX_PENDING:
             self._pending[conn] = node_id
             self._clock.call_later(FIRST_MESSAGE_TIMEOUT, self._close_if_pending, conn)
         else:

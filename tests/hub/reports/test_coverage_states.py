@@ -18,8 +18,9 @@ from tests.hub.reports.test_coverage import CLOSED, fleet, hub, topics  # noqa: 
 from tests.hub.reports.test_coverage_hubs import publish
 from tests.ports import free_port
 from tests.rig import MetricValues, a_hub, serving, until
+from tests.spoke.test_exchange import DATA, a_fleet, withheld  # noqa: F401 - withheld is a fixture
 from tests.spoke.test_files import TOPIC as FILES
-from tests.spoke.test_files import a_rig, content
+from tests.spoke.test_files import a_rig, content, use_events
 from tests.spoke.test_follow_file import booted
 
 # ruff: noqa: F811
@@ -85,6 +86,20 @@ async def test_a_device_that_installs_is_not_stalled(tmp_path, monkeypatch, endi
             await until(lambda: states(rig.hub) == {"stalled": 2})
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("devices")
+async def test_devices_whose_exchange_advances_are_not_stalled(tmp_path, monkeypatch, withheld):
+    withheld.update(range(50, 100))
+    async with a_fleet(tmp_path) as rig:
+        await rig.send(DATA)
+        await rig.add(), await rig.add()
+        with monkeypatch.context() as impatient:
+            impatient.setattr("broker.protocol.reports.coverage.STALL_SECONDS", 0)
+            await until(lambda: states(rig.hub) == {"stalled": 2})
+        withheld.intersection_update([99])
+        await until(lambda: not states(rig.hub) and counts(rig.hub, topic=FILES) == {"behind": 2})
+
+
 @pytest.mark.parametrize("is_file", [False, True])
 def test_a_subscriber_stalls_unless_it_confirms_events_or_gets_pieces_of_a_file(hub, fleet, is_file):
     confirms, collects, _silent = (fleet.join(TOPIC) for _ in range(3))
@@ -146,7 +161,8 @@ async def test_an_expired_event_excuses_only_devices_that_had_shut_down(devices,
 
 
 @pytest.mark.slow
-async def test_a_receiver_of_files_on_a_slow_line_counts_as_downloading(tmp_path):
+async def test_a_receiver_of_files_on_a_slow_line_counts_as_downloading(tmp_path, monkeypatch):
+    use_events(monkeypatch)
     line, port = free_port(), free_port()
     (tmp_path / "file").write_bytes(os.urandom(4_000_000))
     async with (

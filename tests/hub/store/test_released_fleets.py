@@ -68,14 +68,14 @@ async def test_the_stored_file_is_received(hub, expected, tmp_path):
     async with connect(hub.ticket, secret=SPARE, timeout=TIMEOUT) as device:
         received = await device.receive_file(FILE_TOPIC, tmp_path / "firmware", timeout=TIMEOUT)
     assert ((tmp_path / "firmware").read_bytes(), received.author) == (FIRMWARE, expected["sender"])
-    assert MetricValues(hub)("events_delivered_total") == PIECES
+    assert MetricValues(hub)("file_pieces_total") == PIECES
 
 
 async def test_a_half_received_file_resumes_with_only_the_rest(hub, fixture, tmp_path):
     directory = shutil.copytree(fixture / "device", tmp_path / "device")
     async with connect(hub.ticket, secret=KIOSK, timeout=TIMEOUT) as device:
         await device.receive_file(FILE_TOPIC, directory / "firmware", timeout=TIMEOUT)
-    assert MetricValues(hub)("events_delivered_total") == PIECES / 2
+    assert MetricValues(hub)("file_pieces_total") == PIECES / 2
     assert {path.name: path.read_bytes() for path in directory.iterdir()} == {"firmware": FIRMWARE}
 
 

@@ -1,0 +1,1 @@
+"""The hub's side of the exchange of files' pieces (protocol/exchange/)."""

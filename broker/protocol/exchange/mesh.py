@@ -1,0 +1,127 @@
+"""Assigns the neighbours in one exchange.
+
+The receivers of a site form a tree, so that its line carries one copy. Its root is linked with random receivers at
+other sites. Two receivers that both have the file are not linked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from broker.protocol.exchange.messages import Role
+
+MIN_LINKS, MAX_LINKS = 5, 10
+"""The links that a root is given, and the most that other roots may bring it to."""
+CANDIDATES: Final = 24
+MAX_FAILURES, MAX_LOCAL_FAILURES = 12, 2
+"""The neighbours that a receiver may give up before it gets no more, and before it gets no further parent."""
+
+
+@dataclass(slots=True, eq=False)
+class Node:
+    """A receiver that uploads. Its ``site`` is "" if it counts as alone."""
+
+    id: str
+    site: str
+    is_whole: bool
+    links: dict[Node, Role] = field(default_factory=dict)
+    avoided: set[str] = field(default_factory=set)
+
+    @property
+    def parent(self) -> Node | None:
+        return next((other for other, role in self.links.items() if role == "parent"), None)
+
+    def may_link(self, other: Node) -> bool:
+        is_avoided = other.id in self.avoided or self.id in other.avoided or len(other.avoided) >= MAX_FAILURES
+        return not (is_avoided or other is self or other in self.links)
+
+
+class Mesh:
+    """The links between receivers. ``tell`` is called for each end of a new link, and with None for one that ends."""
+
+    def __init__(self, tell: Callable[[Node, Node, Role | None], None], random: Callable[[], float]) -> None:
+        self._tell, self._random = tell, random
+        self._sites: dict[str, dict[Node, None]] = {}
+        self._unsettled: dict[Node, None] = {}
+        self._roots: list[Node] = []
+        self._places: dict[Node, int] = {}
+        """The index of each node in ``_roots``, for a removal in constant time."""
+
+    def add(self, node: Node) -> None:
+        self._unsettled[node] = None
+
+    def remove(self, node: Node) -> None:
+        for other in list(node.links):
+            self._unlink(node, other)
+        self._unsettled.pop(node, None)
+        self._sites.get(node.site, {}).pop(node, None)
+        if not self._sites.get(node.site, True):
+            del self._sites[node.site]
+        if node in self._places:
+            last = self._roots[self._places[node]] = self._roots[-1]
+            self._places[last] = self._places[node]
+            del self._roots[-1], self._places[node]
+
+    def finish(self, node: Node) -> None:
+        """Take note that a receiver has all pieces."""
+        node.is_whole = True
+        for other in [other for other in node.links if other.is_whole]:
+            self._unlink(node, other)
+
+    def give_up(self, node: Node, neighbour: str) -> bool:
+        """End a link for good, and return whether it existed."""
+        other = next((other for other in node.links if other.id == neighbour), None)
+        if other is not None:
+            node.avoided.add(neighbour)
+            self._unlink(node, other)
+        return other is not None
+
+    def settle(self) -> None:
+        """Find neighbours for the receivers that are new or have lost one."""
+        nodes, self._unsettled = sorted(self._unsettled, key=lambda one: not one.is_whole), {}
+        for node in nodes:
+            if not (node in self._places or node.parent or self._find_parent(node)):
+                self._places[node] = len(self._roots)
+                self._roots.append(node)
+            if node.site:
+                self._sites.setdefault(node.site, {})[node] = None
+        for node in nodes:
+            if node in self._places and not node.is_whole and len(node.avoided) < MAX_FAILURES:
+                self._find_remotes(node)
+
+    def _find_parent(self, node: Node) -> bool:
+        if node.is_whole or len(node.avoided) >= MAX_LOCAL_FAILURES:
+            return False
+        for other in self._sites.get(node.site, ()):
+            # A root also uploads to other sites.
+            has_room = list(other.links.values()).count("child") < (1 if other in self._places else 2)
+            if has_room and node.may_link(other) and _root_of(other) is not node:
+                self._link(node, other, "parent", "child")
+                return True
+        return False
+
+    def _find_remotes(self, node: Node) -> None:
+        drawn = [self._roots[int(self._random() * len(self._roots))] for _ in range(CANDIDATES)]
+        for other in sorted(drawn, key=lambda one: len(one.links)):
+            is_remote = not node.site or other.site != node.site
+            if len(node.links) < MIN_LINKS and len(other.links) < MAX_LINKS and is_remote and node.may_link(other):
+                self._link(node, other, "remote", "remote")
+
+    def _link(self, node: Node, other: Node, role: Role, own_role: Role) -> None:
+        node.links[other], other.links[node] = role, own_role
+        self._tell(node, other, role)
+        self._tell(other, node, own_role)
+
+    def _unlink(self, first: Node, second: Node) -> None:
+        for node, other in (first, second), (second, first):
+            del node.links[other]
+            self._unsettled[node] = None
+            self._tell(node, other, None)
+
+
+def _root_of(node: Node) -> Node:
+    while parent := node.parent:
+        node = parent
+    return node

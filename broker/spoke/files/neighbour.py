@@ -1,0 +1,107 @@
+"""A receiver's connection to one neighbour in one exchange."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from broker.errors import Closed, FrameError
+from broker.protocol.codec import encode
+from broker.protocol.exchange.machine import Exchange, Peer, WrongPiece
+from broker.protocol.exchange.messages import MAX_STEP, Role
+from broker.protocol.messages import Contact
+from broker.protocol.wire import CloseCode
+from broker.spoke.link.link import Link
+
+__all__ = ["Neighbour"]
+
+DIAL_TIMEOUT: Final = 5.0
+"""Seconds without a direct connection after which a neighbour is given up."""
+DIAL_PAUSE: Final = 0.3
+"""Seconds after which the other end dials too, to open its router, and after which a refused dial is repeated."""
+
+
+class Neighbour:
+    """Connects to a neighbour, and passes its packets on. ``on_failed`` is told whether it has sent a wrong piece.
+
+    If both ends dial at the same moment, both connections stay, and each end sends on its first.
+    """
+
+    def __init__(
+        self,
+        link: Link,
+        exchange: Exchange,
+        name: list[str],
+        contact: Contact,
+        role: Role,
+        on_failed: Callable[[bool], None],
+    ) -> None:
+        self._link, self._connections, self._now = link, link.peer_connections, link.clock.monotonic
+        self._exchange, self._name, self._contact, self.role, self._on_failed = exchange, name, contact, role, on_failed
+        self._conns, self._is_closed = list[int](), False
+        self._peer: Peer | None = None
+        self._deadline = self._now() + DIAL_TIMEOUT
+        self._dial_at = self._now() + DIAL_PAUSE * (link.node_id > contact.id)
+
+    def tick(self, now: float) -> None:
+        if self._peer and self._link.transport and (stats := self._link.transport.stats(self._conns[0])):
+            self._peer.round_trip = min(self._peer.round_trip, stats.rtt)
+            self._peer.is_direct = stats.path == "direct"
+            if self._peer.is_direct and stats.frames_received + len(self._conns) > 1:
+                self._deadline = now + DIAL_TIMEOUT
+        if now >= self._deadline:
+            self._on_failed(False)
+        elif not self._conns and now >= self._dial_at:
+            self._dial_at, contact = self._deadline, self._contact
+            with suppress(ValueError, Closed):
+                self._connections.dial(self, contact.id, contact.addrs, contact.relays, timeout=DIAL_TIMEOUT)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._disconnect()
+
+    def _disconnect(self) -> None:
+        peer, self._peer, self._dial_at = self._peer, None, self._now() + DIAL_PAUSE
+        while self._conns:
+            self._connections.close(self._conns.pop(), CloseCode.NORMAL, "no longer a neighbour")
+        if peer:
+            self._exchange.remove(peer, self._now())
+
+    def _send(self, packet: bytes) -> None:
+        if not self._connections.send(self._conns[0], [packet]):
+            self._connections.close(self._conns[0], CloseCode.SLOW_CONSUMER, "the neighbour does not read")
+
+    # Callbacks of the peer connections (link/connections.py).
+
+    def on_opened(self, conn: int, node_id: str, token: int) -> None:
+        if self._is_closed or len(self._conns) >= (1 if token else 2) or self._link.transport is None:
+            self._connections.close(conn, CloseCode.NORMAL, "this connection is not needed")
+            return
+        self._conns.append(conn)
+        self._link.transport.write_at_once(conn)
+        self._link.set_receive_limit(conn, 2 * MAX_STEP)
+        if token:
+            self._connections.send(conn, [encode("hub.register", {"operations": [], "file": self._name})])
+        if self._peer is None:
+            self._peer = Peer(self._send, self.role, DIAL_TIMEOUT, is_direct=False)
+            self._exchange.add(self._peer, self._now())
+            self.tick(self._now())
+
+    def on_frames(self, conn: int, frames: list[bytes]) -> None:
+        try:
+            for frame in frames:
+                if self._peer and conn in self._conns and not frame.startswith(b"{"):  # that is its hub.register
+                    self._exchange.receive(self._peer, frame, self._now())
+        except (FrameError, WrongPiece) as error:
+            self._on_failed(isinstance(error, WrongPiece))
+
+    def on_closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
+        if conn in self._conns:
+            self._disconnect()
+
+    def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
+        self._dial_at = self._now() + DIAL_PAUSE
+
+    def on_drained(self, conn: int) -> None:
+        """Do nothing, since a full queue closes the connection."""

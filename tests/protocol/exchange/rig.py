@@ -1,0 +1,140 @@
+"""A seeded fleet of `Exchange` machines with a `Mesh`, on lines with a rate and a delay."""
+
+import heapq
+import itertools
+import math
+from collections import Counter
+from random import Random
+
+from broker.protocol.exchange.machine import MAX_COPIES, TICK, Exchange, Peer, WrongPiece
+from broker.protocol.exchange.mesh import Mesh, Node
+from broker.protocol.exchange.messages import Kind, Packet, hash_piece
+
+PIECE_BITS, HEADER_BYTES = 200_000, 100
+
+
+def piece(index):
+    return b"piece %d" % index
+
+
+class Line:
+    """Rates are in Mbit/s."""
+
+    def __init__(self, up=2, down=10, delay=0.025):
+        self.up, self.down, self.delay = up * 1e6, down * 1e6, delay
+        self.up_free = self.down_free = self.longest_queue = self.pieces_in = 0
+
+
+class Device:
+    """``fault`` is "false" (sends wrong pieces), "withholding" (offers, and sends none) or "silent"."""
+
+    def __init__(self, fleet, line, *, fault=None, have=0, is_hub=False):
+        self.fleet, self.line, self.fault, self.peers = fleet, line, fault, {}
+        self.counts, self.done_at, self.skew = Counter(), math.inf, fleet.rng.uniform(0, 1e6)
+        own = {} if is_hub else {"sink": self, "have": have, "allowance": math.ceil(MAX_COPIES * fleet.count)}
+        self.exchange = Exchange(fleet.count, self.upload, fleet.rng.random, self.now, **own)
+        self.node = Node(str(len(fleet.devices)), str(id(line)), self.exchange.is_whole)
+
+    @property
+    def now(self):
+        return self.fleet.now + self.skew
+
+    def connect(self, other, role):
+        round_trip = 0 if self.line is other.line else 2 * (self.line.delay + other.line.delay)
+        self.peers[other] = Peer(lambda data: self.fleet.carry(self, other, data), role, round_trip)
+        self.exchange.add(self.peers[other], self.now)
+
+    def receive(self, sender, data):
+        try:
+            if sender in self.peers:
+                self.exchange.receive(self.peers[sender], data, self.now)
+        except WrongPiece:
+            self.counts["wrong"] += 1
+            self.fleet.mesh.give_up(self.node, sender.node.id)
+
+    def upload(self, peer, index):
+        assert self.exchange.have >> index & 1
+        self.counts["sent"] += 1
+        if self.fault != "withholding":
+            peer.send(Packet(Kind.DATA, index, piece(index + (self.fault == "false"))).encode())
+
+    def has_room(self):
+        return True
+
+    def unpack(self, packed):
+        return packed
+
+    def write(self, index, data, packed):
+        assert data == piece(index)
+        self.counts["written"] += 1
+        if self.exchange.is_whole:
+            self.done_at = self.fleet.now
+            self.fleet.at(self.fleet.now + 0.1, self.fleet.mesh.finish, self.node)
+
+
+class Fleet:
+    def __init__(self, seed, count=60, hub_up=6):
+        self.rng, self.count, self.now, self.devices = Random(seed), count, 0.0, {}
+        self.events, self.order, self.largest = [], itertools.count(), Counter()
+        self.mesh, self.hub = Mesh(self.tell, self.rng.random), Device(self, Line(hub_up, 1000, 0.01), is_hub=True)
+        self.hub.exchange.publish(b"".join(hash_piece(index, piece(index)) for index in range(count)), self.hub.now)
+
+    def add(self, line=None, *, uploads=True, **options):
+        device = Device(self, line or Line(), **options)
+        self.devices[device.node] = device
+        if uploads:
+            self.mesh.add(device.node)
+        return device
+
+    def tell(self, node, other, role):
+        device, other = self.devices[node], self.devices[other]
+        if role:
+            device.exchange.roles.append(role)
+            device.connect(other, role)
+        else:
+            device.exchange.roles.remove(device.peers[other].role)
+            device.exchange.remove(device.peers.pop(other), device.now)
+
+    def at(self, time, *call):
+        heapq.heappush(self.events, (time, next(self.order), call))
+
+    def carry(self, sender, receiver, data):
+        self.largest[data[0]] = max(self.largest[data[0]], len(data))
+        bits, up, down = (
+            PIECE_BITS if data[0] == Kind.DATA else 8 * (len(data) + HEADER_BYTES),
+            sender.line,
+            receiver.line,
+        )
+
+        def arrive():
+            down.down_free = max(self.now, max(down.down_free, self.now - bits / up.up) + bits / down.down)
+            down.pieces_in += data[0] == Kind.DATA
+            self.at(down.down_free, receiver.receive, sender, data)
+
+        if sender.fault == "silent" and self.now > 0:
+            return
+        if up is down:
+            self.at(self.now + 0.001, receiver.receive, sender, data)
+            return
+        up.longest_queue = max(up.longest_queue, up.up_free - self.now)
+        up.up_free = max(up.up_free, self.now) + bits / up.up
+        self.at(up.up_free + up.delay + down.delay, arrive)
+
+    def run(self, awaited):
+        """Return the seconds until these devices have the file."""
+        self.mesh.settle()
+        for device in self.devices.values():
+            if not device.exchange.is_whole:
+                self.hub.connect(device, "remote")
+                device.connect(self.hub, "hub")
+        for tick in range(1, 3000):
+            while self.events and self.events[0][0] <= tick * TICK:
+                self.now, _, (function, *arguments) = heapq.heappop(self.events)
+                function(*arguments)
+            if (last := max(one.done_at for one in awaited)) < math.inf:
+                return last
+            self.now = tick * TICK
+            self.mesh.settle()
+            for device in self.hub, *self.devices.values():
+                device.exchange.tick(device.now)
+        raise AssertionError("the exchange has stalled")

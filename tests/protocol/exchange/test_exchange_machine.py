@@ -1,0 +1,100 @@
+"""The state machine of the exchange and the assignment of neighbours, on a simulated fleet."""
+
+from random import Random
+
+import pytest
+
+from broker.protocol.exchange.mesh import MAX_LINKS, Mesh, Node
+from broker.protocol.exchange.messages import SPAN, Kind
+from tests.protocol.exchange.rig import PIECE_BITS, Fleet, Line
+
+COUNT = 60
+ONE_COPY = COUNT * PIECE_BITS / 2e6
+"""The seconds in which a device uploads the file."""
+seeds = pytest.mark.parametrize("seed", range(2))
+
+
+@seeds
+def test_a_narrow_hub_sends_little_and_keeps_its_queue_short(seed):
+    fleet = Fleet(seed, COUNT, hub_up=2)
+    devices = [fleet.add() for _ in range(12)]
+    assert fleet.run(devices) < 1.8 * ONE_COPY
+    assert fleet.hub.line.longest_queue < 1
+    assert max(one.line.pieces_in for one in devices) < 1.1 * COUNT
+
+
+@seeds
+@pytest.mark.parametrize("fault", ["false", "withholding", "silent", "slow"])
+def test_faulty_neighbours_delay_nobody_for_long(seed, fault):
+    fleet = Fleet(seed, COUNT, hub_up=3)
+    for _ in range(3):
+        fleet.add(Line(up=0.02 if fault == "slow" else 2), fault=fault)
+    devices = [fleet.add() for _ in range(9)]
+    assert fleet.run(devices) < 2.5 * ONE_COPY  # the hub alone would need 6
+    assert any(one.counts["wrong"] for one in devices) == (fault == "false")
+    assert all(one.counts["wrong"] <= 3 and one.counts["written"] == COUNT for one in devices)
+
+
+@seeds
+def test_a_fast_device_uploads_under_three_copies(seed):
+    fleet = Fleet(seed, COUNT, hub_up=1)
+    fast = fleet.add(Line(up=100), have=(1 << COUNT) - 1)
+    fleet.run([fleet.add(Line(up=0.5)) for _ in range(8)])
+    assert 2.5 * COUNT < fast.counts["sent"] < 3 * COUNT
+
+
+@seeds
+@pytest.mark.parametrize("fault", [None, "silent", "withholding"])
+def test_the_line_of_a_site_carries_about_one_copy(seed, fault):
+    fleet, lines = Fleet(seed, COUNT), [Line(), Line()]
+    fleet.add(lines[0], fault=fault)
+    devices = [fleet.add(line) for line in lines for _ in range(6)]
+    assert fleet.run(devices) < 2 * ONE_COPY
+    assert lines[0].pieces_in < (2.4 if fault == "withholding" else 1.3 if fault else 1.05) * COUNT
+    assert lines[1].pieces_in < 1.2 * COUNT
+
+
+def test_a_device_without_neighbours_is_not_served_last():
+    fleet = Fleet(0, COUNT)
+    alone, _ = fleet.add(uploads=False), [fleet.add(Line(up=0.5)) for _ in range(12)]
+    assert fleet.run([alone]) < 1.5 * ONE_COPY
+
+
+@pytest.mark.slow
+def test_the_packets_of_a_large_file_stay_small():
+    fleet = Fleet(0, count := 50_000, hub_up=100)
+    devices = [fleet.add(Line(100, 100), have=(1 << count - left) - 1) for left in (3 * SPAN, 2 * SPAN, 0)]
+    fleet.run(devices[:2])
+    assert all(one.counts["sent"] for one in devices[1:])
+    assert fleet.largest.pop(Kind.HASHES) < 2_100
+    assert max(fleet.largest.values()) < 170
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_under_churn_both_ends_know_each_link_and_every_tree_has_a_root(seed):
+    rng, told, nodes = Random(seed), {}, []
+    mesh = Mesh(lambda node, other, role: told.update({(node, other): role}), rng.random)
+    for number in range(200):
+        nodes.append(Node(str(number), rng.choice(["", "a", "b"]), rng.random() < 0.1))
+        mesh.add(nodes[-1])
+        node, chance = rng.choice(nodes), rng.random()
+        if chance < 0.6:
+            nodes.remove(node)
+            mesh.remove(node)
+        elif chance < 0.8:
+            mesh.finish(node)
+        elif node.links:
+            assert mesh.give_up(node, next(iter(node.links)).id)
+        mesh.settle()
+        links = {(node, other): role for node in nodes for other, role in node.links.items()}
+        assert links == {key: role for key, role in told.items() if role}
+        for (node, other), role in links.items():
+            assert (role == "remote") == (not node.site or node.site != other.site) == (links[other, node] == role)
+            assert not (node.is_whole and other.is_whole)
+            assert other.id not in node.avoided
+        for node in nodes:
+            assert len(node.links) <= MAX_LINKS + 1
+            ancestors = [node]
+            while parent := ancestors[-1].parent:
+                assert parent not in ancestors
+                ancestors.append(parent)

@@ -1,0 +1,331 @@
+"""Receivers exchange the pieces of files and patches, over real sockets."""
+
+import asyncio
+import hashlib
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from broker import _gossip_ext as ext
+from broker import connect, keys
+from broker.errors import AccessDenied
+from broker.hub.exchange import sources
+from broker.protocol.exchange.machine import Exchange
+from broker.protocol.exchange.messages import Kind, Packet
+from broker.protocol.ticket import Ticket
+from broker.runtime.tasks import cancel_and_wait, in_background
+from broker.spoke.files.assembly import Assembly
+from tests.cli.processes import Running
+from tests.hub.access.test_reload import NODE, SECRET, access, reload
+from tests.hub.cluster.test_cluster import cluster_invite
+from tests.releases import environment, peers
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, take, until
+from tests.spoke.test_files import STEP, TOPIC, content, pieces, publish
+
+COUNT = 100
+DATA = content(1, COUNT * STEP)
+CHANGED = DATA[:40_000] + content(2, 10_000) + DATA[45_000:]
+NARROW = {"uplink_bytes": 2 * len(DATA)}
+"""Keeps the hub from serving everybody before they have connected to each other."""
+
+
+class Device:
+    def __init__(self, spoke, path):
+        self.spoke, self.path, self.done, self._registry = spoke, path, 0, CollectorRegistry()
+        spoke.export_metrics(self._registry)
+
+    async def follow(self):
+        await self.spoke.follow_file(TOPIC, self.path, progress=lambda done, _: setattr(self, "done", done))
+
+    def pieces(self, kind):
+        return self._registry.get_sample_value("broker_spoke_file_pieces_total", {"kind": kind})
+
+    def has(self, data):
+        return self.path.exists() and self.path.read_bytes() == data
+
+    @property
+    def neighbours(self):
+        return len(self.spoke.endpoint.overview([]).paths) - self.spoke.connected
+
+
+class Fleet:
+    def __init__(self, hub, directory, stack, sender):
+        self.hub, self.directory, self.stack, self.sender, self.devices = hub, directory, stack, sender, []
+
+    async def add(self, has=None, *, ticket=None, secret=None, options=FAST):
+        path = self.directory / f"device-{len(self.devices)}"
+        if has is not None:
+            path.write_bytes(has)
+        connecting = connect(ticket or self.hub.ticket, name=path.name, secret=secret, options=options)
+        self.devices.append(device := Device(await self.stack.enter_async_context(connecting), path))
+        await self.start(device)
+        return device
+
+    async def start(self, device):
+        device.task = await self.stack.enter_async_context(in_background(device.follow()))
+
+    async def send(self, data, part=slice(None)):
+        await publish(self.sender, pieces(data)[part])
+
+    async def until_installed(self, data):
+        await until(lambda: all(one.has(data) for one in self.devices))
+
+    async def send_once_linked(self, *linked):
+        await self.send(DATA, slice(1))
+        await until(lambda: all(one.neighbours for one in linked) and all(one.done for one in self.devices))
+        await self.send(DATA, slice(1, None))
+        await self.until_installed(DATA)
+
+    def sent(self, kind="file"):
+        return MetricValues(self.hub)("file_pieces_total", kind=kind)
+
+
+@asynccontextmanager
+async def a_fleet(directory, **config):
+    config = {"data": directory / "data", "topics": NARROW} | config
+    async with a_hub(**config) as hub, connect(hub.ticket, options=FAST) as sender, AsyncExitStack() as stack:
+        yield Fleet(hub, directory, stack, sender)
+
+
+@pytest.fixture
+async def fleet(tmp_path):
+    async with a_fleet(tmp_path, access=access()) as fleet:
+        yield fleet
+
+
+@pytest.fixture
+def withheld(monkeypatch):
+    """Return a set of pieces that no receiver gets, while the others go on."""
+    held, receive = set(), Exchange.receive
+
+    def filtered(exchange, peer, data, now):
+        if (packet := Packet.decode(data)).kind == Kind.OFFER:
+            data = packet._replace(pieces=tuple(one for one in packet.pieces if one not in held)).encode()
+        receive(exchange, peer, data, now)
+
+    monkeypatch.setattr(Exchange, "receive", filtered)
+    return held
+
+
+@pytest.mark.slow
+async def test_neighbours_carry_the_file_beside_a_subscription_and_a_direct_connection(fleet):
+    first, second, *_ = devices = [await fleet.add() for _ in range(4)]
+    second.spoke.offer("echo", lambda input, call: input)
+    await second.spoke.call("hub.topics")
+    await first.spoke.direct("device-1")
+    async with first.spoke.subscribe(TOPIC) as events:
+        await events.settle(TIMEOUT)
+        await fleet.send_once_linked(*devices)
+        assert [one.detail for one in await take(events, COUNT)] == pieces(DATA)
+    assert [one.pieces("received") for one in devices] == [COUNT] * 4
+    assert [one.spoke.counts()["received"] for one in devices] == [COUNT, 0, 0, 0]
+    assert sum(one.pieces("sent") for one in devices) >= 4 * COUNT - fleet.sent() > 0
+    assert len((await fleet.sender.receipts(TOPIC, timeout=TIMEOUT)).received) == 4
+    assert [one["subscribers"] for one in await fleet.sender.call("hub.topics")] == [4]
+    await until(lambda: [one.neighbours for one in devices] == [1, 1, 0, 0])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", [None, "false", "edited"])
+async def test_a_late_receiver_gets_only_right_pieces_from_one_that_has_the_file(tmp_path, monkeypatch, fault, caplog):
+    async with a_fleet(tmp_path, topics={"uplink_bytes": 50 * STEP}) as fleet:
+        await fleet.send(DATA)
+        early = await fleet.add(DATA)
+        await until(lambda: MetricValues(fleet.hub)("topic_subscribers"))
+        assert await fleet.sender.receipts(TOPIC, timeout=TIMEOUT)
+        if fault == "false":
+            monkeypatch.setattr("broker.spoke.files.share.ext", Mock(wraps=ext, compress=lambda _: ext.compress(b"?")))
+        if fault == "edited":
+            early.path.write_bytes(b"private" * len(DATA))
+        late = await fleet.add()
+        await until(lambda: late.has(DATA))
+        assert late.pieces("wrong") == MetricValues(fleet.hub)("file_wrong_pieces_total") == (fault == "false")
+        assert ("reports a wrong piece from device-0" in caplog.text) == (fault == "false")
+        assert fault or early.pieces("sent")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["hub.ban", "hub.kick", "scope"])
+async def test_neighbours_disconnect_from_a_spoke_that_loses_its_access(fleet, monkeypatch, how):
+    good, bad = await fleet.add(), await fleet.add(secret=SECRET)
+    await fleet.send(DATA, slice(50))
+    await until(lambda: good.neighbours and good.done == bad.done == 50 * STEP)
+    with monkeypatch.context() as deaf:  # it does not leave by itself
+        deaf.setattr("broker.spoke.files.follower.Follower.stop", lambda _: None)
+        if how == "scope":
+            reload(fleet.hub, access=access(subscribe=[]))
+        else:
+            async with connect(fleet.hub.ticket, secret=keys.load(fleet.directory / "data/admin.key")) as admin:
+                await admin.call(how, {"node_id": NODE})
+        await until(lambda: not good.neighbours)
+        await fleet.send(DATA, slice(50, None))
+        await until(lambda: good.has(DATA))
+        assert bad.pieces("received") == 50
+
+
+async def test_a_follower_that_loses_its_scope_fails(fleet):
+    device = await fleet.add(secret=SECRET)
+    await fleet.send_once_linked()
+    reload(fleet.hub, access=access(subscribe=[]))
+    with pytest.raises(AccessDenied):
+        await asyncio.wait_for(device.task, TIMEOUT)
+
+
+async def test_the_hub_lets_only_a_subscriber_join(tmp_path):
+    rules = {"scopes": {"send": {"publish": [TOPIC]}}, "default": ["send"]}
+    async with a_fleet(tmp_path, access=rules) as fleet, a_peer(fleet.hub.ticket) as peer:
+        await fleet.send(DATA)
+        (transfer,) = (await fleet.sender.call("hub.files", {"topic": TOPIC}))["transfers"]
+        peer.send("topic.file.follow", {"topic": TOPIC, "is_on": True})
+        peer.send("topic.file.join", {"number": 1, "topic": TOPIC, "transfer": transfer})
+        assert not (await peer.receive("topic.file.follow"))["is_on"]
+        assert (await peer.receive("topic.file.content"))["state"] == "refused"
+
+
+async def test_a_receiver_serves_only_its_assigned_neighbours(fleet):
+    await fleet.send(DATA)
+    device = await fleet.add(options=replace(FAST, accept=True))
+    await fleet.until_installed(DATA)
+    async with a_peer(Ticket(device.spoke.node_id, tuple(device.spoke.endpoint.addrs())).encode(), hello=False) as peer:
+        peer.send("hub.register", {"operations": [], "file": [TOPIC, hashlib.sha256(DATA).hexdigest()]})
+        assert "not a neighbour" in str(await peer.wait_closed())
+
+
+@pytest.mark.slow
+async def test_metered_websocket_and_gossipless_receivers_upload_nothing(tmp_path):
+    async with a_fleet(tmp_path, http="127.0.0.1:0") as fleet:
+        quiet = [await fleet.add(options=replace(FAST, **one)) for one in ({"metered": True}, {"gossip": False})]
+        quiet.append(await fleet.add(ticket=fleet.hub.url))
+        await fleet.send_once_linked(await fleet.add(), await fleet.add())
+        assert [(one.pieces("received"), one.pieces("sent")) for one in quiet] == [(COUNT, 0)] * 3
+
+
+@pytest.mark.parametrize("config", [{"topics": NARROW | {"carrier": "stream"}}, {"gossip": {"enabled": False}}])
+async def test_a_topic_on_streams_has_no_neighbours(tmp_path, config, monkeypatch):
+    monkeypatch.setattr("broker.spoke.files.share.Neighbour", neighbour := Mock())
+    async with a_fleet(tmp_path, **config) as fleet:
+        await fleet.add(), await fleet.add()
+        await fleet.send_once_linked()
+        assert (fleet.sent(), neighbour.call_count) == (2 * COUNT, 0)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_a_receiver_resumes_with_the_pieces_after_a_hole(fleet, withheld, is_damaged):
+    withheld.add(10)
+    await fleet.send(DATA)
+    device = await fleet.add()
+    await until(lambda: device.done == len(DATA) - STEP)
+    await cancel_and_wait(device.task)
+    part, ahead = sorted((fleet.directory / ".device-0.parts").iterdir())
+    assert part.read_bytes() == DATA[: 10 * STEP]  # as release 0.4.0 expects
+    if is_damaged:
+        ahead.write_bytes(ahead.read_bytes()[:-3] + b"cut")
+    withheld.clear()
+    await device.spoke.receive_file(TOPIC, device.path, timeout=TIMEOUT)
+    assert (device.has(DATA), fleet.sent(), part.parent.exists()) == (True, COUNT + is_damaged, False)
+
+
+async def test_a_slow_receiver_finishes_its_file_and_then_skips_to_the_newest(fleet, withheld):
+    withheld.add(COUNT - 1)
+    await fleet.send(DATA)
+    device = await fleet.add()
+    await until(lambda: device.done)
+    for seed in 2, 3:
+        await fleet.send(content(seed, 5 * STEP))
+    withheld.clear()
+    await fleet.until_installed(content(3, 5 * STEP))
+    assert device.pieces("received") == COUNT + 5
+
+
+@pytest.mark.slow
+async def test_an_exchange_goes_on_after_a_restart_of_the_hub(tmp_path, withheld):
+    withheld.add(10)
+    async with AsyncExitStack() as stack:
+        async with a_fleet(tmp_path) as fleet:
+            fleet.stack = stack
+            devices = [await fleet.add(), await fleet.add()]
+            await fleet.send(DATA)
+            await until(lambda: all(one.neighbours and one.done == len(DATA) - STEP for one in devices))
+        await until(lambda: not any(one.neighbours for one in devices))
+        async with a_fleet(tmp_path):
+            await until(lambda: all(one.neighbours for one in devices))
+            withheld.clear()
+            await fleet.until_installed(DATA)
+        assert [one.pieces("received") for one in devices] == [COUNT] * 2
+
+
+@pytest.mark.slow
+async def test_each_hub_of_a_cluster_serves_its_own_receivers(tmp_path):
+    async with a_fleet(tmp_path) as fleet, a_hub(join=cluster_invite(fleet.hub), topics=NARROW) as other:
+        await fleet.add()
+        await fleet.send_once_linked(await fleet.add(ticket=other.ticket), await fleet.add(ticket=other.ticket))
+        await fleet.send(CHANGED)
+        await fleet.until_installed(CHANGED)
+        assert all(COUNT < one.pieces("received") < 1.2 * COUNT for one in fleet.devices)
+        assert len((await fleet.sender.receipts(TOPIC, timeout=TIMEOUT)).received) == 3
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("commit", peers(["c40fe2a"]))
+async def test_a_receiver_of_0_4_0_continues_a_part_beside_an_exchange(fleet, withheld, commit):
+    withheld.add(10)
+    await fleet.send(DATA)
+    device, _ = await fleet.add(), await fleet.add()
+    await until(lambda: device.done == len(DATA) - STEP)
+    await cancel_and_wait(device.task)
+    arguments = "receive", fleet.hub.ticket, TOPIC, device.path
+    with Running(*arguments, errors=fleet.directory / "log", cwd=fleet.directory, **environment(commit)) as old:
+        assert await asyncio.to_thread(old.end) == 0
+    assert device.has(DATA)
+    assert not (fleet.directory / ".device-0.parts").exists()
+
+
+async def test_a_large_file_for_a_few_near_receivers_travels_as_events_and_its_update_as_a_patch(fleet, monkeypatch):
+    monkeypatch.setattr("broker.hub.exchange.followers.LARGE_BYTES", STEP)
+    device = await fleet.add()
+    await fleet.send_once_linked()
+    await until(lambda: not device.spoke.verdict_counts())
+    await fleet.send(CHANGED)
+    await fleet.until_installed(CHANGED)
+    assert (device.spoke.counts()["received"], fleet.sent(), fleet.sent("patch")) == (COUNT, 0, 11)
+
+
+async def test_a_patch_is_made_once_and_only_for_those_with_its_base(fleet, monkeypatch):
+    monkeypatch.setattr(sources, "ext", counted := Mock(wraps=ext))
+    for data in DATA, CHANGED, CHANGED:
+        await fleet.send(data)
+    for has, count in (DATA, 11), (DATA, 11), (DATA[:-1], 105), (None, 105):
+        device = await fleet.add(has)
+        await fleet.until_installed(CHANGED)
+        await cancel_and_wait(device.task)
+        assert (device.pieces("received"), device.done) == (count, len(CHANGED))
+    assert [one.args for one in counted.compress.call_args_list if len(one.args) == 2] == [(CHANGED, DATA)]
+    assert (fleet.sent("patch"), list(fleet.directory.glob(".*.parts"))) == (22, [])
+
+
+async def test_a_receiver_does_not_wait_for_a_patch_that_is_unlikely(fleet):
+    await fleet.send(DATA)
+    device, new = await fleet.add(DATA), content(2, 20_000) + DATA
+    await fleet.send(new, slice(20))
+    await until(lambda: device.done == 20_000)
+    await fleet.send(new, slice(20, None))
+    await fleet.until_installed(new)
+
+
+@pytest.mark.parametrize("why", ["saves little", "too large", "no room", "wrong result", "base changed"])
+async def test_on_any_doubt_about_a_patch_the_whole_file_comes(fleet, monkeypatch, why):
+    new, apply = DATA[:40_000] + content(2, 65_000) if why == "saves little" else CHANGED, Assembly.apply
+    if limit := {"too large": "MAX_PATCHED_BYTES", "no room": "MAX_PATCHES_BYTES"}.get(why):
+        monkeypatch.setattr(sources, limit, STEP)
+    if why == "wrong result":
+        monkeypatch.setattr("broker.spoke.files.assembly.ext", Mock(decompress=lambda *_: new[::-1]))
+    if why == "base changed":
+        monkeypatch.setattr(Assembly, "apply", lambda *args: device.path.write_bytes(DATA[::-1]) and apply(*args))
+    await fleet.send(DATA)
+    await fleet.send(new)
+    device = await fleet.add(DATA)
+    await fleet.until_installed(new)
+    assert (fleet.sent(), bool(fleet.sent("patch"))) == (105, why in ("wrong result", "base changed"))
