@@ -1,10 +1,12 @@
 """Receives files on some hosts of the emulated network, each at a path that is named by its address.
 
-A release without ``receive_file`` puts one file together from its events, and exits.
+A release without ``receive_file`` puts one file together from its events, and exits. With the variable ONLY_READ,
+the spokes are ordinary subscribers.
 """
 
 import asyncio
 import base64
+import os
 import sys
 from pathlib import Path
 
@@ -30,8 +32,17 @@ async def receive(address):
         Path(address).write_bytes(data)  # noqa: ASYNC240
 
 
+async def read(address):
+    options = broker.SpokeOptions(bind=f"{address}:0")
+    async with broker.connect("@ticket", name=address, options=options) as spoke, spoke.subscribe(TOPIC) as events:
+        await events.settle()
+        sys.stderr.write("subscribed\n")
+        async for _ in events:
+            pass
+
+
 async def main():
-    await asyncio.gather(*map(receive, sys.argv[1:]))
+    await asyncio.gather(*map(read if "ONLY_READ" in os.environ else receive, sys.argv[1:]))
 
 
 if __name__ == "__main__":

@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import sys
-from contextlib import AsyncExitStack
 
 import pytest
 
@@ -28,7 +27,8 @@ SAVED = 'broker_swarm_compression_saved_bytes_total{direction="out"}'
 async def test_a_slow_a_late_a_killed_and_an_older_member_get_every_byte(commit, tmp_path):
     release = await asyncio.to_thread(releases.environment, commit)
     is_0_3 = commit in releases.before("c40fe2a")  # which has neither receive_file nor compression
-    slow, late, killed, older, *healthy = hosts = spoke_hosts(14)
+    slow, late, killed, older, *healthy = hosts = spoke_hosts(9)
+    readers = spoke_hosts(18)[9:]  # with them, the older member gets its events in a swarm
 
     def start(*hosts, env=None):
         command = [sys.executable, "-P", file_receivers.__file__, *map(address, hosts)]
@@ -44,30 +44,29 @@ async def test_a_slow_a_late_a_killed_and_an_older_member_get_every_byte(commit,
         paths = [tmp_path / address(host) for host in hosts]
         return all(path.exists() and path.read_bytes() == (tmp_path / "firmware").read_bytes() for path in paths)
 
-    async with DeploymentRig(tmp_path) as lab, AsyncExitStack() as cleanup:
+    async with DeploymentRig(tmp_path) as lab:
         lab.wan.configure(HUB, up_mbit=30)
         lab.wan.configure(slow, down_mbit=2)
         await lab.start_hub("--data", "data", config="[topics]\nuplink_bytes = 3750000\n")
         start(slow, *healthy)
+        start(*readers, env={"ONLY_READ": "1"})
         victim, old = start(killed), start(older, env=release)
         await until_metric(lab, 'broker_calls_total{code="OK",operation="hub.files"}', len(hosts) - 1 - is_0_3)
-        if is_0_3:
-            await until(lambda: "subscribed" in lab.read_log("receivers"))
+        await until(lambda: lab.read_log("receivers").count("subscribed\n") == len(readers) + is_0_3, 90)
         meter = lab.wan.meter()
-        sending = asyncio.create_task(send(len(hosts) - 1))
+        sending = asyncio.create_task(send(len(hosts) - 1 + len(readers)))
 
-        parts = tmp_path / f".{address(killed)}.parts"
-        await until(lambda: any(part.stat().st_size > SIZE // 2 for part in parts.iterdir()), 90)
+        await until(lambda: meter(killed).received_bytes > SIZE / 2, 90)
         victim.kill()
         victim.wait()
         assert not have_it([killed])
-        part = cleanup.enter_context(next(parts.iterdir()).open("rb"))  # so that a new file cannot have its inode
+        since_kill = lab.wan.meter()
         start(killed)
         await sending
         start(late)
         await until(lambda: have_it([late, older]), 90)
         assert have_it(hosts)
-        assert (tmp_path / address(killed)).stat().st_ino == os.fstat(part.fileno()).st_ino
+        assert since_kill(killed).received_bytes < SIZE
         assert sorted(meter(HUB).bytes_to[host] for host in healthy)[len(healthy) // 2] < SIZE
         saved = (await lab.metrics(SAVED))[SAVED]
         if is_0_3:
