@@ -38,6 +38,7 @@ from benchmarks.tuned import rows as tuned
 from benchmarks.tuned.gossip import build_bare
 from benchmarks.tuned.rows import GOSSIP_PARTS
 from broker.errors import UsageError
+from broker.lab.wan import check_requirements
 
 RESULTS = Path(__file__).parent / "results"
 FLEET_DEFAULTS = {
@@ -147,7 +148,7 @@ def main(
     keep: Annotated[str, typer.Option(help="Save the results under this name in benchmarks/results.")] = "",
 ) -> None:
     """Compare the hub with NATS, JetStream and Redis Streams in the same run. The benchmarks use loopback, except
-    fleet, brokers, transfer, thousand and sweep, which use an emulated wide-area network and need root."""
+    fleet, brokers, transfer, files, thousand and sweep, which use an emulated wide-area network and need root."""
     parts, names = gossip_parts.split(","), systems.split(",")
     try:
         rows = make_rows(_numbers(inflight), _numbers(subscribers or "100"), processes)
@@ -179,6 +180,8 @@ def main(
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
     try:
+        if "files" in chosen:
+            check_requirements()
         for one in fleets:
             FLEET_MODULES[one.figure].check(one)
     except ValueError as error:

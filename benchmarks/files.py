@@ -1,4 +1,7 @@
-"""The peak memory of the hub, ``broker send`` and ``broker receive`` for a small and a large file, over loopback."""
+"""The peak memory of the hub, ``broker send`` and ``broker receive`` for a small and a large file.
+
+They run on the emulated network, because a few receivers on the hub's own network would not exchange pieces.
+"""
 
 from __future__ import annotations
 
@@ -7,22 +10,28 @@ import filecmp
 import os
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AsyncExitStack
 from pathlib import Path
 from statistics import median
 
 from benchmarks.delivery import describe_errors
+from benchmarks.deployment import DeploymentRig
 from benchmarks.fleet_report import Figure
-from benchmarks.processes import KILL_WITH_PARENT, READY_TIMEOUT, Process
+from benchmarks.processes import KILL_WITH_PARENT
 from benchmarks.table import Table, format_ratio
-from broker.lab.deployment import BROKER, POLL_SECONDS
+from broker.lab.deployment import BROKER
+from broker.lab.fleet import FleetError
+from broker.lab.wan import HUB, address, run_ip
 
 __all__ = ["measure", "tables"]
 
-SIZES = (50_000_000, 500_000_000)
+SIZES = (100_000_000, 300_000_000)
+"""Both fill the topic's ring, up to which the hub's memory grows."""
 BLOCK_BYTES = 1 << 20
 TOPIC = "files.measured"
 DEADLINE_SECONDS = 1_200
+POLL_SECONDS = 0.5
+QUERIES = 'broker_calls_total{code="OK",operation="hub.files"}'
+WAITING = ("first", "second")
 ROLES = {
     "hub": "broker hub",
     "send": "broker send",
@@ -43,53 +52,44 @@ async def measure(rounds: int, scale: float, parent: Path, emit: Callable[[Figur
     for _ in range(rounds):
         for size, turns in runs.items():
             with tempfile.TemporaryDirectory(dir=parent) as directory:
-                async with asyncio.timeout(DEADLINE_SECONDS):
-                    turns.append(await _run(size, Path(directory), parent / "log"))
+                async with asyncio.timeout(DEADLINE_SECONDS), DeploymentRig(Path(directory)) as lab:
+                    turns.append(await _run(size, lab))
     for size, turns in runs.items():
         result: Figure = {"figure": "files", "system": "ours", "size": size}
         for role in ROLES:
             peaks = [round(turn[role], 1) for turn in turns]
             result |= {f"{role}_mib": median(peaks), f"{role}_mib_turns": peaks}
-        result["missing"] = sum(turn["missing"] for turn in turns)
+        result |= {name: sum(turn[name] for turn in turns) for name in ("missing", "pieces")}
         emit(result | {"load": [round(one, 2) for one in os.getloadavg()]})
 
 
-async def _run(size: int, directory: Path, log: Path) -> Figure:
-    async def start(*command: str) -> Process:
-        process = await Process.start(*command, log=log, cwd=directory, stdout=asyncio.subprocess.PIPE)
-        cleanup.push_async_callback(process.kill)
-        return process
+async def _run(size: int, lab: DeploymentRig) -> Figure:
+    async def peak_of(command: str, path: str) -> int:
+        arguments = [BROKER[0], "-c", PRINT_PEAK, *KILL_WITH_PARENT, *BROKER, command, "@ticket", TOPIC, path]
+        if status := await asyncio.to_thread(lab.wan.namespace.start(arguments, log=path).wait):
+            raise FleetError(f"broker {command} ended with status {status}:\n{lab.read_log(path)}")
+        return int(lab.read_log(path).split()[-1])
 
-    async def start_measured(command: str, path: str) -> Process:
-        return await start(BROKER[0], "-c", PRINT_PEAK, *KILL_WITH_PARENT, *BROKER, command, "@ticket", TOPIC, path)
-
-    with (directory / "original").open("wb") as file:
+    with (original := lab.directory / "original").open("wb") as file:
         file.writelines(os.urandom(min(BLOCK_BYTES, size - at)) for at in range(0, size, BLOCK_BYTES))
-    async with AsyncExitStack() as cleanup:
-        async with asyncio.timeout(READY_TIMEOUT):
-            hub = await start(*BROKER, "hub", "--open", "--data", "data", "--ticket-file", "ticket", "--http", "off")
-            while not (directory / "ticket").exists():  # noqa: ASYNC110
-                await asyncio.sleep(POLL_SECONDS)
-            waiting = await start_measured("receive", "waiting")
-            while TOPIC not in await _output(await start(*BROKER, "ls", "@ticket", "topics", "--json")):
-                pass
-        peaks = {"send": await _output(await start_measured("send", "original")), "waiting": await _output(waiting)}
-        peaks["late"] = await _output(await start_measured("receive", "late"))
-        peaks["hub"] = _peak_so_far(hub)
-    same = [filecmp.cmp(directory / "original", directory / name, shallow=False) for name in ("waiting", "late")]
-    return {role: int(kib) / 1024 for role, kib in peaks.items()} | {"missing": same.count(False)}
+    # A command listens on every address, and its connection would move to the hub's own.
+    lab.wan.namespace.call(lambda: run_ip([f"rule add priority 1 from {address(HUB)} to {address(HUB)} blackhole"]))
+    await lab.start_hub("--data", "data")
+    async with asyncio.TaskGroup() as group:
+        waiting = [group.create_task(peak_of("receive", path)) for path in WAITING]
+        while sum((await lab.metrics(QUERIES)).values()) < len(WAITING):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+        peaks = {"send": await peak_of("send", original.name)}
+    peaks |= {"waiting": max(task.result() for task in waiting), "late": await peak_of("receive", "late")}
+    peaks["hub"] = _peak_so_far(lab.hub.pid)
+    same = [filecmp.cmp(original, lab.directory / path, shallow=False) for path in (*WAITING, "late")]
+    pieces = round(sum((await lab.metrics("broker_file_pieces_total")).values()))
+    return {role: kib / 1024 for role, kib in peaks.items()} | {"missing": same.count(False), "pieces": pieces}
 
 
-def _peak_so_far(process: Process) -> str:
+def _peak_so_far(pid: int) -> int:
     """Return the peak of a running process in KiB."""
-    return Path(f"/proc/{process.pid}/status").read_text().partition("VmHWM:")[2].split()[0]
-
-
-async def _output(command: Process) -> str:
-    output, _ = await command.process.communicate()
-    if status := command.process.returncode:
-        raise RuntimeError(f"a command ended with status {status}; see the log of the run")
-    return output.decode()
+    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0])
 
 
 def tables(figures: Sequence[Figure]) -> Iterator[Table]:

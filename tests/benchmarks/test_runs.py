@@ -78,9 +78,10 @@ def test_a_fleet_comes_back_to_each_server_and_misses_nothing():
 
 def test_the_peak_memory_of_sending_and_receiving_a_file_is_measured():
     (small, large), tables = run("files", "--scale", "0.002")
-    assert (small["size"], large["size"]) == (100_000, 1_000_000)
+    assert (small["size"], large["size"]) == (200_000, 600_000)
     assert all(20 < large[f"{role}_mib"] < 200 for role in ("hub", "send", "waiting", "late"))
-    assert "| Command | MiB for 0.1 MB | MiB for 1 MB | Ratio |" in tables
+    assert large["pieces"] > small["pieces"] > 0
+    assert "| Command | MiB for 0.2 MB | MiB for 0.6 MB | Ratio |" in tables
 
 
 def is_alive(process):
