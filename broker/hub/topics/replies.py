@@ -127,6 +127,8 @@ class Replies:
         self._watermarks.queue_subscribe_reply(request, [] if is_time else states, None if is_time else since, listed)
         if request.resubscribe and any(peer in lagging.ordered.match(state.topic) for state in states):
             reply_before_replay(lagging, peer, starts)
+        for state in self._watermarks.expired_in_backlog(states, since):  # or the replay would report them again
+            starts[state] = starts[state]._replace(after=state.ring.sequences.newest_evicted_index + 1)
         if request.continuations:
             return {state: _with_unnamed(state, start, request.continuations) for state, start in starts.items()}
         return starts
@@ -182,6 +184,7 @@ class Replies:
         is_safe = can_cover or (request.from_last and self._watermarks.are_shared)
         is_last = request.from_last and request.since == "last"
         may_omit = (from_watermark or is_last) and is_safe and not request.overtakes
+        may_omit = may_omit and not self._watermarks.expired_in_backlog(starts, request.since)
         may_begin = may_omit and not self._lagging.owes_old_events(peer)
         listed: Listed = {}
         added: dict[TopicState, Omission] = {}

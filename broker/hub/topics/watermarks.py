@@ -15,7 +15,7 @@ Older spokes send their position in each sequence instead, and topics.py answers
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from broker.hub.cluster_state import Cluster
@@ -30,7 +30,7 @@ from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import encode
 from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.patterns import SubscriptionTable
-from broker.protocol.topics.positions import WATERMARKS_KEY, RingSince, SequenceStart, compact_entry
+from broker.protocol.topics.positions import BACKLOG_KEY, WATERMARKS_KEY, RingSince, SequenceStart, compact_entry
 from broker.protocol.topics.retention import all_durable
 from broker.runtime.clock import Clock
 
@@ -221,6 +221,13 @@ class Watermarks:
             since.get(state.topic), state.ring.index_after_watermark(known or 0), known is not None, known or 0
         )
 
+    def expired_in_backlog(self, states: Iterable[TopicState], since: Any) -> set[TopicState]:
+        """Return the topics whose newest forgotten sequence expired, and ended in the backlog of saved positions."""
+        if not ((start := self.watermark_of(since)) and (end := since[WATERMARKS_KEY].get(BACKLOG_KEY))):
+            return set()
+        ends = ((one, one.ring.index_after_watermark) for one in states if one.forgot_only_expired)
+        return {one for one, after in ends if after(start) <= one.ring.sequences.newest_evicted_index < after(end[1])}
+
     def queue_subscribe_reply(
         self, request: SubscribeRequest, states: Sequence[TopicState], since: Any, listed: Listed
     ) -> None:
@@ -244,6 +251,8 @@ class Watermarks:
         checked = () if since == "last" else states  # forgotten publishers do not matter for a last value
         if known == 0 and isinstance(since, Mapping):
             checked = [state for state in states if not state.is_past_forgotten(since.get(state.topic))]
+        if expired := self.expired_in_backlog(checked, since):
+            checked = [state for state in checked if state not in expired]
         unlisted = self._unlisted_events(checked, known) if tag and since is not None and known is not None else {}
         rows: list[list[Any]] = []
         for state in states:
@@ -274,6 +283,8 @@ class Watermarks:
             detail["gap"] = "refused"
         elif since is not None and (gap := self._gap(known, patterns, checked, fresh=not isinstance(since, Mapping))):
             detail["gap"] = gap
+        elif expired:
+            detail["gap"] = "expired"
         if continuations and continuations.unsure:  # before the rows, which would make the sequences known
             unsure = {"unsure": continuations.unsure, "gap": "trimmed", "tag": tag or "", **MORE}
             self._lagging.queue_reply(

@@ -24,6 +24,7 @@ Invariants:
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import replace
 from enum import Enum
@@ -31,10 +32,12 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from broker.protocol.topics.patterns import matches
 from broker.protocol.topics.positions import (
+    BACKLOG_KEY,
     COMPACT_KEY,
     WATERMARKS_KEY,
     SequenceStart,
     Since,
+    iter_positions,
     set_watermark,
     without_extra_epochs,
 )
@@ -125,6 +128,11 @@ class ReplyOutcome(NamedTuple):
     """
 
 
+def _is_main(positions: Any, topic: str, publisher: str, epoch: str) -> bool:
+    """Return whether an epoch is its publisher's main entry in saved positions."""
+    return epoch in positions[topic].get(publisher, ())
+
+
 class Handshake(Generic[T]):
     """The state machine that tracks one subscription's subscribe requests, and what the hub has confirmed about where
     it starts.
@@ -157,6 +165,11 @@ class Handshake(Generic[T]):
         )
         """The latest resume point (watermark) that each hub has given the subscription, as NodeId to (incarnation id,
         counter)."""
+        self._saved_end = self.watermarks.pop(BACKLOG_KEY, None)
+        """The end of the backlog in which ``since`` was saved, if it has one."""
+        saved = iter_positions(since) if self._saved_end and isinstance(since, Mapping) else ()
+        self._maybe_unread = [(topic, *at[:2]) for topic, at in saved if not at.seq or _is_main(since, topic, *at[:2])]
+        self._adopted: HubWatermark | None = None
         self.unknown_reason = ""
         """The explanation of why the subscription cannot tell whether it missed events, or an empty string.
 
@@ -255,7 +268,25 @@ class Handshake(Generic[T]):
             return {**positions, WATERMARKS_KEY: watermarks}, True
         if isinstance(self.since, StartTime):
             return self.since.to_wire(), False
-        return ({WATERMARKS_KEY: self.watermarks} if self.watermarks else self.since), False
+        end = {BACKLOG_KEY: self._saved_end} if self._saved_end else {}
+        return ({WATERMARKS_KEY: self.watermarks | end} if self.watermarks else self.since), False
+
+    def add_backlog_end(self, positions: dict[str, dict[str, tuple[str, int]]], unread: Mapping[Key, int]) -> None:
+        """Add the entry `BACKLOG_KEY` to positions that a program saves, if it holds and may be needed."""
+        end, watermarks = self._adopted, positions.get(WATERMARKS_KEY)
+        if end and watermarks and watermarks.get(end.hub) != end[1:] and not self.lasting_reason:
+            begun = (key for key, seq in self._sequences.unfinished(unread).items() if seq > 1)
+            if without_extra_epochs(positions) != positions and all(_is_main(positions, *key) for key in begun):
+                watermarks[BACKLOG_KEY] = self._scope(end), end.number
+
+    def has_read_expired(self, reply: HubWatermark, listed: set[Key]) -> bool:
+        """Return whether the program had read the sequences of its backlog that a reply no longer lists."""
+        end = self._saved_end
+        return end is not None and end[0] == self._scope(reply) and listed.issuperset(self._maybe_unread)
+
+    def _scope(self, watermark: HubWatermark) -> str:
+        """Return an id of the history and the patterns for which the end of a backlog holds."""
+        return f"{watermark.incarnation}/{zlib.crc32(ascii(sorted(self._patterns)).encode()):x}"
 
     # Requests.
 
@@ -415,5 +446,6 @@ class Handshake(Generic[T]):
         if watermark.incarnation == incarnation and watermark.number < number:
             return None
         set_watermark(self.watermarks, *watermark)
+        self._adopted = watermark
         # Positions do not record gaps. With this watermark, a restarted program would never learn of a missing event.
         return watermark if self._sequences.is_gapless else None

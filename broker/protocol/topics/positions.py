@@ -16,6 +16,7 @@ from broker.protocol.topics.tracker import MAX_SEQ
 from broker.protocol.wire import CloseCode
 
 __all__ = [
+    "BACKLOG_KEY",
     "COMPACT_KEY",
     "UNREAD_LAST_VALUES",
     "WATERMARKS_KEY",
@@ -59,6 +60,11 @@ COMPACT_KEY: Final = "compact"
 were read. It is not a valid NodeId."""
 UNREAD_LAST_VALUES: Final = COMPACT_KEY, 2
 """The value of that entry if last values from before the watermark may be unread, so that no reply may omit them."""
+BACKLOG_KEY: Final = "backlog"
+"""The key of an entry among the watermarks of saved positions that has a later watermark: the end of the backlog.
+
+Each sequence with unread events before it is its publisher's main entry, or is named with the number 0.
+"""
 MAX_WATERMARK_HUBS: Final = 16
 """The most hubs whose watermarks a subscriber keeps. Hubs without a disk have a new NodeId at each start."""
 

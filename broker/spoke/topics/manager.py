@@ -494,6 +494,11 @@ class SubscriptionManager(Component):
             self._finish_unlisted(tag, watermark, now)  # or else its subscription has ended meanwhile
             return
         gap = None if message.gap == "unlisted" else message.gap
+        if requester is not None:
+            listed = self._listed_so_far.setdefault(tag, set())
+            listed.update((topic, publisher, epoch) for topic, publisher, epoch, *_ in rows)
+            if gap == "expired" and watermark and requester.handshake.has_read_expired(watermark, listed):
+                gap = None
         if message.unsure and requester is not None and not requester.handshake.on_unsure_starts(message.unsure):
             gap = None  # its positions name these sequences, so it finds their losses itself
         if message.unlisted and requester is not None:
@@ -509,11 +514,8 @@ class SubscriptionManager(Component):
                 if requester is None or requester is subscription:
                     subscription.listed(topic, start, now, answer=requester is not None, asked=message.asked)
                     self._with_gaps[subscription] = self._to_wake[subscription] = None
-        if requester is not None:
-            listed = self._listed_so_far.setdefault(tag, set())
-            listed.update((topic, publisher, epoch) for topic, publisher, epoch, *_ in rows)
-            if not message.more:
-                self._finish_request(requester, tag, watermark, now, gap=gap is not None)
+        if requester is not None and not message.more:
+            self._finish_request(requester, tag, watermark, now, gap=gap is not None)
         if watermark is not None and message.at is None:
             for subscription in self._all:
                 subscription.sent(watermark, now, message.durable)

@@ -275,7 +275,9 @@ class Subscription(Readable):
         return self.handshake.status(connected=self._owner.connected, paused=self._paused or pending)
 
     def positions(self) -> dict[str, dict[str, tuple[str, int]]]:
-        return self._checkpoints.positions(self._read_total, self._first_unread())
+        positions = self._checkpoints.positions(self._read_total, unread := self._first_unread())
+        self.handshake.add_backlog_end(positions, unread)
+        return positions
 
     async def __aenter__(self) -> Self:
         await super().__aenter__()

@@ -233,6 +233,48 @@ async def test_the_publishers_that_wait_for_the_store_are_limited(tmp_path, monk
         assert peer.ended[0] == CloseCode.LIMIT
 
 
+async def save_in_backlog(hub, count):
+    """Return the positions after ``count`` events of a backlog of six runs, once the first two are forgotten."""
+    await reboots(hub, range(50, 53), secret=bytes(32))
+    async with connect(hub.ticket) as spoke, spoke.subscribe("t") as events:
+        await unread(events)
+        saved = save(events)
+    await reboots(hub, range(6))
+    async with connect(hub.ticket) as spoke, spoke.subscribe("t", since=saved) as events:
+        await take(events, count)
+        saved = save(events)
+    await reboots(hub, range(6, 9))
+    await until(lambda: remembered(hub) == 8)
+    return saved
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(("count", "expected"), [(1, "unknown"), (2, "lost([1, 1])"), (3, "repaired(3)")])
+async def test_forgotten_runs_of_a_backlog_matter_only_if_they_were_unread(tmp_path, restarts, count, expected):
+    config = {"data": tmp_path, "topics": {"retention": {"t": {"events": 6}}}}
+    async with AsyncExitStack() as stack:
+        saved = await save_in_backlog(hub := await stack.enter_async_context(a_hub(**config)), count)
+        if restarts:
+            await stack.aclose()
+            hub = await stack.enter_async_context(a_hub(**config))
+        async with connect(hub.ticket) as spoke, spoke.subscribe("t", since=saved) as events:
+            verdict = await events.settle(TIMEOUT)
+            assert ("unknown" if events.why else verdict) == expected
+            assert details(await take(events, events.queued)) == [*range(max(count, 3), 9)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pattern", ["t", "*"])
+async def test_the_end_of_a_backlog_covers_no_later_run_and_no_other_pattern(tmp_path, pattern):
+    async with a_hub(data=tmp_path, topics={"retention": {"t": {"events": 6}}}) as hub, connect(hub.ticket) as spoke:
+        saved = await save_in_backlog(hub, 4)
+        if pattern == "t":
+            saved[""]["backlog"][1] = saved[""][hub.node_id][1] + 1
+        async with spoke.subscribe(pattern, since=saved) as events:
+            assert await events.settle(TIMEOUT) == "unknown"
+
+
 async def resume_without_watermark(hub, number, seq):
     """Return the verdict and the events after a position in a run of `reboots`. A loss that is not exact is unknown."""
     async with connect(hub.ticket, secret=KEY) as spoke:
