@@ -36,7 +36,7 @@ class MetricsExporter(Component):
         """Export the counters of this run of the spoke, after the previous one has closed."""
         self._runtime = runtime
         # First, because the other components discard counters when they close.
-        runtime.components = (self, *runtime.components)
+        runtime.add_first(self)
         for collector in self._collectors:
             collector.add(self)
 

@@ -286,6 +286,11 @@ class SpokeRuntime:
             descriptions.extend(str(error).splitlines())
         return descriptions
 
+    def add_first(self, component: Component) -> None:
+        """Add a component that is imported only on use, ahead of the others."""
+        self.components = (component, *self.components)
+        self.controls.update(component.controls)
+
     def start(self, ticket: Ticket | None) -> None:
         self.link.bind(ticket)
         self.owner.claim()

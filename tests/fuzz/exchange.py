@@ -37,11 +37,16 @@ class _Sink:
 def exchange(data: bytes) -> None:
     """Check that a node writes only right pieces and stays within its bounds, whatever its peers send."""
     script, uploads, now = Script(data), list[int](), 0.0
+
+    def upload(peer: Peer, index: int) -> None:
+        uploads.append(index)
+        peer.send(peer.data_packet(index, b""))
+
     _check_message(script)
     is_hub, count = script.flag(), script.one((1, 8, 2 * m.SPAN))
     sink = _Sink(script.byte() % (1 << count))
     own: Any = {} if is_hub else {"sink": sink, "have": sink.have}
-    node = Exchange(count, lambda _, index: uploads.append(index), Random(0).random, now, allowance=ALLOWANCE, **own)
+    node = Exchange(count, upload, Random(0).random, now, allowance=ALLOWANCE, **own)
     hashes = b"".join(m.hash_piece(index, b"%d" % index) for index in range(node.start, min(count, 40)))
     roles: Any = ["remote"] * 3 if is_hub else ["remote", "parent", "child"]
     peers = [Peer(m.Packet.decode, role, 0.1) for role in roles]
@@ -76,7 +81,7 @@ def _packet(script: Script, count: int) -> bytes:
         return script.take(200)
     start, clock = index(), script.one((0, 1, -9e12, 9e12))
     body = b"%d" % start if script.flag() else script.take(2) * script.one((1, 64, 65))
-    return m.Packet(kind, start, body, tuple(script.many(2, index)), script.number(0, 4), clock).encode()
+    return m.Packet(kind, start, body, tuple(script.many(2, index)), script.number(0, 5), clock).encode()
 
 
 def _check_message(script: Script) -> None:

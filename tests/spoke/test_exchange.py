@@ -228,6 +228,14 @@ async def test_a_receiver_resumes_with_the_pieces_after_a_hole(fleet, withheld, 
     assert (device.has(DATA), fleet.sent(), part.parent.exists()) == (True, COUNT + is_damaged, False)
 
 
+async def test_a_disk_without_room_for_early_pieces_gets_events(fleet, monkeypatch):
+    await fleet.send(DATA)
+    monkeypatch.setattr("broker.spoke.files.target.shutil", Mock(disk_usage=lambda _: Mock(free=len(DATA))))
+    device = await fleet.add()
+    await fleet.until_installed(DATA)
+    assert device.spoke.counts()["received"] == COUNT
+
+
 async def test_a_slow_receiver_finishes_its_file_and_then_skips_to_the_newest(fleet, withheld):
     withheld.add(COUNT - 1)
     await fleet.send(DATA)

@@ -20,15 +20,13 @@ from broker.protocol.exchange.messages import (
     HASH_BYTES,
     ContentMessage,
     JoinMessage,
-    Kind,
     NeighboursMessage,
-    Packet,
     PacketMessage,
     Role,
     count_pieces,
 )
 from broker.runtime.clock import Clock
-from broker.transport import Transport
+from broker.transport import CALLS, TOPICS, Transport
 
 __all__ = ["Context", "Distribution", "Member"]
 
@@ -164,10 +162,10 @@ class Distribution:
         if member := self._by_peer.get(peer):
             context, conn = self._context, member.session.peer
             context.counts["patch" if member.join.base else "file"] += 1
-            frame = PacketMessage.wrap(member.join.number, Packet(Kind.DATA, index, packed).encode())
-            fits = len(frame) <= context.sessions.max_frame_bytes
+            frame = PacketMessage.wrap(member.join.number, peer.data_packet(index, packed))
             # Only what is packed gets compressed, which undoes base64.
-            if not (fits and context.transport.send(conn, context.transport.pack([frame]))):
+            frames = context.transport.pack([frame]) if len(frame) <= context.sessions.max_frame_bytes else None
+            if frames is None or not any(context.transport.send(conn, frames, lane) for lane in (TOPICS, CALLS)):
                 context.sessions.queue(conn, frame)
 
     def _place(self, member: Member) -> None:

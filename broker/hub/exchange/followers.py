@@ -150,6 +150,9 @@ class Followers(Component, StoreListener, Collector):
             self._scheduler.schedule_flush(self)
 
     def on_found(self, topic: str, transfers: list[Transfer]) -> None:
+        listed = {one.sha256 for one in transfers}
+        for older in [key for key in self._idle if key[0] == topic and key[1].sha256 not in listed]:
+            self._forget(older)
         if topic in self._found:
             before, self._found[topic] = self._found[topic], {(one.origin(one.first), one.state) for one in transfers}
             if before not in (None, self._found[topic]):
@@ -175,8 +178,6 @@ class Followers(Component, StoreListener, Collector):
             about = self._files, join.topic, join.transfer, partial(self._on_source_changed, key)
             source = Patch(*about, join.base, self._patcher) if join.base else Source(*about)
             self._distributions[key] = Distribution(self._context, source)
-            for older in [one for one in self._idle if one[0] == join.topic and one[1] != key[1]]:
-                self._forget(older)
         member = joined[join.number] = Member(session, join, self._distributions[key])
         member.distribution.add(member)
         self._on_source_changed(key)
@@ -217,6 +218,7 @@ class Followers(Component, StoreListener, Collector):
     def _forget(self, key: _Key) -> None:
         del self._idle[key]
         self._active.pop(self._distributions[key], None)
+        self._patcher.cancel(self._distributions[key].source)
         self._distributions.pop(key).close()
 
     def _on_packet(self, session: Session, detail: Any) -> None:

@@ -138,14 +138,18 @@ class Patcher:
         if len(self._waiting) == 1:
             self._start(patch, count)
 
+    def cancel(self, source: Source) -> None:
+        """Drop a patch that has not been started."""
+        self._waiting = deque(job for at, job in enumerate(self._waiting) if not at or job[0] is not source)
+
     def _start(self, patch: Patch, count: int) -> None:
-        def make(old: bytes, new: bytes) -> None:
+        def make(new: bytes, old: bytes) -> None:
             (worker := ThreadWorker()).submit(partial(_make_patch, old, new, patch.transfer.step), self._finish)
             worker.stop()
 
         of_base = range(patch.base.count)[: None if count == patch.transfer.count else 4 * count]
         self._load(
-            patch.base, of_base, [], lambda old: self._load(patch.transfer, range(count), [], partial(make, old))
+            patch.transfer, range(count), [], lambda new: self._load(patch.base, of_base, [], partial(make, new))
         )
 
     def _load(self, file: Transfer, left: range, blocks: list[bytes], then: Callable[[bytes], None]) -> None:

@@ -21,20 +21,28 @@ MAX_COPIES: Final = 2.7
 """The copies of a file that a receiver uploads. With headers and acknowledgements, that makes three."""
 TARGET_DELAY: Final = 0.08
 """Seconds of queue on the uplink above which the window of turns shrinks."""
-MAX_WINDOW, MAX_TURNS, LOCAL_TURNS = 512, 64, 8
+QUICK_TURN, SLOW_TURN = 0.05, 0.4
+"""Seconds beyond its two round trips below which a turn has met no queue, and above which QUIC holds one."""
+FIRST_WINDOW, FIRST_HUB_WINDOW, GROWTH, SHRINKAGE = 1.9, 4.0, 0.4, 0.5
+"""The window at the start, and its change with each turn. A receiver tries one piece first."""
+SMOOTHING: Final = 0.2
+"""The weight of the newest time in an average."""
+MAX_WINDOW, MAX_TURNS, LOCAL_TURNS = 512, 128, 8
 """The most open turns of a node, with one peer, and with a peer at the same site."""
 CHOICES, COMPARED_PEERS = 6, 5
 """The pieces in an offer, and the peers that are compared for one."""
-PATIENCE: Final = 1.5
-"""The least seconds after which a turn is overdue, so that others take its place."""
+PATIENCE, OVERDUE_FACTOR = 1.5, 3
+"""The seconds, and the multiple of the usual time, after which a turn is overdue, so that others take its place."""
 REST_TIME: Final = 20.0
 """Seconds without uploads after a single piece was overdue. On so slow an uplink, it holds up the own download."""
 SHUN_TIME: Final = 4.0
 """Seconds for which a receiver takes nothing from a neighbour whose piece was overdue."""
 STARVED_AFTER: Final = 2.0
 """Seconds without a piece from its neighbours after which a receiver relies on the hub."""
-DOWNLINK_QUEUE: Final = 0.4
-"""Seconds of its download rate that a receiver takes ahead, beyond a round trip."""
+MIN_PARENT_RATE: Final = 10
+"""The pieces a second below which a parent is slow."""
+MIN_AHEAD, DOWNLINK_QUEUE = 3, 0.4
+"""A receiver takes these pieces ahead, and as many as have arrived in these seconds and a round trip."""
 PAUSE: Final = 0.4
 """Seconds without offers for a peer that has no room."""
 REPORT_INTERVAL: Final = 2.0
@@ -70,6 +78,8 @@ class Peer:
     sent: int = 0
     offers: deque[_Turn] = field(default_factory=deque)
     uploads: dict[int, _Turn] = field(default_factory=dict)
+    unread: set[int] = field(default_factory=set)
+    """The uploads that wait for the disk."""
     shunned_until: float = -math.inf
     heard_at: float = -math.inf
     least_out: float = math.inf
@@ -84,13 +94,18 @@ class Peer:
     def turns(self) -> int:
         return len(self.offers) + len(self.uploads)
 
+    def data_packet(self, index: int, packed: bytes) -> bytes:
+        """Return the packet of an upload, which must be sent now."""
+        self.unread.discard(index)
+        return Packet(Kind.DATA, index, packed).encode()
+
     def lacks(self, start: int) -> int:
         """Return the pieces from ``start`` on that it would take, and that no open turn is likely to bring."""
         bits = _ALL ^ self.covered
         for turn in (*self.offers, *self.uploads.values()):
             if 0 <= (place := turn.pieces[0] - self.start) < SPAN:
                 bits &= ~(1 << place)
-        return bits >> start - self.start if start >= self.start else bits << min(self.start - start, SPAN)
+        return bits >> (start - self.start) if start >= self.start else bits << min(self.start - start, SPAN)
 
 
 class Sink(Protocol):
@@ -105,7 +120,7 @@ class Exchange:
     """One node's part in the exchange of ``count`` pieces. The hub has no ``sink``, and gets its pieces by `publish`.
 
     Args:
-        upload: Sends a peer a piece as `Kind.DATA`, now or later.
+        upload: Sends a peer its `Peer.data_packet`, now or later.
         allowance: The pieces that the node may still upload.
         rate: The most pieces a second for peers that have other suppliers.
     """
@@ -128,14 +143,16 @@ class Exchange:
         self.roles: list[Role] = []
         """The roles of the assigned neighbours, connected or not."""
         self._hashes, self._hashes_from = bytearray(), self.start
-        self._now = self._supplied_at = self._reported_at = self._paced_until = now
+        self._now = self._supplied_at = self._reported_at = self._paced_until = self._busy_at = now
+        self._credit_at = now
+        """The time up to which the parent has kept `MIN_PARENT_RATE`."""
         # Uploading.
         self._local, self._starved, self._others = dict[Peer, None](), dict[Peer, None](), dict[Peer, None]()
         """The peers that may want an offer, in the order of their turns."""
         self._paused: dict[Peer, float] = {}
         self._open: dict[_Turn, bool] = {}
         """The turns that count against the window, and whether each is with a starved peer."""
-        self._window, self._turn_time = 1.9 if sink else 4.0, 0.3
+        self._window, self._turn_time = FIRST_WINDOW if sink else FIRST_HUB_WINDOW, 0.3
         self._delays = deque[float](maxlen=2)
         """The queueing delays of the last offers. Only what they have in common is this node's own."""
         self._spread = 0
@@ -186,7 +203,8 @@ class Exchange:
             self._on_state(peer, packet)
         if packet.kind == Kind.TAKE and peer.offers:
             self._on_take(peer, packet)
-        elif packet.kind == Kind.GOT and packet.pieces and (turn := peer.uploads.pop(packet.pieces[0], None)):
+        elif packet.kind == Kind.GOT and packet.pieces and packet.pieces[0] in peer.uploads.keys() - peer.unread:
+            turn = peer.uploads.pop(packet.pieces[0])
             self._paused.pop(peer, None)
             if not peer.is_local:
                 self._adjust_window(turn)
@@ -203,7 +221,7 @@ class Exchange:
 
     def tick(self, now: float) -> None:
         self._now = now
-        overdue = now - max(PATIENCE, 3 * self._turn_time)
+        overdue = now - max(PATIENCE, OVERDUE_FACTOR * self._turn_time)
         for turn in [turn for turn in self._open if turn.at <= overdue]:
             del self._open[turn]
             if self._window < 2 and turn.peer.uploads and self._sink and not self.is_whole:
@@ -218,7 +236,7 @@ class Exchange:
     def _send(self, peer: Peer, kind: Kind, pieces: tuple[int, ...] = ()) -> None:
         covered, need = self.have >> self.start, Need.ANY
         for index in self._expected:
-            covered |= 1 << index - self.start
+            covered |= 1 << (index - self.start)
         if peer.role == "hub":
             need = self._need()
             self._reported, self._reported_at = (need, self.have), self._now
@@ -236,7 +254,7 @@ class Exchange:
             peer.need = packet.need
             self._send_hashes(peer)
         elif peer.role == "remote":
-            self._spread |= (peer.covered + 1 << peer.start) - 1
+            self._spread |= ((peer.covered + 1) << peer.start) - 1
 
     def _send_hashes(self, peer: Peer) -> None:
         end = min(self._known, (peer.start + 2 * SPAN) // HASHES_PER_PACKET * HASHES_PER_PACKET)
@@ -250,15 +268,15 @@ class Exchange:
     def _on_offer(self, peer: Peer, offered: tuple[int, ...]) -> None:
         while self._arrivals and self._arrivals[0] < self._now - DOWNLINK_QUEUE - peer.round_trip:
             self._arrivals.popleft()
-        room = (LOCAL_TURNS if peer.is_local else 3) + len(self._arrivals) - len(self._expected)
+        room = (LOCAL_TURNS if peer.is_local else MIN_AHEAD) + len(self._arrivals) - len(self._expected)
         end = min(self._known, self.start + SPAN) if room > 0 and peer.shunned_until <= self._now else 0
-        taken = tuple(one for one in offered if one < end and one not in self._expected and not self.have >> one & 1)
+        taken = tuple(one for one in offered if one < end and one not in self._expected and not _has(self.have, one))
         if taken:
             self._expected[taken[0]] = _Turn(peer, self._now, taken)
         self._send(peer, Kind.TAKE, taken[:1])
 
     def _on_data(self, peer: Peer, index: int, packed: bytes, sink: Sink) -> None:
-        if is_new := not self.have >> index & 1:
+        if is_new := not _has(self.have, index):
             data, at = sink.unpack(packed), (index - self._hashes_from) * HASH_BYTES
             if data is None or hash_piece(index, data) != self._hashes[at : at + HASH_BYTES]:
                 raise WrongPiece
@@ -266,11 +284,12 @@ class Exchange:
             self.start += _first_missing(self.have >> self.start)
             sink.write(index, data, packed)
             turn = self._expected.pop(index, None)
-            took = self._now - turn.at if turn and turn.peer is peer else 3 * self._fetch_time
-            self._fetch_time += 0.2 * (min(took, REST_TIME) - self._fetch_time)
+            took = self._now - turn.at if turn and turn.peer is peer else OVERDUE_FACTOR * self._fetch_time
+            self._fetch_time += SMOOTHING * (min(took, REST_TIME) - self._fetch_time)
             self._arrivals.append(self._now)
             if peer.role in ("remote", "parent"):
                 self._supplied_at = self._now
+                self._credit_at = min(self._credit_at + 1 / MIN_PARENT_RATE, self._now)
             for other in self.peers:
                 self._wake(other)
         self._send(peer, Kind.GOT, (index,))
@@ -294,10 +313,11 @@ class Exchange:
 
     def _watch_download(self) -> None:
         is_ending = self.have.bit_count() + len(self._expected) == self.count
-        overdue = self._now - max(PATIENCE, 3 * self._fetch_time) / (2 if is_ending else 1)
+        overdue = self._now - max(PATIENCE, OVERDUE_FACTOR * self._fetch_time) / (2 if is_ending else 1)
         self._give_up([index for index, turn in self._expected.items() if turn.at < overdue])
         if self.start >= self._known:  # it waits for the sender
             self._supplied_at = min(self._supplied_at + TICK, self._now)
+            self._credit_at = min(self._credit_at + TICK, self._now)
         need, have = self._reported
         if need != self._need() or (have != self.have and self._now >= self._reported_at + REPORT_INTERVAL):
             for peer in self.peers:
@@ -306,7 +326,9 @@ class Exchange:
 
     def _need(self) -> Need:
         if self._now < self._supplied_at + STARVED_AFTER and ("parent" in self.roles or "remote" in self.roles):
-            return Need.NONE if "parent" in self.roles else Need.ANY
+            if "parent" not in self.roles:
+                return Need.ANY
+            return Need.NONE if self._now < self._credit_at + STARVED_AFTER else Need.SPARE
         return Need.MANY if self.roles else Need.ALL
 
     # Uploading.
@@ -326,27 +348,35 @@ class Exchange:
         if packet.pieces and (index := packet.pieces[0]) in turn.pieces and index not in peer.uploads:
             turn.pieces, peer.uploads[index] = (index,), turn
             peer.sent += 1
-            self._paced_until = max(self._paced_until, self._now - TICK) + (peer.need < Need.MANY) / self._rate
+            if peer.need < Need.MANY:
+                self._paced_until = max(self._paced_until, self._now - TICK) + 1 / self._rate
+            if peer.need != Need.SPARE:
+                self._busy_at = self._now
+            peer.unread.add(index)
             self._upload(peer, index)
             return
         self.allowance += 1
         self._open.pop(turn, None)
-        if (place := turn.pieces[0] - peer.start) >= 0 and not peer.covered >> place & 1:
+        if (place := turn.pieces[0] - peer.start) >= 0 and not _has(peer.covered, place):
             self._paused[peer] = self._now + PAUSE
             self._spread &= ~(1 << turn.pieces[0])
 
     def _adjust_window(self, turn: _Turn) -> None:
         """Follow the offers' one-way delay, as LEDBAT does (RFC 6817). A round trip would include the peer's queue."""
-        self._turn_time += 0.2 * (min(self._now - turn.at, 4 * self._turn_time) - self._turn_time)
-        if min(self._delays) > TARGET_DELAY or turn not in self._open:
-            self._window = max(self._window - 0.5, 1.0)
+        took = self._now - turn.at
+        self._turn_time += SMOOTHING * (min(took, OVERDUE_FACTOR * self._turn_time) - self._turn_time)
+        excess = took - 2 * turn.peer.round_trip
+        is_piling_up = excess > SLOW_TURN and self._window > len(self.peers)  # behind a router that drops early
+        if is_piling_up or min(self._delays) > TARGET_DELAY or turn not in self._open:
+            self._window = max(self._window - SHRINKAGE, 1.0 if self._sink else 2.0)
         elif len(self._open) >= self._window - 1:
-            self._window = min(self._window + 0.4, MAX_WINDOW)
+            self._window = min(self._window + (1 if excess < QUICK_TURN else GROWTH), MAX_WINDOW)
         self._open.pop(turn, None)
 
     def _next_queue(self) -> dict[Peer, None]:
         """Return the peers of which one gets the next offer. Starved peers are entitled to half of the window."""
-        reserved = "child" in self.roles and sum(self.count - one.sent for one in self.peers if one.role == "child")
+        children = [one for one in self.peers if one.role == "child"] if "child" in self.roles else []
+        reserved = sum(self.count - one.sent for one in children)
         if self._local or len(self._open) + 1 > self._window or self.allowance - reserved < 1:
             return self._local
         if self._paced_until > self._now or (self._starved and 2 * sum(self._open.values()) < self._window - 1):
@@ -356,19 +386,20 @@ class Exchange:
     def _offer(self) -> None:
         while self.allowance >= 1 and (queue := self._next_queue()):
             del queue[peer := next(iter(queue))]
-            if not (self._is_ready(peer) and (wanted := self.have >> peer.start & peer.lacks(peer.start))):
+            if not (self._is_ready(peer) and (wanted := (self.have >> peer.start) & peer.lacks(peer.start))):
                 continue
             turn = _Turn(peer, self._now, self._choose(peer, wanted, islice(queue, COMPARED_PEERS)))
             peer.offers.append(turn)
             self.allowance -= 1
             if not peer.is_local:
                 self._open[turn] = peer.need >= Need.MANY
-                self._spread |= (peer.need != Need.ALL) << turn.pieces[0]
+            if not peer.is_local and peer.need != Need.ALL:
+                self._spread |= 1 << turn.pieces[0]
             self._wake(peer)
             self._send(peer, Kind.OFFER, turn.pieces)
 
     def _is_ready(self, peer: Peer) -> bool:
-        if not peer.is_direct:
+        if not peer.is_direct or (peer.need == Need.SPARE and self._now < self._busy_at + STARVED_AFTER):
             self._paused[peer] = self._now + PAUSE
         if peer in self._paused or peer.need == Need.NONE or (self._sink and peer.sent >= self.count):
             return False
@@ -383,7 +414,7 @@ class Exchange:
         if not peer.is_local and peer.need != Need.ALL:
             for other in compared:  # each tier has the pieces that one peer fewer lacks
                 lacks = other.lacks(peer.start)
-                tiers = [more | fewer & lacks for more, fewer in zip((0, *tiers), (*tiers, _ALL), strict=True)]
+                tiers = [more | (fewer & lacks) for more, fewer in zip((0, *tiers), (*tiers, _ALL), strict=True)]
                 tiers[-1] = wanted
             tiers.insert(0, ~(self._spread >> peer.start))
         for rank, tier in enumerate(tiers):
@@ -395,5 +426,9 @@ class Exchange:
         return tuple(chosen)
 
 
+def _has(bits: int, place: int) -> bool:
+    return bool((bits >> place) & 1)
+
+
 def _first_missing(bits: int) -> int:
-    return (~bits & bits + 1).bit_length() - 1
+    return (~bits & (bits + 1)).bit_length() - 1

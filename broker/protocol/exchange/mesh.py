@@ -14,9 +14,11 @@ from broker.protocol.exchange.messages import Role
 
 MIN_LINKS, MAX_LINKS = 5, 10
 """The links that a root is given, and the most that other roots may bring it to."""
+LINKS_AFTER_FAILURE: Final = 3
+"""Replaces both for a receiver with a failed link, since handshakes may be what fills its uplink."""
 CANDIDATES: Final = 24
 MAX_FAILURES, MAX_LOCAL_FAILURES = 12, 2
-"""The neighbours that a receiver may give up before it gets no more, and before it gets no further parent."""
+"""The failed links after which a receiver gets no further neighbour, and no further parent."""
 
 
 @dataclass(slots=True, eq=False)
@@ -33,8 +35,11 @@ class Node:
     def parent(self) -> Node | None:
         return next((other for other, role in self.links.items() if role == "parent"), None)
 
+    def has_room(self, links: int) -> bool:
+        return len(self.links) < (LINKS_AFTER_FAILURE if self.avoided else links)
+
     def may_link(self, other: Node) -> bool:
-        is_avoided = other.id in self.avoided or self.id in other.avoided or len(other.avoided) >= MAX_FAILURES
+        is_avoided = other.id in self.avoided or len(other.avoided) >= MAX_FAILURES
         return not (is_avoided or other is self or other in self.links)
 
 
@@ -44,6 +49,7 @@ class Mesh:
     def __init__(self, tell: Callable[[Node, Node, Role | None], None], random: Callable[[], float]) -> None:
         self._tell, self._random = tell, random
         self._sites: dict[str, dict[Node, None]] = {}
+        """The nodes of each site that have room for a child."""
         self._unsettled: dict[Node, None] = {}
         self._roots: list[Node] = []
         self._places: dict[Node, int] = {}
@@ -56,9 +62,7 @@ class Mesh:
         for other in list(node.links):
             self._unlink(node, other)
         self._unsettled.pop(node, None)
-        self._sites.get(node.site, {}).pop(node, None)
-        if not self._sites.get(node.site, True):
-            del self._sites[node.site]
+        self._unlist(node)
         if node in self._places:
             last = self._roots[self._places[node]] = self._roots[-1]
             self._places[last] = self._places[node]
@@ -75,6 +79,7 @@ class Mesh:
         other = next((other for other in node.links if other.id == neighbour), None)
         if other is not None:
             node.avoided.add(neighbour)
+            other.avoided.add(node.id)
             self._unlink(node, other)
         return other is not None
 
@@ -85,8 +90,7 @@ class Mesh:
             if not (node in self._places or node.parent or self._find_parent(node)):
                 self._places[node] = len(self._roots)
                 self._roots.append(node)
-            if node.site:
-                self._sites.setdefault(node.site, {})[node] = None
+            self._list_if_free(node)
         for node in nodes:
             if node in self._places and not node.is_whole and len(node.avoided) < MAX_FAILURES:
                 self._find_remotes(node)
@@ -95,18 +99,30 @@ class Mesh:
         if node.is_whole or len(node.avoided) >= MAX_LOCAL_FAILURES:
             return False
         for other in self._sites.get(node.site, ()):
-            # A root also uploads to other sites.
-            has_room = list(other.links.values()).count("child") < (1 if other in self._places else 2)
-            if has_room and node.may_link(other) and _root_of(other) is not node:
+            if node.may_link(other) and _root_of(other) is not node:
                 self._link(node, other, "parent", "child")
+                self._list_if_free(other)
                 return True
         return False
+
+    def _list_if_free(self, node: Node) -> None:
+        # A root also uploads to other sites.
+        if node.site and list(node.links.values()).count("child") < (1 if node in self._places else 2):
+            self._sites.setdefault(node.site, {})[node] = None
+        else:
+            self._unlist(node)
+
+    def _unlist(self, node: Node) -> None:
+        if node in self._sites.get(node.site, ()):
+            del self._sites[node.site][node]
+            if not self._sites[node.site]:
+                del self._sites[node.site]
 
     def _find_remotes(self, node: Node) -> None:
         drawn = [self._roots[int(self._random() * len(self._roots))] for _ in range(CANDIDATES)]
         for other in sorted(drawn, key=lambda one: len(one.links)):
             is_remote = not node.site or other.site != node.site
-            if len(node.links) < MIN_LINKS and len(other.links) < MAX_LINKS and is_remote and node.may_link(other):
+            if node.has_room(MIN_LINKS) and other.has_room(MAX_LINKS) and is_remote and node.may_link(other):
                 self._link(node, other, "remote", "remote")
 
     def _link(self, node: Node, other: Node, role: Role, own_role: Role) -> None:
@@ -117,6 +133,7 @@ class Mesh:
     def _unlink(self, first: Node, second: Node) -> None:
         for node, other in (first, second), (second, first):
             del node.links[other]
+            self._list_if_free(node)
             self._unsettled[node] = None
             self._tell(node, other, None)
 

@@ -110,9 +110,11 @@ class Need(IntEnum):
     ANY = 0
     NONE = 1
     """Its parent supplies it."""
-    MANY = 2
+    SPARE = 2
+    """Its parent supplies it slowly. If the hub is idle, the reason is not the site's line."""
+    MANY = 3
     """It is *starved*: no neighbour supplies it."""
-    ALL = 3
+    ALL = 4
     """It is starved and has no neighbours, so the pieces may come in order."""
 
 

@@ -52,19 +52,20 @@ class Assembly:
                     if slot[:HASH_BYTES] == hash_piece(index, slot[HASH_BYTES:]):
                         self._ahead.add(index)
             self.write({})
-        return (1 << self._next) - 1 | sum(1 << index for index in self._ahead)
+        return ((1 << self._next) - 1) | sum(1 << index for index in self._ahead)
 
     def write(self, pieces: dict[int, bytes]) -> None:
         target = self._target
         target.open(to_write=True)
         if target.parts.get(self._name, 0) // self._step != self._next:
             raise Vanished
+        space = self._file.size + min(self._size, SPAN * self._step)
         there = self._ahead | pieces.keys()
         # Even an empty part shows whether the disk has room.
         while self._next in there or self._name not in target.parts:
             run = list(takewhile(there.__contains__, range(self._next, self._next + PIECES_PER_WRITE)))
             data = b"".join(map((self.read(self._ahead.intersection(run)) | pieces).__getitem__, run))
-            target.append(self._name, self._file.size, data[target.parts.get(self._name, 0) % self._step :], "")
+            target.append(self._name, space, data[target.parts.get(self._name, 0) % self._step :], "")
             self._next += len(run)
         self._ahead = {index for index in there if index > self._next}
         if slots := {self._slot_at(at): hash_piece(at, pieces[at]) + pieces[at] for at in self._ahead & pieces.keys()}:

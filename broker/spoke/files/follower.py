@@ -44,15 +44,18 @@ class _Dispatcher(Component):
         self._connections = runtime.link.peer_connections
         self.followers, self.shares, self.numbers = dict[str, Follower](), dict[int, Share](), itertools.count()
         self.connected = asyncio.Event()
-        runtime.components = (self, *runtime.components)
-        runtime.controls[FollowMessage.TYPE] = self._on_follow
-        for schema in ContentMessage, NeighboursMessage, PacketMessage:
-            runtime.controls[schema.TYPE] = partial(self._on_message, schema)
+        shared = {
+            one.TYPE: partial(self._on_message, one) for one in (ContentMessage, NeighboursMessage, PacketMessage)
+        }
+        self.controls = {FollowMessage.TYPE: self._on_follow, **shared}
+        runtime.add_first(self)
 
     def _on_follow(self, detail: Any) -> None:
         message = FollowMessage.read(detail)
         if follower := self.followers.get(message.topic):
-            follower.interrupt() if message.is_on else follower.use_events()
+            follower.interrupt()
+            if not message.is_on:
+                follower.use_events()
 
     def _on_message(self, schema: type[ContentMessage | NeighboursMessage | PacketMessage], detail: Any) -> None:
         message = schema.read(detail)
@@ -93,7 +96,6 @@ class Follower:
         self._wanted, self._shares, self._refused = list[Transfer](), dict[_Key, Share](), deque[_Key]()
         self._news, self._must_ask = asyncio.Event(), False
         self._progress: tuple[int, int] | None = None
-        self._error: Exception | None = None
         self.prefers_events = False
 
     @property
@@ -150,10 +152,8 @@ class Follower:
                 return
 
     def report(self, progress: Progress | None) -> None:
-        """Pass on the latest progress, and raise what a download has failed with."""
-        done, error, self._progress, self._error = self._progress, self._error, None, None
-        if error:
-            raise error
+        """Pass on the latest progress."""
+        done, self._progress = self._progress, None
         if done and progress:
             progress(*done)
 
@@ -206,7 +206,6 @@ class Follower:
         if share.state in ("refused", "vanished"):
             self._leave(key)
         if share.state in ("whole", "vanished") or (share.state == "refused" and not share.join.base):
-            self._error = self._error or share.error
             self.interrupt()
         else:
             self.want(self._wanted)

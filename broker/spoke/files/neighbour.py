@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
@@ -18,7 +19,7 @@ __all__ = ["Neighbour"]
 
 DIAL_TIMEOUT: Final = 5.0
 """Seconds without a direct connection after which a neighbour is given up."""
-DIAL_PAUSE: Final = 0.3
+DIAL_PAUSE: Final = 0.5
 """Seconds after which the other end dials too, to open its router, and after which a refused dial is repeated."""
 
 
@@ -42,13 +43,13 @@ class Neighbour:
         self._conns, self._is_closed = list[int](), False
         self._peer: Peer | None = None
         self._deadline = self._now() + DIAL_TIMEOUT
-        self._dial_at = self._now() + DIAL_PAUSE * (link.node_id > contact.id)
+        self._dial_at = self._now() + (DIAL_PAUSE if link.node_id > contact.id else 0)
 
     def tick(self, now: float) -> None:
         if self._peer and self._link.transport and (stats := self._link.transport.stats(self._conns[0])):
             self._peer.round_trip = min(self._peer.round_trip, stats.rtt)
             self._peer.is_direct = stats.path == "direct"
-            if self._peer.is_direct and stats.frames_received + len(self._conns) > 1:
+            if self._peer.is_direct and self._peer.heard_at > -math.inf:
                 self._deadline = now + DIAL_TIMEOUT
         if now >= self._deadline:
             self._on_failed(False)

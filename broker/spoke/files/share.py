@@ -12,14 +12,13 @@ from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
 from broker import _gossip_ext as ext
+from broker.errors import BrokerError
 from broker.protocol.exchange.machine import MAX_COPIES, TICK, Exchange, Peer, WrongPiece
 from broker.protocol.exchange.messages import (
     ContentMessage,
     JoinMessage,
-    Kind,
     LeaveMessage,
     NeighboursMessage,
-    Packet,
     PacketMessage,
 )
 from broker.spoke.files.assembly import PIECES_PER_WRITE, Assembly, Vanished
@@ -51,13 +50,12 @@ class Owner(NamedTuple):
 
 
 class Share:
-    """Joins an exchange. After an ``error`` its state is "vanished"."""
+    """Joins an exchange."""
 
     def __init__(self, owner: Owner, join: JoinMessage) -> None:
         self._owner, self.join, self._link = owner, join, owner.runtime.link
         self._counts, self._now = owner.runtime.file_counts, self._link.clock.monotonic
         self.state: State = "whole" if join.is_whole else "waiting"
-        self.error: Exception | None = None
         self.name, self.neighbours = list[str](), dict[str, Neighbour]()
         self._exchange: Exchange | None = None
         self._task: asyncio.Task[None] | None = None
@@ -115,9 +113,12 @@ class Share:
                 pieces = await self._on_disk(partial(_write_and_read, assembly, writes, {one for _, one in reads}))
                 for peer, index in reads:
                     self._send_piece(peer, index, pieces[index])
-        except Exception as error:
-            self.error = None if isinstance(error, Vanished) else error
+        except Vanished:
             self._set_state("vanished")
+        except Exception as error:  # events need less disk space, and report an error that persists
+            if not isinstance(error, BrokerError):
+                log.exception("%s: the exchange of pieces has failed", self.join.topic)
+            self._set_state("refused")
         finally:
             assembly.close()
 
@@ -183,7 +184,7 @@ class Share:
         if self._exchange and peer in self._exchange.peers:
             self._counts["sent"] += 1
             self._owner.uploaded[self.join.transfer.sha256] += 1
-            peer.send(Packet(Kind.DATA, index, packed).encode())
+            peer.send(peer.data_packet(index, packed))
 
     def _on_neighbours(self, message: NeighboursMessage) -> None:
         if (exchange := self._exchange) is None:
@@ -200,7 +201,8 @@ class Share:
         self._tick_after(0)
 
     def _give_up(self, node_id: str, is_wrong: bool) -> None:
-        self._counts["wrong"] += is_wrong
+        if is_wrong:
+            self._counts["wrong"] += 1
         self._link.send_control_frame(LeaveMessage(self.join.number, node_id, is_wrong).frame())
         self._remove(node_id)
 

@@ -8,7 +8,7 @@ from random import Random
 
 from broker.protocol.exchange.machine import MAX_COPIES, TICK, Exchange, Peer, WrongPiece
 from broker.protocol.exchange.mesh import Mesh, Node
-from broker.protocol.exchange.messages import Kind, Packet, hash_piece
+from broker.protocol.exchange.messages import Kind, hash_piece
 
 PIECE_BITS, HEADER_BYTES = 200_000, 100
 
@@ -56,7 +56,7 @@ class Device:
         assert self.exchange.have >> index & 1
         self.counts["sent"] += 1
         if self.fault != "withholding":
-            peer.send(Packet(Kind.DATA, index, piece(index + (self.fault == "false"))).encode())
+            peer.send(peer.data_packet(index, piece(index + (self.fault == "false"))))
 
     def has_room(self):
         return True

@@ -54,6 +54,15 @@ def test_the_line_of_a_site_carries_about_one_copy(seed, fault):
     assert lines[1].pieces_in < 1.2 * COUNT
 
 
+def test_the_hub_serves_the_child_of_a_parent_that_trickles():
+    fleet, line = Fleet(0, COUNT), Line()
+    parent, child = fleet.add(line, have=(1 << COUNT) - 1), fleet.add(line)
+    parent.exchange.allowance = 0
+    for second in range(COUNT):
+        fleet.at(second, setattr, parent.exchange, "allowance", 1)
+    assert fleet.run([child]) < 2 * ONE_COPY
+
+
 def test_a_device_without_neighbours_is_not_served_last():
     fleet = Fleet(0, COUNT)
     alone, _ = fleet.add(uploads=False), [fleet.add(Line(up=0.5)) for _ in range(12)]
