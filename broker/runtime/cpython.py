@@ -16,7 +16,7 @@ from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
 from traceback import walk_stack, walk_tb
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, SimpleNamespace
 from typing import Any, Final
 
 __all__ = [
@@ -25,6 +25,7 @@ __all__ = [
     "error_in_progress",
     "exit_in_progress",
     "has_default_gc_threshold",
+    "limit_ready",
     "main_task",
     "main_task_of",
     "modules_in_traceback",
@@ -206,6 +207,14 @@ def wrap_loop_method(loop: asyncio.AbstractEventLoop, name: str, wrapper: Callab
     except AttributeError:  # a loop class that is written in C may not allow it
         return False
     return True
+
+
+def limit_ready(selector: Any, count: int) -> None:
+    """Make an ``EpollSelector`` report at most ``count`` descriptors at a time, if that is possible."""
+    with suppress(AttributeError):
+        epoll = selector._selector
+        methods = {name: getattr(epoll, name) for name in ("close", "fileno", "modify", "register", "unregister")}
+        selector._selector = SimpleNamespace(**methods, poll=lambda timeout, _all: epoll.poll(timeout, count))
 
 
 def before_stop(loop: asyncio.AbstractEventLoop, action: Callable[[], object]) -> bool:

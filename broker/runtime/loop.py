@@ -23,7 +23,7 @@ from time import monotonic
 from typing import Any, Final, NoReturn, TypeVar
 
 from broker import _gossip_ext as ext
-from broker.runtime.cpython import has_default_gc_threshold, wrap_loop_method
+from broker.runtime.cpython import has_default_gc_threshold, limit_ready, wrap_loop_method
 from broker.runtime.signals import deliver, exit_exception, install_handlers, listening, restore_handlers
 
 __all__ = ["batch_writes", "new_event_loop", "push", "run", "run_network", "watch"]
@@ -52,6 +52,9 @@ With many spokes in a process, the events decoded for the first would otherwise 
 time the last is done.
 """
 
+MAX_READY_SOCKETS: Final = 128
+"""The most sockets that one turn of the event loop serves. epoll reports the others first in the next turn."""
+
 _EpollSelector: Any = getattr(selectors, "EpollSelector", object)
 """The standard selector on Linux. Elsewhere this is a placeholder, and no `DrivingSelector` is created."""
 
@@ -69,6 +72,7 @@ class DrivingSelector(_EpollSelector):  # type: ignore[misc]
 
     def __init__(self) -> None:
         super().__init__()
+        limit_ready(self, MAX_READY_SOCKETS)
         self._fd: int = self.fileno()
         self.drives = _driver_lock.acquire(blocking=False)
         """Whether this selector is the one that runs the Rust extension's network runtime. Only one selector in a

@@ -26,6 +26,9 @@ __all__ = ["BaseConnection", "BaseTransport", "ConnectionLimits", "PackedFrames"
 
 log = logging.getLogger("broker.transport")
 
+MAX_ENDED_PER_BATCH = 16
+"""The number of peers whose ended connections one batch reports, so that an outage does not delay the others' input."""
+
 
 class ConnectionLimits(NamedTuple):
     """The size limits of one connection, in bytes: the largest frame, and the capacity of each of its two
@@ -179,7 +182,7 @@ class BaseConnection:
             group.remove(self.number)
         if self.owner.connections.pop(self.number, None) is not None:
             self.owner.past_traffic = self.owner.past_traffic.plus(self.stats)
-            self.owner.post("closed", self.number, code, reason, remote)
+            self.owner._post_closed(self.node_id, ("closed", self.number, code, reason, remote))
 
 
 class MemberSet:
@@ -252,6 +255,8 @@ class BaseTransport(ABC):
         """The number of sends that were refused because a send queue was full."""
         self.past_traffic = Traffic()
         """The traffic of the connections that have ended."""
+        self._ended: dict[str, list[tuple[Any, ...]]] = {}
+        """By NodeId, the ``closed`` items that wait for a later batch."""
         self._numbers = itertools.count(first_number)
         self._handler: Handler | None = None
         self._open = self._draining = False
@@ -352,6 +357,8 @@ class BaseTransport(ABC):
         the dial, and is None for an incoming connection."""
         connection.number, connection.node_id, connection.incoming = next(self._numbers), node_id, token is None
         self.connections[connection.number] = connection
+        if self._ended:  # keeps a peer's order, and the handler's connections within their earlier number
+            self.inbox += self._ended.pop(node_id if node_id in self._ended else next(iter(self._ended)))
         self.post("opened", connection.number, node_id, connection.incoming, token or 0)
 
     def post(self, *item: Any) -> None:
@@ -359,6 +366,22 @@ class BaseTransport(ABC):
         method's name, followed by its arguments."""
         self.inbox.append(item)
         self.schedule_batch()
+
+    def _post_closed(self, node_id: str, item: tuple[Any, ...]) -> None:
+        """Queue the end of a connection. If many end together, other peers' input overtakes it."""
+        if not self._ended:
+            if self._draining or len(self.inbox) < MAX_ENDED_PER_BATCH:
+                self.post(*item)
+                return
+            self.clock.call_soon(self._release_ended)
+        self._ended.setdefault(node_id, []).append(item)
+
+    def _release_ended(self) -> None:
+        for node_id in list(itertools.islice(self._ended, None if self._draining else MAX_ENDED_PER_BATCH)):
+            self.inbox += self._ended.pop(node_id)
+        self.schedule_batch()
+        if self._ended:
+            self.clock.call_soon(self._release_ended)
 
     def schedule_batch(self) -> None:
         if not self.batch_scheduled:

@@ -8,12 +8,14 @@ import functools
 import gc
 import re
 import signal
+import socket
 import subprocess
 import sys
 import threading
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from contextvars import ContextVar
 from pathlib import Path
+from selectors import EVENT_READ, EVENT_WRITE
 from unittest.mock import AsyncMock
 
 import pytest
@@ -21,6 +23,7 @@ import pytest
 import broker
 import broker.loop
 from broker.runtime import cpython
+from broker.runtime import loop as runtime_loop
 
 PACKAGE = Path(broker.__file__).parent
 TRICKS = re.compile(
@@ -265,3 +268,20 @@ def test_the_end_of_the_main_task_is_intercepted_once():
         runner.run(main())
         assert calls == ["stop"]
     assert calls == ["stop"]
+
+
+def test_busy_sockets_take_turns(monkeypatch):
+    monkeypatch.setattr(runtime_loop, "MAX_READY_SOCKETS", 2)
+    with ExitStack() as stack, runtime_loop.DrivingSelector() as selector:
+        monkeypatch.setattr(selector, "drive", lambda _: True)
+        wanted = {}
+        for _ in range(3):
+            reader, writer = map(stack.enter_context, socket.socketpair())
+            writer.send(b"x")
+            wanted[selector.register(reader, EVENT_READ)] = EVENT_READ
+            wanted[selector.register(writer, EVENT_READ | EVENT_WRITE)] = EVENT_WRITE
+        assert sorted(one for _ in range(3) for one in by_fd(selector.select(0))) == sorted(by_fd(wanted.items()))
+
+
+def by_fd(ready):
+    return [(key.fd, events) for key, events in ready]

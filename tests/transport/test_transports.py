@@ -125,6 +125,22 @@ async def spoke(hub):
     return await hub.new_client().join(hub)
 
 
+async def test_an_outage_delays_no_input_and_a_peer_ends_before_it_returns():
+    async with AsyncExitStack() as stack:
+        hub, new_client = await memory(stack)
+        hub.transport.admit(open=True, allow=[], deny=[])
+        other, *fleet = [await new_client().join(hub) for _ in range(200)]
+        for one in fleet:
+            one.transport.close_connection(one.conn, 0, "")
+        other.transport.send(other.conn, [b"next"])
+        fleet[-1].transport.dial(7, hub.transport.node_id, [])
+        await hub.wait_for(other.hub_conn)
+        await hub.wait_for("opened")
+        ended = [conn for conn, *_ in hub.recorded["closed"]]
+        assert len(ended) < 100 and fleet[-1].hub_conn in ended
+        assert {(await hub.wait_for("closed"))[0] for _ in fleet} == {one.hub_conn for one in fleet}
+
+
 def numbered(number):
     return b"%060000d" % number
 

@@ -355,6 +355,14 @@ class LaggingSubscribers:
         self.progressed[state] = None
         return peer in state.lagging
 
+    def feed_unless_full(self, state: TopicState, peer: int, *, is_full: bool) -> bool:
+        """Feed a subscriber, or leave that to `on_drained` if its queue ``is_full``. Return whether it is full now."""
+        if is_full:
+            self._unread_topics.setdefault(peer, set()).add(state.topic)
+            return True
+        self.feed(state, peer)
+        return bool(state.lagging.get(peer)) and peer not in state.paused and not state.swarm_first
+
     def send_ahead(self, state: TopicState, peer: int, max_bytes: int) -> int:
         """Send one subscriber some of the events that `hold_back` keeps from all, and return about their size."""
         if peer not in state.held_back or peer in state.paused or state.lagging[peer] is not None:

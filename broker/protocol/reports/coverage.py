@@ -18,6 +18,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from broker.protocol.files import Newest
@@ -194,20 +195,23 @@ class CoverageTable:
         self.inherited: set[str] = set()
         """The topics on which adopted subscribers lack an event."""
         self._losses: dict[str, list[float]] = {}
-        """The times at which each subscriber has last lost a connection."""
+        """The times at which each subscriber has last lost a connection, with the latest loss last."""
+        self._just_lost: set[str] = set()
         self._flapping: set[str] = set()
 
     def on_lost(self, node_id: str, now: float) -> None:
         """Take note that a subscriber has crashed, or that its connection has failed."""
-        self._losses[node_id] = [*self._losses.get(node_id, ()), now][-FLAP_LOSSES:]
+        self._losses[node_id] = [*self._losses.pop(node_id, ()), now][-FLAP_LOSSES:]
+        self._just_lost.add(node_id)
 
     def update_flapping(self, known: Container[str], now: float) -> None:
         """Find the subscribers that flap, and forget the losses that are old or whose NodeId is not ``known``."""
-        self._losses = {
-            one: at for one, at in self._losses.items() if 0 <= now - at[-1] < FLAP_SECONDS and one in known
-        }
-        repeated = ((one, at[0], at[-1]) for one, at in self._losses.items() if len(at) == FLAP_LOSSES)
-        flapping = {one for one, first, last in repeated if now - last < last - first <= FLAP_SECONDS}
+        losses, recent, self._just_lost = self._losses, self._just_lost | self._flapping, set()
+        old = takewhile(lambda one: not (0 <= now - losses[one][-1] < FLAP_SECONDS and one in known), losses)
+        for one in [*old, *(one for one in recent | self.changed if one not in known)]:
+            losses.pop(one, None)
+        repeated = ((one, at[0], at[-1]) for one in recent if len(at := losses.get(one, [])) == FLAP_LOSSES)
+        flapping = {one for one, first, last in repeated if 0 <= now - last < last - first <= FLAP_SECONDS}
         self.changed |= flapping ^ self._flapping
         self._flapping = flapping
 

@@ -24,7 +24,7 @@ Invariants:
 
 from __future__ import annotations
 
-import zlib
+import hashlib
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import replace
 from enum import Enum
@@ -286,7 +286,7 @@ class Handshake(Generic[T]):
 
     def _scope(self, watermark: HubWatermark) -> str:
         """Return an id of the history and the patterns for which the end of a backlog holds."""
-        return f"{watermark.incarnation}/{zlib.crc32(ascii(sorted(self._patterns)).encode()):x}"
+        return f"{watermark.incarnation}/{hashlib.sha256(ascii(sorted(self._patterns)).encode()).hexdigest()[:16]}"
 
     # Requests.
 

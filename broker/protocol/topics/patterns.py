@@ -149,7 +149,7 @@ def contains(allowed: Iterable[str], pattern: str, depth: int = MAX_TOKENS) -> b
     known = tuple(allowed)
     stem, _, last = pattern.rpartition(".")
     if last != ">":
-        return any(matches(one, pattern) for one in known)
+        return pattern in known or any(matches(one, pattern) for one in known)
     tokens = stem.split(".") if stem else []
     lengths = range(1, depth - len(tokens) + 1)
     return bool(lengths) and all(
