@@ -145,11 +145,15 @@ class Departures:
         number of older entries evicted."""
         return self._add(node_id, patterns, Departure(name, at, math.inf, visit))
 
-    def offline(self, node_id: str, now: float) -> dict[Departure, list[str]]:
-        """Return the patterns with which a NodeId is remembered as having disconnected, by the disconnect's record."""
+    def offline(self, node_id: str, now: float, latest: int = 0) -> dict[Departure, list[str]]:
+        """Return the patterns with which a NodeId is remembered as having disconnected, by the disconnect's record.
+
+        Among its ``latest`` ended subscriptions, those that a disconnect may yet follow count too.
+        """
         patterns: dict[Departure, list[str]] = {}
-        for pattern, departure in self._by_node.get(node_id, {}).items():
-            if departure.expires > now + UNSUBSCRIBE_GRACE:
+        known = self._by_node.get(node_id, {})
+        for at, (pattern, departure) in enumerate(known.items()):
+            if departure.expires == math.inf or (departure.expires > now and at >= len(known) - latest):
                 patterns.setdefault(departure, []).append(pattern)
         return patterns
 

@@ -248,16 +248,26 @@ async def test_patterns_that_are_too_many_to_save_make_receipts_partial_after_a_
         assert (await pub.receipts(TOPIC, await pub.publish(TOPIC, 1))).partial == "forgotten"
 
 
-async def test_a_subscriber_that_unsubscribes_and_then_disconnects_is_saved_before_the_hub_stops(tmp_path, monkeypatch):
-    monkeypatch.setattr("broker.hub.reports.receipts.SAVE_INTERVAL", 0.01)
+async def test_a_device_that_is_shutting_down_when_the_hub_is_killed_stays_listed(tmp_path):
     file = tmp_path / "subscribers.json"
-    async with a_hub(data=tmp_path) as hub:
-        async with connect(hub.ticket) as device:
-            node_id = device.node_id
-            async with device.subscribe(TOPIC):
-                await until(lambda: node_id in saved_in(file))
-            await until(lambda: node_id not in saved_in(file))
-        await until(lambda: node_id in saved_in(file))
+    async with a_hub(data=tmp_path) as hub, connect(hub.ticket, name="a", secret=ext.generate_secret()) as device:
+        async with device.subscribe(TOPIC):
+            await until(lambda: device.node_id in saved_in(file))
+        await until(lambda: '"offline_since":null' not in saved_in(file))
+        before_the_stop = saved_in(file)
+    file.write_text(before_the_stop)
+    async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as pub:
+        assert statuses(await pub.receipts(TOPIC, await pub.publish(TOPIC, 1))) == {"a": "offline"}
+
+
+async def test_a_subscriber_that_unsubscribes_and_stays_connected_leaves_the_saved_list(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.hub.reports.receipts.EXPIRY_INTERVAL", 0.05)
+    monkeypatch.setattr("broker.protocol.reports.departures.UNSUBSCRIBE_GRACE", 0.2)
+    file = tmp_path / "subscribers.json"
+    async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as device:
+        async with device.subscribe(TOPIC):
+            await until(lambda: device.node_id in saved_in(file))
+        await until(lambda: device.node_id not in saved_in(file))
 
 
 async def test_a_failed_save_of_the_subscribers_is_retried(tmp_path, monkeypatch, caplog):
