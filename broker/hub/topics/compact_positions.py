@@ -14,11 +14,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from broker.hub.history.seek import SequenceKey, seek_nearby, seek_sequence
 from broker.hub.store import StoreReader
-from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.state import TopicState
 from broker.protocol.topics.cursor import RingSequence
 
@@ -30,6 +29,8 @@ NEARBY_PER_SEARCH, MAX_NEARBY = 4, 4_096
 """The events before a watermark whose headers are read first: for each sequence to search, and at most for one topic.
 That finds the publishers that were active then, each of which would otherwise take about seven reads."""
 
+_Query = Callable[[Callable[[StoreReader], Any], Callable[[Any], None]], None]
+"""Reads from the store, like `TopicStore.query`."""
 _Search = tuple[SequenceKey, RingSequence, TopicState, int]
 """A sequence whose events up to a number were committed, some of them perhaps after the watermark."""
 
@@ -54,7 +55,7 @@ class Continuations:
 
 
 def find_continuations(
-    store: TopicStore, states: Iterable[TopicState], watermark: int, then: Callable[[Continuations], None]
+    query: _Query, states: Iterable[TopicState], watermark: int, then: Callable[[Continuations], None]
 ) -> None:
     """Find where the topics' sequences continue after ``watermark``, and call ``then``, immediately or later."""
     found, searches = Continuations(), list[_Search]()
@@ -75,11 +76,11 @@ def find_continuations(
     for state in stored if searches else ():  # any sequence may continue while the store is searched
         for one in state.ring.sequences.all():
             found.firsts.setdefault((state.topic, one.publisher, one.epoch), one.newest + 1)
-    _search(store, searches, watermark, found, then)
+    _search(query, searches, watermark, found, then)
 
 
 def find_unnamed_epochs(
-    store: TopicStore,
+    query: _Query,
     states: Iterable[TopicState],
     watermark: int,
     firsts: dict[SequenceKey, int],
@@ -107,11 +108,11 @@ def find_unnamed_epochs(
             del firsts[key]
         then()
 
-    _search(store, searches, watermark, Continuations(firsts), finish)
+    _search(query, searches, watermark, Continuations(firsts), finish)
 
 
 def _search(
-    store: TopicStore,
+    query: _Query,
     searches: list[_Search],
     watermark: int,
     found: Continuations,
@@ -139,7 +140,7 @@ def _search(
             ]
 
         if some:
-            store.query(read, partial(finish, some))
+            query(read, partial(finish, some))
         else:
             then(found)
 

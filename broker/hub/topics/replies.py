@@ -16,11 +16,12 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from operator import itemgetter
-from typing import Final
+from typing import Any, Final
 
 from broker.hub.history.losses import Losses
 from broker.hub.history.seek import TimeStart, seek_time
 from broker.hub.sessions import Sessions
+from broker.hub.store import StoreReader
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.backlog import Backlog
@@ -76,7 +77,15 @@ class Replies:
         """Monotonic times, each with an arrival number and a watermark that precede all later events."""
 
     def look_up(self, request: SubscribeRequest, done: Callable[[], None]) -> None:
-        """Read from the store what the reply to a subscribe request needs, if anything, and call ``done``."""
+        """Read from the store what the reply to a subscribe request needs, if anything, and call ``done``.
+
+        The look-up may end without that call once the subscriber has disconnected.
+        """
+
+        def query(read: Callable[[StoreReader], Any], then: Callable[[Any], None]) -> None:
+            if request.peer in self._sessions:  # abandoned searches would add up, and delay commits
+                self._store.query(read, then)
+
         if isinstance(request.since, StartTime):
             self._look_up_time(request, request.since, done)
         elif not isinstance(request.since, dict):
@@ -87,9 +96,9 @@ class Replies:
                 request.continuations, request.firsts = continuations, continuations.firsts
                 done()
 
-            find_continuations(self._store, self._registry.matching(request.patterns), watermark, found)
+            find_continuations(query, self._registry.matching(request.patterns), watermark, found)
         elif not request.resubscribe and (watermark := self._watermarks.watermark_of(request.since)):
-            find_unnamed_epochs(self._store, self._registry.matching(request.patterns), watermark, request.firsts, done)
+            find_unnamed_epochs(query, self._registry.matching(request.patterns), watermark, request.firsts, done)
         else:
             done()
 

@@ -6,6 +6,7 @@ import json
 import pytest
 
 from broker import connect, keys
+from broker.hub.topics import compact_positions
 from broker.protocol.topics import checkpoints
 from tests.cli.processes import broker
 from tests.groups.test_store_loss import replace_store
@@ -53,6 +54,24 @@ async def test_idle_sequences_are_left_out_and_resume_exactly_from_ring_and_stor
         assert await resume(hub, saved) == expected
     async with a_hub(data=tmp_path) as hub:
         assert await resume(hub, saved) == expected
+
+
+async def test_the_store_is_not_searched_for_a_subscriber_that_has_left(tmp_path, monkeypatch):
+    monkeypatch.setattr(compact_positions, "MAX_SEARCHES", 1)
+    async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as publisher:
+        saved = await positions_after_one_each(hub, publisher)
+        await publish(publisher, TOPICS, "unread")
+    async with a_hub(data=tmp_path) as hub:
+        store, queries = hub.router.store, []
+        store.retention.is_active = False
+        monkeypatch.setattr(store, "query", lambda *query: queries.append(query))
+        async with connect(hub.ticket) as spoke, spoke.subscribe("t.*", since=saved):
+            await until(lambda: queries)
+        await until(lambda: not hub.router.sessions.by_node)
+        read, then = queries.pop()
+        type(store).query(store, read, (answer := asyncio.Future()).set_result)
+        then(await answer)
+        assert not queries
 
 
 async def test_topics_that_are_not_durable_stay_in_the_positions(tmp_path):
