@@ -428,7 +428,10 @@ class Admission(Component):
         except ValueError:
             raise ValidationFailed(f"{node_id} is not a NodeId: its digits are not a valid public key") from None
         self._apply(change := self.state.with_ban(node_id, True))
-        self._save(change)  # also if it is empty, because an earlier attempt may have failed
+        try:
+            self._save(change)  # also if it is empty, because an earlier attempt may have failed
+        except ExecutionFailed as error:
+            raise ExecutionFailed(f"{error.message}; the ban is in force, but repeat it before a restart") from None
         return bool(change)
 
     def unban(self, node_id: str) -> bool:

@@ -178,7 +178,7 @@ async def test_a_ban_that_cannot_be_saved_takes_effect_and_raises(tmp_path: Path
     secret, node_id = identity()
     async with closed_hub(tmp_path, open=True) as hub, a_peer(hub.ticket, secret=secret) as bad:
         (tmp_path / "admissions.json").mkdir()  # nothing can be renamed over it
-        with pytest.raises(ExecutionFailed, match="cannot write"):
+        with pytest.raises(ExecutionFailed, match=r"cannot write .* the ban is in force"):
             hub.router.admission.ban(node_id)
         assert (await bad.wait_closed())[0] == CloseCode.BANNED
 
