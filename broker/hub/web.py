@@ -27,6 +27,7 @@ from broker.monitoring.certificates import Certificate
 from broker.monitoring.http import serve_http
 from broker.protocol.url import HubUrl
 from broker.runtime.clock import Clock
+from broker.runtime.descriptors import open_file_limit
 from broker.transport.base import ConnectionLimits
 from broker.transport.websocket.server import Address, WebSocketServer
 
@@ -41,6 +42,9 @@ PROXY_HEADERS: Final = ("X-Forwarded-For", "Forwarded", "X-Real-IP")
 """HTTP headers whose presence shows that a request came through a proxy."""
 UPGRADE_ADVICE: Final = "a reverse proxy must use HTTP/1.1 and pass on the headers Upgrade and Connection"
 MAX_QUOTED_ORIGIN: Final = 300
+SPARE_FILES: Final = 8
+"""Open files that WebSockets leave free. Without any, the hub cannot save its state, and aiofastnet 1.2 retries
+``accept`` and logs its failure in every turn of the event loop."""
 
 
 class Refusal(NamedTuple):
@@ -171,6 +175,11 @@ class Web(Collector):
         hosts = Patterns(origin.partition("://")[2] for origin in origins if is_http(origin))
         if self.transport.is_full_for(address := self._client_address(request, peer)):
             self._log_refusal(f"{address} has reached web.connections_per_address; raise it, or check web.proxies")
+        tcp = request.get_extra_info("socket")  # it has the lowest number that was free
+        if tcp is not None and tcp.fileno() >= open_file_limit() - SPARE_FILES:
+            text = "the hub has reached its limit on open files"
+            self.record_refusal(Refusal("limit", text, f"{text}; raise `ulimit -Hn` or LimitNOFILE"), "a WebSocket")
+            raise web.HTTPTooManyRequests(text=f"{text}\n", headers={"Retry-After": "1"})
         return self.transport.accept(request, address, hosts)
 
     async def _on_diagnosis_request(self, request: web.Request) -> web.Response:
