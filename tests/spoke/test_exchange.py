@@ -11,6 +11,7 @@ from prometheus_client import CollectorRegistry
 
 from broker import _gossip_ext as ext
 from broker import connect, keys
+from broker.admin import Admin
 from broker.errors import AccessDenied
 from broker.hub.exchange import sources
 from broker.protocol.exchange.machine import Exchange
@@ -234,6 +235,45 @@ async def test_a_disk_without_room_for_early_pieces_gets_events(fleet, monkeypat
     device = await fleet.add()
     await fleet.until_installed(DATA)
     assert device.spoke.counts()["received"] == COUNT
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_a_follower_whose_file_was_changed_does_not_fetch_it_again_before_the_next(fleet, is_deleted):
+    device = await fleet.add()
+    await fleet.send_once_linked()
+    await fleet.send(content(2, 5 * STEP), slice(1))
+    await until(lambda: device.done == STEP)
+    if is_deleted:
+        device.path.unlink()
+    else:
+        device.path.write_bytes(b"edited")
+    await fleet.send(new := content(3, 5 * STEP))
+    await fleet.until_installed(new)
+    assert device.pieces("received") == COUNT + 1 + 5
+
+
+async def test_early_pieces_do_not_count_twice_against_the_free_space(fleet, withheld, monkeypatch):
+    withheld.add(0)
+    await fleet.send(DATA)
+    device = await fleet.add()
+    await until(lambda: device.done == len(DATA) - STEP)
+    monkeypatch.setattr("broker.spoke.files.target.shutil", Mock(disk_usage=lambda _: Mock(free=len(DATA))))
+    withheld.clear()
+    await fleet.until_installed(DATA)
+    assert device.spoke.counts()["received"] == 0
+
+
+async def test_a_purge_stops_a_rollout(fleet, withheld, caplog):
+    withheld.add(10)
+    await fleet.send(DATA)
+    device = await fleet.add(b"old")
+    await until(lambda: device.done == len(DATA) - STEP)
+    async with connect(fleet.hub.ticket, secret=keys.load(fleet.directory / "data/admin.key")) as admin:
+        await Admin(admin).purge(TOPIC)
+    await until(lambda: "was purged" in caplog.text)
+    assert device.has(b"old")
+    await fleet.send(b"good")
+    await fleet.until_installed(b"good")
 
 
 async def test_a_slow_receiver_finishes_its_file_and_then_skips_to_the_newest(fleet, withheld):

@@ -144,6 +144,9 @@ class Followers(Component, StoreListener, Collector):
         for topic in written:
             self._note_change(topic.name)
 
+    def on_events_removed(self, topic: str) -> None:
+        self._note_change(topic)
+
     def _note_change(self, topic: str) -> None:
         if topic in self._found:
             self._changed.add(topic)

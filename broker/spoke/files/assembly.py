@@ -59,7 +59,7 @@ class Assembly:
         target.open(to_write=True)
         if target.parts.get(self._name, 0) // self._step != self._next:
             raise Vanished
-        space = self._file.size + min(self._size, SPAN * self._step)
+        space = self._file.size + (0 if self._ahead else min(self._size, SPAN * self._step))
         there = self._ahead | pieces.keys()
         # Even an empty part shows whether the disk has room.
         while self._next in there or self._name not in target.parts:

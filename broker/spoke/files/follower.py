@@ -104,8 +104,11 @@ class Follower:
 
     @property
     def coming(self) -> set[str]:
-        """The hashes of the files that it fetches or has fetched."""
-        return {share.join.transfer.sha256 for share in self._shares.values()}
+        """The hashes of the files that it fetches, or has fetched and still has."""
+        return {share.join.transfer.sha256 for share in self._shares.values() if not self._has_lost(share)}
+
+    def _has_lost(self, share: Share) -> bool:
+        return share.state == "whole" and not self._target.has(share.join.transfer)
 
     async def start(self) -> bool:
         """Wait for a hub, and become active if that is possible. Return whether that has just happened."""
@@ -173,7 +176,7 @@ class Follower:
             self.use_events()
             return
         for key, share in list(self._shares.items()):
-            if key not in wanted or (share.state == "whole" and not self._target.has(share.join.transfer)):
+            if key not in wanted or self._has_lost(share):
                 self._leave(key)
         owner = Owner(self._runtime, self._target, self._uploaded, self._on_state, self._on_progress)
         for key in wanted.keys() - self._shares.keys() - set(self._refused):

@@ -328,7 +328,7 @@ class Receiver:
     def _not_retained(self, files: FileList) -> _Unavailable:
         return _Unavailable(
             f"the hub no longer has a whole file of {self._topic}, so {self._path} is unchanged\n{files.retention}\n"
-            "change that, and send the file again"
+            "unless the file was purged, change that and send the file again"
         )
 
     async def _follow(self, wanted: list[Transfer], files: FileList) -> None:
