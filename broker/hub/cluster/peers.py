@@ -146,7 +146,7 @@ class PeerStatus(Collector):
         departures, now = self._departures, self._clock.monotonic()
         yield CounterTable(
             "broker_cluster_departures",
-            "Other hubs that have left a cluster on Redis, by reason: stopped (in order) or lost.",
+            "Other hubs that have left a cluster on Redis, by reason: stopped (cleanly) or lost.",
             ("reason",),
             [((reason,), count) for reason, count in departures.counts.items()],
         )
