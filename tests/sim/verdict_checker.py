@@ -100,10 +100,9 @@ class VerdictChecker:
         if not record.covers(key[0]) or record.reply is None or at in history.unstored:
             return False
         if record.before is not None:
-            clean = bool(record.before.sub.handshake.unknown_reason) and (
-                at < self._resumed_from(record, history)
-                or seq < min(record.first(key), _unsure_start(record.before, key))
-            )
+            told, is_covered = record.before.sub.handshake, at < self._resumed_from(record, history)
+            is_doubted = told.lasting_reason and seq < _unsure_start(record.before, key)
+            clean = (told.unknown_reason and is_covered) or (is_doubted and (is_covered or seq < record.first(key)))
             return not clean and not record.before.settled(key, seq) and self.is_due(record.before, history, at)
         if record.since == "start":
             return True
