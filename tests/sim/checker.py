@@ -365,6 +365,16 @@ class Checker:
                 self._check_counters(record)
                 self._check_status(record, final)
 
+    def doubts_only_unstored(self, record: SubscriptionRecord) -> bool:
+        """Return whether a subscription's only doubt is the start of sequences of which no hub has stored anything.
+
+        Gossip can announce events whose publisher then dies, and no hub can say whether they were due.
+        """
+        if record.sub.handshake.unknown_reason or record.sequences.doubt != "start":
+            return False
+        unsure = [(v.topic, v.author, v.epoch) for v in record.sequences.verdicts() if v.unsure]
+        return bool(unsure) and not any(map(self.stored.get, unsure))
+
     def _check_settled(self, record: SubscriptionRecord) -> None:
         """Check that each event was either delivered or reported lost, never both, and that every loss has a cause."""
         verdicts = {(v.topic, v.author, v.epoch): v for v in record.sequences.verdicts()}

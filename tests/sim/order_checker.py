@@ -6,8 +6,9 @@ Each exemption is a row of the table of orders in docs/reference/guarantees.md.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from itertools import count
+from math import inf
 from typing import TYPE_CHECKING
 
 from tests.sim.world import Failure
@@ -27,12 +28,22 @@ class OrderChecker:
         self._acknowledged: dict[tuple[Key, int], int] = {}
         self._accepted: set[tuple[Key, int, str]] = set()
         self._denied: set[tuple[Key, int]] = set()
+        self._forgotten: dict[tuple[Key, int], list[tuple[int, float]]] = {}
+        """The steps between which a restarted hub lacked an event that it had acknowledged."""
 
     def on_published(self, key: Key, seq: int, hub: str | None) -> None:
         self._published[key, seq] = hub, next(self._steps)
 
     def on_accepted(self, key: Key, seq: int, hub: str) -> None:
         self._accepted.add((key, seq, hub))
+        if (spans := self._forgotten.get((key, seq))) and self._published[key, seq][0] == hub:
+            spans[:] = [(start, min(end, next(self._steps))) for start, end in spans]
+
+    def on_hub_started(self, hub: str, stored: Container[tuple[Key, int]]) -> None:
+        """Record what a hub has lost in a restart. Until it has such an event again, its publishers may overtake it."""
+        for event in self._acknowledged:
+            if self._published[event][0] == hub and event not in stored:
+                self._forgotten.setdefault(event, []).append((next(self._steps), inf))
 
     def on_acknowledged(self, key: Key, numbers: range, hub: str | None) -> None:
         """Record the end of some events' turns. An event is exempt if it still waits at the hub behind a gap."""
@@ -60,7 +71,7 @@ class OrderChecker:
             (key, seq), (hub, published), is_denied = event, self._published[event], event in self._denied
             earlier = latest.setdefault((hub, key[0]), {})
             for (other, was_denied), number in earlier.items():
-                if other == key or (is_denied and was_denied):
+                if other == key or (is_denied and was_denied) or self._was_forgotten(event, (other, number)):
                     continue
                 if self._acknowledged[event] < self._published[other, number][1]:
                     pair = f"{_describe(other, number)} before {_describe(key, seq)}"
@@ -69,6 +80,11 @@ class OrderChecker:
             if heard_by.get(event, set()) <= {hub}:
                 earlier[key, is_denied] = seq
         return turns
+
+    def _was_forgotten(self, event: tuple[Key, int], other: tuple[Key, int]) -> bool:
+        """Return whether the hub lacked ``event`` during the turn of ``other``."""
+        spans = self._forgotten.get(event, ())
+        return any(start < self._acknowledged[other] and self._published[other][1] < end for start, end in spans)
 
 
 def _describe(key: Key, seq: int) -> str:

@@ -118,6 +118,7 @@ class Run:
             disk=self._new_disk(name),
         )
         self.stored_before[hub.name] = list(hub.disk.ever) if hub.disk else []
+        self.checker.order.on_hub_started(name, set(self.stored_before[hub.name]))
         if self.groups:
             self.groups.hub_started(hub)
 
@@ -510,7 +511,7 @@ class Run:
         for one in self.checker.records:
             # A subscription that has ended requests no repairs, so the gaps of its parked sequences stay open.
             why = one.sub.handshake.lasting_reason if one.ended and one.small_table else one.sub.why
-            if why and not one.interrupted and "refused" not in why:
+            if why and not one.interrupted and "refused" not in why and not self.checker.doubts_only_unstored(one):
                 raise Failure(f"{one.name}: everything is stored, but it reports that {why}")
             for key, numbers in one.reported_lost.items() if one.host not in non_blocking else ():
                 if there := (numbers & self.checker.stored.get(key, set())) - self.checker.gone.get(key, set()):

@@ -4,9 +4,13 @@ from collections import Counter
 
 import pytest
 
+from tests.sim.network import NetworkProfile
+from tests.sim.order_checker import OrderChecker
+from tests.sim.regression_rig import play
 from tests.sim.runner import run
-from tests.sim.scenario import WITH_LATE_HUBS, draw
+from tests.sim.scenario import WITH_LATE_HUBS, Action, DiskSpec, HubSpec, SpokeSpec, draw
 from tests.sim.shrink import find_failure
+from tests.sim.world import Failure
 
 pytestmark = pytest.mark.slow
 
@@ -22,3 +26,37 @@ def test_every_hub_keeps_the_order_of_turns():
 def test_a_hub_that_catches_up_one_publisher_at_a_time_is_found(monkeypatch):
     monkeypatch.setattr("broker.hub.gossip.linked.HUB_REPLAY", "unsupported")
     assert any("unlike their turns" in str(find_failure(draw(seed))) for seed in SEEDS)
+
+
+@pytest.mark.parametrize(
+    ("disk", "order"), [(None, ["s1", "s2"]), (DiskSpec(seconds=0.001, fails=0.0, retention=()), ["s2", "s1"])]
+)
+def test_a_hub_needs_a_store_to_keep_turns_across_its_own_restart(disk, order):
+    actions = [
+        Action(1.0, "join", "h2", ("h1",)),
+        Action(5.0, "publish", "s2", ("t", 1, 0)),
+        Action(6.0, "depart", "s2", ()),
+        Action(7.0, "partition", "h1", (20.0, ("h1",))),
+        Action(8.0, "crash", "h2", (0.1, 0.1, False)),
+        Action(15.0, "publish", "s1", ("t", 1, 0)),
+    ]
+    spokes = [SpokeSpec(name=name, ticket=("h2",)) for name in ("s1", "s2")]
+    result = play(1, spokes, actions, NetworkProfile(), HubSpec(disk=disk), length=40.0)
+    events = [*result.stored_before["h2r2"], *result.checker.accepted_by["h2r2"]]
+    assert [result.names[key[1]] for key, _ in events] == order
+
+
+@pytest.mark.parametrize("steps", ["old new restart", "old restart regain new", "old restore new", "old other new"])
+def test_a_restart_excuses_no_turn_during_which_the_hub_had_the_older_event(steps):
+    checker, keys = OrderChecker(), {"old": ("t", "1", "a"), "new": ("t", "2", "b")}
+    for step in steps.split():
+        if step in keys:
+            checker.on_published(keys[step], 1, "h1")
+            checker.on_accepted(keys[step], 1, "h1")
+            checker.on_acknowledged(keys[step], range(1, 2), "h1")
+        elif step == "regain":
+            checker.on_accepted(keys["old"], 1, "h1")
+        else:
+            checker.on_hub_started("h2" if step == "other" else "h1", [(keys["old"], 1)] if step == "restore" else [])
+    with pytest.raises(Failure, match="unlike their turns"):
+        checker.check("h3", [(keys["new"], 1), (keys["old"], 1)], {})
