@@ -425,17 +425,15 @@ class Run:
         Idle checks are counted per process. In a large and lossy swarm, some member has always just lost its neighbours
         and is asking the hub for its position, which must not reset the count of the others.
         """
-        # The events that a killed publisher had announced stay pending for as long as it may return.
-        killed = any(one.banned or self.incarnations[name] > 1 for name, one in self.spokes.items())
-        timeout = SETTLE_TIMEOUT + (RETURN_TIMEOUT if killed else 0.0)
-        until, needed = (
-            self.world.now + timeout,
-            QUIET_CHECKS_WITH_GOSSIP if self.scenario.hub_spec.gossips else QUIET_CHECKS,
-        )
+        began = self.world.now
+        needed = QUIET_CHECKS_WITH_GOSSIP if self.scenario.hub_spec.gossips else QUIET_CHECKS
         quiet: dict[str, int] = {}
         asking = True
         while asking or min(quiet.values(), default=0) < needed:
-            if self.world.now > until:
+            # The events that a killed publisher had announced stay pending for as long as it may return.
+            killed = any(one.banned or self.incarnations[name] > 1 for name, one in self.spokes.items())
+            timeout = SETTLE_TIMEOUT + (RETURN_TIMEOUT if killed else 0.0)
+            if self.world.now > began + timeout:
                 raise Failure(f"livelock: after {timeout:g} s, {self._busy() or 'spokes keep querying the hub'}")
             for spoke in self.spokes.values():
                 if spoke.alive:

@@ -471,3 +471,15 @@ def test_a_gap_in_a_forgotten_sequence_is_repaired_from_the_store(then: Action, 
         HubSpec(events=10, sequence_limits=(2, 2, 1), disk=DiskSpec(seconds=0.2, fails=0.0, retention=())),
     )
     assert result.spokes["s7"].subs[0].summary.received == events
+
+
+def test_announced_events_stay_pending_if_their_publisher_is_down_when_the_scenario_ends() -> None:
+    """The simulator allowed for the hub's 15 minutes of waiting only if the publisher had already restarted."""
+    result = play(
+        1,
+        [SpokeSpec(name="s1"), SpokeSpec(name="s2", subs=(SubSpec(patterns=("t",), since="start"),))],
+        [Action(0.001, "publish", "s1", ("t", 3, 0)), Action(0.55, "crash", "s1", (20.0, 0.0, False))],
+        NetworkProfile(latency=0.1),
+        HubSpec(),
+    )
+    assert 900.0 < result.world.now < 960.0
