@@ -7,7 +7,7 @@ import pytest
 from tests.sim.network import NetworkProfile
 from tests.sim.order_checker import OrderChecker
 from tests.sim.regression_rig import play
-from tests.sim.runner import run
+from tests.sim.runner import Run, run
 from tests.sim.scenario import WITH_LATE_HUBS, Action, DiskSpec, HubSpec, SpokeSpec, draw
 from tests.sim.shrink import find_failure
 from tests.sim.world import Failure
@@ -60,3 +60,18 @@ def test_a_restart_excuses_no_turn_during_which_the_hub_had_the_older_event(step
             checker.on_hub_started("h2" if step == "other" else "h1", [(keys["old"], 1)] if step == "restore" else [])
     with pytest.raises(Failure, match="unlike their turns"):
         checker.check("h3", [(keys["new"], 1), (keys["old"], 1)], {})
+
+
+def test_hubs_that_both_lack_the_newest_event_announce_its_loss_once():
+    result, announced = Run(draw(1_489_091)), set()
+
+    def check(line):
+        if '"topic.lost"' in line:
+            _, _, route, message = line.split(maxsplit=3)
+            if route.startswith("h") and '"topic":"u"' in message:
+                assert (route, message) not in announced
+                announced.add((route, message))
+
+    result.world.trace = check
+    result.run()
+    assert {"h2>h1r3", "h1r3>h2", "h1r3>s2r2"} <= {route for route, _ in announced}

@@ -47,6 +47,8 @@ class OrderedIngress(IngressHandler):
 
         The publisher has sent all that it has up to that number, so it need not wait for the missing ones.
         """
+        self._lost_tails: dict[Key, tuple[int, int]] = {}
+        """Each sequence's newest accepted and newest known number when the events between were announced as lost."""
         self._outdated: dict[Key, int] = {}
         """The number up to which another hub has had each sequence and could no longer replay it."""
         self._early = EarlyEvents(context.store, self.topic)
@@ -65,6 +67,7 @@ class OrderedIngress(IngressHandler):
         if isinstance(previous := self.state.ingress, OrderedIngress):
             self.sequences, self.repairs, self._outdated = previous.sequences, previous.repairs, previous._outdated
             self._acked_early, self._early, self._reack = previous._acked_early, previous._early, previous._reack
+            self._lost_tails = previous._lost_tails
         else:
             self.sequences = self._new_sequences()
         self._topics.set_ingress(self.state, self)
@@ -277,11 +280,18 @@ class OrderedIngress(IngressHandler):
 
     def _announce_lost_tail(self, key: Key) -> None:
         """Tell stream subscribers and other hubs if a publisher's newest events are lost, since no later event will
-        reveal that."""
-        if self._tail_is_lost(key):
-            self._announce_lost_start(key, self.newest_known(key) + 1)
-            self._topics.skip_to(self.state, *key, self.newest_known(key))
-            self.on_events_expected(key, self.newest_known(key))
+        reveal that. Each loss is announced once, or two hubs would answer each other's announcements for ever."""
+        if not self._tail_is_lost(key):
+            return
+        newest, known = self.state.ring.newest(*key), self.newest_known(key)
+        if self._lost_tails.get(key) == (newest, known) and key in self.state.announced:
+            return
+        self._lost_tails[key] = newest, known
+        if len(self._lost_tails) > MAX_TRACKERS:
+            del self._lost_tails[next(iter(self._lost_tails))]
+        self._announce_lost_start(key, known + 1)
+        self._topics.skip_to(self.state, *key, known)
+        self.on_events_expected(key, known)
 
     def _announce_lost_start(self, key: Key, first: int) -> None:
         """If a publisher's earliest events are lost, tell stream subscribers its true first sequence number, so that
