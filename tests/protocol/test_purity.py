@@ -33,6 +33,7 @@ ALLOWED = frozenset(
         *("enum", "functools", "hashlib", "heapq", "hmac", "ipaddress", "itertools", "json", "math", "operator", "re"),
         *("string", "struct", "types", "typing", "typing_extensions", "urllib.parse", "zlib"),
         *("datetime.date", "datetime.datetime", "datetime.time", "datetime.timedelta"),  # as types; see CLOCKS
+        "sys.intern",
         "uuid.UUID",
         *("orjson", "pydantic", "pydantic_core", "broker.errors", "broker.protocol"),
     }

@@ -15,4 +15,5 @@ def test_an_update_does_not_visit_the_devices_of_an_earlier_outage():
     for now in 2.0, 4.0:
         table.on_lost("7", now)
     table.update_flapping(known, 5.0)
-    assert table.changed == {"7"} and known.__contains__.call_count <= 2
+    assert table.changed == {"7"}
+    assert known.__contains__.call_count <= 2
