@@ -137,7 +137,8 @@ async def test_an_outage_delays_no_input_and_a_peer_ends_before_it_returns():
         await hub.wait_for(other.hub_conn)
         await hub.wait_for("opened")
         ended = [conn for conn, *_ in hub.recorded["closed"]]
-        assert len(ended) < 100 and fleet[-1].hub_conn in ended
+        assert len(ended) < 100
+        assert fleet[-1].hub_conn in ended
         assert {(await hub.wait_for("closed"))[0] for _ in fleet} == {one.hub_conn for one in fleet}
 
 
