@@ -25,7 +25,7 @@ closes the connection."""
 
 
 class AccessChange(NamedTuple):
-    """Whom a change of the access policy concerns."""
+    """The connections and NodeIds that a change of the access policy concerns."""
 
     sessions: Sequence[Session]
     """The connections whose permissions have changed."""

@@ -131,7 +131,7 @@ class Followers(Component, StoreListener, Collector):
             del self._found[topic]
             return
         self._found[topic] = None
-        if not self._is_listening:  # until now, events have cost nothing here
+        if not self._is_listening:  # a hub without followers does no work here for an event
             self._is_listening = True
             self._store.add_listener(self)
             self._fan_out.add_listener(self._on_events)

@@ -1,4 +1,4 @@
-"""What the hub hands out in an exchange: a file that it reads from a topic's events, or a patch between two files."""
+"""The sources of an exchange: a file that the hub reads from a topic's events, or a patch between two files."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ MIN_PARENT_RATE: Final = 10
 MIN_AHEAD, DOWNLINK_QUEUE = 3, 0.4
 """A receiver takes these pieces ahead, and as many as have arrived in these seconds and a round trip."""
 PAUSE: Final = 0.4
-"""Seconds without offers for a peer that has no room."""
+"""Seconds without offers for a peer that cannot take more pieces."""
 REPORT_INTERVAL: Final = 2.0
 CLOCK_DRIFT: Final = 2e-4
 HASHES_PER_PACKET: Final = 256

@@ -24,7 +24,7 @@ MAX_PATCHED_BYTES: Final = 64 * 1024 * 1024
 """The largest file from or to which a patch is made. Both are in memory meanwhile."""
 
 Role = Literal["remote", "parent", "child"]
-"""What a neighbour is to a receiver: at another site, or next to it in the tree of its own."""
+"""A neighbour's relation to a receiver: at another site, or its parent or child in their site's tree."""
 
 _HEADER: Final = struct.Struct("!BBIqB")
 
@@ -105,17 +105,17 @@ class Kind(IntEnum):
 
 
 class Need(IntEnum):
-    """What a receiver asks of the hub."""
+    """A receiver's need for pieces from the hub."""
 
     ANY = 0
     NONE = 1
-    """Its parent supplies it."""
+    """The receiver's parent supplies it."""
     SPARE = 2
-    """Its parent supplies it slowly. If the hub is idle, the reason is not the site's line."""
+    """The receiver's parent supplies it slowly. If the hub is idle, the reason is not the site's line."""
     MANY = 3
-    """It is *starved*: no neighbour supplies it."""
+    """The receiver is *starved*: no neighbour supplies it."""
     ALL = 4
-    """It is starved and has no neighbours, so the pieces may come in order."""
+    """The receiver is starved and has no neighbours, so the pieces may come in order."""
 
 
 class Packet(NamedTuple):

@@ -40,7 +40,7 @@ State = Literal["waiting", "unlikely", "loading", "whole", "refused", "vanished"
 
 
 class Owner(NamedTuple):
-    """What a share needs of its follower. ``uploaded`` counts pieces by the hash of their file."""
+    """The follower's state and callbacks for a share. ``uploaded`` counts pieces by the hash of their file."""
 
     runtime: SpokeRuntime
     target: Target
