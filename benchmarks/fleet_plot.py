@@ -10,7 +10,7 @@ from __future__ import annotations
 import argparse
 import importlib
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,7 @@ from benchmarks.fleet_report import NAMES
 from benchmarks.fleet_rows import BURST
 from broker.lab.wan import BYTES_PER_MBIT
 
-__all__ = ["PICTURE", "draw"]
+__all__ = ["PICTURE", "draw", "draw_saved"]
 
 PICTURE = Path(__file__).parent / "results/sweep.png"
 COLOURS = {"ours": "#1971c2", "uncompressed": "#9c36b5", "stream": "#868e96", "before": "#2f9e44"}
@@ -67,10 +67,15 @@ def draw(figures: Sequence[dict[str, Any]], path: Path) -> None:
     picture.savefig(path, dpi=110)
 
 
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description="Draw the plot of saved runs of thousand or sweep.")
+def draw_saved(benchmark: str, plot: Callable[[list[dict[str, Any]], Path], None], picture: Path) -> None:
+    """Draw a plot of the saved runs that the command line names."""
+    parser = argparse.ArgumentParser(description=f"Draw the plot of saved runs of {benchmark}.")
     parser.add_argument("results", type=Path, nargs="+")
-    parser.add_argument("--picture", type=Path, default=PICTURE)
+    parser.add_argument("--picture", type=Path, default=picture)
     arguments = parser.parse_args()
     lines = [line for path in arguments.results for line in path.read_bytes().splitlines()]
-    draw([orjson.loads(line) for line in lines], arguments.picture)
+    plot([orjson.loads(line) for line in lines], arguments.picture)
+
+
+if __name__ == "__main__":
+    draw_saved("thousand or sweep", draw, PICTURE)
