@@ -208,8 +208,8 @@ class _Round:
 
     async def _push_to_all(self) -> None:
         await self._push()
-        async with asyncio.timeout(TIMEOUT):
-            while True:
-                if all(one["all"] for one in await self._ask(do="reached", id=self._pushes - 1)):
-                    return
-                await asyncio.sleep(POLL_SECONDS)
+        deadline = time.monotonic() + TIMEOUT
+        while lacking := sum(one["devices"] for one in await self._ask(do="lacking", id=self._pushes - 1)):
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"{lacking:,} devices lack the configuration after {TIMEOUT:g} s")
+            await asyncio.sleep(POLL_SECONDS)

@@ -99,8 +99,8 @@ async def devices(job: dict[str, Any], io: WorkerIO) -> None:
                 await asyncio.gather(*(one.boot(slots) for one in fleet))
             case "readings":
                 await asyncio.gather(*(one.send_reading(request["first"], request["seconds"]) for one in fleet))
-            case "reached":
-                return {"all": all(request["id"] in one.ids for one in fleet)}
+            case "lacking":
+                return {"devices": sum(request["id"] not in one.ids for one in fleet)}
             case _:
                 return {"devices": [(one.ids, *one.client.status()) for one in fleet]}
         return {}
