@@ -101,13 +101,18 @@ async def test_hubs_that_start_together_form_a_cluster_and_forget_one_that_stops
         assert a.router.cluster.generation("t") == b.router.cluster.generation("t") == 1  # nobody was banned
 
 
-async def test_a_spoke_keeps_a_hub_that_has_left_until_its_own_hub_denies_it(hubs):
+@pytest.mark.parametrize("by", ["config", "ban"])
+async def test_a_spoke_keeps_a_hub_that_has_left_until_its_own_hub_denies_it(hubs, by):
     staying, gone = await hubs.cluster(2)
     async with at(staying) as spoke:
         await hubs.stop(gone)
         await until(lambda: hub_link(spoke).hubs.unlisted == [gone.node_id])
-        admission = staying.config.admission.model_copy(update={"deny": (gone.node_id,)})
-        staying.reload(staying.config.model_copy(update={"admission": admission}))
+        await spoke.call("hub.topics")  # answered after the spoke's question about that hub
+        if by == "ban":
+            await ask(staying, "hub.ban", {"node_id": gone.node_id})
+        else:
+            admission = staying.config.admission.model_copy(update={"deny": (gone.node_id,)})
+            staying.reload(staying.config.model_copy(update={"admission": admission}))
         await until(lambda: gone.node_id not in hub_link(spoke).hubs)
 
 
