@@ -20,7 +20,9 @@ from broker.protocol.exchange.messages import (
     LeaveMessage,
     NeighboursMessage,
     PacketMessage,
+    Role,
 )
+from broker.protocol.messages import MAX_CONTACTS, Contact
 from broker.spoke.files.assembly import PIECES_PER_WRITE, Assembly, Vanished
 from broker.spoke.files.neighbour import Neighbour
 from broker.spoke.files.target import Target
@@ -59,7 +61,8 @@ class Share:
         self.name, self.neighbours = list[str](), dict[str, Neighbour]()
         self._exchange: Exchange | None = None
         self._task: asyncio.Task[None] | None = None
-        self._early: list[NeighboursMessage] = []
+        self._assigned: dict[str, tuple[Contact, Role]] = {}
+        """The neighbours that wait for the exchange to start."""
         self._writes, self._reads, self._cache = dict[int, bytes](), list[tuple[Peer, int]](), dict[int, bytes]()
         self._has_work, self._is_ticking, self._has_left = asyncio.Event(), False, False
         send, stats = self._link.send_control_frame, self._link.stats()
@@ -134,11 +137,9 @@ class Share:
         self._exchange = exchange = Exchange(
             count, self._upload, random, now, sink=self, have=have, allowance=allowance
         )
-        while self._early:
-            self._on_neighbours(self._early.pop(0))
+        self._connect(exchange)
         if not self.join.is_whole:
             exchange.add(self._hub, now)
-            self._tick_after(TICK)
             self._set_state("loading")
         return exchange
 
@@ -187,12 +188,16 @@ class Share:
             peer.send(peer.data_packet(index, packed))
 
     def _on_neighbours(self, message: NeighboursMessage) -> None:
-        if (exchange := self._exchange) is None:
-            self._early.append(message)
-            return
         for node_id in (*message.remove, *(contact.id for contact, _ in message.add)):
+            self._assigned.pop(node_id, None)
             self._remove(node_id)
-        for contact, role in message.add:
+        self._assigned |= {one[0].id: one for one in message.add[: MAX_CONTACTS - len(self._assigned)]}
+        if self._exchange:
+            self._connect(self._exchange)
+
+    def _connect(self, exchange: Exchange) -> None:
+        while self._assigned:
+            _, (contact, role) = self._assigned.popitem()
             if self.join.uploads and ext.is_node_id(contact.id):
                 on_failed = partial(self._give_up, contact.id)
                 self.neighbours[contact.id] = Neighbour(self._link, exchange, self.name, contact, role, on_failed)
