@@ -207,9 +207,12 @@ class _Round:
         self._pushes += 1
 
     async def _push_to_all(self) -> None:
+        """Publish a configuration, and wait for as long as further devices get it."""
         await self._push()
-        deadline = time.monotonic() + TIMEOUT
+        fewest = deadline = math.inf
         while lacking := sum(one["devices"] for one in await self._ask(do="lacking", id=self._pushes - 1)):
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"{lacking:,} devices lack the configuration after {TIMEOUT:g} s")
+            if lacking < fewest:
+                fewest, deadline = lacking, time.monotonic() + TIMEOUT
+            elif time.monotonic() > deadline:
+                raise TimeoutError(f"none of the last {lacking:,} devices got the configuration in {TIMEOUT:g} s")
             await asyncio.sleep(POLL_SECONDS)
