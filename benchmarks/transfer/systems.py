@@ -23,6 +23,8 @@ __all__ = ["TICK_TOPIC", "Spokes", "System", "Torrents"]
 TICK_TOPIC = "ticks"
 SPOKE_WORKER = (sys.executable, "-P", spoke_worker.__file__)
 TORRENT_WORKER = (sys.executable, "-m", "benchmarks.transfer.torrent_worker")
+PROCESSES = 2
+"""The processes of our receivers. One would be limited to one core, which libtorrent's threads are not."""
 FIRST_PORT = 20_000
 POLL_SECONDS = 0.1
 
@@ -65,9 +67,9 @@ class Spokes(System):
         self._sender = await self._lab.start_fleet(command=SPOKE_WORKER, env=env)
         await self._sender.connect([PUBLISHER])
 
-    async def start_receivers(self, hosts: Collection[int], env: Mapping[str, str]) -> None:
-        if hosts:
-            await self._start_fleet(SPOKE_WORKER, hosts, env)
+    async def start_receivers(self, hosts: Sequence[int], env: Mapping[str, str]) -> None:
+        shares = (hosts[first::PROCESSES] for first in range(min(PROCESSES, len(hosts))))
+        await asyncio.gather(*(self._start_fleet(SPOKE_WORKER, share, env) for share in shares))
 
     async def follow(self, hosts: Sequence[int]) -> None:
         await asyncio.gather(*(fleet._call("follow", hosts=hosts) for fleet in self.fleets))
