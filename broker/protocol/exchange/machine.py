@@ -25,6 +25,8 @@ QUICK_TURN, SLOW_TURN = 0.05, 0.4
 """Seconds beyond its two round trips below which a turn has met no queue, and above which QUIC holds one."""
 FIRST_WINDOW, FIRST_HUB_WINDOW, GROWTH, SHRINKAGE = 1.9, 4.0, 0.4, 0.5
 """The window at the start, and its change with each turn. A receiver tries one piece first."""
+MAX_GAIN: Final = 3
+"""The most pieces that one quick piece makes room for. A turn takes two round trips, so this is QUIC's slow start."""
 SMOOTHING: Final = 0.2
 """The weight of the newest time in an average."""
 MAX_WINDOW, MAX_TURNS, LOCAL_TURNS = 512, 128, 8
@@ -42,7 +44,7 @@ STARVED_AFTER: Final = 2.0
 MIN_PARENT_RATE: Final = 10
 """The pieces a second below which a parent is slow."""
 MIN_AHEAD, DOWNLINK_QUEUE = 3, 0.4
-"""A receiver takes these pieces ahead, and as many as have arrived in these seconds and a round trip."""
+"""A receiver takes these pieces ahead, and at least as many as have arrived in these seconds and a round trip."""
 PAUSE: Final = 0.4
 """Seconds without offers for a peer that cannot take more pieces."""
 REPORT_INTERVAL: Final = 2.0
@@ -153,13 +155,15 @@ class Exchange:
         self._open: dict[_Turn, bool] = {}
         """The turns that count against the window, and whether each is with a starved peer."""
         self._window, self._turn_time = FIRST_WINDOW if sink else FIRST_HUB_WINDOW, 0.3
+        self._is_starting = True
+        """Whether the window has never shrunk."""
         self._delays = deque[float](maxlen=2)
         """The queueing delays of the last offers. Only what they have in common is this node's own."""
         self._spread = 0
         """The pieces that this node has passed on, or that a neighbour has."""
         # Downloading.
         self._expected: dict[int, _Turn] = {}
-        self._arrivals = deque[float](maxlen=MAX_WINDOW)
+        self._arrivals, self._gain = deque[float](maxlen=MAX_WINDOW), 1.0
         self._fetch_time, self._announced, self._reported = 0.5, self.start, (Need.ANY, have)
 
     @property
@@ -268,7 +272,7 @@ class Exchange:
     def _on_offer(self, peer: Peer, offered: tuple[int, ...]) -> None:
         while self._arrivals and self._arrivals[0] < self._now - DOWNLINK_QUEUE - peer.round_trip:
             self._arrivals.popleft()
-        room = (LOCAL_TURNS if peer.is_local else MIN_AHEAD) + len(self._arrivals) - len(self._expected)
+        room = (LOCAL_TURNS if peer.is_local else MIN_AHEAD) + self._gain * len(self._arrivals) - len(self._expected)
         end = min(self._known, self.start + SPAN) if room > 0 and peer.shunned_until <= self._now else 0
         taken = tuple(one for one in offered if one < end and one not in self._expected and not _has(self.have, one))
         if taken:
@@ -287,6 +291,7 @@ class Exchange:
             took = self._now - turn.at if turn and turn.peer is peer else OVERDUE_FACTOR * self._fetch_time
             self._fetch_time += SMOOTHING * (min(took, REST_TIME) - self._fetch_time)
             self._arrivals.append(self._now)
+            self._gain = max(_gain(took - peer.round_trip, DOWNLINK_QUEUE), 1)
             if peer.role in ("remote", "parent"):
                 self._supplied_at = self._now
                 self._credit_at = min(self._credit_at + 1 / MIN_PARENT_RATE, self._now)
@@ -368,9 +373,10 @@ class Exchange:
         excess = took - 2 * turn.peer.round_trip
         is_piling_up = excess > SLOW_TURN and self._window > len(self.peers)  # behind a router that drops early
         if is_piling_up or min(self._delays) > TARGET_DELAY or turn not in self._open:
-            self._window = max(self._window - SHRINKAGE, 1.0 if self._sink else 2.0)
+            self._window, self._is_starting = max(self._window - SHRINKAGE, 1.0 if self._sink else 2.0), False
         elif len(self._open) >= self._window - 1:
-            self._window = min(self._window + (1 if excess < QUICK_TURN else GROWTH), MAX_WINDOW)
+            growth = _gain(excess, SLOW_TURN) if self._is_starting else float(excess < QUICK_TURN)
+            self._window = min(self._window + max(growth, GROWTH), MAX_WINDOW)
         self._open.pop(turn, None)
 
     def _next_queue(self) -> dict[Peer, None]:
@@ -424,6 +430,11 @@ class Exchange:
                 chosen.append(peer.start + place)
                 wanted ^= 1 << place
         return tuple(chosen)
+
+
+def _gain(delay: float, limit: float) -> float:
+    """Return how many more pieces may join each that is under way, before a queueing delay reaches its limit."""
+    return limit / max(delay, limit / (MAX_GAIN + 1)) - 1
 
 
 def _has(bits: int, place: int) -> bool:

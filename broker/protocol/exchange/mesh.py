@@ -14,8 +14,10 @@ from broker.protocol.exchange.messages import Role
 
 MIN_LINKS, MAX_LINKS = 5, 10
 """The links that a root is given, and the most that other roots may bring it to."""
+RANDOM_LINKS: Final = 2
+"""The links that do not prefer roots with few. Otherwise slow lines, which join last, would only have each other."""
 LINKS_AFTER_FAILURE: Final = 3
-"""Replaces both for a receiver with a failed link, since handshakes may be what fills its uplink."""
+"""The most links for a receiver with a failed link, since handshakes may be what fills its uplink."""
 CANDIDATES: Final = 24
 MAX_FAILURES, MAX_LOCAL_FAILURES = 12, 2
 """The failed links after which a receiver gets no further neighbour, and no further parent."""
@@ -28,7 +30,7 @@ class Node:
     id: str
     site: str
     is_whole: bool
-    links: dict[Node, Role] = field(default_factory=dict)
+    links: dict[Node, Role] = field(default_factory=dict, repr=False)
     avoided: set[str] = field(default_factory=set)
 
     @property
@@ -120,7 +122,7 @@ class Mesh:
 
     def _find_remotes(self, node: Node) -> None:
         drawn = [self._roots[int(self._random() * len(self._roots))] for _ in range(CANDIDATES)]
-        for other in sorted(drawn, key=lambda one: len(one.links)):
+        for other in drawn[:RANDOM_LINKS] + sorted(drawn, key=lambda one: len(one.links)):
             is_remote = not node.site or other.site != node.site
             if node.has_room(MIN_LINKS) and other.has_room(MAX_LINKS) and is_remote and node.may_link(other):
                 self._link(node, other, "remote", "remote")

@@ -69,6 +69,22 @@ def test_a_device_without_neighbours_is_not_served_last():
     assert fleet.run([alone]) < 1.5 * ONE_COPY
 
 
+def test_a_fast_line_is_filled_within_a_few_round_trips():
+    fleet = Fleet(0, 250, hub_up=1000)
+    assert fleet.run([fleet.add(Line(down=1000, delay=0.04), uploads=False)]) < 1.2  # 12 round trips
+
+
+@seeds
+def test_receivers_that_join_later_are_linked_with_earlier_ones(seed):
+    mesh = Mesh(lambda *_: None, Random(seed).random)
+    early, late = ([Node(f"{group}{number}", "", False) for number in range(30)] for group in "ab")
+    for group in early, late:
+        for node in group:
+            mesh.add(node)
+        mesh.settle()
+    assert sum(not node.links.keys().isdisjoint(early) for node in late) > len(late) / 2
+
+
 @pytest.mark.slow
 def test_the_packets_of_a_large_file_stay_small():
     fleet = Fleet(0, count := 50_000, hub_up=100)
