@@ -67,8 +67,8 @@ class Spokes(System):
         self._sender = await self._lab.start_fleet(command=SPOKE_WORKER, env=env)
         await self._sender.connect([PUBLISHER])
 
-    async def start_receivers(self, hosts: Sequence[int], env: Mapping[str, str]) -> None:
-        shares = (hosts[first::PROCESSES] for first in range(min(PROCESSES, len(hosts))))
+    async def start_receivers(self, hosts: Collection[int], env: Mapping[str, str]) -> None:
+        shares = (list(hosts)[first::PROCESSES] for first in range(min(PROCESSES, len(hosts))))
         await asyncio.gather(*(self._start_fleet(SPOKE_WORKER, share, env) for share in shares))
 
     async def follow(self, hosts: Sequence[int]) -> None:
