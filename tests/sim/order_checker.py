@@ -56,6 +56,13 @@ class OrderChecker:
         for seq in numbers:
             self._acknowledged.pop((key, seq), None)
 
+    def on_retried(self, key: Key, numbers: range, hub: str | None) -> None:
+        """Exempt unacknowledged events that their publisher sends to another hub, whichever hub acknowledges them."""
+        for seq in numbers:
+            first_hub, step = self._published[key, seq]
+            if first_hub != hub:
+                self._published[key, seq] = None, step
+
     def on_denied(self, key: Key, numbers: range) -> None:
         """Record that one of three hubs told another that it lacks events. These need no order among themselves."""
         self._denied.update((key, seq) for seq in numbers)

@@ -143,8 +143,9 @@ class RecordedPublication(Publication):
 
     def resume(self, acked_seq: int) -> ResumeResult:
         found = super().resume(acked_seq)
-        resent = range(max(acked_seq + 1, self.first), self.acked + 1)
-        self.checker.order.on_resent((self.topic, self.publisher, self.epoch), resent)
+        key, first = (self.topic, self.publisher, self.epoch), max(acked_seq + 1, self.first)
+        self.checker.order.on_resent(key, range(first, self.acked + 1))
+        self.checker.order.on_retried(key, range(max(first, self.acked + 1), self.next_seq), self.hub())
         self.check()
         return found
 

@@ -75,3 +75,20 @@ def test_hubs_that_both_lack_the_newest_event_announce_its_loss_once():
     result.world.trace = check
     result.run()
     assert {"h2>h1r3", "h1r3>h2", "h1r3>s2r2"} <= {route for route, _ in announced}
+
+
+def test_an_event_that_enters_at_another_hub_has_no_turn_at_the_hub_that_acknowledges_it():
+    """s2 publishes before it notices that h1 is dead, sends the event to h2, and returns to h1 when h2 dies."""
+    Run(draw(1_440_419).only([1, 3, 4, 5, 28, 29, 30, 31, 32, 44])).run()
+
+
+@pytest.mark.parametrize(("hub", "numbers"), [("h1", range(1, 2)), ("h2", range(2, 2))])
+def test_a_reconnect_excuses_no_event_that_went_to_one_hub_only(hub, numbers):
+    checker, old, new = OrderChecker(), ("t", "1", "a"), ("t", "2", "b")
+    for key in (old, new):
+        checker.on_published(key, 1, "h1")
+        checker.on_retried(key, numbers, hub)
+        checker.on_accepted(key, 1, "h1")
+        checker.on_acknowledged(key, range(1, 2), "h1")
+    with pytest.raises(Failure, match="unlike their turns"):
+        checker.check("h2", [(new, 1), (old, 1)], {})
