@@ -92,3 +92,17 @@ def test_a_reconnect_excuses_no_event_that_went_to_one_hub_only(hub, numbers):
         checker.on_acknowledged(key, range(1, 2), "h1")
     with pytest.raises(Failure, match="unlike their turns"):
         checker.check("h2", [(new, 1), (old, 1)], {})
+
+
+@pytest.mark.parametrize("gossips", [True, False])
+def test_a_publisher_that_moves_to_a_late_hub_causes_no_repair_that_overtakes_the_replay(gossips):
+    actions = [
+        *(Action(1.0 + turn / 5, "publish", "s1", ("t", 1, 500)) for turn in range(30)),
+        Action(8.0, "publish", "s2", ("t", 1, 0)),
+        Action(9.0, "join", "h2", ("h1",)),
+        Action(9.05, "crash", "h1", (0.5, 0.1, False)),
+    ]
+    spokes = [SpokeSpec(name=name, ticket=("h1", "h2"), retained=0, gossips=gossips) for name in ("s1", "s2")]
+    hub = HubSpec(events=3, carrier="stream", disk=DiskSpec(seconds=0.1, fails=0.0, retention=()))
+    result = play(1, spokes, actions, NetworkProfile(), hub, length=20.0)
+    assert [result.names[key[1]] for key, _ in result.checker.accepted_by["h2"]] == ["s1"] * 30 + ["s2"]

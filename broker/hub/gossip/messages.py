@@ -211,7 +211,8 @@ class SwarmMessages(Component):
             )
             if lost is None and from_publisher:
                 swarm.ack_past_gap(key, first, last)
-                swarm.repairs.request(key, first, last, None, (), hubs)
+                if not swarm.is_left_to_replay(key, last):
+                    swarm.repairs.request(key, first, last, None, (), hubs)
         elif from_publisher:
             lost = first, last
         elif (

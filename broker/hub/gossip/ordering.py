@@ -189,11 +189,10 @@ class OrderedIngress(IngressHandler):
     def repair_gaps(self, now: float) -> None:
         """Send the requests for missing events that are due, and give up on events that have been missing
         for too long."""
-        sequences, is_catching_up = self.sequences, self._context.is_catching_up(self.state)
+        sequences = self.sequences
         for repair in sequences.due_repairs(now):
             key = repair.publisher, repair.epoch
-            is_replayed = is_catching_up and self.state.publishers.get(key) not in self._context.sessions
-            if is_replayed or repair.first in self.state.throttled.get(key, ()):
+            if self.is_left_to_replay(key, repair.last) or repair.first in self.state.throttled.get(key, ()):
                 sequences.expect(*repair)
             else:
                 self._request(key, repair.first, repair.last)
@@ -201,6 +200,18 @@ class OrderedIngress(IngressHandler):
             self._accept_ordered(item[0], [item], now)
         for key in [(verdict.author, verdict.epoch) for verdict in sequences.take_changed()]:
             self._announce_lost_tail(key)
+
+    def is_left_to_replay(self, key: Key, last: int) -> bool:
+        """Return whether a gap that ends at ``last`` waits for another hub's replay, which a repair would overtake.
+
+        It does unless that would hold up a publisher at this hub: one with later or unacknowledged events.
+        """
+        if not self._context.is_catching_up(self.state):
+            return False
+        if self.state.publishers.get(key) not in self._context.sessions:
+            return True
+        _, acked_elsewhere, _ = self.state.announced.get(key, (0, 0, 0))
+        return self.newest_known(key) <= min(last, acked_elsewhere)
 
     def _request(self, key: Key, first: int, last: int) -> None:
         """Ask whoever may have them for the missing events ``first`` to ``last``."""

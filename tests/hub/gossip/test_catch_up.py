@@ -182,6 +182,17 @@ def test_neither_gossip_nor_an_early_repair_overtakes_a_replay():
     assert hub.origins() == [(P, 1), (Q, 1)]
 
 
+def test_the_gap_of_a_publisher_that_has_moved_here_waits_for_a_replay_until_it_publishes():
+    hub, moved = Linked(), node(PUBLISHER)
+    hub.offer({moved: 1, Q: 1})
+    hub.send_message(PUBLISHER, "topic.head", topic="a", epoch=EPOCH, seq=1, first=2, acked=1)
+    hub.run(5.0, 0.5)
+    assert not any(hub.received(peer, "topic.repair") for peer in (PUBLISHER, FIRST, SECOND))
+    hub.send(PUBLISHER, [event(moved, 2)])
+    hub.run(2.5, 0.5)
+    assert any(hub.received(peer, "topic.repair") for peer in (PUBLISHER, FIRST, SECOND))
+
+
 @pytest.mark.parametrize("room", [1_000, 0])
 def test_after_a_full_link_new_events_follow_the_replay_of_what_is_retained(room, monkeypatch):
     monkeypatch.setattr("broker.hub.gossip.link_replay.MAX_WITHHELD_BYTES", room)
