@@ -157,3 +157,7 @@ def test_a_log_reader_is_not_owed_lost_events_that_a_restore_brings_back():
         length=8.0,
     )
     assert result.counts()["lost and then restored"] == 2
+
+
+def test_a_replay_keeps_its_order_when_a_publisher_returns_with_new_events():
+    run(3_040_537)

@@ -258,14 +258,16 @@ class Tracker:
     def announce(self, seq: int, now: float, due: float, *, early: bool = False) -> None:
         """Record that the publisher's events up to the sequence number ``seq`` exist.
 
-        Those not yet accounted for become a gap that is requested at the time ``due``.
+        Those not yet accounted for become a gap that is requested at the time ``due``. On a stream, those that
+        continue a replay wait with it, because a repair would overtake the replay's other events.
         """
         if seq <= self.top:
             return
         last_gap = self.gaps[-1] if self.gaps else None
         if last_gap is not None and last_gap.last == self.top and not last_gap.requests:
             last_gap.last = self.top = seq
-            last_gap.due = min(last_gap.due, due)
+            if early or self.repair_delay or last_gap.due != IN_TRANSIT:
+                last_gap.due = min(last_gap.due, due)
             last_gap.early = last_gap.early and early
         elif len(self.gaps) < MAX_RANGES:
             self.gaps.append(Gap(self.top + 1, seq, due, early=early))

@@ -404,3 +404,28 @@ def test_events_that_an_earlier_run_may_have_read_are_not_reported_as_lost() -> 
     assert [*sequences.on_event(T, A, E, 4, 4, 0.0), *sequences.on_event(T, A, E, 5, 5, 0.0)] == [4, 5]
     (verdict,) = sequences.verdicts()
     assert (verdict.status, verdict.start, verdict.lost) == ("unknown", 4, ())
+
+
+@pytest.mark.parametrize("news", ["start", "start on another topic", "head", "lost tail", "later event"])
+def test_news_of_later_events_causes_no_repair_that_would_overtake_a_replay(news):
+    seqs = one("start")
+    seqs.on_start(T, A, E, 1, 2, 0.0, in_transit=True)
+    if news.startswith("start"):
+        seqs.on_start(T if news == "start" else "u", A, E, 1, 5, 0.0)
+    elif news == "head":
+        seqs.on_head(T, A, E, 5, 0.0)
+    elif news == "lost tail":
+        seqs.on_lost(T, A, E, 3, 5, 0.0)
+    else:
+        feed(seqs, 5)
+    assert not seqs.due_repairs(10.0)
+    seqs.on_hub_caught_up(10.0)
+    assert len(seqs.due_repairs(12.0)) == len(seqs.verdicts())
+
+
+def test_events_that_are_announced_after_a_replay_has_arrived_are_requested():
+    seqs = one("start")
+    seqs.on_start(T, A, E, 1, 2, 0.0, in_transit=True)
+    feed(seqs, 1, 2)
+    seqs.on_start(T, A, E, 1, 5, 0.0)
+    assert seqs.due_repairs(2.0) == [Repair(T, A, E, 3, 5)]
