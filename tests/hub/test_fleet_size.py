@@ -46,8 +46,9 @@ class Fleet:
         await send(client, "hub.register", registration)
         self.node_ids[number] = (await receive(client, "hub.welcome"))["id"]
         await receive(client, "hub.register")
-        await send(client, "__subscribe", {"topics": ["fleet.config"], "tag": "a"})
-        await receive(client, "topic.begin")
+        for options in {}, {"since": "last", "ordered": True}, {"since": {}, "ordered": True, "again": True}:
+            await send(client, "__subscribe", {"topics": ["fleet.config"], "tag": "a", **options})
+            await receive(client, "topic.begin")
 
     async def cut(self, *numbers):
         for number in numbers:

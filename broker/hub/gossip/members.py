@@ -71,8 +71,8 @@ class SwarmMembers(Component):
         any more."""
         now = self._clock.monotonic()
         for swarm in list(self._swarms.values()):
-            subscribers = self._subscriptions.match(swarm.topic)
-            if peer in swarm.overlay and peer not in subscribers and peer not in swarm.state.publishers.values():
+            subscribes = self._subscriptions.matches(peer, swarm.topic)
+            if peer in swarm.overlay and not subscribes and peer not in swarm.state.publishers.values():
                 swarm.overlay.remove(peer, now, dismiss=True)
                 swarm.membership.apply(now)
 

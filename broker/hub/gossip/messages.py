@@ -118,7 +118,7 @@ class SwarmMessages(Component):
             swarms.change_mode(swarm, "withdrawal", now, session.peer)
         if wants_gossip and not was_pinned:
             swarms.invite_hubs(swarm)
-        subscribes = session.peer in self._subscriptions.match(topic)
+        subscribes = self._subscriptions.matches(session.peer, topic)
         swarm.membership.admit(session.peer, subscribes=subscribes, now=now, requested=True)
         if message.lagged and session.peer in swarm.overlay:
             swarm.pacing.on_overrun(now)

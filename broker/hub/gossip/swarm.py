@@ -449,7 +449,7 @@ class TopicSwarm(OrderedIngress):
         the slow-consumer policy ``block``.
         """
         topics, now = self._topics, self._clock.monotonic()
-        options = self._context.subscriptions.match(self.topic).get(peer)
+        options = self._context.subscriptions.options_of(peer, self.topic)
         if options and options.policy == "block" and self.pacing.on_report(key, peer, seq, options.max_block, now):
             topics.send_window_update(self.state, *key)
 

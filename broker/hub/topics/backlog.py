@@ -512,7 +512,7 @@ class SharedBacklog(Backlog):
 
     def _awaits_log(self, state: TopicState) -> bool:
         store = self._store
-        if not (state.stored and self.ordered.match(state.topic) and store.has_other_hubs()):
+        if not (state.stored and self.ordered.has_match(state.topic) and store.has_other_hubs()):
             return False
         now = self._clock.monotonic()
         if state not in self._unordered:

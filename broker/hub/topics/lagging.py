@@ -248,13 +248,13 @@ class LaggingSubscribers:
     def _start_lagging(self, state: TopicState, peers: Sequence[int], index: int) -> list[int]:
         """Make connections catch up on a topic from log position ``index``, if they still subscribe to it, and return
         those that do."""
-        now, options = self._clock.monotonic(), self._subscriptions.match(state.topic)
-        subscribed = [peer for peer in peers if peer in options]
-        for peer in subscribed:
-            state.ring.start_lagging(peer, index, options[peer], now)
+        now, options_of = self._clock.monotonic(), self._subscriptions.options_of
+        subscribed = {peer: options for peer in peers if (options := options_of(peer, state.topic)) is not None}
+        for peer, options in subscribed.items():
+            state.ring.start_lagging(peer, index, options, now)
             self.add(state, peer)
             self._unread_topics.setdefault(peer, set()).add(state.topic)
-        return subscribed
+        return list(subscribed)
 
     def send_from(self, state: TopicState, index: int) -> None:
         """Make a topic's live subscribers catch up from the log position ``index``. The caller then feeds them."""
@@ -376,7 +376,7 @@ class LaggingSubscribers:
 
     def readable_end(self, state: TopicState, peer: int) -> int:
         """Return the log position before which a subscriber may be sent a topic's events."""
-        waits = self.awaits_log is not None and peer in self.ordered.match(state.topic) and self.awaits_log(state)
+        waits = self.awaits_log is not None and self.ordered.matches(peer, state.topic) and self.awaits_log(state)
         return state.ring.stored if waits else state.ring.next_index
 
     def read_ring(self, state: TopicState, peer: int, max_bytes: int = MAX_READ_BYTES) -> ReadBatch:

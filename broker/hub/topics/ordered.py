@@ -16,7 +16,7 @@ __all__ = ["ask_to_replay", "repair_in_order", "reply_before_replay"]
 
 def ask_to_replay(lagging: LaggingSubscribers, state: TopicState, peer: int) -> bool:
     """Tell a subscriber that needs the hub's order to subscribe again from its positions. Return whether it is one."""
-    if is_ordered := peer in lagging.ordered.match(state.topic):
+    if is_ordered := lagging.ordered.matches(peer, state.topic):
         lagging.send_in_order(peer, [ReplayMessage(state.topic).frame()])
     return is_ordered
 

@@ -134,7 +134,7 @@ class Replies:
             detail = {"at": at, "tag": tag or "", "more": True}
             lagging.queue_reply(peer, split_message("topic.begin", detail, self._chunk_bytes, cut=("at",), first=MORE))
         self._watermarks.queue_subscribe_reply(request, [] if is_time else states, None if is_time else since, listed)
-        if request.resubscribe and any(peer in lagging.ordered.match(state.topic) for state in states):
+        if request.resubscribe and any(lagging.ordered.matches(peer, state.topic) for state in states):
             reply_before_replay(lagging, peer, starts)
         for state in self._watermarks.expired_in_backlog(states, since):  # or the replay would report them again
             starts[state] = starts[state]._replace(after=state.ring.sequences.newest_evicted_index + 1)

@@ -283,6 +283,14 @@ class SubscriptionTable:
                 found = options if found is None else found.stricter(options)
         return found
 
+    def matches(self, peer: Peer, topic: str) -> bool:
+        """Return whether a peer subscribes to ``topic``, without visiting the other subscribers."""
+        return peer in self._patterns and self.options_of(peer, topic) is not None
+
+    def has_match(self, topic: str) -> bool:
+        """Return whether ``topic`` has any subscriber, without visiting them."""
+        return bool(self._patterns) and any(self._matching(topic))
+
     def count_matching(self, peer: Peer, topic: str) -> int:
         """Return how many of a peer's patterns match ``topic``."""
         return sum(peer in subscribers for subscribers in self._matching(topic))
