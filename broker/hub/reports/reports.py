@@ -108,7 +108,7 @@ class ReportHandler(Component):
         stats = self._transport.stats(session.peer)
         self._offsets.observe(session.node_id, report.clock / 1000, self._clock.time(), stats.rtt if stats else 0.0)
         for row in report.sequences:
-            if self._subscriptions.options_of(session.peer, row.topic) is None:
+            if not self._subscriptions.matches(session.peer, row.topic):
                 continue
             self._receipts.record(session, row, now)
             # Only a topic that the hub knows has a label: a report must not use labels up.
