@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+import threading
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from unittest.mock import AsyncMock
 
@@ -160,6 +161,24 @@ async def test_the_blocking_client_follows_until_it_is_closed(tmp_path):
             await asyncio.to_thread(client.close)
         await following
         assert (await anext(events)).detail == sent.sha256
+
+
+async def test_closing_the_blocking_client_during_an_install_ends_following_and_frees_the_path(tmp_path):
+    started = threading.Event()
+
+    async def install(_):
+        started.set()
+        await asyncio.Event().wait()
+
+    async with a_rig(tmp_path) as rig:
+        sent, client = await rig.send(content(1)), Client(rig.hub.ticket)
+        following = asyncio.create_task(asyncio.to_thread(client.follow_file, TOPIC, rig.path, install))
+        try:
+            await until(started.is_set)
+        finally:
+            await asyncio.to_thread(client.close)
+        await following
+        assert (await rig.device.receive_file(TOPIC, rig.path, timeout=TIMEOUT)).sha256 == sent.sha256
 
 
 async def test_the_path_is_resolved_for_each_file(tmp_path):

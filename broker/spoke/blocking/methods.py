@@ -12,7 +12,7 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final, Protocol, TypeVar, cast, overload
 
-from broker.errors import CallTimeout, ConnectionLost, Refused, Unreachable
+from broker.errors import CallTimeout, Closed, ConnectionLost, Refused, Unreachable
 from broker.events import Event
 from broker.protocol.calls.caller import DEFAULT_TIMEOUT, StrictTimeout, check_target
 from broker.protocol.groups.policy import Backoff
@@ -453,7 +453,8 @@ class Blocking(ABC):
         spoke = self._spoke()
         with suppress(Refused):  # the spoke keeps trying
             self.wait_connected(math.inf)
-        self._loop().block(partial(spoke.follow_file, topic, path, install, progress=progress))
+        with suppress(Closed):  # the event loop may end before the receiver has finished its work on the disk
+            self._loop().block(partial(spoke.follow_file, topic, path, install, progress=progress))
 
     def ack(self, event: Event, timeout: float | None = 30.0) -> None:
         """Acknowledge a consumer group's event and wait until the hub has stored that; the blocking `Event.ack`.

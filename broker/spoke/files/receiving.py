@@ -117,7 +117,7 @@ class Receiver:
         self._logged = ""
 
     async def start(self) -> None:
-        self.cleanup.push_async_callback(self._target.run, self._target.close)
+        self.cleanup.push_async_callback(self._target.release)
         self.cleanup.push_async_callback(lambda: self._subscribed.aclose())
         self.cleanup.callback(self._follower.stop)
         await self._target.run(self._refresh)

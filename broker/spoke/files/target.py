@@ -49,15 +49,18 @@ class Target:
 
     async def run(self, work: Callable[..., T], *args: Any) -> T:
         """Do work on the disk in a thread."""
-
-        def locked() -> T:
-            with self._thread_lock:  # a cancelled call's thread may still run
-                return work(*args)
-
         try:
-            return await asyncio.to_thread(locked)
+            return await asyncio.to_thread(self._locked, work, *args)
         except OSError as error:
             raise FileError(f"{self._shown} cannot be replaced: {describe_error(error, self._shown)}") from None
+
+    async def release(self) -> None:
+        """Leave the path to other receivers, even if the caller is cancelled before a thread is free."""
+        await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, self._locked, self.close))
+
+    def _locked(self, work: Callable[..., T], *args: Any) -> T:
+        with self._thread_lock:  # a cancelled call's thread may still run
+            return work(*args)
 
     def open(self, *, to_write: bool) -> bool:
         """Take the path for this receiver alone, and find the parts that an earlier one has left.
