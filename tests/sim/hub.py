@@ -41,7 +41,7 @@ from broker.spoke.topics.publisher import REWIND_FRAME
 from tests.sim.call_checker import CallChecker
 from tests.sim.checker import Checker
 from tests.sim.endpoint import SimEndpoint
-from tests.sim.gossip import Gossip, open_batch
+from tests.sim.gossip import Gossip
 from tests.sim.network import SimConnection
 from tests.sim.recorders import RecordedRing, recorders
 from tests.sim.scenario import HubSpec
@@ -167,7 +167,7 @@ class SimHub(Process):
             partial(RecordedCalls, self._call_checker),
             partial(recorded["Ring"], sequence_limits=self._sequence_limits),
             recorded["Sequences"],
-            open_batch,
+            partial(self.endpoint.gossip.open_batch_at, self.host),
             partial(RecordedWatermarks, self, self._checker),
             check_keys=lambda _node_ids: None,
         )

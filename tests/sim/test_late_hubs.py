@@ -82,6 +82,11 @@ def test_an_event_that_enters_at_another_hub_has_no_turn_at_the_hub_that_acknowl
     Run(draw(1_440_419).only([1, 3, 4, 5, 28, 29, 30, 31, 32, 44])).run()
 
 
+def test_a_member_of_a_shared_swarm_supplies_a_hub_whose_link_is_cut():
+    """h2 misses the gossip of s3, and gets it from s4 before it hears of the older events of s1."""
+    Run(draw(71_168).only([0, 1, 2, 3, 11, 12, 13, 14, 15, 19, 20, 23, 25, 27, 28, 36, 37])).run()
+
+
 @pytest.mark.parametrize(("hub", "numbers"), [("h1", range(1, 2)), ("h2", range(2, 2))])
 def test_a_reconnect_excuses_no_event_that_went_to_one_hub_only(hub, numbers):
     checker, old, new = OrderChecker(), ("t", "1", "a"), ("t", "2", "b")
