@@ -29,6 +29,18 @@ RETRY_SECONDS = 2.0
 MQTT_KEEP_ALIVE = 20
 """Mosquitto drops a silent client after one and a half times this, which is the hub's 30 s."""
 
+_dial_turns = asyncio.Lock()
+
+
+async def _wait_for_turn(*_: object) -> None:
+    """Wait until this process has the time for another TCP dial, whether or not the server has answered the last.
+
+    If thousands began together, they would all time out while they wait for the processor, which real devices do not
+    share.
+    """
+    async with _dial_turns:
+        await asyncio.sleep(0)
+
 
 @cache
 def _tls(ca: str) -> ssl.SSLContext:
@@ -86,6 +98,20 @@ class OurClient(Client):
         return self._spoke.counts()["connects"], self._events.verdict.partition("(")[0]
 
 
+class OurWebSocketClient(OurClient):
+    async def start(self) -> None:
+        await super().start()
+        dialler: Any = self._spoke._link._dialler
+        dial = dialler._dial
+
+        async def dial_in_turn(ticket: object) -> None:
+            await _wait_for_turn()
+            if self._spoke._link.conn is None:  # an earlier dial may have succeeded meanwhile
+                await dial(ticket)
+
+        dialler._dial = dial_in_turn
+
+
 class MosquittoClient(Client):
     async def start(self) -> None:
         self._connected, self._connects = asyncio.Event(), 0
@@ -112,6 +138,7 @@ class MosquittoClient(Client):
                         self.on_message(orjson.loads(message.payload))
             self._connected.clear()
             await asyncio.sleep(0.2 if self.is_backend else random.uniform(0, RETRY_SECONDS))
+            await _wait_for_turn()
 
     async def publish(self, topic: str, message: Any) -> None:
         while await self._connected.wait():
@@ -136,6 +163,8 @@ class JetStreamClient(Client):
             max_reconnect_attempts=-1,
             reconnect_time_wait=1 if self.is_backend else int(RETRY_SECONDS),
             connect_timeout=30,
+            disconnected_cb=_wait_for_turn,
+            error_cb=_wait_for_turn,
         )
         self._streams = self._client.jetstream(timeout=30)
         for name, subject in (("config", CONFIG), ("sales", SALES)) if self.is_backend else ():
@@ -165,4 +194,9 @@ class JetStreamClient(Client):
         return 1 + self._client.stats["reconnects"], ""
 
 
-CLIENTS = {"websocket": OurClient, "iroh": OurClient, "mosquitto": MosquittoClient, "jetstream": JetStreamClient}
+CLIENTS = {
+    "websocket": OurWebSocketClient,
+    "iroh": OurClient,
+    "mosquitto": MosquittoClient,
+    "jetstream": JetStreamClient,
+}

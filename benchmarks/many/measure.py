@@ -28,7 +28,7 @@ __all__ = ["Case", "check", "measure"]
 PROCESS_CLIENTS, PROCESS_IROH_CLIENTS = 2_500, 250
 """The most devices in one process."""
 BOOTS = 12
-"""Boots under way in all processes together, but at least one in each. Reconnects are not paced."""
+"""Boots under way in all processes together, but at least one in each."""
 POLL_SECONDS = 0.2
 IDLE_SECONDS = 20.0
 """How long the server is watched while idle. It is a multiple of the usual keep-alive periods."""
