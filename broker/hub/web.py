@@ -43,8 +43,7 @@ PROXY_HEADERS: Final = ("X-Forwarded-For", "Forwarded", "X-Real-IP")
 UPGRADE_ADVICE: Final = "a reverse proxy must use HTTP/1.1 and pass on the headers Upgrade and Connection"
 MAX_QUOTED_ORIGIN: Final = 300
 SPARE_FILES: Final = 8
-"""Open files that WebSockets leave free. Without any, the hub cannot save its state, and aiofastnet 1.2 retries
-``accept`` and logs its failure in every turn of the event loop."""
+"""Open files that WebSockets leave free. Without any, the hub cannot save its state."""
 
 
 class Refusal(NamedTuple):

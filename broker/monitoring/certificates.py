@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -38,26 +38,19 @@ SEQUENCE_TAG, UTC_TIME_TAG = 0x30, 0x17
 class Certificate:
     """A hub's TLS certificate and its key, reloaded when their files change. New connections use the renewed one."""
 
-    def __init__(self, cert: Path, key: Path) -> None:
-        self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        """The context for new connections. A context keeps one certificate for each type of key and cannot forget
-        one, so each certificate gets a new context."""
-        self._server: Any = None
-        self.load(cert, key)
+    context: ssl.SSLContext
+    """The context for new connections. A context keeps one certificate for each type of key and cannot forget one, so
+    each certificate gets a new context."""
 
-    def keep_current(self, server: asyncio.Server) -> None:
-        """Give each later `context` to this aiofastnet server, which was started with the present one."""
-        self._server = server
+    def __init__(self, cert: Path, key: Path) -> None:
+        self.load(cert, key)
 
     def load(self, cert: Path, key: Path) -> None:
         """Use and watch these files from now on. Raise ConfigError, and change nothing, if they cannot be used."""
         files = FileWatcher(cert, key)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         pem = _load_into(context, cert, key, "web.cert")
-        _load_into(self.context, cert, key, "web.cert")  # for a connection that is being accepted with it
         self.context = context
-        if self._server is not None:  # aiofastnet has no public way to change the context of a running server
-            self._server._ssl_context = context
         self._cert, self._key, self._files, self.expiry = cert, key, files, CertificateExpiry(cert, log)
         self.expiry.on_loaded(pem)
 

@@ -9,9 +9,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
-import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, closing, contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -21,6 +20,7 @@ from prometheus_client import CollectorRegistry
 
 from broker.config.values import join_address, split_address
 from broker.errors import BindError
+from broker.monitoring.acceptor import Acceptor
 from broker.monitoring.certificates import Certificate
 from broker.monitoring.exposition import content_type, encode
 from broker.runtime.container import health_endpoint
@@ -36,11 +36,8 @@ IDLE_SECONDS: Final = 30.0
 MAX_CONNECTIONS: Final = 256
 """The number of HTTP connections above which the oldest is closed. Each uses a file descriptor that peers may need, so
 they never get more than a quarter of those."""
-ACCEPT_QUEUE: Final = 16_384
-"""The number of connections that may wait in the kernel to be accepted, as far as the system allows. This is where the
-clients of a restarted hub queue."""
-FIRST_BYTE_SECONDS: Final = 10
-"""Seconds for which Linux holds back a connection that has sent nothing, so that it displaces no other."""
+ACCEPT_BATCH: Final = 16
+"""The connections that are started together. A WebSocket counts as an HTTP connection for about three batches."""
 TLS_OPTIONS: Final = {
     "ssl_handshake_timeout": 5.0,
     "ssl_shutdown_timeout": SHUTDOWN_SECONDS,
@@ -99,17 +96,17 @@ async def serve_http(
     )
     await runner.setup()
     try:
-        server = await _bind(runner, address, tls, bind_advice)
+        acceptor = await _bind(runner, address, tls, bind_advice)
         tasks = [asyncio.create_task(_close_unused_connections(runner), name="broker-http-idle")]
         tasks += [] if tls is None else [asyncio.create_task(tls.watch(), name="broker-certificate")]
         try:
-            host, port = server.sockets[0].getsockname()[:2]
+            host, port = acceptor.listeners[0].getsockname()[:2]
             with health_endpoint(host, port, tls=tls is not None):
                 yield join_address(host, port)
         finally:
-            server.close()
             for task in tasks:
                 task.cancel()
+            await acceptor.close()
             await asyncio.wait(tasks)  # asyncio logs a crash of theirs
     finally:
         await runner.cleanup()
@@ -137,25 +134,27 @@ async def _close_unused_connections(runner: web.AppRunner) -> None:
                 connection.force_close()
 
 
-async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, advice: str) -> asyncio.Server:
+async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, advice: str) -> Acceptor:
     requests = runner.server
     assert requests is not None
 
-    limit = min(MAX_CONNECTIONS, open_file_limit() // 4)
+    loop, limit = asyncio.get_running_loop(), min(MAX_CONNECTIONS, open_file_limit() // 4)
 
-    def connection() -> web.RequestHandler:
+    async def serve(connection: socket.socket) -> None:
         if len(others := requests.connections) >= limit:
             next((one for one in others if one not in runner.app[_KEPT_OPEN]), others[0]).force_close()
+        secure: dict[str, Any] = {}
         if tls is not None:
             tls.reload_if_changed()
-        return requests()
+            secure = {"ssl": tls.context, **TLS_OPTIONS}
+        await aiofastnet.connect_accepted_socket(loop, requests, connection, **secure)
 
-    host, port = split_address(address)
-    secure: dict[str, Any] = {} if tls is None else {"ssl": tls.context, **TLS_OPTIONS}
     try:
-        # ``backlog`` is also how many are accepted in one turn of the loop, and a WebSocket leaves after three turns.
-        loop = asyncio.get_running_loop()
-        server = await aiofastnet.create_server(loop, connection, host, port, backlog=limit // 4, **secure)
+        # This server only resolves the address and binds its sockets.
+        with closing(
+            await aiofastnet.create_server(loop, requests, *split_address(address), start_serving=False)
+        ) as bound:
+            return Acceptor([one.dup() for one in bound.sockets], serve, min(ACCEPT_BATCH, limit // 4))
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             problem = "is in use by another program"
@@ -164,15 +163,6 @@ async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, ad
         else:
             problem = f"cannot be bound: {error.strerror or error}"
         raise BindError(f"the HTTP address {address} {problem}\n{advice}") from None
-    if tls is not None:
-        tls.keep_current(server)
-    for listener in server.sockets:
-        with listener.dup() as tcp:
-            tcp.listen(ACCEPT_QUEUE)
-            if sys.platform == "linux":
-                with suppress(OSError):
-                    tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, FIRST_BYTE_SECONDS)
-    return server
 
 
 def _application(
