@@ -9,8 +9,8 @@ import ssl
 import uuid
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
-from functools import cache
-from typing import Any
+from functools import cache, partial
+from typing import Any, cast
 
 import aiomqtt
 import nats
@@ -28,6 +28,8 @@ TIMEOUT = 300.0
 RETRY_SECONDS = 2.0
 MQTT_KEEP_ALIVE = 20
 """Mosquitto drops a silent client after one and a half times this, which is the hub's 30 s."""
+CONSUMER_HEARTBEAT = 20
+"""The hub's ping interval. With the default of 5 s, a large fleet replaces its consumers faster than NATS can."""
 
 _dial_turns = asyncio.Lock()
 
@@ -112,6 +114,17 @@ class OurWebSocketClient(OurClient):
         dialler._dial = dial_in_turn
 
 
+class _Inbox(asyncio.Queue[aiomqtt.Message]):
+    """Delivers at once. aiomqtt also acknowledges messages on a connection that it has reported as timed out."""
+
+    def __init__(self, on_message: Callable[[Any], None], maxsize: int) -> None:
+        super().__init__(maxsize)
+        self._on_message = on_message
+
+    def put_nowait(self, item: aiomqtt.Message) -> None:
+        self._on_message(orjson.loads(item.payload))
+
+
 class MosquittoClient(Client):
     async def start(self) -> None:
         self._connected, self._connects = asyncio.Event(), 0
@@ -127,6 +140,7 @@ class MosquittoClient(Client):
                 clean_session=False,
                 keepalive=MQTT_KEEP_ALIVE,
                 tls_context=_tls(self.job["ca"]),
+                queue_type=cast(Any, partial(_Inbox, self.on_message)),
             )
             with suppress(aiomqtt.MqttError):
                 async with self._client:
@@ -134,8 +148,7 @@ class MosquittoClient(Client):
                         await self._client.subscribe(self.topic.replace(".", "/").replace("*", "+"), qos=1)
                     self._connects += 1
                     self._connected.set()
-                    async for message in self._client.messages:
-                        self.on_message(orjson.loads(message.payload))
+                    await anext(self._client.messages)  # raises when the connection ends
             self._connected.clear()
             await asyncio.sleep(0.2 if self.is_backend else random.uniform(0, RETRY_SECONDS))
             await _wait_for_turn()
@@ -175,7 +188,11 @@ class JetStreamClient(Client):
 
         # A durable consumer would not be sent the configuration again at a boot.
         await self._streams.subscribe(
-            self.topic, cb=on_message, ordered_consumer=True, deliver_policy=DeliverPolicy.LAST
+            self.topic,
+            cb=on_message,
+            ordered_consumer=True,
+            deliver_policy=DeliverPolicy.LAST,
+            idle_heartbeat=CONSUMER_HEARTBEAT,
         )
 
     async def publish(self, topic: str, message: Any) -> None:
