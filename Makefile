@@ -137,9 +137,10 @@ setup-release: $(RELEASE_STAMP)  ## Do the same with the release build, which ru
 
 # --- What a person types -------------------------------------------------------------------------------------------
 
+# Without a terminal, nobody can press Ctrl-C to end the demo.
 .PHONY: demo
 demo: $(EXTENSION_STAMP)  ## Broadcast to a fleet in which one device goes offline and catches up (ARGS="--seconds 20")
-	.venv/bin/broker demo $(ARGS)
+	@[ -t 0 ] || export BROKER_DEMO_SECONDS=$${BROKER_DEMO_SECONDS:-30}; exec .venv/bin/broker demo $(ARGS)
 
 .PHONY: test test-rust test-python
 test: test-rust test-python  ## Run the quick tests (ARGS="-k name"; ARGS="-n0 --pdb")

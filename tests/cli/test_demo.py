@@ -64,6 +64,14 @@ def test_a_demo_names_an_offline_device_which_then_catches_up(start: Start) -> N
     assert (demo.end(signal.SIGINT), demo.errors) == (130, "")
 
 
+@pytest.mark.extended
+@pytest.mark.timeout(120)
+def test_make_demo_ends_by_itself_without_a_terminal() -> None:
+    command = ["make", "--old-file=.venv/.extension", "demo", f"ARGS={' '.join(FREE)}"]
+    shown = subprocess.check_output(command, cwd=Path(__file__).parents[2], stdin=subprocess.DEVNULL, text=True)
+    assert "20 of 20 devices have it" in shown
+
+
 def test_a_demo_in_a_pipe_is_plain() -> None:
     done = broker("demo", "--spokes", 1, "--seconds", 1.5, *FREE)
     assert (done.returncode, done.stderr) == (0, "")
