@@ -44,7 +44,7 @@ class Receipt:
     that sends no reports. ``late``: it first subscribed after the event was published.
     """
     offline_for: float | None
-    """Seconds since the subscriber's subscription ended, or None while it is subscribed."""
+    """Seconds since the subscription ended or the hub found the subscriber silent; otherwise None."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -129,16 +129,17 @@ class Departures:
         visit: Visit = NO_VISIT,
         *,
         crashed: bool = False,
+        since: float = math.inf,
     ) -> int:
         """Remember the subscription patterns of a spoke that has disconnected, including those it has just unsubscribed
         from.
 
-        Return the number of older entries evicted.
+        ``since`` is when a silent connection began to count as offline. Return the number of older entries evicted.
         """
         known = self._by_node.get(node_id, {})
         recent = [pattern for pattern, departure in known.items() if departure.at > now - UNSUBSCRIBE_GRACE]
         evicted = self.restore(node_id, name, recent, now, visit if crashed else NO_VISIT)  # a crash unsubscribes first
-        return evicted + self.restore(node_id, name, patterns, now, visit)
+        return evicted + self.restore(node_id, name, patterns, min(since, now), visit)
 
     def restore(self, node_id: str, name: str, patterns: Iterable[str], at: float, visit: Visit = NO_VISIT) -> int:
         """Record the subscription patterns of a subscriber that has been offline since the time ``at``; return the

@@ -182,3 +182,20 @@ def test_topics_and_names_are_bounded_and_the_rest_is_counted(hub, fleet):
     assert len(missing(hub)) == 4
     omitted = {one.labels["kind"]: one.value for one in series("omitted", hub)}
     assert omitted == {"topics": 6, "names": 3 * MAX_TOPICS + 1 - MAX_NAMED}
+
+
+def test_the_time_offline_goes_on_when_a_silent_connection_times_out(hub, fleet, monkeypatch):
+    def offline_for():
+        query = {"topic": TOPIC, "epoch": "0" * 16, "seq": 1}
+        hub.send(1, encode("call.requested", {"requestId": "r", "operationId": "hub.receipts", "input": query}))
+        fleet.wait(1)
+        return hub.received(1)[-1].detail["output"]["rows"][0]["offline_for"]
+
+    silent = fleet.join(TOPIC)
+    fleet.publish()
+    with monkeypatch.context() as patch:
+        patch.setattr(hub.endpoint, "silences", lambda: [(silent, 7.0)])
+        fleet.wait(20)
+        before = offline_for()
+    fleet.end(silent)
+    assert offline_for() == before + 1

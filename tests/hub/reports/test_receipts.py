@@ -403,3 +403,20 @@ async def test_reports_over_the_rate_are_ignored_and_a_malformed_one_ends_the_co
         assert MetricValues(hub)("limited_total", limit="reports") > 0
         other.send("topic.report", {"clock": 0, "sequences": [["t"]]})
         assert (await other.wait_closed())[0] == 24
+
+
+async def test_a_subscriber_that_fails_because_it_lost_its_right_stays_listed():
+    rules = {"default": ["all"], "scopes": {"all": {"publish": [">"]}}}
+    async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,):
+
+        async def follow():
+            async with connect(hub.ticket, name="device") as device, device.subscribe(TOPIC) as events:
+                await events.settle()
+                hub.reload(hub.config.model_copy(update={"access": type(hub.config.access).model_validate(rules)}))
+                await take(events, 1)
+
+        with pytest.raises(AccessDenied):
+            await follow()
+        await until(lambda: len(hub.router.sessions) == 1)
+        event = await pub.publish(TOPIC, 1, confirm=True)
+        assert statuses(await pub.receipts(TOPIC, event)) == {"device": "offline"}
