@@ -27,6 +27,7 @@ def test_the_seeds_still_draw_these_rounds():
 @pytest.mark.system
 @pytest.mark.timeout(SEED_TIMEOUT)
 @pytest.mark.extended
+@pytest.mark.alone
 def test_a_cluster_on_redis_keeps_what_it_acknowledges(tmp_path_factory):
     with ThreadPoolExecutor(len(ROUNDS)) as pool:
         runs = [pool.submit(run_seed, *chosen, tmp_path_factory.mktemp("seed")) for chosen in ROUNDS]
