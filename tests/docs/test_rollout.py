@@ -23,7 +23,13 @@ pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(300)
 STAGES = {"lima": "canary", "oslo": "canary", "pune": "stable", "rome": "stable"}
 INSTALLER = """#!/bin/sh
 test -e broken && touch failed && exit 1
-test -e power-cut && rm power-cut && kill -KILL $PPID && exit
+test -e power-cut && rm power-cut && kill -KILL $(cat pid) && exit
+if test -e orphan; then
+    cp "$1" orphan && mv orphan orphan.bin && kill -KILL $(cat pid)
+    while cmp -s "$1" orphan.bin; do sleep 0.1; done
+    sleep 2  # time for the next installer to overtake this one
+    exec mv orphan.bin running.bin
+fi
 cp "$1" new.bin && mv new.bin running.bin
 """
 
@@ -39,6 +45,7 @@ def test_receipts_and_prometheus_agree_with_what_is_installed(tmp_path, start, r
     def boot(name):
         options = {"cwd": tmp_path / name, "errors": tmp_path / name / "log", "KIOSK": name, "STAGE": STAGES[name]}
         kiosks[name] = Running("updater.py", command=[sys.executable], **options)
+        (tmp_path / name / "pid").write_text(str(kiosks[name].process.pid))
         request.addfinalizer(partial(kiosks[name].__exit__, None, None, None))
 
     def send(stage, version):
@@ -88,6 +95,13 @@ def test_receipts_and_prometheus_agree_with_what_is_installed(tmp_path, start, r
         send("canary", "v1")  # the rollback
         boot("rome")
         check("canary"), check("stable")
+
+        (tmp_path / "lima/orphan").touch()  # its installer outlives the updater, until the rollback has arrived
+        send("canary", "v2")
+        assert kiosks["lima"].process.wait(60) == -signal.SIGKILL
+        send("canary", "v1"), boot("lima")
+        eventually(lambda: not (tmp_path / "lima/orphan.bin").exists())
+        check("canary")
 
         kiosks["pune"].end(signal.SIGKILL)  # it falls back to its old firmware, and is then switched off
         (tmp_path / "pune/running.bin").write_text("v1"), (tmp_path / "pune/broken").touch()

@@ -17,12 +17,14 @@ import psutil
 import pytest
 
 from broker.protocol.ticket import Ticket
+from tests.docs.blocks import parse
 from tests.ports import free_port
 from tests.testbed.testbed import BUILD_TIMEOUT, ROOT, built_images, current_compose, run, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(BUILD_TIMEOUT)]
 
 DEPLOY = ROOT / "examples/deploy"
+PAGE = (ROOT / "docs/operate/deployment.md").read_text()
 BROKER = str(Path(sys.executable).with_name("broker"))
 
 
@@ -56,6 +58,9 @@ def test_the_compose_file_runs_a_closed_hub_that_keeps_its_clients_and_events(tm
         compose("up", "-d", "--wait", *flags)
         return compose("ps", "-q", "hub").strip()
 
+    def paste(block):
+        run("bash", "-ec", f"cd {folder}\n" + block.text.replace("docker compose", current_compose()), env=env)
+
     try:
         container = up()
         ticket = compose("exec", "-T", "hub", "cat", "/data/hub.ticket").strip()
@@ -71,7 +76,7 @@ def test_the_compose_file_runs_a_closed_hub_that_keeps_its_clients_and_events(tm
         with urllib.request.urlopen(f"http://127.0.0.1:{metrics_port}/metrics", timeout=30) as page:
             assert b'topic="greetings"' in page.read()
 
-        (reload,) = re.findall(r"Reload.*?`docker compose (.*?)`", (ROOT / "docs/operate/deployment.md").read_text())
+        (reload,) = re.findall(r"Reload.*?`docker compose (.*?)`", PAGE)
         compose(*shlex.split(reload))
         until(lambda: "reloaded" in compose("logs", "hub"), "the hub reloads")
         compose("exec", "-d", "hub", "sh", "-c", "kill -KILL -1")
@@ -81,6 +86,14 @@ def test_the_compose_file_runs_a_closed_hub_that_keeps_its_clients_and_events(tm
         compose("stop")
         assert run("docker", "inspect", "-f", "{{.State.ExitCode}}", container) == "0\n"
         up("--force-recreate")
+
+        back_up, restore = parse("backup", PAGE.partition("# Back up with Compose")[2].partition("\n#")[0])
+        paste(back_up)
+        compose("down", "--volumes")
+        paste(restore)
+        up()
+        assert "restored" in compose("logs", "hub")
+        assert client("pub", only_relay, "other", "1", "--key", key).returncode == 0
         assert "hello" in client("sub", ticket, "greetings", "--since", "start", "--count", 1, "--key", key).stdout
     finally:
         compose("down", "--volumes", "--timeout", "1")
