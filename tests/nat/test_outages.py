@@ -132,6 +132,46 @@ def test_an_outage_of_8_s_fails_no_call_and_loses_no_event(wan: NatNetwork) -> N
     assert log.count("has sent nothing") == 2, f"a connection fell silent again after the outage: {log}"
 
 
+BROADCASTER = """
+import asyncio, os, sys, broker
+async def main():
+    async with broker.connect(sys.argv[1]) as app:
+        while True:
+            await app.publish("news", os.urandom(700).hex())
+            await asyncio.sleep(0.2)
+broker.run(main())
+"""
+LISTENER = """
+import json, sys, time, broker
+async def main():
+    async with broker.connect(sys.argv[1]) as app, app.subscribe("news", carrier="stream") as events:
+        async for event in events:
+            print(json.dumps({"at": time.time(), "connects": app.counts()["connects"]}), flush=True)
+broker.run(main())
+"""
+
+
+@pytest.mark.extended
+def test_devices_stay_connected_if_a_broadcast_fills_the_hubs_windows_in_their_outage(without_relay) -> None:
+    """The outages end at different moments between two of QUIC's probes."""
+    wan, links, devices = without_relay, [AccessLink(rtt=0.08) for _ in range(14)], []
+    public, _, _ = start_public_hub(wan)
+    for number, link in enumerate(links):
+        wan.network.add_lan(f"nat-d{number}", "port-keeping", f"d{number}", link=link)
+        devices.append(wan.start(f"d{number}", public, script=["-c", LISTENER]))
+    wan.start("office", public, script=["-c", BROADCASTER])
+    until(lambda: all(device.lines() > 10 for device in devices), START_TIMEOUT, lambda: devices[0].errors)
+    for link in links:
+        link.is_down = True
+    time.sleep(OUTAGE)
+    for link in links:
+        link.is_down = False
+        time.sleep(1)
+    ended = time.time()
+    until(lambda: all(last(device)["at"] > ended for device in devices), RECOVERY)
+    assert [last(device)["connects"] for device in devices] == [1] * len(devices)
+
+
 def test_calls_avoid_a_dead_device_and_its_will_is_published_before_it_times_out(
     without_relay: ProcessLauncher,
 ) -> None:

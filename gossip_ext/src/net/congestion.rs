@@ -48,6 +48,9 @@ const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
 const ANSWER_AFTER_ACK: Duration = Duration::from_secs(1);
 const ANSWER_AFTER_PACKET: Duration = Duration::from_millis(200);
 
+/// The time without an acknowledgement from which a path is taken to have an outage, and not merely to be slow.
+const OUTAGE_AFTER: Duration = Duration::from_secs(3);
+
 static ACKNOWLEDGED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// Returns the bytes that peers beyond the local network have acknowledged to this process, on all connections.
@@ -78,13 +81,16 @@ pub struct RecoveringCubic {
     config: Arc<CubicConfig>,
     acks: Option<Shared<Acks>>,
     crowd: Option<Shared<Crowd>>,
+    answers_in_outage: bool,
 }
 
 impl RecoveringCubic {
     /// Returns a factory for all hub links that a socket accepts, which spaces their packets if they overload its uplink.
-    pub fn spacing_packets() -> Self {
+    pub fn spacing_packets(has_relays: bool) -> Self {
         Self {
             crowd: Some(Shared::default()),
+            // Packets that pile up in a relay's TCP during an outage delay the recovery.
+            answers_in_outage: !has_relays,
             ..Self::default()
         }
     }
@@ -121,6 +127,8 @@ impl ControllerFactory for RecoveringCubic {
             crowd: self.crowd.clone(),
             rtt: Duration::ZERO,
             may_answer_at: now + ANSWER_AFTER_ACK,
+            answers_in_outage: self.answers_in_outage,
+            last_ack: now,
         })
     }
 }
@@ -144,6 +152,8 @@ struct Recovering {
     /// When a hub's full window lets one packet out. Otherwise a spoke whose packets were all dropped would get no
     /// answer to its keep-alives, and take the hub for dead.
     may_answer_at: Instant,
+    answers_in_outage: bool,
+    last_ack: Instant,
     mtu: u16,
     acks: Option<Shared<Acks>>,
     has_ack: bool,
@@ -152,11 +162,12 @@ struct Recovering {
 }
 
 impl Recovering {
-    /// Returns whether a full window lets a packet out. In an outage, such packets would only delay the recovery.
+    /// Returns whether a full window lets a packet out, because of an outage or an overloaded uplink.
     fn may_answer(&self) -> bool {
         self.crowd.as_ref().is_some_and(|crowd| {
             let now = Instant::now();
-            now >= self.may_answer_at && crowd.lock().is_starved(now)
+            let is_outage = || self.answers_in_outage && now >= self.last_ack + OUTAGE_AFTER;
+            now >= self.may_answer_at && (is_outage() || crowd.lock().is_starved(now))
         })
     }
 
@@ -189,7 +200,7 @@ impl Controller for Recovering {
         let limit = (rtt.min() * INFLATED_RTT_FACTOR).max(MIN_INFLATED_RTT);
         // The estimate does not include this acknowledgement yet.
         let delay = now.saturating_duration_since(sent);
-        self.is_ack_late = delay > limit;
+        (self.last_ack, self.is_ack_late) = (now, delay > limit);
         (self.rtt, self.may_answer_at) = (rtt.get(), now + ANSWER_AFTER_ACK);
         if rtt.min() >= LOCAL_RTT {
             ACKNOWLEDGED_BYTES.fetch_add(bytes, Ordering::Relaxed);

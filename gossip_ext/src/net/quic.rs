@@ -136,7 +136,7 @@ impl Timeouts {
         let congestion = match (profile, side) {
             (Profile::HubLink, Side::Client) if self.relays => RecoveringCubic::holding_new_paths(),
             (Profile::Peer, _) | (_, Side::Client) => RecoveringCubic::default(),
-            _ => RecoveringCubic::spacing_packets(),
+            _ => RecoveringCubic::spacing_packets(self.relays),
         };
         // Do not set ack_frequency_config: noq-proto 1.4.0 writes that frame past the end of packets that are too short
         // for it, so a peer that falls silent after its handshake crashes the process (docs/decisions/0005,
