@@ -28,7 +28,8 @@ async def test_a_slow_a_late_a_killed_and_an_older_member_get_every_byte(commit,
     release = await asyncio.to_thread(releases.environment, commit)
     is_0_3 = commit in releases.before("c40fe2a")  # which has neither receive_file nor compression
     slow, late, killed, older, *healthy = hosts = spoke_hosts(9)
-    readers = spoke_hosts(18)[9:]  # with them, the older member gets its events in a swarm
+    # With these, the older member gets its events in a swarm. An uncompressed swarm needs more to beat streams.
+    readers = spoke_hosts(23 if is_0_3 else 18)[9:]
 
     def start(*hosts, env=None):
         command = [sys.executable, "-P", file_receivers.__file__, *map(address, hosts)]
