@@ -30,6 +30,13 @@ def topics(hub):
     return {one.labels["topic"] for one in series("missing_seconds", hub)}
 
 
+def receipts(fleet, **options):
+    query = {"topic": TOPIC, "epoch": "0" * 16, "seq": 1, **options}
+    fleet.hub.send(1, encode("call.requested", {"requestId": "r", "operationId": "hub.receipts", "input": query}))
+    fleet.wait(1)
+    return fleet.hub.received(1)[-1].detail["output"]
+
+
 def test_each_status_is_counted_and_only_the_missing_are_named(hub, fleet):
     has, had, stuck, dead, closed, returns = (fleet.join(pattern) for pattern in (TOPIC, "fleet.*", ">") * 2)
     fleet.join(TOPIC, capabilities=())
@@ -84,10 +91,7 @@ def test_eight_quiet_days_change_neither_coverage_nor_receipts(hub, fleet):
     for _ in range(8 * 24):
         hub.advance(3_600)
     assert (counts(hub), missing(hub)) == ({"received": 2, "offline": 1}, {f"d{dead}": 8 * DAY + 2})
-    query = {"topic": TOPIC, "epoch": "0" * 16, "seq": 1, "maxOffline": 30 * DAY, "summary": True}
-    hub.send(1, encode("call.requested", {"requestId": "r", "operationId": "hub.receipts", "input": query}))
-    fleet.wait(1)
-    assert hub.received(1)[-1].detail["output"]["counts"] == {"received": 2, "offline": 1}
+    assert receipts(fleet, maxOffline=30 * DAY, summary=True)["counts"] == {"received": 2, "offline": 1}
 
 
 def test_a_fleet_that_is_all_dead_is_covered_and_so_is_its_last_device(hub, fleet):
@@ -185,17 +189,11 @@ def test_topics_and_names_are_bounded_and_the_rest_is_counted(hub, fleet):
 
 
 def test_the_time_offline_goes_on_when_a_silent_connection_times_out(hub, fleet, monkeypatch):
-    def offline_for():
-        query = {"topic": TOPIC, "epoch": "0" * 16, "seq": 1}
-        hub.send(1, encode("call.requested", {"requestId": "r", "operationId": "hub.receipts", "input": query}))
-        fleet.wait(1)
-        return hub.received(1)[-1].detail["output"]["rows"][0]["offline_for"]
-
     silent = fleet.join(TOPIC)
     fleet.publish()
     with monkeypatch.context() as patch:
         patch.setattr(hub.endpoint, "silences", lambda: [(silent, 7.0)])
         fleet.wait(20)
-        before = offline_for()
+        before = receipts(fleet)["rows"][0]["offline_for"]
     fleet.end(silent)
-    assert offline_for() == before + 1
+    assert receipts(fleet)["rows"][0]["offline_for"] == before + 1
