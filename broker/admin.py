@@ -199,7 +199,7 @@ async def change_group(spoke: Spoke, input: dict[str, Any]) -> dict[str, Any]:
     if input == {"acceptLoss": True}:
         with suppress(CallError):  # an older hub
             if topics := (await spoke.call("hub.files", {"restored": True}))["topics"]:
-                message = "devices will now take the stored files of these topics, which may be older than theirs: %s"
+                message = "within 30 s, devices fetch these topics' stored files, which may be older than theirs: %s"
                 log.warning(message, ", ".join(topics))
     try:
         return dict(await spoke.call("hub.name", input))

@@ -289,7 +289,7 @@ def load_key(key: Path | None, ticket: str | None) -> bytes | None:
     if os.path.exists(key) or ticket is None or not _is_invite(ticket):
         return keys.load(key)
     secret = keys.load_or_create(key)
-    note(f"created the identity file {key}; keep it, because the invite admits only this identity")
+    note(f"created the identity file {key}; keep it, because the hub knows this client by it")
     return secret
 
 

@@ -409,7 +409,8 @@ class HubRouter(Router):
         )  # fmt: skip
         receipts: ReceiptService = ReceiptService(
             sessions, subscriptions, followers, files, admission, queries, operations, listings, metrics, scheduler,
-            clock, restarted=saved_state.port is not None, file=roster, shared=shared_roster,
+            clock, restarted=saved_state.port is not None, last_loss=topic_store.last_loss, file=roster,
+            shared=shared_roster,
         )  # fmt: skip
         self.receipts = receipts
         context = Context(transport, sessions, swarms, clock, rng, Counter())

@@ -292,6 +292,46 @@ async def test_a_follower_that_returns_after_the_loss_was_accepted_gets_the_back
             await until(lambda: rig.path.read_bytes() == content(1))
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("devices")
+async def test_a_receipt_in_a_backup_counts_only_when_its_device_repeats_it(tmp_path):
+    """The device may have installed another file since the backup."""
+    data = tmp_path / "data"
+
+    async def boot():
+        async with booted(rig.hub, tmp_path / "firmware") as installer:
+            installer.finish()
+            await until_status(rig.sender, "received")
+
+    async with a_rig(tmp_path, data=data) as rig:
+        await rig.send(content(1))
+        await boot()
+    mark_restored(data)
+    async with a_rig(tmp_path, data=data) as rig:
+        assert await status(rig.sender) == "offline"
+        await boot()
+    async with a_rig(tmp_path, data=data) as rig:
+        assert await status(rig.sender) == "received"
+
+
+@pytest.mark.slow
+async def test_a_follower_warns_at_each_restore(tmp_path, caplog):
+    data = await restored(tmp_path)
+    async with AsyncExitStack() as running:
+        async with a_rig(tmp_path, data=data) as rig:
+            device = await running.enter_async_context(connect(rig.hub.ticket, name="lima", options=FAST))
+            await running.enter_async_context(in_background(device.follow_file(TOPIC, rig.path)))
+            await until(lambda: "keeps its file" in caplog.text)
+        backup = shutil.copytree(data, tmp_path / "backup")
+        async with a_hub(data=data) as hub, connect(hub.ticket) as sender:
+            (source := tmp_path / "newer").write_bytes(content(2))
+            await sender.send_file(TOPIC, source)
+            await until_status(sender, "received")
+        mark_restored(backup)
+        async with a_hub(data=backup):
+            await until(lambda: caplog.text.count("keeps its file") == 2)
+
+
 async def restored(directory):
     async with a_rig(directory, data=(data := directory / "data")) as rig:
         await rig.send(BACKUP)

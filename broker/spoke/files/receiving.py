@@ -249,7 +249,7 @@ class Receiver:
             self._goal = goal = newest
         if _origin(goal) not in self._past_goals:
             self._past_goals.append(_origin(goal))
-            self._last_goal_at = goal.at
+            self._last_goal_at, self._logged = goal.at, ""
         if not self._is_whole(goal):
             return False
         file = ReceivedFile(goal.size, goal.sha256, goal.author, not self._has(goal))
