@@ -69,6 +69,10 @@ class Rig:
     async def until_received(self, size):
         await until(lambda: size in self.progress)
 
+    async def until_begun(self, data):
+        """Wait until the receiver has a part of a file. Until then, it would skip that file for one being sent."""
+        await until((self.path.with_name(".firmware.parts") / hashlib.sha256(data).hexdigest()).exists)
+
     def leftovers(self):
         return [one for one in self.path.parent.rglob("*") if one != self.path]
 
@@ -196,6 +200,7 @@ async def test_a_timeout_after_the_path_was_replaced_is_no_error(tmp_path):
         whole = pieces(content(1))
         waiting = await rig.start_receiving(timeout=3)
         await publish(rig.sender, whole[:-1])
+        await rig.until_begun(content(1))
         await publish(rig.other, pieces(content(2))[:1])
         await publish(rig.sender, whole[-1:])
         assert (await waiting).changed
@@ -206,6 +211,7 @@ async def test_of_two_senders_at_once_the_last_to_finish_wins(rig):
     early, late = pieces(content(1)), pieces(content(2))
     waiting = await rig.start_receiving()
     await asyncio.gather(publish(rig.sender, early[:-1]), publish(rig.other, late[:-2]))
+    await rig.until_begun(content(1))
     await publish(rig.other, late[-2:-1])
     await publish(rig.sender, early[-1:])
     await until(lambda: rig.path.read_bytes() == content(1))
@@ -215,6 +221,18 @@ async def test_of_two_senders_at_once_the_last_to_finish_wins(rig):
     assert (rig.path.read_bytes(), rig.leftovers()) == (content(2), [])
     await rig.sender.receive_file(TOPIC, rig.directory / "late")
     assert (rig.directory / "late").read_bytes() == content(2)
+
+
+async def test_a_receiver_skips_a_file_that_it_has_not_begun_for_one_being_sent(rig):
+    await rig.send(content(1))
+    *most, last = pieces(content(2))
+    await publish(rig.other, most)
+    waiting = rig.receive()
+    await rig.until_begun(content(2))
+    assert rig.path.read_bytes() == OLD
+    await publish(rig.other, [last])
+    await waiting
+    assert (rig.path.read_bytes(), rig.leftovers()) == (content(2), [])
 
 
 async def test_a_sender_learns_that_another_has_overtaken_it(tmp_path):
