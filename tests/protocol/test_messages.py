@@ -33,6 +33,7 @@ RIGHT = {
         "tag": "1",
         "asked": False,
         "more": True,
+        "restored": False,
         "unlisted": False,
     },
     m.HeadMessage: {"topic": "t", "author": NODE, "epoch": EPOCH, "seq": 0, "baseline": True},

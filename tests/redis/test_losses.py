@@ -81,6 +81,26 @@ async def test_a_surviving_hub_detects_the_loss(hubs, server, empty):
         assert await live.settle(TIMEOUT) == "unknown"
 
 
+async def test_a_publisher_whose_last_event_redis_has_lost_is_not_complete(hubs, server):
+    a = await hubs.start("a")
+    b = await hubs.start("b", joins=a)
+    async with at(a) as spoke, spoke.subscribe("jobs") as live:
+        commit_elsewhere(server, appending(event("jobs", ANN, 1)))
+        await until(lambda: live.queued)
+        restore = backup(server)
+        assert await verdicts(spoke) == ["complete"] * 3
+        b.end(signal.SIGKILL)
+        a.process.send_signal(signal.SIGSTOP)
+        commit_elsewhere(server, appending(event("jobs", ANN, 2)))
+        restore()
+        a.process.send_signal(signal.SIGCONT)
+        await until(lambda: live.verdict == "unknown")
+        async with spoke.subscribe("jobs", since="start") as replay:
+            for events in (live, replay):
+                assert await events.settle(TIMEOUT) == "unknown"
+                assert [one.status for one in events.verdicts] == ["unknown"]
+
+
 async def test_a_hub_that_was_frozen_while_the_log_went_on_without_its_commits_starts_over(hubs, hub_on, server):
     a = await hubs.start("a")
     async with at(a) as spoke, spoke.subscribe("jobs") as live:

@@ -460,6 +460,10 @@ class Losses(StoreListener):
         )
         return "forgot" if has_forgotten else ""
 
+    def is_restored_since(self, watermark: int) -> bool:
+        """Return whether the store was restored, or has lost commits, after a watermark."""
+        return self._lost_through >= watermark
+
     # Log readers.
 
     @property

@@ -174,6 +174,7 @@ class Replies:
                     request.gap = request.gap or "forgot"
             forgot = self._losses.since_watermark(watermark, request.patterns)
             request.gap = request.gap or forgot or self._losses.at_other_hubs(request.patterns)
+            request.is_restored = bool(forgot) and self._losses.is_restored_since(watermark)
             done()
 
         seek_time(self._store, get_topics, time, finish)

@@ -38,6 +38,7 @@ class SubscribeRequest:
         continuations: Where sequences continue, if the subscriber's positions leave some out.
         firsts: By topic, publisher and epoch, the first number after the watermark, if it was looked up.
         gap: The reason code of unknown history, if a look-up has found some.
+        is_restored: Whether that look-up reaches back to before the store lost events.
     """
 
     peer: int
@@ -56,6 +57,7 @@ class SubscribeRequest:
     continuations: Continuations | None = None
     firsts: dict[tuple[str, str, str], int] = field(default_factory=dict)
     gap: str = ""
+    is_restored: bool = False
 
     @property
     def subscription(self) -> str:

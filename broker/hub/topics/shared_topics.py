@@ -187,7 +187,7 @@ class SharedTopics(Topics, StoreListener):
             self._losses.on_reset()
         # Beyond the floor, topics have come and gone whose tombstones this hub never saw.
         if update.head.floor > max(before.offset, before.floor) or update.head.lost > before.lost:
-            self._watermarks.announce_loss()
+            self._watermarks.announce_loss(is_restored=update.head.lost > before.lost)
         for topic, _, begin, runs in followed:
             state = self.by_name[topic.name]
             self._registry.changed[state] = None

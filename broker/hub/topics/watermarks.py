@@ -285,6 +285,9 @@ class Watermarks:
             detail["gap"] = gap
         elif expired:
             detail["gap"] = "expired"
+        lacks_history = detail.get("gap") in ("life", "forgot")
+        if request.is_restored or (lacks_history and self._losses.is_restored_since(known or 0)):
+            detail["restored"] = True
         if continuations and continuations.unsure:  # before the rows, which would make the sequences known
             unsure = {"unsure": continuations.unsure, "gap": "trimmed", "tag": tag or "", **MORE}
             self._lagging.queue_reply(
@@ -435,7 +438,7 @@ class SharedWatermarks(Watermarks):
         """Start again from the version of a log that has gone back."""
         self._number = self._store.log_head.version
 
-    def announce_loss(self) -> None:
+    def announce_loss(self, *, is_restored: bool) -> None:
         """Tell all subscribers that they may have missed events of any topic."""
         for peer in list(self._lagging.last_watermarks):
-            self._lagging.send_now(peer, [encode("topic.begin", {"gap": "forgot"})])
+            self._lagging.send_now(peer, [encode("topic.begin", {"gap": "forgot", "restored": is_restored})])

@@ -184,6 +184,8 @@ class Handshake(Generic[T]):
         self._lowest_reply: HubWatermark | None = None
         """The lowest resume point (watermark) in the hub's replies so far, while other subscribe requests are still
         unanswered."""
+        self._heads_at_restore: dict[Key, int] = {}
+        """The newest sequence numbers that were known when the hub said that its store has lost events."""
         self._early_heads: dict[Key, int] = {}
         """The publishers' newest sequence numbers that gossip announced before the hub confirmed where the subscription
         starts in their topic."""
@@ -231,9 +233,14 @@ class Handshake(Generic[T]):
     def verdicts(self) -> list[Verdict]:
         """Return the subscription's delivery report for each topic, publisher and epoch that it tracks.
 
-        Events that the hub did not number are always ``unsure``.
+        Events that the hub did not number are always ``unsure``. After a restore, so is a sequence until it continues,
+        since only a later number shows whether its end was lost.
         """
-        return [verdict if verdict.author else replace(verdict, unsure=True) for verdict in self._sequences.verdicts()]
+
+        def is_sure(one: Verdict) -> bool:
+            return bool(one.author) and one.known > self._heads_at_restore.get((one.topic, one.author, one.epoch), -1)
+
+        return [one if is_sure(one) else replace(one, unsure=True) for one in self._sequences.verdicts()]
 
     def status(self, *, connected: bool, paused: bool) -> str:
         """Return whether the subscription as a whole has missed events, as a verdict such as ``complete`` or
@@ -344,6 +351,10 @@ class Handshake(Generic[T]):
         """
         if not self.unknown_reason:
             self.unknown_reason = UNKNOWN_HISTORY_REASONS.get(code, UNKNOWN_HISTORY_REASONS["forgot"])
+
+    def on_restored(self) -> None:
+        """Record that the hub's store has lost events, which may have been the last ones of any sequence."""
+        self._heads_at_restore = {(one.topic, one.author, one.epoch): one.known for one in self._sequences.verdicts()}
 
     def on_start(self, topic: str, start: SequenceStart, now: float, *, is_reply: bool, asked: bool) -> list[T] | None:
         """Apply the hub's statement of the first and newest sequence number that the subscription should get from one

@@ -514,6 +514,9 @@ class SubscriptionManager(Component):
                 if requester is None or requester is subscription:
                     subscription.listed(topic, start, now, answer=requester is not None, asked=message.asked)
                     self._with_gaps[subscription] = self._to_wake[subscription] = None
+        if message.restored and not message.more:
+            for subscription in self._all if requester is None else [requester]:
+                subscription.handshake.on_restored()
         if requester is not None and not message.more:
             self._finish_request(requester, tag, watermark, now, gap=gap is not None)
         if watermark is not None and message.at is None:

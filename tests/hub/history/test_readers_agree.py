@@ -4,6 +4,7 @@ Each has read three events. Ten more are published while they are away.
 """
 
 from contextlib import asynccontextmanager
+from datetime import timedelta
 
 import pytest
 
@@ -129,6 +130,27 @@ async def test_the_readers_get_the_same_events_and_none_is_falsely_complete(tmp_
     assert list(events) == [remaining] * 3
     assert remaining == MISSED or "complete" not in verdicts
     assert list(verdicts) == expected
+
+
+@pytest.mark.parametrize("start", ["before the backup", "after the backup", "start", "last", timedelta(days=1)])
+async def test_a_publisher_whose_last_events_a_restore_has_lost_is_not_complete(tmp_path, start):
+    saved = {}
+    async with stage(data=tmp_path) as (hub, admin):
+        await publish(admin, "ab", "o.a")
+        *_, saved["before the backup"] = await read(hub, 2, since="start")
+        await publish(admin, "c", "o.a")
+        assert store_command(tmp_path, "--copy", tmp_path / "backup.db") == 0
+        await publish(admin, "d", "o.a")
+        *_, saved["after the backup"] = await read(hub, 4, since="start")
+        await publish(admin, "e", "o.a")
+    replace_store(tmp_path, tmp_path / "backup.db")
+    async with stage(data=tmp_path) as (_, admin):
+        await publish(admin, "x", "o.b")
+        async with admin.subscribe("o.*", **saved.get(start, {"since": start})) as events:
+            await events.settle(TIMEOUT)
+            await publish(admin, "y", "o.b")
+            assert await events.settle(TIMEOUT) == "unknown"
+            assert {one.topic: one.status == "unknown" for one in events.verdicts} == {"o.a": True, "o.b": False}
 
 
 async def test_a_restart_without_a_store_is_unknown_to_readers_with_positions(tmp_path):
