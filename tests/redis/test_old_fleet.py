@@ -74,7 +74,7 @@ async def test_another_hub_knows_how_far_a_forgotten_run_went(server, monkeypatc
             assert await resume_without_watermark(second, 7, 1) == ("complete", [8, 9])
             for number, seq in (0, 1), (1, 2), (99, 1):
                 await resume_run(place(second), number, acked=0, seq=seq)
-            assert await unread(events) == ["1.2", "99.1"]
+            assert sorted(await unread(events)) == ["1.2", "99.1"]  # runs may overtake each other
 
 
 async def test_a_new_run_on_an_old_topic_is_answered_while_redis_is_away(server, monkeypatch):
