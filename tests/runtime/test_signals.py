@@ -8,9 +8,11 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from broker.runtime import signals
 from broker.runtime.signals import REPEAT_WINDOW
 from tests.faults.hub_process import hub_process
 from tests.rig import TIMEOUT, a_hub, details, spokes, take
@@ -222,3 +224,18 @@ broker.run(asyncio.sleep(0))
     async with program(text) as both:
         assert await both.line() == "heard"
         assert await both.end() == (0, "")
+
+
+def test_a_repeated_signal_that_interrupts_the_handler_counts_once(monkeypatch):
+    delivered, repeats = [], [signal.SIGTERM]
+
+    def monotonic():
+        if repeats:  # Python runs pending handlers after a call
+            signals.on_signal(repeats.pop(), None)
+        return 1.0
+
+    monkeypatch.setattr(signals, "time", SimpleNamespace(monotonic=monotonic))
+    monkeypatch.setattr(signals, "_last", (0, 0.0))
+    with signals.listening(delivered.append):
+        signals.on_signal(signal.SIGTERM, None)
+    assert delivered == [signal.SIGTERM]
