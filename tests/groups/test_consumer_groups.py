@@ -10,6 +10,8 @@ import pytest
 from broker import Retry, Spoke, connect
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, BrokerError, TopicError, ValidationFailed
+from broker.hub.store import StoreError
+from broker.hub.store.sqlite import SqliteStore
 from broker.protocol.wire import CloseCode
 from tests.hub.cluster.test_cluster import cluster_invite, two_hubs
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, cut, details, spokes, take, until
@@ -234,6 +236,36 @@ async def test_removed_and_expired_events_are_reported_as_lost():
         await idle(hub)
         async with admin.subscribe("jobs", group="w") as events:
             assert (events.verdict, events.why) == ("lost(5)", "4 of jobs (size); 1 of jobs (expired)")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("key", ["k", None])
+async def test_a_key_continues_past_deleted_events_only_when_the_deletion_is_stored(tmp_path, monkeypatch, key):
+    """A crash would otherwise bring the deleted events back, behind the later ones."""
+    begun, go, write = [], asyncio.Event(), SqliteStore.write
+
+    def fail_to_delete(self, batch):
+        if "jobs" in batch.topics and batch.topics["jobs"].first:
+            raise StoreError("the disk fails")
+        write(self, batch)
+
+    async def work(event):
+        begun.append(event.detail)
+        await go.wait()
+
+    topics = {"retention": {"jobs": {"events": 3}}}
+    async with stage(data=tmp_path, topics=topics) as (hub, admin), working(hub, work, "worker"):
+        await publish(admin, range(3), key=key)
+        await until(lambda: begun)
+        monkeypatch.setattr(SqliteStore, "write", fail_to_delete)
+        await publish(admin, range(3, 30), key=key)
+        await until(lambda: row(hub)["lost"])
+        go.set()
+        errors = hub.router.store.errors
+        await until(lambda: hub.router.store.errors > errors + 1 if key else 29 in begun)
+        assert (27 in begun) == (key is None)
+        monkeypatch.setattr(SqliteStore, "write", write)
+        await until(lambda: begun[-3:] == [27, 28, 29])
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Connects the hub's consumer groups (the state machines of protocol/groups/) to the store and to members' connections.
 
-A group sees an event once it is stored, and a member's report is confirmed once its effects are stored.
+A group sees an event once it is stored, and a member's report is confirmed once its effects are stored. Ordered
+events that follow a loss are sent once that is stored, or a crash could bring the lost events back behind them.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from broker.protocol.groups.durability import rules_for
 from broker.protocol.groups.group import KIND, ConsumerGroup, restore
 from broker.protocol.groups.messages import (
     REJOIN,
+    Delivery,
     GroupJoin,
     GroupStatus,
     MemberReport,
@@ -95,6 +97,9 @@ class _ActiveGroup:
     due: float | None = None
     reported_lost: int = 0
     """The number of a consumer group's lost events that its members have been told about."""
+    losses: int = 0
+    """How often the group has lost events since it was loaded. The first ``stored_losses`` of those are committed."""
+    stored_losses: int = 0
 
 
 @dataclass(slots=True, eq=False)
@@ -121,6 +126,8 @@ class _ConnectedMember:
     unsent: deque[bytes] = field(default_factory=deque)
     """Frames for a consumer group member that its connection has not accepted yet. Nothing more is dispatched to the
     member while any wait here."""
+    awaited_losses: int = 0
+    """The group's ``stored_losses`` from which the unsent frames may be sent."""
     stored_ref: int = 0
     commit: int = 0
     needs_status: bool = False
@@ -607,14 +614,13 @@ class GroupManager(Component, StoreListener):
                 self._detach(members[state])
         for member in members.values():
             _send_unsent(member)
-        for state, events in dispatcher.dispatch(now, self.store.now()).items():
-            members[state].unsent.extend(work_frames(members[state].id, state.last_report, events, self._frame_bytes))
-            members[state].idle = False
-            for event in events:
-                if (topic := self._topics.get(event.id[0])) is not None:
-                    topic.counters.delivered += 1
-            _send_unsent(members[state])
+        deliveries = dispatcher.dispatch(now, self.store.now())
         lost, active.reported_lost = progress.lost > active.reported_lost, progress.lost
+        if lost:
+            active.losses += 1
+            self.store.when_stored(partial(self._on_loss_stored, active))
+        for state, events in deliveries.items():
+            self._send_work(members[state], events)
         for member in list(members.values()):
             member.needs_status |= lost or (member.idle and progress.waiting > 0)
             if member.needs_status and member.stored_ref and not member.unsent:
@@ -623,10 +629,28 @@ class GroupManager(Component, StoreListener):
                 self._dismiss_if_idle(member, now)
         read_due = self.log.read(group, now, has_members=any(map(_is_active, members.values())))
         self._unwritten[active] = None
-        if expired or lost or dispatcher.dead_letters:
+        if expired or dispatcher.dead_letters:
             self.store.schedule_commit()
         waits = any(member.unsent or (member.needs_status and member.stored_ref) for member in members.values())
         active.due = earliest(dispatcher.next_due(), read_due, now + SEND_RETRY_DELAY if waits else None)
+
+    def _send_work(self, member: _ConnectedMember, events: list[Delivery]) -> None:
+        active = member.active
+        if active.stored_losses < active.losses and active.group.dispatcher.has_ordered_events:
+            member.awaited_losses = active.losses
+            if member.stored_ref:  # no status passes unsent frames, and the verdict must not wait for the store
+                self._send_status(member)
+        member.unsent.extend(work_frames(member.id, member.state.last_report, events, self._frame_bytes))
+        member.idle = False
+        for event in events:
+            if (topic := self._topics.get(event.id[0])) is not None:
+                topic.counters.delivered += 1
+        _send_unsent(member)
+
+    def _on_loss_stored(self, active: _ActiveGroup) -> None:
+        active.stored_losses += 1
+        if active.members:  # a removed group has none
+            self._touch(active)
 
     def _dismiss_if_idle(self, member: _ConnectedMember, now: float) -> None:
         """Refuse a member whose patterns are no longer the group's, if it holds no event and its reports are
@@ -737,7 +761,8 @@ def _is_active(member: _ConnectedMember) -> bool:
 
 
 def _send_unsent(member: _ConnectedMember) -> None:
-    while member.unsent and member.connection.send([member.unsent[0]]):
+    may_send = member.awaited_losses <= member.active.stored_losses
+    while may_send and member.unsent and member.connection.send([member.unsent[0]]):
         member.unsent.popleft()
     member.state.is_congested = bool(member.unsent)
     group = member.active.group

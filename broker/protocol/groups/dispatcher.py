@@ -522,6 +522,11 @@ class Dispatcher:
             self.counts.retried += 1
         return new_tuple(Delivery, (item.id, failures, item.redelivered, item.frame.decode()))
 
+    @property
+    def has_ordered_events(self) -> bool:
+        """Whether any event in memory has a key, or the group takes all events in order."""
+        return bool(self._key_queues)
+
     def drop_lost(self) -> None:
         """Discard the consumer group's queued events that the store has removed, so that they do not block later events
         with the same key."""
