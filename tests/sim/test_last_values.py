@@ -16,3 +16,7 @@ def test_subscriptions_from_the_last_value_follow_the_hubs_order(seeds, least):
     """The order is guaranteed, and so checked, in only about a quarter of the unpinned runs."""
     counts = [run(seed).counts() for seed in seeds]
     assert sum("subscriptions in the hub's order" in one for one in counts) >= least
+
+
+def test_gossip_that_overtakes_the_start_of_a_returning_publisher_brings_no_replaced_value():
+    assert "subscriptions in the hub's order" in run(974_435).counts()

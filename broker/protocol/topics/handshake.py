@@ -300,6 +300,7 @@ class Handshake(Generic[T]):
     def open_request(self, tag: str, patterns: Iterable[str]) -> None:
         """Record that a subscribe or resume request for ``patterns`` was sent with ``tag``."""
         self.open_requests.add(tag)
+        self._sequences.on_request()
         if not self.has_start:
             self.unconfirmed_patterns = dict.fromkeys(patterns, tag) | self.unconfirmed_patterns
 
@@ -386,10 +387,6 @@ class Handshake(Generic[T]):
         if is_reply and not confirmed and start.first <= start.newest and len(self.replayed_up_to) < MAX_TRACKERS:
             self.replayed_up_to[topic, start.publisher, start.epoch] = start.newest
         return ready
-
-    def on_starts(self, rows: Iterable[tuple[str, str, str, int]], now: float) -> None:
-        """Apply the hub's notice that its replies omit sequences, with the starts of any that it names now."""
-        self._sequences.on_omitted(rows, now)
 
     def on_unsure_starts(self, keys: Iterable[Key]) -> bool:
         """Apply the hub's warning that it cannot count the losses of some sequences, and return whether it matters."""

@@ -549,7 +549,8 @@ class SubscriptionManager(Component):
         message = StartsMessage.read(detail)
         for subscription in self._all:
             if subscription.tag == message.subscription:
-                subscription.handshake.on_starts(message.at, self.clock.monotonic())
+                subscription._on_starts(message.at, self.clock.monotonic())
+                self._to_wake[subscription] = None
 
     def on_head(self, detail: Any) -> None:
         """Handle a ``topic.head`` message, in which the hub announces a publisher's newest sequence number, so that

@@ -513,6 +513,12 @@ class Subscription(Readable):
             if self._sequences.doubt:
                 self._log_unknown()
 
+    def _on_starts(self, rows: Iterable[tuple[str, str, str, int]], now: float) -> None:
+        """Apply the hub's notice that its replies omit sequences, with the starts of any that it names now."""
+        for key, ready in self._sequences.on_omitted(rows, now).items():
+            self._deliver(ready)
+            self.observer.on_change(key)
+
     def answered(self, mark: HubWatermark, named: set[tuple[str, str, str]], now: float, *, gap: bool) -> None:
         """Handle the end of the hub's reply to a subscribe or resume request.
 

@@ -10,7 +10,7 @@ from broker.events import Event
 from broker.protocol.codec import encode
 from broker.protocol.registration import Registration
 from broker.protocol.topics.sequence import SequenceLimits
-from broker.protocol.wire import BEGIN
+from broker.protocol.wire import BEGIN, STARTS
 from broker.runtime.clock import Clock, SystemClock
 from broker.spoke.component import ConnectedHub
 from broker.spoke.topics.manager import SubscriptionManager
@@ -70,6 +70,10 @@ class FakeHub:
     def send_begin(self, *rows: list[Any], **fields: Any) -> None:
         """Send ``topic.begin``. With only a ``mark``, it means that the hub has sent everything that it had."""
         self.manager.on_begin({"at": list(rows), **fields} if rows or "tag" in fields else fields)
+
+    def send_start(self, subscription: Subscription, first: int) -> None:
+        """Name the default sequence, which the replies have omitted."""
+        self.manager.controls[STARTS]({"subscription": subscription.tag, "at": [[T, A, E, first]]})
 
     def reply(self, *rows: list[Any], mark: int = 1, **fields: Any) -> None:
         """Answer the oldest open request."""

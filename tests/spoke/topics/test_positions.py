@@ -114,7 +114,25 @@ async def test_a_resumed_subscription_tells_the_hub_the_newest_epoch(is_omitted)
     subscription = hub.subscribe(since={T: {A: (F, 9)}, WATERMARKS_KEY: {HUB: (INCARNATION, 1)}}, replied=False)
     if is_omitted:
         hub.reply([T, A, F, 10, 9])
-        subscription.handshake.on_starts([(T, A, E, 2)], 0.0)
+        hub.send_start(subscription, 2)
     else:
         hub.reply([T, A, E, 2, 1], [T, A, F, 10, 9])
     assert subscription.asks(exact=True)[0][T] == {A: (F, 9)}
+
+
+async def test_events_that_overtake_the_start_of_an_omitted_sequence_bring_no_older_ones():
+    hub = FakeHub()
+    subscription = hub.subscribe()
+    hub.send(run(A, E, 5, 6))
+    hub.send_start(subscription, 5)
+    assert ([event.meta["seq"] for event in await take(subscription, 2)], subscription.verdict) == ([5, 6], "complete")
+
+
+async def test_a_start_for_a_later_request_does_not_close_an_earlier_gap():
+    hub = FakeHub()
+    subscription = hub.subscribe()
+    hub.send(run(A, E, 5, 6))
+    hub.connect()
+    hub.send_start(subscription, 7)
+    hub.reply()
+    assert (await read(subscription), subscription.verdict) == ([], "pending")
