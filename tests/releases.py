@@ -4,9 +4,9 @@
     def test_help(commit):
         subprocess.run([sys.executable, "-m", "broker", "--help"], env=os.environ | environment(commit), check=True)
 
-The first use of a release on a machine compiles its extension, which can take minutes: mark such a test `system` and
-give it a long timeout. Tests get a development build. `python -m tests.releases [COMMIT ...]` makes release builds, for
-benchmarks. A release runs with the Python packages of the current environment, not with those it was released with.
+The first use of a release on a machine compiles its extension, which can take minutes: mark such a test `system`.
+Tests get a development build. `python -m tests.releases [COMMIT ...]` makes release builds, for benchmarks.
+A release runs with the Python packages of the current environment, not with those it was released with.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ RELEASES: Final = ("c1526ad", "b985b8f", "76e1512", "c40fe2a")
 """The released commits, oldest first."""
 ROOT: Final = Path(__file__).resolve().parent.parent
 EXTENSION: Final = "broker/_gossip_ext.abi3.so"
+BUILD_TIMEOUT: Final = 900
+"""Seconds for a test that may be the first to use a release, and may wait for the builds of others."""
 
 
 def before(commit: str) -> tuple[str, ...]:
@@ -46,7 +48,10 @@ def peers(commits: Iterable[str] = RELEASES) -> list[object]:
     All but the newest of RELEASES are marked `extended`, so that CI builds only one. A test of a single release takes
     its commit from here too.
     """
-    return [pytest.param(commit, marks=() if commit == RELEASES[-1] else pytest.mark.extended) for commit in commits]
+    marks = [pytest.mark.timeout(BUILD_TIMEOUT)]
+    return [
+        pytest.param(one, marks=marks if one == RELEASES[-1] else [*marks, pytest.mark.extended]) for one in commits
+    ]
 
 
 def environment(commit: str, profile: str = "quick") -> dict[str, str]:
