@@ -161,3 +161,7 @@ def test_a_log_reader_is_not_owed_lost_events_that_a_restore_brings_back():
 
 def test_a_replay_keeps_its_order_when_a_publisher_returns_with_new_events():
     run(3_040_537)
+
+
+def test_a_publisher_that_is_due_a_notice_during_a_rewind_resends_in_order():
+    assert run(3_054_504).counts()["rewinds"]

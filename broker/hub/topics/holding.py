@@ -373,6 +373,8 @@ class Holding(Component, Collector):
 
     def _explain(self, queue: _Queue, now: float) -> None:
         """Tell a publisher that has stopped making progress why it waits, so that it can say so when it times out."""
+        if queue.is_rewinding:  # it would take the notice for the answer to a topic.head, and resend out of order
+            return
         is_told = queue.noticed_at > queue.progressed_at
         if is_told or now < max(queue.progressed_at + NOTICE_DELAY, queue.noticed_at + NOTICE_INTERVAL):
             return
