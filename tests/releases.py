@@ -28,7 +28,7 @@ RELEASES: Final = ("c1526ad", "b985b8f", "76e1512", "c40fe2a")
 """The released commits, oldest first."""
 ROOT: Final = Path(__file__).resolve().parent.parent
 EXTENSION: Final = "broker/_gossip_ext.abi3.so"
-BUILD_TIMEOUT: Final = 900
+BUILD_TIMEOUT: Final = 1_800
 """Seconds for a test that may be the first to use a release, and may wait for the builds of others."""
 
 
