@@ -669,7 +669,8 @@ _STORAGE_RULES: Final = (
         summary="the store of {hub} has failed commits, failed reads or damaged events",
         runbook="""
             A commit or a read failed, or stored events are damaged. The log says which. While commits fail, no event of
-            a durable topic is acknowledged.
+            a durable topic is acknowledged. A consumer group with keys or `in_order` also waits if it loses events
+            meanwhile, because a restart could bring those back out of order.
 
             - If the store is [Redis](operate/redis.md#as-the-hubs-store), check that it runs and that the hub reaches
               it. The hub reconnects by itself. Until then, it exports no metrics of consumer groups.
