@@ -19,6 +19,8 @@ Rules:
    length (gossip_ext/src/net/congestion.rs). After a short outage that is waited for, because calls can still succeed.
    After a long one they would time out first, so once a direct path works again, the check resumes early. It
    then sends a probe in any case, and counts only acknowledged bytes as progress, since one direction may be stuck.
+7. The relay's packets can hide the 2 s of silence that end a direct path. So the check also starts again, after a short
+   grace period, when a direct path is lost without an outage.
 
 Times are seconds on a monotonic clock; link_health.py polls it as a part of `LinkHealth`.
 """
@@ -44,7 +46,7 @@ of a call."""
 SHORT_OUTAGE_GRACE_FACTOR: Final = 4
 """The grace period after a short outage that cost a direct path, in lengths of the outage."""
 DIRECT_PATH_GRACE: Final = 3.0
-"""Maximum seconds of the grace period after a long outage that are spent on a new direct path."""
+"""Seconds of grace for a direct path lost without an outage, and the most for a new one after a long outage."""
 RECENT_WRITE: Final = 10.0
 """Seconds after an unanswered write in which a change of the network path suggests that the write is stuck."""
 ROUND_TRIPS: Final = 3
@@ -127,8 +129,11 @@ class StallDetector:
         """
         (then, last), self._last = self._last or (now, progress), (now, progress)
         flowing = progress.packets > last.packets
-        if self._was_direct and progress.path != last.path and (self._silence or not flowing):
-            self._lost_direct_path = True
+        if self._was_direct and progress.path != last.path:
+            if self._silence or not flowing:
+                self._lost_direct_path = True
+            else:
+                self._grace, self._waited, self._at_probe = max(self._grace, DIRECT_PATH_GRACE), 0.0, None
         self._was_direct = is_direct
         counted = self._count_time(min(now - then, MAX_COUNTED_INTERVAL), flowing)
         if self._awaits_direct_path and is_direct:

@@ -69,7 +69,7 @@ def test_a_router_forgets_its_flows_and_goes_on_from_new_ports(tmp_path: Path) -
 def test_no_call_fails_when_the_routers_forget_their_flows(tmp_path: Path) -> None:
     """A steady caller exceeds its limit of pending calls after 10 s without a response.
 
-    QUIC can take that long to resend data that was lost with a path (docs/decisions/0011).
+    QUIC can take that long to resend data that was lost with a path (docs/decisions/0022).
     """
     with nat_network(tmp_path) as wan:
         traffic = wan.traffic()

@@ -145,6 +145,14 @@ def test_data_that_a_short_outage_left_on_a_direct_path_is_waited_for(silent_pol
     assert stall_after_outage(silent_polls, from_direct=True, to_direct=True) > 4.4 * (silent_polls + 1)
 
 
+@pytest.mark.parametrize("before", range(6))
+def test_data_on_a_direct_path_is_waited_for_although_the_relay_hid_its_silence(before: int) -> None:
+    connection = Connection(is_direct=True, awaits_acknowledgement=True, path=1)
+    connection.run(before, **ALIVE)
+    assert connection.run(1, path=1, **ALIVE) == {}
+    assert connection.run(60, **ALIVE) == {5: "ask", 8: "leave"}
+
+
 def test_a_dead_relay_is_not_waited_for() -> None:
     assert stall_after_outage(2, from_direct=False, to_direct=True) <= STALL_TIMEOUT
 
