@@ -415,6 +415,8 @@ class Checker:
         verdicts = {(v.topic, v.author, v.epoch): v for v in record.sequences.verdicts()}
         for key, seq in record.due:
             verdict = verdicts.get(key)
+            if self.verdicts.predates_by_ban(record, key, seq):
+                continue
             if verdict is not None and seq < verdict.start and verdict.unsure:
                 continue
             if verdict is not None and seq < verdict.start:

@@ -258,6 +258,7 @@ class SimHub(Process):
         self.alive = False
 
     def ban(self, node_id: str) -> None:
+        self._checker.verdicts.banned_at.setdefault(node_id, self.world.now)
         self.run(self.admission.ban, node_id)
         self.run(self.router.flush_all)
 

@@ -6,6 +6,7 @@ import pytest
 
 from tests.sim.network import NetworkProfile
 from tests.sim.regression_rig import play
+from tests.sim.runner import run
 from tests.sim.scenario import Action, HubSpec, SpokeSpec, SubSpec
 
 
@@ -291,3 +292,7 @@ def test_a_large_lossy_swarm_settles() -> None:
         HubSpec(carrier="gossip", gossips=True),
     )
     assert result.world.now < 100.0
+
+
+def test_a_new_subscription_is_not_owed_the_earlier_events_of_a_banned_publisher() -> None:
+    run(1_068_961)

@@ -9,6 +9,7 @@ subscriptions must report an unknown history. The verdicts of single sequences a
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping
+from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
 from broker.protocol.topics.positions import WATERMARKS_KEY
@@ -83,6 +84,7 @@ class VerdictChecker:
         """The history that each hub process continues, by process name."""
         self.keeps_last_values = False
         """Whether there is one hub, whose store never removes a topic's newest event."""
+        self.banned_at: dict[str, float] = {}
 
     def on_hub_started(self, hub: str, incarnation: str) -> None:
         found = self.by_process[hub] = self.histories.setdefault(incarnation, HubHistory())
@@ -110,8 +112,19 @@ class VerdictChecker:
             return seq >= record.since or (at >= record.reply.sent.max and self._began_later(record.reply, key))
         if record.since == "last" and self.keeps_last_values and at < record.reply.sent.min:
             return all(other[0] != key[0] for other, _ in history.log[at + 1 : record.reply.sent.max])
+        if self.predates_by_ban(record, key, seq):
+            return False
         # Also compare times: a hub that was killed since may have accepted the event before the subscription started.
         return at >= record.reply.sent.max and self._accepted[key][seq] >= record.reply.at
+
+    def predates_by_ban(self, record: SubscriptionRecord, key: Key, seq: int) -> bool:
+        """Return whether an event was published, and its publisher banned, before a subscription to new events.
+
+        The hub may accept it much later, if it waits behind a gap that the ban left.
+        """
+        if record.reply is None or record.since is not None:
+            return False
+        return max(self._published_at[key, seq], self.banned_at.get(key[1], inf)) < record.reply.at
 
     def _resumed_from(self, record: SubscriptionRecord, history: HubHistory) -> int:
         """Return the log index that a subscription's saved watermark covers.
