@@ -5,6 +5,7 @@ import gzip
 import io
 from base64 import b64encode
 from contextlib import AsyncExitStack, asynccontextmanager, closing
+from unittest import mock
 
 import aiohttp
 import pytest
@@ -217,6 +218,20 @@ async def test_an_event_that_the_store_cannot_take_gets_no_200(tmp_path, monkeyp
         worker.on("jobs", group="workers", since="start")(lambda event: done.append(event.detail))
         await until(lambda: done == [1, 2])
         assert (await post(hub, "publish/jobs"))[1]["seq"] == 3
+
+
+async def test_the_acknowledgement_of_one_event_gives_no_200_to_the_next(tmp_path):
+    async with a_hub(**CONFIG, data=tmp_path, topics=FULL_AFTER_ONE) as hub, spokes(hub.ticket, "w") as (worker,):
+        assert await status(hub, "publish/jobs") == 200
+        connection = http_connection.HttpConnection
+        with mock.patch.object(connection, "publish", autospec=True, side_effect=connection.publish) as publish:
+            requests = [asyncio.create_task(status(hub, "publish/jobs")) for _ in range(2)]
+            await until(lambda: publish.call_count == 2)
+        async with worker.subscribe("jobs", group="workers", since="start") as jobs:
+            (job,) = await take(jobs, 1)
+            await job.ack()  # makes room for one more event
+            await asyncio.wait(requests, return_when=asyncio.FIRST_COMPLETED)
+    assert sorted(await asyncio.gather(*requests)) == [200, 503]
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from tests.groups.test_store_loss import replace_store
 from tests.hub.gossip.rig import event
 from tests.hub.topics.test_compact_positions import back_up
 from tests.hub.topics.test_departed_publishers import unread
-from tests.rig import TIMEOUT, a_hub, a_peer, cut, details, spokes, take, until
+from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, cut, details, spokes, take, until
 from tests.spoke.test_files import TOPIC, a_rig, content
 
 KEY = bytes(range(32))
@@ -167,6 +167,24 @@ async def test_forgotten_runs_affect_only_resumes_from_beyond_retention(tmp_path
             assert (await events.settle(TIMEOUT)).startswith(("lost", "unknown"))
             assert "lacks part of its history" in events.why
             assert details(await take(events, events.queued)) == [*range(20, 26)]
+
+
+@pytest.mark.slow
+async def test_a_run_is_not_forgotten_while_its_publisher_is_connected(tmp_path):
+    async with a_hub(data=tmp_path, topics=THREE_EVENTS) as hub, a_peer(hub.ticket, secret=KEY) as peer:
+
+        def publish(run, seq):
+            peer.send_frames(event(peer.endpoint.node_id, seq, f"{run}.{seq}", topic="t", epoch=f"{run:016x}"))
+
+        for run in range(10):
+            publish(run, 1)
+            await peer.receive("topic.ack", epoch=f"{run:016x}")
+        await until(lambda: MetricValues(hub)("store_removed_total") == 7)
+        async with connect(hub.ticket) as spoke, spoke.subscribe("t") as events:
+            await unread(events)
+            publish(0, 1)  # a resend
+            publish(0, 2)
+            assert details(await take(events, 1)) == ["0.2"]
 
 
 @pytest.mark.slow
