@@ -126,8 +126,9 @@ class Workload:
                 for hub in islice(cycle(self._hubs), count):
                     address = {"web": hub.url, "far": far}.get(topic, hub.ticket)
                     group.create_task(self._read(address, topic, self._note))
+        # A slot for each job, because a pause would return prefetched jobs, which are then delivered again.
         for hub in (first, last):
-            await self._read(hub.ticket, "jobs", self._work, group="workers", concurrency=4)
+            await self._read(hub.ticket, "jobs", self._work, group="workers", concurrency=EVENTS["jobs"])
         self._publisher, self._browser = await self._connect(first.ticket), await self._connect(last.url)
         async with self._publisher.subscribe("idle", group="absent") as events:
             await events.settle(TIMEOUT)
@@ -201,7 +202,8 @@ def figures(shown: Reader, ledger: Workload, hubs: int) -> Iterator[Figure]:
     published = ledger.published.total() + ledger.jobs["dead"]  # a dead letter is an event too
     yield level("Published", "", published)
     yield level("Events lost", "", 0)
-    yield area("Events published", "", published)
+    # The series of dead letters begins with the first one, and rate() does not count a series' first sample.
+    yield area("Events published", "", ledger.published.total(), published)
     yield area("Deliveries dropped and lost", "", 0)
     # On a busy machine, a subscriber can ask for a repair of an event that is still on its way by gossip.
     repaired = shown.value("Repaired", topic="news") * shown.span

@@ -392,6 +392,7 @@ async def test_a_grant_can_be_revoked_after_a_refused_renewal():
 
 @pytest.mark.parametrize("noticed_by", ["report", "health check"])
 async def test_a_call_sent_before_the_close_is_reported_is_resumed(noticed_by, monkeypatch):
+    bytes_received = shortcuts.Shortcuts._bytes_received
     async with short() as all:
         with not_reading(all.caller):
             # The health check does not depend on reading, and would end the link before the call is made.
@@ -401,7 +402,7 @@ async def test_a_call_sent_before_the_close_is_reported_is_resumed(noticed_by, m
             call = asyncio.create_task(all.caller.call("shop.get", SKU))
             await asyncio.sleep(0)
             if noticed_by == "health check":
-                monkeypatch.undo()
+                monkeypatch.setattr(shortcuts.Shortcuts, "_bytes_received", bytes_received)
                 await until(lambda: not links(all.caller))
         assert (await call, all.caller.direct_counts()["again"]) == ("A", 1)
 
