@@ -1,7 +1,8 @@
 """``make release-check`` runs what CI leaves out. ``ARGS`` names areas or paths under tests/; the default is all.
 
 For a path, that means the tests marked `extended`, and then all that are marked `alone`, because those of the testbed
-build on each other. Every area runs, even if an earlier one failed.
+build on each other. Every area runs, even if an earlier one failed. As in CI, a failed test runs once more, alone, and is
+listed as unstable if it then passes.
 """
 
 # ruff: noqa: T201
@@ -10,10 +11,13 @@ import argparse
 import os
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
 import pytest
+
+from tests import releases
 
 PATHS = {
     "broadcast": ["tests/wan"],
@@ -30,22 +34,40 @@ PATHS["core"] = ["tests", *(f"--ignore={path}" for paths in PATHS.values() for p
 """The tests of each area, as arguments of pytest. The last area takes what no other has, so no test is left out."""
 
 TARGETS = {
-    "sim": [["sim", "ARGS=--fresh"]],
+    "sim": [["sim"]],
     "wasm": [["test-wasm"]],
     "arm": [["wheels", "ARGS=--only=arm"], ["test-arm"]],
 }
 """The further steps of an area, as arguments of make."""
 
 AREAS = list(PATHS | TARGETS)
+PLUGINS = ["-p", "tests.timing", "-p", "tests.unstable", "-p", "tests.release_check"]
 
 
-def check(area, workers):
-    """Run an area or a path, and return its outcome."""
+def pytest_collection_finish(session):
+    """Build the releases that the selected tests run, so that no test competes with a compiler."""
+    parameters = [one for item in session.items if hasattr(item, "callspec") for one in item.callspec.params.values()]
+    for commit in releases.RELEASES:
+        if commit in parameters:
+            releases.environment(commit)
+
+
+def check(area, workers, failures):
+    """Run an area or a path, and return its outcome. Failed and unstable tests are added to the file ``failures``."""
     statuses = []
     if paths := PATHS.get(area) if area in AREAS else [area]:
         parallel = "-n", workers, "--dist=loadscope", "--max-worker-restart=0"
         for options in ("-m", "extended and not alone", *parallel), ("-m", "alone"):
-            command = [sys.executable, "-m", "pytest", "--tb=short", "-p", "tests.timing", *options, *paths]
+            command = [
+                sys.executable,
+                "-m",
+                "pytest",
+                "--tb=short",
+                *PLUGINS,
+                f"--again-to={failures}",
+                *options,
+                *paths,
+            ]
             if (status := subprocess.call(command)) != pytest.ExitCode.NO_TESTS_COLLECTED:
                 statuses.append(status)
     statuses += [subprocess.call(["make", "ARGS=", *target]) for target in TARGETS.get(area, ())]
@@ -65,11 +87,15 @@ def main():
     args = parser.parse_args()
     os.environ["CI"] = "true"  # a skipped test fails (conftest.py)
     results = []
-    for area in args.areas or AREAS:
-        print(f"=== {area}", flush=True)
-        started = time.monotonic()
-        results.append((area, check(area, args.workers), time.monotonic() - started))
-    print("=== Summary", *(f"{area}: {outcome} in {seconds:.0f} s" for area, outcome, seconds in results), sep="\n")
+    with tempfile.NamedTemporaryFile("r") as failures:
+        for area in args.areas or AREAS:
+            print(f"=== {area}", flush=True)
+            started = time.monotonic()
+            results.append((area, check(area, args.workers, failures.name), time.monotonic() - started))
+        print("=== Summary")
+        for area, outcome, seconds in results:
+            print(f"{area}: {outcome} in {seconds:.0f} s")
+        print(failures.read(), end="")
     return any(outcome == "failed" for _, outcome, _ in results)
 
 

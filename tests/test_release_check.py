@@ -15,11 +15,30 @@ def test_in_ci(): assert False
 @pytest.mark.extended
 def test_costly(): assert {}
 """
+FAKE_BUILD = """
+from pathlib import Path
+from tests import releases
+
+releases.environment = lambda commit: Path(f"{commit}.built").touch()
+"""
+FAILS_ONCE = """
+from pathlib import Path
+import pytest
+from tests.releases import peers
+
+@pytest.mark.parametrize("commit", peers(["76e1512"]))
+def test_peer(commit):
+    assert [path.stem for path in Path().glob("*.built")] == [commit]
+    has_run = Path("ran").exists()
+    Path("ran").touch()
+    assert has_run
+"""
 
 
 @pytest.fixture
 def run(pytester, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    pytester.makeini("[pytest]")
     return lambda *areas: pytester.run(sys.executable, "-m", "tests.release_check", "--workers=0", *areas)
 
 
@@ -35,6 +54,15 @@ def test_every_area_runs_after_a_failure_and_a_new_folder_belongs_to_core(pytest
     result = run("broadcast", "wasm", "core")
     assert result.ret == 1
     result.stdout.fnmatch_lines(["=== Summary", "broadcast: failed in *", "wasm: failed in *", "core: passed in *"])
+
+
+@pytest.mark.slow
+def test_a_needed_release_is_built_first_and_an_unstable_test_is_listed(pytester, run):
+    pytester.makeconftest(FAKE_BUILD)
+    pytester.makepyfile(**{"tests/wan/test_a": FAILS_ONCE})
+    result = run("broadcast")
+    assert result.ret == 0
+    result.stdout.fnmatch_lines(["=== Summary", "broadcast: passed in *", "unstable: tests/wan/test_a.py::test_peer*"])
 
 
 @pytest.mark.slow
