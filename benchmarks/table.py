@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-__all__ = ["COLUMNS", "SummaryRow", "Table", "format_ratio"]
+__all__ = ["COLUMNS", "SummaryRow", "Table", "format_cell", "format_ratio"]
 
 COLUMNS = ("measurement", "result", "baseline", "ratio")
 
@@ -31,6 +31,14 @@ class SummaryRow(NamedTuple):
     result: str
     baseline: str = ""
     ratio: str = ""
+
+
+def format_cell(template: str, result: Mapping[str, object]) -> str:
+    """Fill a template from a result; return an empty string if the result lacks one of its figures."""
+    try:
+        return template.format_map(result)
+    except KeyError:
+        return ""
 
 
 def format_ratio(result: float, baseline: float) -> str:

@@ -18,7 +18,11 @@ from benchmarks.interpreter import tune_garbage_collector
 from benchmarks.processes import WorkerIO
 from broker import run
 
-SYSTEMS: dict[str, tuple[str, Callable[..., None]]] = {"many": ("many.roles", run), "soak": ("soak.roles", asyncio.run)}
+SYSTEMS: dict[str, tuple[str, Callable[..., None]]] = {
+    "many": ("many.roles", run),
+    "old": ("old.clients", run),
+    "soak": ("soak.roles", asyncio.run),
+}
 """The module of each system, and the function that runs its event loop."""
 
 

@@ -1,0 +1,1 @@
+"""The benchmark of a hub whose store is at its retention limit."""
