@@ -1,8 +1,8 @@
 """``make release-check`` runs what CI leaves out. ``ARGS`` names areas or paths under tests/; the default is all.
 
 For a path, that means the tests marked `extended`, and then all that are marked `alone`, because those of the testbed
-build on each other. Every area runs, even if an earlier one failed. As in CI, a failed test runs once more, alone, and is
-listed as unstable if it then passes.
+build on each other. Every area runs, even if an earlier one failed. As in CI, a failed test runs once more, alone, and
+is listed as unstable if it then passes.
 """
 
 # ruff: noqa: T201
@@ -42,6 +42,7 @@ TARGETS = {
 
 AREAS = list(PATHS | TARGETS)
 PLUGINS = ["-p", "tests.timing", "-p", "tests.unstable", "-p", "tests.release_check"]
+PYTEST = [sys.executable, "-m", "pytest", "--tb=short", *PLUGINS]
 
 
 def pytest_collection_finish(session):
@@ -53,21 +54,12 @@ def pytest_collection_finish(session):
 
 
 def check(area, workers, failures):
-    """Run an area or a path, and return its outcome. Failed and unstable tests are added to the file ``failures``."""
+    """Run an area or a path, and return its outcome. Add its failed and unstable tests to the file ``failures``."""
     statuses = []
     if paths := PATHS.get(area) if area in AREAS else [area]:
         parallel = "-n", workers, "--dist=loadscope", "--max-worker-restart=0"
         for options in ("-m", "extended and not alone", *parallel), ("-m", "alone"):
-            command = [
-                sys.executable,
-                "-m",
-                "pytest",
-                "--tb=short",
-                *PLUGINS,
-                f"--again-to={failures}",
-                *options,
-                *paths,
-            ]
+            command = [*PYTEST, f"--again-to={failures}", *options, *paths]
             if (status := subprocess.call(command)) != pytest.ExitCode.NO_TESTS_COLLECTED:
                 statuses.append(status)
     statuses += [subprocess.call(["make", "ARGS=", *target]) for target in TARGETS.get(area, ())]

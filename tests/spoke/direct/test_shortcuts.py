@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from itertools import count
 
@@ -392,17 +392,17 @@ async def test_a_grant_can_be_revoked_after_a_refused_renewal():
 
 @pytest.mark.parametrize("noticed_by", ["report", "health check"])
 async def test_a_call_sent_before_the_close_is_reported_is_resumed(noticed_by, monkeypatch):
-    bytes_received = shortcuts.Shortcuts._bytes_received
-    async with short() as all:
+    async with short() as all, AsyncExitStack() as stack:
+        patch = stack.enter_context(monkeypatch.context())
         with not_reading(all.caller):
             # The health check does not depend on reading, and would end the link before the call is made.
-            monkeypatch.setattr(shortcuts.Shortcuts, "_bytes_received", lambda *_: 0)
+            patch.setattr(shortcuts.Shortcuts, "_bytes_received", lambda *_: 0)
             cut(all.provider)
             await until(lambda: not all.caller.endpoint.send(link(all.caller).conn, [b'{"type":"hub.ping"}']))
             call = asyncio.create_task(all.caller.call("shop.get", SKU))
             await asyncio.sleep(0)
             if noticed_by == "health check":
-                monkeypatch.setattr(shortcuts.Shortcuts, "_bytes_received", bytes_received)
+                patch.undo()
                 await until(lambda: not links(all.caller))
         assert (await call, all.caller.direct_counts()["again"]) == ("A", 1)
 
