@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 import socket
+import traceback
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager
 from functools import partial
@@ -16,6 +18,7 @@ from typing import Any, Final
 
 import aiofastnet
 from aiohttp import web
+from aiohttp.http import HttpProcessingError
 from prometheus_client import CollectorRegistry
 
 from broker.config.values import join_address, split_address
@@ -28,6 +31,7 @@ from broker.runtime.descriptors import open_file_limit
 
 __all__ = ["keeping_open", "serve_http"]
 
+log = logging.getLogger("broker.transport")
 
 SHUTDOWN_SECONDS: Final = 1.0
 """Seconds that a running request gets to finish when the HTTP server stops."""
@@ -60,6 +64,22 @@ NO_STORE: Final = {"Cache-Control": "no-store"}
 _KEPT_OPEN: Final = web.AppKey("kept_open", set[object])
 
 
+class _RequestErrors(logging.Logger):
+    """A logger for aiohttp that leaves out the text of exceptions, which can quote a request with its token."""
+
+    def handle(self, record: logging.LogRecord) -> None:
+        error = record.exc_info[1] if record.exc_info else None
+        message = record.getMessage()
+        if error is None:
+            log.log(record.levelno, "%s", message)
+        elif isinstance(error, HttpProcessingError | web.RequestPayloadError):
+            # Anybody can send these, so a higher level would let them fill the log.
+            log.debug("%s: the request is malformed (%s)", message, type(error).__name__)
+        else:
+            frames = "".join(traceback.format_tb(error.__traceback__))
+            log.log(record.levelno, "%s: %s was raised at\n%s", message, type(error).__name__, frames)
+
+
 @asynccontextmanager
 async def serve_http(
     address: str,
@@ -90,6 +110,7 @@ async def serve_http(
     runner = web.AppRunner(
         _application(registry, not_ready, status, ready_details, routes),
         access_log=None,
+        logger=_RequestErrors("aiohttp"),
         auto_decompress=False,  # aiohttp takes a truncated gzip body for a whole one
         shutdown_timeout=SHUTDOWN_SECONDS,
         keepalive_timeout=IDLE_SECONDS,
