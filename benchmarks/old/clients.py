@@ -101,13 +101,16 @@ async def replayer(job: dict[str, Any], io: WorkerIO) -> None:
     async def on_request(request: dict[str, Any]) -> dict[str, Any]:
         async with connect(job["url"], timeout=TIMEOUT) as spoke:
             if "since" in request:
+                began = time.monotonic()
                 async with spoke.subscribe(SALES, since=datetime.fromtimestamp(request["since"], UTC)) as events:
-                    for _ in range(request["readings"]):
+                    await anext(events)
+                    first_seconds = time.monotonic() - began
+                    for _ in range(request["readings"] - 1):
                         await anext(events)
-            else:
-                async with spoke.subscribe(DEEP_TOPIC, since="start") as events:
-                    while (await anext(events)).detail["id"] != request["last"]:
-                        pass
+                return {"first_event_seconds": first_seconds}
+            async with spoke.subscribe(DEEP_TOPIC, since="start") as events:
+                while (await anext(events)).detail["id"] != request["last"]:
+                    pass
         return {}
 
     await io.serve(on_request)

@@ -30,8 +30,6 @@ CATCH_UP_TIMEOUT = 60.0
 AFTERMATH_SECONDS = 3.0
 USUAL_WAL_BYTES = 64 << 20
 """The size to which SQLite cuts the write-ahead log back, once it has moved its content into the database."""
-REPLAYED_TURNS = 3
-"""The readings for each device that the replay from a time reads."""
 
 Figure = dict[str, Any]
 
@@ -100,7 +98,6 @@ class _Turn:
         self._backend = await self._launch("backend")
         await self._fleet.start(self._hub.url, self._stack)
         await self._catch_up()
-        self._hub.volume.slow_down()
         await self._fleet.pace(self._plan.rate, asyncio.create_task(asyncio.sleep(SLACK_SECONDS)))
 
     async def measure_readings(self, part: str) -> Figure:
@@ -108,6 +105,8 @@ class _Turn:
         hub = self._hub
         work = await self._prepare(part)
         await self._catch_up()
+        if part != "cpu":  # readings that wait for the volume share commits, which would hide the cost of deleting
+            hub.volume.slow_down()
         hub.volume.evict()
         before = await hub.progress()
         hub.volume.lap()
@@ -151,7 +150,7 @@ class _Turn:
         match part:
             case "since":
                 middle = history.began + history.readings / history.rate / 2
-                request = {"since": middle, "readings": min(REPLAYED_TURNS * self._plan.devices, history.readings // 4)}
+                request = {"since": middle, "readings": self._plan.devices}
             case "device":
                 request = {"last": history.readings // DEEP_EVERY - 1}
             case "backup":
@@ -163,11 +162,11 @@ class _Turn:
         replayer = await self._launch("replayer")
         return self._time_reader(replayer.request(request, TIMEOUT))
 
-    async def _time_reader(self, work: Awaitable[object]) -> Figure:
+    async def _time_reader(self, work: Awaitable[Figure | None]) -> Figure:
         """Time a reader of the store, and then wait for the checkpoint that it may have put off."""
         began = time.monotonic()
-        await work
-        result = {"reader_seconds": time.monotonic() - began, "wal_mb": self._hub.wal_bytes / 1e6}
+        result = await work or {}
+        result |= {"reader_seconds": time.monotonic() - began, "wal_mb": self._hub.wal_bytes / 1e6}
         deadline = time.monotonic() + CATCH_UP_TIMEOUT
         while self._hub.wal_bytes > USUAL_WAL_BYTES and time.monotonic() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
@@ -176,6 +175,7 @@ class _Turn:
 
     async def measure_overload(self) -> Figure:
         """Measure how far retention falls behind while the fleet sends at full speed."""
+        self._hub.volume.slow_down()
         before = await self._hub.progress()
         sent = self._fleet.sent
         began = time.monotonic()
