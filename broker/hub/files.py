@@ -7,10 +7,11 @@ Receipts, coverage and retention use the same search, so that all mean the same 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
 from broker.config import TopicsConfig
@@ -29,6 +30,7 @@ from broker.hub.topics.state import TopicState
 from broker.protocol.codec import decode
 from broker.protocol.files import MAX_READS, FileList, Found, Newest, Piece, Searched, Transfer, find_transfers
 from broker.protocol.messages import Name, Schema, Seq
+from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.topics.positions import Origin
 from broker.runtime.clock import Clock
@@ -40,10 +42,14 @@ MAX_PENDING: Final = 256
 TOPICS_PER_READ: Final = 1_000
 MAX_EARLIER: Final = 3
 """The files before a topic's newest from which a patch is made."""
+MAX_HEADS: Final = MAX_READS + MAX_EARLIER + 1
+"""The newest sequences that can affect a search: those that it reads or skips, and one to show that there are more."""
 
 T = TypeVar("T")
 _Heads = list[tuple[int, Origin]]
 _Read = Callable[[Origin], Found | None]
+_ReadFrom = Callable[[StoreReader | None, Origin], Found | None]
+_Key = tuple[str, str]
 
 
 class _FilesQuery(Schema):
@@ -148,11 +154,10 @@ class FileSearch:
 
     def _search(self, query: _FilesQuery, is_receiver: bool, answer: Future[Row], was_behind: bool) -> None:
         state = self._topics.get(query.topic)
-        spans = {} if state is None else _spans(state)
-        if (after := query.after) and spans.get(after[:2], _Span(0, 0, 0)).newest < after[2]:
+        if query.after and not (state and _has_reached(state, Origin(*query.after))):
             answer.set_exception(ExecutionFailed(f"the hub does not have that event of {query.topic}", retryable=True))
             return
-        positions = {key[0]: (key[1], span.newest) for key, span in spans.items()} if query.positions else None
+        positions = _positions(state) if query.positions else None
         # Events that have arrived since the commit are not searched, and may have ended the wait for another hub.
         is_behind = was_behind or self._is_behind(query.topic)
 
@@ -247,7 +252,7 @@ class FileSearch:
     ) -> None:
         """Pass ``then`` some pieces, converted and joined, or None if one is gone or is not as the transfer says."""
 
-        def join(_heads: _Heads, read: _Read) -> bytes | None:
+        def join(read: _Read) -> bytes | None:
             converted = []
             for index in indexes:
                 piece = Piece.of(found.detail) if (found := read(transfer.origin(transfer.first + index))) else None
@@ -257,7 +262,11 @@ class FileSearch:
                 converted.append(convert(index, data))
             return b"".join(converted)
 
-        self._read_later(topic, join, then)
+        if state := self._topics.get(topic):
+            spans = _span_of(state, transfer.author, transfer.epoch)
+            self._read_later(state, self._reader(state, spans), join, then)
+        else:
+            self._clock.call_soon(then, None)
 
     def find_earlier(self, topic: str, later: Transfer, sha256: str, then: Callable[[Transfer | None], None]) -> None:
         """Pass ``then`` the file with this hash, if it is among the last ones before another."""
@@ -272,17 +281,19 @@ class FileSearch:
                     one = found[0] if found and found[0].state == "finished" else None
             return one if one and one.sha256 == sha256 else None
 
-        self._read_later(topic, search, then)
-
-    def _read_later(self, topic: str, job: Callable[[_Heads, _Read], T], then: Callable[[T | None], None]) -> None:
-        if (state := self._topics.get(topic)) is None:
-            self._clock.call_soon(then, None)
-            return
-        heads, read = self._prepare(state)
-        if state.stored:
-            self._store.query(lambda store: job(heads, partial(read, store)), then)
+        if state := self._topics.get(topic):
+            heads, read_from = self._prepare(state)
+            self._read_later(state, read_from, partial(search, heads), then)
         else:
-            self._clock.call_soon(then, job(heads, partial(read, None)))
+            self._clock.call_soon(then, None)
+
+    def _read_later(
+        self, state: TopicState, read_from: _ReadFrom, job: Callable[[_Read], T], then: Callable[[T], None]
+    ) -> None:
+        if state.stored:
+            self._store.query(lambda store: job(partial(read_from, store)), then)
+        else:
+            self._clock.call_soon(then, job(partial(read_from, None)))
 
     def _find(
         self, state: TopicState | None, then: Callable[[list[Transfer], bool], None], *, expects_files: bool = False
@@ -306,7 +317,9 @@ class FileSearch:
             if one := by_state.get("finished"):
                 file = Newest(one.author, one.epoch, one.first, one.last, one.size, one.sha256)
             has_files = bool(by_state) or (expects_files and not state.has_last(self._store.now()))
-            state.file_search = Searched(end, has_files, file, "sending" in by_state)
+            state.file_search = Searched(end, has_files, file, "sending" in by_state, state.file_search.ordinary_end)
+            if has_files:
+                _deactivate_old_senders(state)
             then(*found)
 
         if state.stored is None:
@@ -317,7 +330,13 @@ class FileSearch:
     def _find_kept(self, topic: StoredTopic) -> Callable[[StoreReader], int | None] | None:
         """Return the read that finds where a topic's newest whole file begins, or an earlier one that is being sent."""
         state, policy = self._topics.get(topic.name), topic.policy
-        if state is None or policy.until_acked or not _may_have_files(state):
+        if state is None or policy.until_acked or state.file_search.ordinary_end == state.ring.next_index:
+            return None
+        searched = state.file_search
+        # Uncommitted events are not searched, and a shared log may yet put others in their place.
+        end = topic.stored if topic.stored == state.ring.next_index else -1
+        if not _may_have_files(state):
+            searched.ordinary_end = end  # for when the ring is empty
             return None
         heads, read_from = self._prepare(state)
 
@@ -326,18 +345,25 @@ class FileSearch:
 
         def search(store: StoreReader) -> int | None:
             read = partial(read_from, store)
-            transfers = find_transfers(heads, read)[0] if _ends_with_piece(heads, read) else []
+            is_ordinary = not _ends_with_piece(heads, read)
+            searched.ordinary_end = end if is_ordinary else -1  # a shared log repeats a read that was not valid
+            transfers = [] if is_ordinary else find_transfers(heads, read)[0]
             starts = (read(one.origin(one.first)) for one in transfers if one.state != "stalled" and fits(one))
             return min((start.topic_index for start in starts if start), default=None)
 
         return search
 
-    def _prepare(self, state: TopicState) -> tuple[_Heads, Callable[[StoreReader | None, Origin], Found | None]]:
-        """Return where a search starts, and a function that reads an event from the store or, with None, the ring."""
-        spans, ring = _spans(state), state.ring
+    def _prepare(self, state: TopicState) -> tuple[_Heads, _ReadFrom]:
+        """Return where a search starts, and the function with which it reads."""
+        spans = dict(islice(_spans(state, state.ring.sequences.newest_first()), MAX_HEADS))
         heads = [(span.newest_index, Origin(*key, span.newest)) for key, span in spans.items()]
         # A newer file that this hub cannot get may have replaced those before it.
         heads = [] if state.is_replaced else [head for head in heads if head[0] >= state.replaced]
+        return heads, self._reader(state, spans)
+
+    def _reader(self, state: TopicState, spans: Mapping[_Key, _Span]) -> _ReadFrom:
+        """Return a function that reads an event of these spans from the store or, with None, from the ring."""
+        ring = state.ring
         # Senders need time to return to a hub that has just started.
         now, max_age = self._store.now(), self._clock.monotonic() - self._started_at
         runs: list[StoredRun] = []
@@ -364,7 +390,7 @@ class FileSearch:
                 return Found(index, event.detail, min(now - at, max_age), span.oldest, at, span.is_trimmed)
             return None
 
-        return heads, lambda store, origin: read_ring(origin) if store is None else read_store(store, origin)
+        return lambda store, origin: read_ring(origin) if store is None else read_store(store, origin)
 
     def _limits(self, topic: str) -> tuple[int, int, str]:
         """Return the fields of a `FileList` that describe retention."""
@@ -385,19 +411,45 @@ class FileSearch:
 
 def _may_have_files(state: TopicState) -> bool:
     """Return False if a topic is known to have ordinary events without reading the store."""
+    if state.file_search.has_files:
+        return True
     ring = state.ring
-    return state.file_search.has_files or ring.first_index == ring.next_index or b'"sha256"' in ring.newest_frame()
+    if ring.first_index == ring.next_index:
+        return state.file_search.ordinary_end != ring.next_index
+    return b'"sha256"' in ring.newest_frame()
 
 
 def _ends_with_piece(heads: _Heads, read: Callable[[Origin], Found | None]) -> bool:
     return bool(heads and (newest := read(max(heads)[1])) and Piece.of(newest.detail))
 
 
-def _spans(state: TopicState) -> dict[tuple[str, str], _Span]:
-    """Return what can be read of each sequence, in the order in which positions treat a publisher's epochs."""
-    ring, spans = state.ring, dict[tuple[str, str], _Span]()
-    for one in ring.sequences.all():
-        oldest = max(one.first, one.removed + 1) if state.stored else ring.oldest_seq(one)
+def _deactivate_old_senders(state: TopicState) -> None:
+    """Deactivate the sequences that no search reaches any more, because each search sorts the active ones."""
+    table = state.ring.sequences
+    if len(table.active) > MAX_HEADS:
+        for one in sorted(table.active.values(), key=lambda one: one.newest_index)[:-MAX_HEADS]:
+            if one.newest_index < state.ring.stored:  # a shared log may still move later events
+                table.deactivate((one.publisher, one.epoch))
+
+
+def _has_reached(state: TopicState, event: Origin) -> bool:
+    return any(span.newest >= event.seq for span in _span_of(state, event.publisher, event.epoch).values())
+
+
+def _positions(state: TopicState | None) -> dict[str, tuple[str, int]]:
+    """Return each publisher's last epoch, in the order in which positions treat epochs, and its newest number."""
+    spans = _spans(state, state.ring.sequences.all()) if state else ()
+    return {publisher: (epoch, span.newest) for (publisher, epoch), span in spans}
+
+
+def _span_of(state: TopicState, publisher: str, epoch: str) -> dict[_Key, _Span]:
+    sequence = state.ring.sequences.get(publisher, epoch)
+    return dict(_spans(state, [sequence] if sequence else []))
+
+
+def _spans(state: TopicState, sequences: Iterable[RingSequence]) -> Iterator[tuple[_Key, _Span]]:
+    """Yield what can be read of each sequence, except of those that have had no event to read."""
+    for one in sequences:
+        oldest = max(one.first, one.removed + 1) if state.stored else state.ring.oldest_seq(one)
         if (newest := one.stored if state.stored else one.newest) >= one.first:
-            spans[one.publisher, one.epoch] = _Span(oldest, newest, one.newest_index, oldest > one.first)
-    return spans
+            yield (one.publisher, one.epoch), _Span(oldest, newest, one.newest_index, oldest > one.first)

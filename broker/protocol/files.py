@@ -115,13 +115,16 @@ class Newest:
     sha256: str | None = None
 
 
-class Searched(NamedTuple):
+@dataclass(slots=True)
+class Searched:
     """The result of the last search for files among a topic's events before the topic index ``end``."""
 
     end: int = -1
     has_files: bool = False
     file: Newest | None = None
     is_sending: bool = False
+    ordinary_end: int = -1
+    """A topic index just before which there is known to be no piece. The store's thread may set it."""
 
 
 class FileList(Schema):

@@ -5,15 +5,18 @@ A sequence is the events of one publisher in one epoch. The `MAX_CURRENT_SEQUENC
 *current*, and every subscriber is told about them. Any other sequence is remembered while it has events in the ring.
 After that it is *idle*, and only the newest `MAX_IDLE_SEQUENCES` idle ones are remembered.
 
-A current sequence is *active* from its latest event until the hub notices that its publisher has departed. Only active
-ones need to be listed for a subscriber that wants no past events.
+A current sequence is *active* from its latest event until the hub no longer expects it to continue, usually because its
+publisher has departed. Only active ones need to be listed for a subscriber that wants no past events.
 """
 
 from __future__ import annotations
 
+import heapq
+from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from itertools import islice
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from broker.protocol.topics.cursor import RingSequence
@@ -41,6 +44,7 @@ all of them."""
 
 _NO_INDEXES: Final[deque[int]] = deque(maxlen=0)
 """The ``indexes`` that all inactive sequences without buffered events share, because an empty deque takes 600 bytes."""
+_BY_INDEX: Final = itemgetter(0)
 
 Key = tuple[str, str]
 
@@ -74,7 +78,7 @@ class SequenceTable:
 
     Attributes:
         current: The current sequences by (publisher, epoch), in the order in which they became current.
-        active: Those of them whose publisher is not known to have departed.
+        active: Those of them that are expected to continue.
         returned: Sequences that continue after being inactive. The caller tells the subscribers, and empties the list.
         late_starts: New sequences that start above 1. The caller tells the subscribers, and empties the list.
         evicted: Sequences that were evicted. The caller tells the subscribers, and empties the list.
@@ -85,6 +89,7 @@ class SequenceTable:
     __slots__ = (
         "_buffered",
         "_idle",
+        "_inactive",
         "_newest_inactive",
         "_newest_inactive_index",
         "active",
@@ -101,6 +106,8 @@ class SequenceTable:
         self.limits = limits or SequenceTableLimits(MAX_CURRENT_SEQUENCES, MAX_IDLE_SEQUENCES, EVICTION_BATCH)
         self.current: dict[Key, RingSequence] = {}
         self.active: dict[Key, RingSequence] = {}
+        self._inactive: list[tuple[int, RingSequence]] = []
+        """All other sequences, sorted by the topic index that their newest event had when they became inactive."""
         self._newest_inactive_index = -1
         """An upper bound on the topic indexes of the events of sequences that are not active."""
         self._newest_inactive: Key = "", ""
@@ -141,6 +148,8 @@ class SequenceTable:
                 self.late_starts.append(sequence)
         else:
             self.note_return(sequence)
+            if key not in self.active:
+                self._remove_inactive(sequence)
             sequence.indexes = sequence.indexes or deque()
         self.current[key] = self.active[key] = sequence
         return sequence
@@ -156,6 +165,21 @@ class SequenceTable:
             if (index := sequence.newest_index) >= self._newest_inactive_index:
                 self._newest_inactive, self._newest_inactive_index = key, index
             sequence.indexes = sequence.indexes or _NO_INDEXES
+            insort(self._inactive, (index, sequence), key=_BY_INDEX)
+
+    def _remove_inactive(self, sequence: RingSequence) -> None:
+        index = sequence.newest_index
+        start = bisect_left(self._inactive, index, key=_BY_INDEX)
+        try:
+            del self._inactive[self._inactive.index((index, sequence), start)]
+        except ValueError:  # a shared log has moved its uncommitted events
+            self._inactive = [entry for entry in self._inactive if entry[1] is not sequence]
+
+    def newest_first(self) -> Iterator[RingSequence]:
+        """Yield the sequences by their newest event, latest first. Inactive ones cost nothing until their turn."""
+        active = [(one.newest_index, one) for one in self.active.values()]
+        active.sort(key=_BY_INDEX, reverse=True)
+        return map(itemgetter(1), heapq.merge(active, reversed(self._inactive), key=_BY_INDEX, reverse=True))
 
     def recent(self, index: int) -> list[RingSequence]:
         """Return the sequences that are active or have an event at the topic index ``index`` or later."""
@@ -194,8 +218,9 @@ class SequenceTable:
 
     def evict(self, key: Key) -> None:
         """Forget a sequence that has no events in the ring."""
-        self.active.pop(key, None)
         self.evicted.append(evicted := self.current.pop(key, None) or self._idle.pop(key))
+        if self.active.pop(key, None) is None:
+            self._remove_inactive(evicted)
         self.newest_evicted_index = max(self.newest_evicted_index, evicted.last_evicted_index)
 
     def all(self) -> list[RingSequence]:

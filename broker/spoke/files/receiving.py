@@ -214,6 +214,13 @@ class Receiver:
     def _is_whole(self, transfer: Transfer) -> bool:
         return self._has(transfer) or self._target.has(transfer)
 
+    def _is_coming(self, transfer: Transfer) -> bool:
+        """Return whether all pieces of a followed file have arrived or are on their way."""
+        if transfer.sha256 not in self._following:
+            return False
+        # The summary comes last, because it visits every sequence of the subscription.
+        return self._is_whole(transfer) or self._events is None or not self._events.summary.lost
+
     def _keeps_own_file(self, files: FileList) -> bool:
         """Return whether the device's file may be newer than the hub's, and if so log why."""
         if (newest := files.newest) is None or not (self._target.sha256 or self._attempted) or self._has(newest):
@@ -243,9 +250,7 @@ class Receiver:
             return False
         while events is not None and events.queued and not self._is_whole(newest):  # the answer has waited behind these
             await self._write_queued(events, [], progress)
-        is_intact = events is None or not events.summary.lost
-        is_coming = goal and goal.sha256 in self._following and (self._is_whole(goal) or is_intact)
-        if goal is None or not is_coming or self._has(goal) or self._is_whole(newest):
+        if goal is None or self._has(goal) or self._is_whole(newest) or not self._is_coming(goal):
             self._goal = goal = newest
         if _origin(goal) not in self._past_goals:
             self._past_goals.append(_origin(goal))
