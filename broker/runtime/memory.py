@@ -1,4 +1,4 @@
-"""Finds the memory limit that Linux control groups (cgroups) put on this process, as Docker and systemd set it."""
+"""Finds how much memory this process may use. Docker and systemd limit it with Linux control groups (cgroups)."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-__all__ = ["memory_limit"]
+__all__ = ["free_memory", "has_memory_for", "memory_limit"]
 
 UNLIMITED: Final = 2**60
 """Bytes from which a limit means that there is none. cgroup v1 writes a number close to 2**63 for that."""
+MAX_FREE_SHARE: Final = 0.5
+"""The share of the free memory that optional work may take. Buffers and other processes can grow meanwhile."""
 
 
 def memory_limit(root: Path = Path("/")) -> int | None:
@@ -23,7 +25,28 @@ def memory_limit(root: Path = Path("/")) -> int | None:
         root: The directory that contains ``proc`` and ``sys``.
     """
     limits = [limit for directory in _cgroup_directories(root) for limit in _limits_in(directory)]
-    return min((limit for limit in limits if 0 < limit < UNLIMITED), default=None)
+    return min(limits, default=None)
+
+
+def free_memory(root: Path = Path("/")) -> int | None:
+    """Return the bytes that both the machine and this process's cgroups have left, or None if that is unknown.
+
+    Cached files count as free, and swap does not.
+
+    Args:
+        root: The directory that contains ``proc`` and ``sys``.
+    """
+    kibibytes = re.findall(r"^MemAvailable: +(\d+) kB$", _read(root / "proc/meminfo"), re.MULTILINE)
+    free = [int(text) * 1024 for text in kibibytes]
+    for directory in _cgroup_directories(root):
+        free += [max(0, limit - _used_in(directory)) for limit in _limits_in(directory)]
+    return min(free, default=None)
+
+
+def has_memory_for(size: int) -> bool:
+    """Return whether optional work may take ``size`` more bytes now."""
+    free = free_memory()
+    return free is None or size <= free * MAX_FREE_SHARE
 
 
 def _cgroup_directories(root: Path) -> Iterator[Path]:
@@ -46,7 +69,18 @@ def _limits_in(directory: Path) -> list[int]:
     version_2 = re.findall(r"^(\d+)$", _read(directory / "memory.max"), re.MULTILINE)
     version_1 = re.findall(r"^(\d+)$", _read(directory / "memory.limit_in_bytes"), re.MULTILINE)
     inherited = re.findall(r"^hierarchical_memory_limit (\d+)$", _read(directory / "memory.stat"), re.MULTILINE)
-    return [int(text) for text in (*version_2, *version_1, *inherited)]
+    return [limit for limit in map(int, (*version_2, *version_1, *inherited)) if 0 < limit < UNLIMITED]
+
+
+def _used_in(directory: Path) -> int:
+    """Return the bytes that a cgroup and its descendants use, without the caches that the kernel can drop."""
+    if used := _read(directory / "memory.current"):
+        caches = "active_file|inactive_file|slab_reclaimable"
+    else:
+        used = _read(directory / "memory.usage_in_bytes")
+        caches = "total_active_file|total_inactive_file"
+    cached = re.findall(rf"^(?:{caches}) (\d+)$", _read(directory / "memory.stat"), re.MULTILINE)
+    return int(used or 0) - sum(map(int, cached))
 
 
 def _unescape(field: str) -> str:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.runtime.memory import memory_limit
+from broker.runtime.memory import free_memory, memory_limit
 
 MIB = 2**20
 NONE_IN_V1 = 9223372036854771712
@@ -48,14 +48,58 @@ LAYOUTS = {
 }
 
 
-@pytest.mark.parametrize(("cgroup", "mounts", "files", "expected"), LAYOUTS.values(), ids=LAYOUTS)
-def test_the_lowest_limit_that_applies_is_found(tmp_path, cgroup, mounts, files, expected):
+def write_layout(root, cgroup, mounts, files):
     files = {f"sys/fs/cgroup/{name}": content for name, content in files.items()}
     for name, content in {"proc/self/cgroup": cgroup, "proc/self/mountinfo": mounts, **files}.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(f"{content}\n")
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(f"{content}\n")
+
+
+@pytest.mark.parametrize(("cgroup", "mounts", "files", "expected"), LAYOUTS.values(), ids=LAYOUTS)
+def test_the_lowest_limit_that_applies_is_found(tmp_path, cgroup, mounts, files, expected):
+    write_layout(tmp_path, cgroup, mounts, files)
     assert memory_limit(tmp_path) == expected
+
+
+USES = {
+    "no limit": ("0::/", V2, {"memory.max": "max", "memory.current": 900}, 2048),
+    "a limit above the machine's memory": ("0::/", V2, {"memory.max": 9000, "memory.current": 900}, 2048),
+    "v2 with caches and a tmpfs": (
+        "0::/",
+        V2,
+        {
+            "memory.max": 1000,
+            "memory.current": 900,
+            "memory.stat": "file 530\nshmem 500\nactive_file 10\ninactive_file 20\nslab_reclaimable 4",
+        },
+        134,
+    ),
+    "v2 beside a large service": (
+        "0::/a/b",
+        V2,
+        {"a/memory.max": 1000, "a/memory.current": 950, "a/b/memory.max": 500, "a/b/memory.current": 100},
+        50,
+    ),
+    "v1 with caches": (
+        "4:memory:/",
+        V1,
+        {
+            "memory/memory.limit_in_bytes": 1000,
+            "memory/memory.usage_in_bytes": 900,
+            "memory/memory.stat": "active_file 1\ntotal_active_file 10\ntotal_inactive_file 20",
+        },
+        130,
+    ),
+}
+
+
+@pytest.mark.parametrize(("cgroup", "mounts", "files", "expected"), USES.values(), ids=USES)
+def test_free_memory_is_the_least_that_the_machine_or_a_cgroup_has_left(tmp_path, cgroup, mounts, files, expected):
+    write_layout(tmp_path, cgroup, mounts.format("/"), files)
+    (tmp_path / "proc/meminfo").write_text("MemFree:        1 kB\nMemAvailable:   2 kB\n")
+    assert free_memory(tmp_path) == expected
 
 
 def test_a_system_without_proc_has_no_limit(tmp_path):
     assert memory_limit(tmp_path) is None
+    assert free_memory(tmp_path) is None

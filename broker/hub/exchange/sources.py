@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from io import BytesIO
 from typing import Final, Literal
 from weakref import WeakSet
 
 from broker import _gossip_ext as ext
+from broker.config.values import MIB
 from broker.hub.files import FileSearch
 from broker.hub.store.worker import ThreadWorker
 from broker.protocol.exchange.messages import HASH_BYTES, MAX_PATCHED_BYTES, count_pieces, hash_piece
 from broker.protocol.files import Transfer
+from broker.runtime.memory import has_memory_for
 
 __all__ = ["Patch", "Patcher", "Source"]
+
+log = logging.getLogger("broker.hub")
 
 PIECES_PER_READ: Final = 32
 CACHED_PIECES: Final = 128
@@ -23,6 +29,10 @@ MAX_PATCH_SHARE: Final = 0.5
 """The largest share of the compressed file that a patch may have."""
 MAX_PATCHES_BYTES: Final = 64 * 1024 * 1024
 """The bytes of all patches that a hub holds."""
+COMPRESSOR_BYTES: Final = 32 * MIB
+"""The memory of Zstandard's tables while it makes a patch. 28 MiB were measured for the largest base."""
+SAMPLE_BYTES: Final = 4 * MIB
+"""The bytes of a file that are compressed at once to learn its compressed size."""
 
 
 class Source:
@@ -127,47 +137,69 @@ class Patch(Source):
 
 
 class Patcher:
-    """Makes patches in a thread, one at a time, because each needs two files in memory."""
+    """Makes patches in a thread, one at a time and only if there is room, because each needs two files in memory."""
 
     def __init__(self) -> None:
-        self._waiting, self._made = deque[tuple[Patch, int]](), WeakSet[Patch]()
+        self._waiting = deque[tuple[Patch, int]]()
+        self._made = WeakSet[Patch]()
+        self._is_busy = False
 
     def submit(self, patch: Patch, count: int) -> None:
         """Make a patch for the first ``count`` pieces."""
         self._waiting.append((patch, count))
-        if len(self._waiting) == 1:
-            self._start(patch, count)
+        self._start_next()
 
     def cancel(self, source: Source) -> None:
         """Drop a patch that has not been started."""
-        self._waiting = deque(job for at, job in enumerate(self._waiting) if not at or job[0] is not source)
+        self._waiting = deque(job for job in self._waiting if job[0] is not source)
+
+    def _start_next(self) -> None:
+        while self._waiting and not self._is_busy:
+            patch, count = self._waiting.popleft()
+            # The result can be as large as the new file, and the extension copies it.
+            needed = patch.base.size + 3 * patch.transfer.size + COMPRESSOR_BYTES
+            if has_memory_for(needed):
+                self._start(patch, count)
+                return
+            if count == patch.transfer.count:
+                message = "%s: the hub cannot spare %d MiB of memory for a patch, so it sends the whole file"
+                log.warning(message, patch.topic, needed // MIB)
+            patch.on_made(None)
 
     def _start(self, patch: Patch, count: int) -> None:
-        def make(new: bytes, old: bytes) -> None:
-            (worker := ThreadWorker()).submit(partial(_make_patch, old, new, patch.transfer.step), self._finish)
+        self._is_busy = True
+        old = BytesIO()
+        new = BytesIO()
+
+        def make() -> tuple[bytes, str, bytes] | None:
+            with old, new:  # frees them before the next patch looks for room
+                return _make_patch(old.getvalue(), new.getvalue(), patch.transfer.step)
+
+        def on_loaded() -> None:
+            worker = ThreadWorker()
+            worker.submit(make, partial(self._finish, patch))
             worker.stop()
 
         of_base = range(patch.base.count)[: None if count == patch.transfer.count else 4 * count]
-        self._load(
-            patch.transfer, range(count), [], lambda new: self._load(patch.base, of_base, [], partial(make, new))
-        )
+        load_base = partial(self._load, patch, patch.base, of_base, old, on_loaded)
+        self._load(patch, patch.transfer, range(count), new, load_base)
 
-    def _load(self, file: Transfer, left: range, blocks: list[bytes], then: Callable[[bytes], None]) -> None:
+    def _load(self, patch: Patch, file: Transfer, left: range, buffer: BytesIO, then: Callable[[], None]) -> None:
         def on_read(block: bytes | None) -> None:
             if block is None:
-                self._finish(None)
-            elif len(left) > PIECES_PER_READ:
-                self._load(file, left[PIECES_PER_READ:], [*blocks, block], then)
+                self._finish(patch, None)
+                return
+            buffer.write(block)
+            if len(left) > PIECES_PER_READ:
+                self._load(patch, file, left[PIECES_PER_READ:], buffer, then)
             else:
-                then(b"".join([*blocks, block]))
+                then()
 
-        patch, _ = self._waiting[0]
         patch.files.read_pieces(patch.topic, file, left[:PIECES_PER_READ], lambda _, data: data, on_read)
 
-    def _finish(self, made: tuple[bytes, str, bytes] | Exception | None) -> None:
-        patch, _ = self._waiting.popleft()
-        if self._waiting:
-            self._start(*self._waiting[0])
+    def _finish(self, patch: Patch, made: tuple[bytes, str, bytes] | Exception | None) -> None:
+        self._is_busy = False
+        self._start_next()
         room = MAX_PATCHES_BYTES - sum(len(one.data) for one in self._made)
         self._made.add(patch)
         patch.on_made(made if isinstance(made, tuple) and len(made[0]) <= room else None)
@@ -176,7 +208,11 @@ class Patcher:
 def _make_patch(old: bytes, new: bytes, step: int) -> tuple[bytes, str, bytes] | None:
     """Return a patch, its hash and those of its pieces, or None if it saves too little."""
     data = ext.compress(new, old)
-    if len(data) > MAX_PATCH_SHARE * len(new) or len(data) > MAX_PATCH_SHARE * len(ext.compress(new)):
+    if len(data) > MAX_PATCH_SHARE * len(new) or len(data) > MAX_PATCH_SHARE * _compressed_size(new):
         return None
     hashes = (hash_piece(at, data[at * step : (at + 1) * step]) for at in range(count_pieces(len(data), step)))
     return data, hashlib.sha256(data).hexdigest(), b"".join(hashes)
+
+
+def _compressed_size(data: bytes) -> int:
+    return sum(len(ext.compress(data[at : at + SAMPLE_BYTES])) for at in range(0, len(data), SAMPLE_BYTES))

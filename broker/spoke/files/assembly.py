@@ -7,7 +7,9 @@ All methods block, and run in a thread.
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
+import threading
 from contextlib import nullcontext, suppress
 from itertools import takewhile
 from typing import BinaryIO, Final
@@ -15,11 +17,27 @@ from typing import BinaryIO, Final
 from broker import _gossip_ext as ext
 from broker.protocol.exchange.messages import HASH_BYTES, MAX_PATCHED_BYTES, SPAN, count_pieces, hash_piece
 from broker.protocol.files import Transfer
+from broker.runtime.memory import has_memory_for
 from broker.spoke.files.target import Target
 
-__all__ = ["PIECES_PER_WRITE", "Assembly", "Vanished"]
+__all__ = ["PIECES_PER_WRITE", "Assembly", "Vanished", "can_patch"]
+
+log = logging.getLogger("broker.spoke")
 
 PIECES_PER_WRITE: Final = 32
+
+_patching = threading.Lock()
+"""Makes a process's receivers apply their patches in turn, so that no two count on the same free memory."""
+
+
+def can_patch(target: Target, file: Transfer, patch_size: int = 0) -> bool:
+    """Return whether there is memory to turn the path's file into another, and warn if not."""
+    needed = target.size + patch_size + 2 * file.size  # the extension copies its result
+    if has_memory_for(needed):
+        return True
+    message = "%s: this receiver cannot spare %.0f MiB of memory for a patch, so the whole file is fetched"
+    log.warning(message, target.given, needed / 2**20)
+    return False
 
 
 class Vanished(Exception):
@@ -88,17 +106,25 @@ class Assembly:
             raise Vanished from None
 
     def apply(self, base: str) -> bool:
-        """Turn the whole patch into the file's part. Return False if the result is not that file."""
+        """Turn the whole patch into the file's part. If that fails, warn, delete the patch and return False."""
+        with _patching:
+            is_applied = can_patch(self._target, self._file, self._size) and self._write_patched(base)
+        if not is_applied:
+            self._target.discard(self._name)
+        return is_applied
+
+    def _write_patched(self, base: str) -> bool:
         target, file, data = self._target, self._file, b""
         with suppress(ValueError, OSError):
             self._patch = target.reader(self._name)
             with target.reader(base) as old:
                 data = ext.decompress(self._patch.read(), file.size, old.read(MAX_PATCHED_BYTES))
-        is_right = hashlib.sha256(data).hexdigest() == file.sha256
-        target.discard(file.sha256 if is_right else self._name)
-        if is_right:
-            target.append(file.sha256, file.size, data, "")
-        return is_right
+        if hashlib.sha256(data).hexdigest() != file.sha256:
+            log.warning("%s: the patch does not give the right file, so the whole file is fetched", target.given)
+            return False
+        target.discard(file.sha256)
+        target.append(file.sha256, file.size, data, "")
+        return True
 
     def close(self) -> None:
         if self._patch:

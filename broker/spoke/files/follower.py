@@ -23,6 +23,7 @@ from broker.protocol.files import Transfer
 from broker.protocol.topics.positions import Origin
 from broker.protocol.wire import EXCHANGE, CloseCode
 from broker.spoke.component import Acceptor, Component, ConnectedHub
+from broker.spoke.files.assembly import can_patch
 from broker.spoke.files.results import Progress
 from broker.spoke.files.share import Owner, Share
 from broker.spoke.files.target import Target
@@ -93,7 +94,9 @@ class Follower:
         self._uploaded = Counter[str]()
         found = (one for one in runtime.components if isinstance(one, _Dispatcher))
         self._dispatcher = next(found, None) or _Dispatcher(runtime)
-        self._wanted, self._shares, self._refused = list[Transfer](), dict[_Key, Share](), deque[_Key]()
+        self._wanted = list[Transfer]()
+        self._shares = dict[_Key, Share]()
+        self._refused = deque[_Key](maxlen=MAX_REMEMBERED)
         self._news, self._must_ask = asyncio.Event(), False
         self._progress: tuple[int, int] | None = None
         self.prefers_events = False
@@ -194,7 +197,11 @@ class Follower:
             joined = [key for key, share in self._shares.items() if key[0] == origin and share.name]
             return [*joined, whole] if uploads else joined
         is_half_done = 2 * target.parts.get(one.sha256, 0) > one.size
-        if not target.sha256 or not one.step < one.size <= MAX_PATCHED_BYTES or patch in self._refused or is_half_done:
+        is_too_large = max(one.size, target.size) > MAX_PATCHED_BYTES
+        if not target.sha256 or one.count == 1 or is_too_large or is_half_done or patch in self._refused:
+            return [whole]
+        if patch not in self._shares and not can_patch(target, one):
+            self._refused.append(patch)
             return [whole]
         is_unlikely = patch in self._shares and self._shares[patch].state == "unlikely"
         return [patch, whole] if is_unlikely and not self._link.options.metered else [patch]
@@ -205,7 +212,7 @@ class Follower:
     def _on_state(self, share: Share) -> None:
         key = share.join.transfer.origin(share.join.transfer.first), share.join.base
         if share.state == "refused":
-            self._refused = deque([*self._refused, key], MAX_REMEMBERED)
+            self._refused.append(key)
         if share.state in ("refused", "vanished"):
             self._leave(key)
         if share.state in ("whole", "vanished") or (share.state == "refused" and not share.join.base):

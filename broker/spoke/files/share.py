@@ -149,7 +149,6 @@ class Share:
             done = file.size * pieces // exchange.count if base else min(pieces * file.step, file.size)
             self._owner.on_progress(done, file.size)
         if assembly.is_whole and base and not await self._on_disk(partial(assembly.apply, base)):
-            log.warning("%s: the patch does not give the right file, so the whole file is fetched", self.join.topic)
             self._set_state("refused")
         elif assembly.is_whole:
             self._set_state("whole")

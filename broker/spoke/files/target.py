@@ -47,6 +47,12 @@ class Target:
         self.parts: dict[str, int] = {}
         """The size of each part, the one that has grown last at the end."""
 
+    @property
+    def size(self) -> int:
+        """The size of the file with the hash `sha256`. This does not block."""
+        _, size, _ = self._stamp or (0, 0, 0)
+        return size
+
     async def run(self, work: Callable[..., T], *args: Any) -> T:
         """Do work on the disk in a thread."""
         try:
