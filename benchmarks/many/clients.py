@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import random
 import ssl
 import uuid
@@ -17,10 +16,11 @@ import nats
 import orjson
 from nats.js.api import DeliverPolicy
 
+from benchmarks.old.history import device_secret
 from broker import SpokeOptions, connect, keys
 from broker.errors import CallError
 
-__all__ = ["BACKEND", "CLIENTS", "CONFIG", "TIMEOUT", "Client"]
+__all__ = ["BACKEND", "CLIENTS", "CONFIG", "SALES", "TIMEOUT", "Client"]
 
 BACKEND, CONFIG, SALES = "backend", "fleet.config", "sales.*"
 TIMEOUT = 300.0
@@ -50,7 +50,7 @@ def _tls(ca: str) -> ssl.SSLContext:
 
 
 class Client:
-    """A device, which follows the configuration from its last value, or the backend, which reads all readings."""
+    """A device, which follows the configuration from its last value, or the backend, which reads new readings."""
 
     def __init__(self, job: dict[str, Any], name: str, on_message: Callable[[Any], None]) -> None:
         self.job, self.name, self.on_message = job, name, on_message
@@ -77,12 +77,13 @@ class Client:
 class OurClient(Client):
     async def start(self) -> None:
         job, self._stack = self.job, AsyncExitStack()
-        secret = keys.load(job["key"]) if self.is_backend else hashlib.sha256(self.name.encode()).digest()
+        secret = keys.load(job["key"]) if self.is_backend else device_secret(self.name)
         # The backend reconnects eagerly, so that its own backoff does not count as the devices'.
         eager: dict[str, Any] = {"backoff_most": 0.2, "dial_timeout": 2} if self.is_backend else {}
         options = SpokeOptions(hub_ca=job["ca"], **eager)
         self._spoke = await connect(job["address"], name=self.name, secret=secret, options=options, timeout=TIMEOUT)
-        self._events = await self._stack.enter_async_context(self._spoke.subscribe(self.topic, since="last"))
+        since: Any = None if self.is_backend else "last"
+        self._events = await self._stack.enter_async_context(self._spoke.subscribe(self.topic, since=since))
         self._reader = asyncio.create_task(self._read())
 
     async def _read(self) -> None:
@@ -180,8 +181,6 @@ class JetStreamClient(Client):
             error_cb=_wait_for_turn,
         )
         self._streams = self._client.jetstream(timeout=30)
-        for name, subject in (("config", CONFIG), ("sales", SALES)) if self.is_backend else ():
-            await self._streams.add_stream(name=name, subjects=[subject])
 
         async def on_message(message: Any) -> None:
             self.on_message(orjson.loads(message.data))
@@ -191,7 +190,7 @@ class JetStreamClient(Client):
             self.topic,
             cb=on_message,
             ordered_consumer=True,
-            deliver_policy=DeliverPolicy.LAST,
+            deliver_policy=DeliverPolicy.NEW if self.is_backend else DeliverPolicy.LAST,
             idle_heartbeat=CONSUMER_HEARTBEAT,
         )
 

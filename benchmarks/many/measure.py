@@ -21,6 +21,7 @@ import psutil
 from benchmarks.delivery import ERRORS, count_errors
 from benchmarks.many.clients import TIMEOUT
 from benchmarks.many.server import PEERS, Server
+from benchmarks.old.history import History
 from benchmarks.processes import CpuMeter, Worker
 
 __all__ = ["Case", "check", "measure"]
@@ -33,6 +34,11 @@ POLL_SECONDS = 0.2
 IDLE_SECONDS = 20.0
 """How long the server is watched while idle. It is a multiple of the usual keep-alive periods."""
 READING_SECONDS = 60.0
+READINGS_A_DAY = 86_400 / READING_SECONDS
+DEPTH = 100
+"""The readings that the server keeps of each device."""
+DELETION_SECONDS = 10.0
+"""How long after the last reading its deletion may come. Any later, and the phase would lack much of their cost."""
 OUTAGE_SECONDS = 45.0
 """Longer than the 30 s after which the hub drops a silent connection."""
 PUSHES = 3
@@ -64,7 +70,8 @@ async def measure(
     for _ in range(rounds):
         async with AsyncExitStack() as stack:
             data = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
-            turn = _Round(case, Server(case.variant, data, files, log), log, stack)
+            history = History(case.clients, DEPTH, case.clients / READING_SECONDS)
+            turn = _Round(case, Server(case.variant, history, data, files, log), log, stack)
             turns.append(turn.result)
             try:
                 await turn.run(min(scale, 1))
@@ -91,7 +98,7 @@ class _Round:
     async def run(self, scale: float) -> None:
         server, result = self._server, self.result
         self._stack.push_async_callback(server.kill)
-        await server.start()
+        await server.start_old()
         job = await server.invite(self._case.clients)
         self._backend = await self._launch("backend", **server.job)
         await self._push()
@@ -100,7 +107,7 @@ class _Round:
         await self._launch_devices(job)
         async with self._measuring("enrol"):
             await self._ask(do="boot")
-        await self._send_readings(READING_SECONDS * scale / 2)  # creates the topics
+        await self._send_readings(READING_SECONDS * scale / 2)
         async with self._measuring("disconnect"):
             await asyncio.gather(*(group.kill() for group in self._groups))
             await asyncio.sleep((OUTAGE_SECONDS if self._case.variant == "iroh" else IDLE_SECONDS / 2) * scale)
@@ -110,14 +117,40 @@ class _Round:
         result["enrol_ratio"] = result["enrol_cpu_ms"] / result["boot_cpu_ms"]
 
         await asyncio.sleep(IDLE_SECONDS * scale / 2)
+        await self._verify_deletions()
         async with self._measuring("idle", pings=False):
             await asyncio.sleep(IDLE_SECONDS * scale)
-        async with self._measuring("readings", pings=False):
-            await self._send_readings(READING_SECONDS * scale)
+        await self._measure_readings(READING_SECONDS * scale)
         async with self._measuring("broadcast"):
             await self._push_to_all()
         await self._survive_faults(scale)
         await self._evaluate()
+
+    async def _measure_readings(self, seconds: float) -> None:
+        """Record what one reading of each device costs the server, with the deletions that they cause."""
+        result = self.result
+        earlier = self._readings
+        if volume := self._server.volume:
+            volume.evict()
+            volume.lap()
+        async with self._measuring("readings", pings=False):
+            await self._send_readings(seconds)
+        result["daily_written_gb"] = result["readings_written_kb"] * self._case.clients * READINGS_A_DAY / 1e6
+        if volume:
+            usage = volume.lap()
+            result["readings_write_iops"] = usage.writes / result["readings_seconds"]
+            result["readings_read_iops"] = usage.reads / result["readings_seconds"]
+        if (deleted := await self._server.count_deleted()) is not None:
+            result["readings_deletions"] = deleted - earlier
+        await self._verify_deletions()
+
+    async def _verify_deletions(self) -> None:
+        """Raise RuntimeError unless the server soon has deleted one old reading for each new one."""
+        deadline = time.monotonic() + DELETION_SECONDS
+        while (deleted := await self._server.count_deleted()) not in (None, self._readings):
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"{self._readings:,} readings were matched by {deleted:,} deletions")
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _survive_faults(self, scale: float) -> None:
         """Freeze all devices for a while, and then restart the server. Both make them miss configurations."""
@@ -132,8 +165,7 @@ class _Round:
                 group.process.send_signal(signal.SIGCONT)
             await self._push_to_all()
         self.result["dropped"] = sum(connects > 1 for _, connects, _ in await self._report())
-        self._server.process.process.terminate()
-        await asyncio.wait_for(self._server.process.process.wait(), TIMEOUT)
+        await self._server.stop()
         await self._server.start()
         async with self._measuring("restart", pings=False):
             await self._push()  # the backend's own reconnect is no stall

@@ -7,13 +7,13 @@ import gc
 import logging
 import math
 import os
-import random
 import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from benchmarks.many.clients import BACKEND, CLIENTS, CONFIG
+from benchmarks.old.history import device_name, moment, reading
 from benchmarks.ordinary.client import random_text
 from benchmarks.processes import WorkerIO
 
@@ -69,7 +69,8 @@ def _share_priority(processes: int) -> None:
 class _Device:
     def __init__(self, job: dict[str, Any], number: int) -> None:
         self.number, self.ids, self._is_configured = number, list[int](), asyncio.Event()
-        self.client = CLIENTS[job["variant"]](job, f"kiosk-{number}", self._on_config)
+        self._moment = moment(number)
+        self.client = CLIENTS[job["variant"]](job, device_name(number), self._on_config)
 
     def _on_config(self, message: Any) -> None:
         self.ids.append(message["id"])
@@ -81,9 +82,8 @@ class _Device:
             await self._is_configured.wait()
 
     async def send_reading(self, first_id: int, seconds: float) -> None:
-        await asyncio.sleep(random.uniform(0, seconds))
-        reading = {"id": first_id + self.number, "text": random_text(self.number, 100)}
-        await self.client.publish(f"sales.{self.client.name}", reading)
+        await asyncio.sleep(self._moment * seconds)
+        await self.client.publish(f"sales.{self.client.name}", reading(first_id + self.number))
 
 
 async def devices(job: dict[str, Any], io: WorkerIO) -> None:

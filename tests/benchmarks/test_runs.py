@@ -14,6 +14,16 @@ import pytest
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300), pytest.mark.extended]
 ROOT = Path(__file__).resolve().parents[2]
 COMMAND = [sys.executable, "-m", "benchmarks", "--rounds", "1"]
+OLD_HUB = [sys.executable, "-m", "benchmarks.old", "--devices", "60", "--redis-depth", "100", "--rate", "20"]
+KEEPS_EVERYTHING = """
+import sys
+if "broker" not in sys.orig_argv:
+    from benchmarks.many import measure as many, server
+    from benchmarks.old import hub, measure as old
+    server.HUB = server.HUB.replace("{depth}", "0")
+    hub.CONFIG = hub.CONFIG.replace("{age}", "0")
+    many.DELETION_SECONDS = old.CATCH_UP_TIMEOUT = 0
+"""
 LOSES_A_MESSAGE = """
 import sys
 if "benchmarks.ordinary.runner" in sys.orig_argv:
@@ -72,8 +82,32 @@ def test_a_fleet_comes_back_to_each_server_and_misses_nothing():
     figures, tables = run("many", "--spokes", "6", "--scale", "0.05")
     assert [(one["deliveries"], one["missing"], one["failures"]) for one in figures[:4]] == [(66, 0, [])] * 4
     assert "| Measurement | 6 over WebSocket | 6 over iroh | 6 on Mosquitto | 6 on JetStream |" in tables
+    assert all(one["readings_write_iops"] > 0 for one in figures[:2])
     sizes = {one["day"]: one["kb"] for one in figures[4:]}
     assert 0 < sizes[365] < 1.25 * sizes[30]
+
+
+def test_a_fleet_s_run_fails_if_retention_deletes_nothing(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(KEEPS_EVERYTHING)
+    environment = os.environ | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}"}
+    for command in (
+        [*COMMAND, "many-websocket", "--spokes", "2", "--scale", "0.01"],
+        [*OLD_HUB, "alone", "--seconds", "4"],
+    ):
+        done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
+        assert done.returncode == 1
+        assert "readings were matched by 0 deletions" in done.stderr
+
+
+def test_an_old_hub_is_measured_beside_each_reader_and_at_each_limit():
+    done = subprocess.run([*OLD_HUB, "--seconds", "2"], cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    figures = [json.loads(line) for line in done.stdout.splitlines()]
+    assert [one["part"] for one in figures if "reader_seconds" in one] == ["since", "device", "backup", "check"]
+    assert [(one["engine"], one["limit"]) for one in figures if one["part"] == "cpu" and one["deletions"]] == [
+        (engine, limit) for engine in ("sqlite", "redis") for limit in ("age", "bytes")
+    ]
+    assert "### Retention under overload" in done.stderr
 
 
 def test_the_peak_memory_of_sending_and_receiving_a_file_is_measured():
