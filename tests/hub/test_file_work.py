@@ -12,6 +12,7 @@ from benchmarks.work.meter import Meter, VirtualLoop
 from benchmarks.work.system import System
 from broker.hub import files
 from broker.protocol.files import MAX_READS
+from broker.runtime.clock import SystemClock
 from broker.runtime.tasks import in_background
 from tests.rig import TIMEOUT
 from tests.spoke.test_files import TOPIC, a_rig, content, pieces, publish
@@ -35,6 +36,10 @@ def run(tmp_path_factory, monkeypatch):
         directory = tmp_path_factory.mktemp("hub")
         with asyncio.Runner(loop_factory=lambda: LoopWithoutThreads(meter)) as runner, monkeypatch.context() as patch:
             patch.setattr(time, "monotonic", runner.get_loop().time)
+            patch.setattr(time, "time", lambda: time.monotonic() + 1.8e9)
+            patch.setattr(time, "clock_gettime", lambda _clock: time.monotonic())
+            patch.setattr(SystemClock, "monotonic", staticmethod(time.monotonic))
+            patch.setattr(SystemClock, "time", staticmethod(time.time))
             return runner.run(scenario(System(directory, meter), directory, *arguments))
 
     return run
