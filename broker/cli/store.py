@@ -6,6 +6,7 @@ import contextlib
 import logging
 import shutil
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -114,12 +115,30 @@ def _list(state: StoreState, json: bool) -> None:
 
 
 def _find_damage(opened: SqliteStore, state: StoreState) -> Iterator[str]:
-    yield from opened.check_integrity()
+    faults = opened.check_integrity()
+    yield from faults
+    # Only a read of each topic shows which of them a damaged index affects.
+    intact = Counter[str]() if faults else _count_intact(opened, state)
     for name, topic in state.topics.items():
+        if intact[name] == topic.next - topic.first:
+            continue
         try:
             yield from _find_topic_damage(opened, name, topic)
         except StoreError as error:
             yield f"{name}: its events cannot be read ({error})"
+
+
+def _count_intact(opened: SqliteStore, state: StoreState) -> Counter[str]:
+    """Count each topic's readable events in the order of the log, because one topic's lie all over the file."""
+    intact = Counter[str]()
+    offset = 0
+    with contextlib.suppress(StoreError):  # the topics that lack events are then read one by one
+        while offset < state.head:
+            runs, offset = opened.read_log(state.topics.keys(), offset, state.head, READ_BYTES)
+            for run in runs:
+                deleted = max(0, state.topics[run.topic].first - run.start)
+                intact[run.topic] += len(run.frames[deleted:])
+    return intact
 
 
 def _find_topic_damage(opened: SqliteStore, name: str, topic: TopicRow) -> Iterator[str]:

@@ -20,11 +20,13 @@ class Disk(MemoryStore):
     def __init__(self, spec, rng, checker):
         super().__init__(persistent=True)
         self._spec, self._rng, self._checker = spec, rng, checker
+        self._running = self._read_steps = 0
         self.ever = {}
         """The ``(key, seq)`` of every event that was ever committed, in order within each topic."""
 
     def opened_by(self, process):
-        self._process, self._free_at, self._steps = process, 0.0, []
+        self._process, self._free_at = process, 0.0
+        self._waiting, self._results, self._steps = [], [], []
         return OpenedStore(self, self, self.load())
 
     def write(self, batch):
@@ -41,24 +43,45 @@ class Disk(MemoryStore):
             self._checker.count("stored", run.events)
 
     def read(self, topic, index, max_bytes):
+        self._give_way()
         self._checker.count("store reads")
         return super().read(topic, index, min(max_bytes, 500))
 
     def find(self, topic, publisher, epoch, first, max_bytes):
+        self._give_way()
         self._checker.count("store finds")
         return super().find(topic, publisher, epoch, first, min(max_bytes, 500))
 
+    def rows_at(self, indexes, max_bytes):
+        self._give_way()
+        return super().rows_at(indexes, max_bytes)
+
+    def rows_from(self, topics, offset):
+        self._give_way()
+        return super().rows_from(topics, offset)
+
+    def _give_way(self):
+        """At every third step of the reads, let the next job overtake the running one, as `ThreadWorker` can."""
+        self._read_steps += 1
+        if self._read_steps % 3 == 0 and self._running and self._waiting:
+            self._waiting.pop(0)()
+
     def submit(self, job, then):
         rng, process = self._rng, self._process
-        fails, outcome = rng.random() < self._spec.fails, []
+        fails = rng.random() < self._spec.fails
         runs = not fails or rng.random() < 0.5
         done = max(self._free_at, process.now) + rng.uniform(0.1, 1.0) * self._spec.seconds
         self._free_at = done + rng.uniform(0.1, 1.0) * self._spec.seconds
-        steps = self._steps
-        steps += [
-            lambda: outcome.append(job() if runs else None),
-            lambda: then(StoreError("simulated") if fails else outcome[0]),
-        ]
+        waiting, results, steps = self._waiting, self._results, self._steps
+
+        def run():
+            self._running += 1
+            outcome = job() if runs else None
+            self._running -= 1
+            results.append(lambda: then(StoreError("simulated") if fails else outcome))
+
+        waiting.append(run)
+        steps += [lambda: run in waiting and waiting.pop(0)(), lambda: results.pop(0)()]
         for at in (done, self._free_at):  # the shared list keeps the order when a frozen process wakes
             process.later(at - process.now, lambda: steps.pop(0)())
 
@@ -90,6 +113,7 @@ class RestorableDisk(Disk):
         }
 
     def read_log(self, topics, start, end, max_bytes):
+        self._give_way()
         self._checker.count("log reads")
         return super().read_log(topics, start, end, min(max_bytes, 2_000))
 

@@ -18,6 +18,7 @@ sqlite_format           the tables of topics.db, and its upgrade from format 1
 sqlite_reader           its queries
 sqlite_writer           its commits
 sqlite_space            shrinks it after deletions
+sqlite_checkpoint       empties its write-ahead log after a backup
 compaction              decides when an engine recovers the space of deleted events
 damage                  reads the intact rows of a damaged SQLite file
 confirmed_commit        a local file that detects a rollback of Redis
@@ -27,6 +28,8 @@ stored_topic            turns one topic's ring into runs and rows
 opening                 opens the engine that the config names
 policies                the retention policies and limits in force
 retention               deletes events according to them
+shortage                chooses the topics that lose events when the store is full
+step_budget             limits the work of one step of retention
 timeline                the clock by which events age
 early                   events that wait behind a gap, and have no topic index yet
 
@@ -280,7 +283,7 @@ class WriteBatch:
 
 
 class StoreReader(Protocol):
-    """The read operations of a `StoreEngine`."""
+    """The read operations of a `StoreEngine`. Commits may run before each, and during a long one (worker.py)."""
 
     def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:
         """Read a topic's stored events from log position ``index`` on, as whole rows in order. The first row may begin
@@ -293,6 +296,9 @@ class StoreReader(Protocol):
     def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
         """Return the headers, without the events' frames, of a topic's first ``count`` stored rows that end after log
         position ``index``."""
+
+    def oldest_of_each(self, indexes: Mapping[str, int], count: int) -> dict[str, list[StoredRun]]:
+        """Return what `oldest` does for each topic and its index. No commit runs meanwhile, so ask for few rows."""
 
     def read_log(self, topics: Set[str], start: int, end: int, max_bytes: int) -> LogPage:
         """Read the rows of some topics in the order of the log, from the offset ``start`` up to the block that begins

@@ -97,6 +97,9 @@ class MemoryStore:
     def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
         return [run._replace(frames=[]) for run in islice(self._runs_after(topic, index), count)]
 
+    def oldest_of_each(self, indexes: Mapping[str, int], count: int) -> dict[str, list[StoredRun]]:
+        return {topic: self.oldest(topic, index, count) for topic, index in indexes.items()}
+
     def read_log(self, topics: Set[str], start: int, end: int, max_bytes: int) -> LogPage:
         found: list[StoredRun] = []
         block = -1

@@ -9,11 +9,11 @@ import ssl
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from broker.config import HubConfig
 from broker.errors import ConfigError
-from broker.hub.store import StoreEngine, StoreError, StoreState
+from broker.hub.store import StoreError, StoreState
 from broker.hub.store.confirmed_commit import ConfirmedCommitFile
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.redis import STOP_TIMEOUT, RedisStore
@@ -21,6 +21,9 @@ from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.hub.store.worker import LoopWorker, ThreadWorker
 from broker.redis.server import RedisFails, Server, pauses
 from broker.runtime.clock import Clock
+
+if TYPE_CHECKING:
+    from broker.hub.store.sqlite import SqliteStore
 
 __all__ = ["open_memory_store", "open_store", "wait_until_stored"]
 
@@ -52,6 +55,7 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
         yield open_memory_store(clock)
         return
     worker = ThreadWorker()
+    store.give_way = worker.give_way
     try:
         try:
             if isinstance(store, RedisStore):
@@ -67,6 +71,7 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
             )
         yield OpenedStore(store, worker, state)
     finally:
+        worker.end_reads()
         may_fail_over = isinstance(store, RedisStore) and store.has_seen_replicas()
         with contextlib.suppress(TimeoutError, StoreError):
             await asyncio.wait_for(
@@ -109,7 +114,7 @@ def _is_caused_by(error: BaseException | None, kind: type[BaseException]) -> boo
     return error is not None and (isinstance(error, kind) or _is_caused_by(error.__cause__ or error.__context__, kind))
 
 
-def _create_engine(config: HubConfig, node_id: str) -> StoreEngine | RedisStore | None:
+def _create_engine(config: HubConfig, node_id: str) -> SqliteStore | RedisStore | None:
     """Create the configured persistent engine, or return None if the hub stores events in memory only."""
     engine = config.store.engine or "sqlite"
     if engine == "memory":
@@ -132,7 +137,7 @@ def _create_engine(config: HubConfig, node_id: str) -> StoreEngine | RedisStore 
     )
 
 
-def _create_sqlite_engine(directory: Path) -> StoreEngine:
+def _create_sqlite_engine(directory: Path) -> SqliteStore:
     try:  # some builds of Python lack sqlite3, and the other engines do not need it
         from broker.hub.store.sqlite import FILE, SqliteStore
     except ImportError as error:

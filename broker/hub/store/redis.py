@@ -13,7 +13,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence, Set
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 
 import orjson
 
@@ -48,6 +48,7 @@ from broker.hub.store.redis_scripts import (
 )
 from broker.hub.store.shared_clock import LogClock
 from broker.hub.store.shared_log import Era, LogChange, LogHead, LogSnapshot, LogUpdate
+from broker.hub.store.worker import in_steps
 from broker.protocol.topics.trie import TopicTrie
 from broker.redis.server import Argument, Command, RedisFails, Server
 from broker.runtime.clock import SystemClock
@@ -56,6 +57,7 @@ __all__ = ["RedisStore"]
 
 log = logging.getLogger("broker.hub")
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 MAX_TAIL_BYTES: Final = 64 << 20
@@ -128,6 +130,10 @@ class RedisStore:
         self._hubs: set[str] = set()
         self._heartbeat_due = self._measurement_due = 0.0
         self._bytes_until_measurement = math.inf
+        self._recoveries = 0
+        """How often this hub has found the log out of order."""
+        self.give_way: Callable[[], None] = lambda: None
+        """Called between the steps of a read, where other jobs may use the engine (worker.py)."""
 
     def has_seen_replicas(self) -> bool:
         """Return whether Redis has had a replica since the hub started, so that it may fail over."""
@@ -164,7 +170,10 @@ class RedisStore:
 
     def query(self, read: Callable[[], T]) -> tuple[T, LogUpdate | None]:
         while True:
+            recoveries = self._recoveries
             result = read()
+            if self._recoveries != recoveries:  # by a job that ran in between; the read may have missed rows
+                continue
             is_valid, update = self._run(self._check_read())
             if is_valid:
                 return result, update
@@ -177,31 +186,45 @@ class RedisStore:
         self._must_reload = True
 
     def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:
-        return self._run(self._history.read(topic, index, max_bytes))
+        return self._read(self._history.read, topic, index, max_bytes)
 
     def find(self, topic: str, publisher: str, epoch: str, first: int, max_bytes: int) -> list[StoredRun]:
-        return self._run(self._history.find(topic, publisher, epoch, first, max_bytes))
+        return self._read(self._history.find, topic, publisher, epoch, first, max_bytes)
 
     def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
-        return self._run(self._history.read(topic, index, None, count))
+        return self._read(self._history.read, topic, index, None, count)
+
+    def oldest_of_each(self, indexes: Mapping[str, int], count: int) -> dict[str, list[StoredRun]]:
+        return self._read(self._history.oldest_of_each, indexes, count)
 
     def read_log(self, topics: Set[str], start: int, end: int, max_bytes: int) -> LogPage:
-        return self._run(self._history.read_log(topics, start, end, max_bytes))
+        return self._read(self._history.read_log, topics, start, end, max_bytes)
 
     def read_plain(self, topics: Set[str], start: int, end: int, max_bytes: int) -> PlainPage | None:
         return None
 
     def rows_at(self, indexes: Mapping[str, int], max_bytes: int | None) -> dict[str, StoredRun | None]:
-        return self._run(self._history.rows_at(indexes, max_bytes))
+        found: dict[str, StoredRun | None] = {}
+        for some in in_steps(list(indexes.items()), self.give_way):
+            rows = self._read(self._history.rows_at, dict(some), max_bytes)
+            found |= rows
+            if max_bytes is not None:
+                max_bytes -= sum(run.size for run in rows.values() if run)
+                if max_bytes <= 0 or len(rows) < len(some):
+                    break
+        return found
 
     def rows_from(self, topics: Set[str], offset: int) -> dict[str, StoredRun]:
-        return self._run(self._history.rows_from(topics, offset))
+        found: dict[str, StoredRun] = {}
+        for some in in_steps(list(topics), self.give_way):
+            found |= self._read(self._history.rows_from, set(some), offset)
+        return found
 
     def newest_seq(self, topic: str, publisher: str, epoch: str) -> int:
-        return self._run(self._history.newest_seq(topic, publisher, epoch))
+        return self._read(self._history.newest_seq, topic, publisher, epoch)
 
     def next_row(self, offset: int) -> StoredRun | None:
-        return self._run(self._history.next_row(offset))
+        return self._read(self._history.next_row, offset)
 
     def compact(self) -> bool:
         return False
@@ -218,6 +241,10 @@ class RedisStore:
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join()
             self._loop.close()
+
+    def _read(self, read: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **kwargs: P.kwargs) -> T:
+        self.give_way()
+        return self._run(read(*args, **kwargs))
 
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         try:
@@ -456,6 +483,7 @@ class RedisStore:
         Raises:
             StoreLost: This hub must restore the log, and ``snapshot`` is None.
         """
+        self._recoveries += 1
         tail, key, repeated, reached = self._committer.tail, self._history.key, 0, 0
         attempt = f"{self._hub} {self._life} {self._attempt}" if self._unconfirmed else ""
         seen = [word for hub, entry in pairs(self._writers) for word in _attempt_and_version(hub, entry)]

@@ -19,6 +19,7 @@ format 1, one for each hub, have much the same keys; redis_migration.py reads th
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import Final, NamedTuple
 
@@ -69,6 +70,19 @@ repeat
   from, bytes = '(' .. at, bytes and bytes - size
 until #found >= tonumber(ARGV[4]) or (bytes and bytes <= 0)
 return {{from, found}}
+"""
+# Takes the streams' prefix, a count and (topic, index) pairs. Returns that many headers of each from that index on.
+_OLDEST: Final = f"""{_COMMON}
+local found, count = {{}}, tonumber(ARGV[2])
+for at = 3, #ARGV, 2 do
+  local topic, from, own = ARGV[at], ARGV[at + 1], {{}}
+  for entry in function() return #own < count and entry_from(ARGV[1] .. topic, from) or nil end do
+    own[#own + 1] = describe(topic, entry)
+    from = '(' .. entry[1]
+  end
+  found[#found + 1] = own
+end
+return found
 """
 # Takes the streams' prefix, a byte limit, and (topic, index, batch) triples. Returns each topic's entry from that index
 # on, and stops between two batches once the limit is reached.
@@ -165,6 +179,21 @@ class History:
         ``max_bytes`` is None, omit their frames."""
         return await self._runs(topic, str(index + 1), b"", max_bytes, count)
 
+    async def oldest_of_each(self, indexes: Mapping[str, int], count: int) -> dict[str, list[StoredRun]]:
+        """Read like `StoreReader.oldest_of_each`."""
+        found: dict[str, list[StoredRun]] = {topic: [] for topic in indexes}
+        pending = deque((topic, b"%d" % (index + 1)) for topic, index in indexes.items())
+        rows = min(count, MAX_RUNS)
+        while pending:
+            some = [pending.popleft() for _ in range(min(len(pending), MAX_RUNS // rows))]
+            words = [word for topic, begin in some for word in (topic.encode(), begin)]
+            command = script(_OLDEST, [self.key("log")], self.key("runs", ""), rows, *words)
+            for (topic, _), entries in zip(some, await self._server.execute(command), strict=True):
+                found[topic] += [run for entry in entries if (run := self._decode(topic, *entry))]
+                if len(entries) == rows and len(found[topic]) < count:
+                    pending.append((topic, b"(" + entries[-1][0]))
+        return {topic: runs[:count] for topic, runs in found.items()}
+
     async def find(self, topic: str, publisher: str, epoch: str, first: int, max_bytes: int | None) -> list[StoredRun]:
         """Read the stored events of one publisher and epoch from sequence number ``first`` on. If ``max_bytes`` is
         None, return only the header of the first stream entry."""
@@ -208,23 +237,15 @@ class History:
         return LogPage([run for run, one in zip(runs, listed, strict=False) if run and run.end == one.end], until)
 
     async def rows_at(self, indexes: Mapping[str, int], max_bytes: int | None) -> dict[str, StoredRun | None]:
-        """Read like `StoreReader.rows_at`."""
-        found: dict[str, StoredRun | None] = {}
+        """Read like `StoreReader.rows_at`, for up to `MAX_RUNS` topics."""
         wanted = [(topic, index + 1, number) for number, (topic, index) in enumerate(indexes.items())]
-        while (some := wanted[len(found) : len(found) + MAX_RUNS]) and (
-            max_bytes is None or max_bytes > 0 or not found
-        ):
-            runs = await self._fetch(some, max_bytes, skip_damaged=True)
-            found.update((topic, run) for (topic, *_), run in zip(some, runs, strict=False))
-            max_bytes = max_bytes and max_bytes - sum(run.size for run in runs if run)
-        return found
+        runs = await self._fetch(wanted, max_bytes, skip_damaged=True) if wanted else []
+        return dict(zip(indexes, runs, strict=False))
 
     async def rows_from(self, topics: Set[str], offset: int) -> dict[str, StoredRun]:
-        """Read like `StoreReader.rows_from`."""
-        names, indexes = list(topics), dict[str, int]()
-        for at in range(0, len(names), MAX_RUNS):
-            found = await self._search(names[at : at + MAX_RUNS], offset, 1)
-            indexes |= {own[0].topic: own[0].end - 1 for own in found if own}
+        """Read like `StoreReader.rows_from`, for up to `MAX_RUNS` topics."""
+        found = await self._search(list(topics), offset, 1)
+        indexes = {own[0].topic: own[0].end - 1 for own in found if own}
         return {topic: run for topic, run in (await self.rows_at(indexes, None)).items() if run}
 
     async def newest_seq(self, topic: str, publisher: str, epoch: str) -> int:
@@ -290,6 +311,8 @@ class History:
                 run = run._replace(offsets=_decode_offsets(run.events, int(float(last)), slots, skipped))
         except (ValueError, TypeError):
             return None
+        if not packed:
+            return run
         frames = unpack_frames(packed, start, run.publisher, run.epoch, run.first - skipped, run.events + skipped)
         return run._replace(frames=frames[skipped:])
 

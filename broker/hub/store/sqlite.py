@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 
 from broker.hub.store import LogPage, PlainPage, SequenceRow, StoredRun, StoreError, StoreState, TopicRow, WriteBatch
 from broker.hub.store.damage import is_corrupt, is_damage
+from broker.hub.store.sqlite_checkpoint import BackgroundCheckpoint
 from broker.hub.store.sqlite_format import (
     APPLICATION_ID,
     FORMAT,
@@ -42,14 +43,15 @@ T = TypeVar("T")
 
 FILE: Final = "topics.db"
 """Name of the SQLite database in the hub's data directory."""
-SETTINGS: Final = """
+CACHE_KIB: Final = 16_384
+SETTINGS: Final = f"""
     PRAGMA journal_mode = WAL;
     PRAGMA synchronous = FULL;
     PRAGMA fullfsync = ON;
     PRAGMA secure_delete = FAST;
     PRAGMA journal_size_limit = 67108864;
     PRAGMA temp_store = MEMORY;
-    PRAGMA cache_size = -16384;
+    PRAGMA cache_size = -{CACHE_KIB};
 """
 """The pragmas for every writable connection. With ``synchronous = NORMAL`` a power cut would lose commits, and Debian's
 default for ``secure_delete`` makes deleting ten times slower. A container may have no writable temporary directory.
@@ -82,6 +84,9 @@ class SqliteStore:
         self._db: sqlite3.Connection | None = None
         self._reader: SqliteReader | None = None
         self._writer = SqliteWriter(path.name)
+        self._checkpoint = BackgroundCheckpoint(lambda: _connect(path, "rw"))
+        self.give_way: Callable[[], None] = lambda: None
+        """Called between the steps of a read, where other jobs may use the engine (worker.py)."""
         self.format = FORMAT
         """The format of the file, once it is open."""
         self._mode = "ro" if read_only else "rwc"
@@ -158,7 +163,7 @@ class SqliteStore:
         if self._read_only:
             if not self.format:
                 raise ValueError("the file is empty")
-            db.execute("BEGIN")
+            db.executescript(f"PRAGMA cache_size = -{CACHE_KIB}; BEGIN")
             return db
         db.executescript(SETTINGS if self.format else f"PRAGMA auto_vacuum = INCREMENTAL; {SETTINGS} {SCHEMA}")
         self.format = pragma(db, "user_version")  # any read opens the write-ahead log
@@ -185,7 +190,8 @@ class SqliteStore:
     def write(self, batch: WriteBatch) -> None:
         def write(db: sqlite3.Connection) -> None:
             self._run_with_room(db, batch, lambda: self._write_if_room(db, batch))
-            self._check_files(db)
+            wal_bytes = self._check_files(db)
+            self._checkpoint.on_committed(db, has_large_log=wal_bytes > LARGE_WAL)
 
         self._run_with_repair(write)
 
@@ -220,15 +226,19 @@ class SqliteStore:
     def compact(self) -> bool:
         with self._connection() as db:
             # While another program reads the file, nothing can shrink, and the write-ahead log would only grow.
-            if self._refusing or (_stat(self._wal)[1] > LARGE_WAL and not empty_wal(db)):
+            if self._refusing or self._checkpoint.is_running or (_stat(self._wal)[1] > LARGE_WAL and not empty_wal(db)):
                 raise StoreError(f"{self.path.name} is in use by another program")
             return self._run_with_room(db, WriteBatch(), lambda: self._writer.compactor.step(db))
 
     # The files.
 
-    def _check_files(self, db: sqlite3.Connection) -> None:
-        """Raise StoreError if the SQLite files were removed or replaced, so that a restart would lose commits, or if
-        another program's read is making the write-ahead log fill the disk."""
+    def _check_files(self, db: sqlite3.Connection) -> int:
+        """Check the SQLite files, and return the size of the write-ahead log.
+
+        Raises:
+            StoreError: They were removed or replaced, so that a restart would lose commits, or another program's read
+                is making the write-ahead log fill the disk.
+        """
         self._refusing = True
         self._check_inode()
         wal_inode, wal_bytes = _stat(self._wal)
@@ -243,6 +253,7 @@ class SqliteStore:
                 f"{self.path.name}: let it finish, or stop it"
             )
         self._refusing = False
+        return wal_bytes
 
     def _check_inode(self) -> None:
         if _stat(self.path)[0] != self._inodes[0]:
@@ -325,10 +336,19 @@ class SqliteStore:
 
     def _read(self, read: Callable[[SqliteReader], T]) -> T:
         def run(db: sqlite3.Connection) -> T:
-            self._reader = self._reader or SqliteReader(db, has_offsets=self.format == FORMAT)
+            self._reader = self._reader or SqliteReader(
+                db, has_offsets=self.format == FORMAT, give_way=self._between_steps
+            )
             return read(self._reader)
 
+        self.give_way()
         return self._run_with_repair(run)
+
+    def _between_steps(self) -> None:
+        db = self._db
+        self.give_way()
+        if self._db is not db:
+            raise StoreError(f"{self.path.name} was closed during a read, after another failure")
 
     def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:
         return self._read(lambda reader: reader.read(topic, index, max_bytes))
@@ -338,6 +358,9 @@ class SqliteStore:
 
     def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
         return self._read(lambda reader: reader.oldest(topic, index, count))
+
+    def oldest_of_each(self, indexes: Mapping[str, int], count: int) -> dict[str, list[StoredRun]]:
+        return self._read(lambda reader: reader.oldest_of_each(indexes, count))
 
     def read_log(self, topics: Set[str], start: int, end: int, max_bytes: int) -> LogPage:
         return self._read(lambda reader: reader.read_log(topics, start, end, max_bytes))
@@ -382,6 +405,7 @@ class SqliteStore:
         self._disconnect()
 
     def _disconnect(self) -> None:
+        self._checkpoint.stop()
         db, self._db, self._reader, self._inodes = self._db, None, None, (None, None)
         if db is not None:
             db.close()

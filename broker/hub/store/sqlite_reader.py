@@ -5,6 +5,9 @@ page of events, and leaves out what it cannot read. A damaged index raises sqlit
 
 Python releases the GIL for each step of a statement, and next to a busy event loop waits up to 5 ms to get it back. So
 every query returns one row: a JSON text, and the events of all rows joined into one value.
+
+In a fleet's store, each topic and each of a topic's rows lies on a page of its own. A read visits those in steps, and
+gives way in between (worker.py). Its last step fetches the events from pages that are cached by then.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import struct
 import zlib
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence, Set
-from itertools import accumulate, compress, pairwise
+from itertools import accumulate, chain, compress, pairwise
 from operator import add
 from typing import Any, Final, TypeVar
 
@@ -24,6 +27,7 @@ from broker.hub.store import BLOCK_OFFSETS, LogPage, PlainPage, StoredRun, unpac
 from broker.hub.store.damage import intact_rowids, is_corrupt
 from broker.hub.store.memory import take_bytes
 from broker.hub.store.sqlite_format import block_end
+from broker.hub.store.worker import in_steps
 
 __all__ = ["SqliteReader"]
 
@@ -58,8 +62,9 @@ class SqliteReader:
     A file of format 1 (``has_offsets`` is false) can only be read by topic, and the offsets in its rows mean nothing.
     """
 
-    def __init__(self, db: sqlite3.Connection, *, has_offsets: bool) -> None:
+    def __init__(self, db: sqlite3.Connection, *, has_offsets: bool, give_way: Callable[[], None]) -> None:
         self._db = db
+        self.give_way = give_way
         self._header = f"{_HEADER}, hex(slots)" if has_offsets else f"{_HEADER}, ''"
         self._joins_blobs = self._row("SELECT CAST(group_concat(x'0001', '') AS BLOB)")[0] == b"\0\1"
         """Whether group_concat keeps zero bytes. Older versions of SQLite end its result at the first."""
@@ -76,6 +81,18 @@ class SqliteReader:
     def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
         return self._first(_BY_INDEX, (topic, index), count, self._headers)
 
+    def oldest_of_each(self, indexes: Mapping[str, int], count: int) -> dict[str, list[StoredRun]]:
+        rows = f"SELECT run.rowid id FROM run {_for_each(_BY_INDEX)} LIMIT ?"
+        fields = f"json((SELECT json_group_array(id) FROM ({rows})))"
+        rowids: list[list[int]] = self.select(fields, "json_each(?)", count, _to_json(dict(indexes)))
+        headers = {run.offsets[-1]: run for run in self._headers_at_once(list(chain.from_iterable(rowids)))}
+        found: dict[str, list[StoredRun]] = {}
+        for (topic, index), own in zip(indexes.items(), rowids, strict=True):
+            found[topic] = [headers[rowid] for rowid in own if rowid in headers]
+            if len(found[topic]) < len(own):  # later rows take the place of unreadable ones
+                found[topic] = self._first(_BY_INDEX, (topic, index), count, self._headers_at_once)
+        return found
+
     def rows_at(self, indexes: Mapping[str, int], max_bytes: int | None) -> dict[str, StoredRun | None]:
         rowids = self._seek_each(_BY_INDEX, indexes)
         if max_bytes is not None:
@@ -85,7 +102,7 @@ class SqliteReader:
         chosen = [rowid for rowid in rowids.values() if rowid is not None]
         runs = {run.topic: run for run in (self._headers if max_bytes is None else self._whole)(chosen)}
         for topic, rowid in rowids.items():
-            if rowid is not None and topic not in runs:  # it is unreadable, and the next one may not be
+            if rowid is not None and topic not in runs:  # it is unreadable or deleted, and the next one may not be
                 later = (
                     self.oldest(topic, indexes[topic], 1) if max_bytes is None else self.read(topic, indexes[topic], 1)
                 )
@@ -141,6 +158,7 @@ class SqliteReader:
             size = totals[count]
             expected = max(0, max_bytes - size) * len(rowids) // max(1, size)
             limit = min(MAX_LOG_ROWS, expected + BLOCK_OFFSETS // 2)
+            self.give_way()
         return rowids, max(start, end)
 
     def _row(self, query: str, *values: Any) -> Any:
@@ -159,27 +177,35 @@ class SqliteReader:
         """Return the first ``count`` results of ``fetch``, which may leave rows out, for the rows that ``where``
         selects."""
         found: list[StoredRun] = []
-        skipped, limit = 0, count
+        seen: set[int] = set()  # not a number of rows to skip, because a commit may delete some of them
+        limit = count
         while len(found) < count:
-            rowids = self.select("id", f"(SELECT rowid id FROM run {where} LIMIT ? OFFSET ?)", *values, limit, skipped)
-            found += fetch(rowids)
+            rowids = self.select("id", f"(SELECT rowid id FROM run {where} LIMIT ?)", *values, limit)
+            found += fetch([rowid for rowid in rowids if rowid not in seen] if seen else rowids)
             if len(rowids) < limit:
                 break
-            skipped += limit
-            limit = skipped
+            seen.update(rowids)
+            limit *= 2
         return found[:count]
 
     def _read(self, where: str, values: tuple[Any, ...], max_bytes: int, headers: Fetch) -> list[StoredRun]:
         """Read the first rows that ``where`` selects and that ``headers`` returns, up to a total size."""
-        runs = take_bytes(max_bytes, self._first(where, values, FEW_ROWS, headers))
-        if len(runs) == FEW_ROWS:
-            runs = take_bytes(max_bytes, self._first(where, values, MAX_ROWS, headers))
-        return self._whole([run.offsets[-1] for run in runs])
+        while True:
+            count = FEW_ROWS if max_bytes > 1 else 1
+            runs = take_bytes(max_bytes, self._first(where, values, count, headers))
+            if len(runs) == FEW_ROWS:
+                runs = take_bytes(max_bytes, self._first(where, values, MAX_ROWS, headers))
+            whole = self._whole([run.offsets[-1] for run in runs])
+            # If a commit has deleted all these rows, an empty result would say that the later ones are lost too.
+            if whole or not runs:
+                return whole
 
     def _seek_each(self, where: str, positions: Mapping[str, int]) -> dict[str, Any]:
         """Return, by topic, the id of the first row that ``where`` selects for the topic and its position, or None."""
-        first = where.replace("?", "key", 1).replace("?", "value")
-        rowids = self.select(f"(SELECT run.rowid FROM run {first} LIMIT 1)", "json_each(?)", _to_json(dict(positions)))
+        first = f"(SELECT run.rowid FROM run {_for_each(where)} LIMIT 1)"
+        rowids: list[int | None] = []
+        for some in in_steps(list(positions.items()), self.give_way):
+            rowids += self.select(first, "json_each(?)", _to_json(dict(some)))
         return dict(zip(positions, rowids, strict=True))
 
     # Fetching rows.
@@ -187,9 +213,15 @@ class SqliteReader:
     def sizes(self, rowids: list[int]) -> list[Sequence[int]]:
         """Return the id and the size of each readable row."""
         fields = "json_array(run.rowid, CAST(coalesce(size, 0) AS INTEGER))"
-        return _readable(rowids, lambda some: self.select(fields, _CHOSEN, _to_json(some)))
+        found: list[Sequence[int]] = []
+        for step in in_steps(rowids, self.give_way):
+            found += _readable(step, lambda some: self.select(fields, _CHOSEN, _to_json(some)))
+        return found
 
     def _headers(self, rowids: list[int]) -> list[StoredRun]:
+        return [run for step in in_steps(rowids, self.give_way) for run in self._headers_at_once(step)]
+
+    def _headers_at_once(self, rowids: list[int]) -> list[StoredRun]:
         fields = f"json_array({self._header}, 0)"
         return _readable(rowids, lambda some: _decode(self.select(fields, _CHOSEN, _to_json(some)), b""))
 
@@ -207,7 +239,7 @@ class SqliteReader:
                 packed = bytes.fromhex((packed or b"").decode())
             return _decode(orjson.loads(text), packed or b"")
 
-        return _readable(rowids, fetch, self._headers)
+        return _readable(rowids, fetch, self._headers_at_once)
 
 
 class _LogSearch:
@@ -242,9 +274,19 @@ class _LogSearch:
                 return list(compress(rowids, wanted)), list(compress(sizes, wanted)), at
         chosen = "INDEXED BY run_by_offset WHERE topic IN (SELECT value FROM json_each(?))"
         source = f"(SELECT offset FROM run {chosen} AND {within})"
-        rowids = reader.select("offset", source, _to_json(list(topics)), start, end, limit)
-        rows, at = reader.sizes(rowids), max(start, rowids[-1]) + 1 if len(rowids) == limit else end
-        return [row[0] for row in rows], [row[1] for row in rows], at
+        rowids = []
+        for some in in_steps(list(topics), reader.give_way):
+            rowids += reader.select("offset", source, _to_json(some), start, end, limit)
+            rowids = sorted(rowids)[:limit]
+            if len(rowids) == limit:
+                end = max(start, rowids[-1]) + 1
+        rows = reader.sizes(rowids)
+        return [row[0] for row in rows], [row[1] for row in rows], end
+
+
+def _for_each(where: str) -> str:
+    """Return a clause that takes its topic and position from a row of ``json_each``, instead of two parameters."""
+    return where.replace("?", "key", 1).replace("?", "value")
 
 
 def _to_json(value: object) -> str:

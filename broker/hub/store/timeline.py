@@ -182,6 +182,9 @@ class CorrectedReader:
     def oldest(self, topic: str, index: int, count: int) -> list[StoredRun]:
         return self._correct_all(self._store.oldest(topic, index, count))
 
+    def oldest_of_each(self, indexes: Mapping[str, int], count: int) -> dict[str, list[StoredRun]]:
+        return {topic: self._correct_all(runs) for topic, runs in self._store.oldest_of_each(indexes, count).items()}
+
     def read_log(self, topics: Set[str], start: int, end: int, max_bytes: int) -> LogPage:
         runs, end = self._store.read_log(topics, start, end, max_bytes)
         return LogPage(self._correct_all(runs), end)

@@ -70,6 +70,15 @@ class ReadContract:
         assert store.read("t", 10, ALL) == store.read("none", 0, ALL) == []
         assert store.oldest("t", 4, 2) == [one._replace(frames=[]) for one in RUNS[1:3]]
 
+    def test_the_oldest_rows_of_many_topics_are_read_together(self, store):
+        deep = [run(at, at + 1, 1, block=at) for at in range(300)]
+        lone = [run(0, 1, 2, topic=f"t.{number}", block=300 + number) for number in range(200)]
+        store.write(batch_of(*deep, *lone))
+        indexes = {"none": 0, "t": 7} | {one.topic: 1 for one in lone}
+        for count in (1, 2, 280):
+            expected = {"none": [], "t": list(map(header, deep[7 : 7 + count]))}
+            assert store.oldest_of_each(indexes, count) == expected | {one.topic: [header(one)] for one in lone}
+
     def test_runs_are_found_by_number(self, store):
         store.write(batch_of(*RUNS, run(10, 1, 20, epoch="f" * 16)))
         assert store.find("t", ANN, EPOCH, 3, ALL) == [RUNS[0], *RUNS[2:]]

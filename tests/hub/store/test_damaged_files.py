@@ -74,6 +74,7 @@ def test_any_page_of_events_or_of_their_indexes_costs_at_most_its_own_events(tmp
             for topics in ({"t"}, {"t", *map(str, range(100))}):  # by the index, and by a scan
                 assert found == [one for one in store.read_log(topics, 0, head, ALL).runs if one.frames]
             headers = store.oldest("t", 0, count)
+            assert store.oldest_of_each({"t": 0}, count) == {"t": headers}
             for one in runs:
                 later = next((header for header in headers if header.start >= one.start), None)
                 assert store.next_row(one.offsets[0]) == store.rows_at({"t": one.start}, None)["t"] == later

@@ -86,5 +86,6 @@ def test_any_damage_to_entries_costs_only_their_own_events(server):
             after = runs[0].offsets[-1] + 1
             assert store.rows_from({"t"}, after) == {"t": store.next_row(after)} == {"t": header(runs[3])}, number
             assert [one.start for one in store.oldest("t", 0, 2)] == [0, 3], number
+            assert store.oldest_of_each({"t": 0}, 2) == {"t": store.oldest("t", 0, 2)}, number
             store.commit(LogChange(trims={"t": Trim(0, 4, "age", 0)}))
             assert store.read("t", 0, ALL) == store.find("t", ANN, EPOCH, 1, ALL) == [runs[4]], number
