@@ -22,8 +22,8 @@ from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster_queries import Row
 from broker.hub.history.losses import Losses
 from broker.hub.store import StoredRun, StoreReader
-from broker.hub.store.retention import FILES_SHARE
 from broker.hub.store.shared_store import SharedStore
+from broker.hub.store.shortage import FILES_SHARE
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.state import TopicState
@@ -339,6 +339,7 @@ class FileSearch:
             searched.ordinary_end = end  # for when the ring is empty
             return None
         heads, read_from = self._prepare(state)
+        stored = topic.stored
 
         def fits(one: Transfer) -> bool:
             return not (0 < policy.bytes < one.size * 4 // 3 or 0 < policy.events <= one.last - one.first)
@@ -349,7 +350,8 @@ class FileSearch:
             searched.ordinary_end = end if is_ordinary else -1  # a shared log repeats a read that was not valid
             transfers = [] if is_ordinary else find_transfers(heads, read)[0]
             starts = (read(one.origin(one.first)) for one in transfers if one.state != "stalled" and fits(one))
-            return min((start.topic_index for start in starts if start), default=None)
+            has_cut_file = any(one.first < one.oldest for one in transfers)  # of which nothing is worth keeping
+            return min((start.topic_index for start in starts if start), default=stored if has_cut_file else None)
 
         return search
 

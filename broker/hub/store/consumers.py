@@ -6,9 +6,9 @@ report each topic in which they advance, and retention.py reports each one that 
 
 from __future__ import annotations
 
+import heapq
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
-from itertools import chain
+from collections.abc import Callable, Mapping
 
 from broker.hub.store.stored_topic import StoredTopic
 from broker.protocol.wire import DEAD_LETTER_PREFIX
@@ -20,39 +20,54 @@ FirstUnfinished = Callable[[str], int | None]
 
 
 class SizeIndex:
-    """A set of topic names, ordered by size to within a factor of two. Every change takes constant time."""
+    """A set of topic names with their sizes. A change takes constant time, and is sorted in only by `largest`."""
 
     def __init__(self) -> None:
-        self.classes: dict[str, int] = {}
-        """The bit length of each topic's size. The work for each commit looks names up here, which saves a call."""
-        self._names: list[dict[str, None]] = [{} for _ in range(65)]
-        """The names by the bit length of their size."""
+        self.sizes: dict[str, int] = {}
+        """The size of each topic. The work for each commit looks names up here, which saves a call."""
+        self.total = 0
+        self._heap: list[tuple[int, str]] = []
+        """Pairs of a negated size and a name. Those that differ from ``sizes`` are stale."""
+        self._unsorted: dict[str, None] = {}
+        """The topics whose present size may be missing in the heap."""
 
     def __contains__(self, name: str) -> bool:
-        return name in self.classes
+        return name in self.sizes
 
     def __len__(self) -> int:
-        return len(self.classes)
+        return len(self.sizes)
 
     def put(self, name: str, size: int) -> None:
         """Add a topic or update its size. A topic of size 0 is left out."""
-        if self.classes.get(name) != (bits := size.bit_length()):
+        if size > 0:
+            self.total += size - self.sizes.get(name, 0)
+            self.sizes[name] = size
+            self._unsorted[name] = None
+        else:
             self.discard(name)
-            if size > 0:
-                self.classes[name], self._names[bits][name] = bits, None
 
     def discard(self, name: str) -> bool:
         """Remove a topic, and return whether it was there."""
-        if (bits := self.classes.pop(name, None)) is not None:
-            del self._names[bits][name]
-        return bits is not None
+        if name not in self.sizes:
+            return False
+        self.total -= self.sizes.pop(name)
+        self._unsorted.pop(name, None)
+        return True
 
-    def estimate_total(self) -> int:
-        """Return the sum of the sizes, each rounded up to a power of two."""
-        return sum(len(names) << bits for bits, names in enumerate(self._names))
-
-    def largest_first(self) -> Iterator[str]:
-        return chain.from_iterable(reversed(self._names))
+    def largest(self, count: int) -> list[tuple[str, int]]:
+        """Return the names and sizes of up to ``count`` topics, largest first."""
+        if len(self._heap) > 2 * len(self.sizes):
+            self._heap = []
+            self._unsorted = dict.fromkeys(self.sizes)
+        for name in self._unsorted:
+            heapq.heappush(self._heap, (-self.sizes[name], name))
+        found: dict[str, int] = {}
+        while self._heap and len(found) < count:
+            negated, name = heapq.heappop(self._heap)
+            if self.sizes.get(name) == -negated:
+                found[name] = -negated
+        self._unsorted = dict.fromkeys(found)
+        return list(found.items())
 
 
 class Consumption:
@@ -74,6 +89,9 @@ class Consumption:
         """The unprotected topics whose oldest stored row a group waits for."""
         self.files = SizeIndex()
         """The unprotected topics that begin with their newest file, unless a group is known to wait for it."""
+        self.replaced = SizeIndex()
+        """Likewise, those that begin with a replaced file, or with the rest of one that has been cut."""
+        self._unprotected = self.spare, self.awaited, self.files, self.replaced
         self._pinned: set[str] = set()
         """The protected topics whose oldest stored row a group waits for."""
         self._advanced: tuple[OrderedDict[str, None], ...] = OrderedDict(), OrderedDict()
@@ -94,7 +112,7 @@ class Consumption:
 
     def count_filled(self) -> int:
         """Return the number of topics that have stored events."""
-        return len(self.spare) + len(self.spare_protected) + len(self.awaited) + len(self.files) + len(self._pinned)
+        return sum(map(len, self._unprotected)) + len(self.spare_protected) + len(self._pinned)
 
     def find_finished(self, *, protected: bool) -> str | None:
         """Return a protected or an unprotected topic that its groups have finished, or None."""
@@ -110,8 +128,11 @@ class Consumption:
         """Take note of a topic's new size. ``arriving`` is the size of an event that it is about to get."""
         name = topic.name
         if not topic.policy.until_acked:
-            awaited, files = self.awaited, self.files
-            index = awaited if name in awaited.classes else files if name in files.classes else self.spare
+            for index in self._unprotected:
+                if name in index.sizes:
+                    break
+            else:
+                index = self.spare
             index.put(name, topic.size)
             return
         size = topic.size + topic.tail.bytes_from(topic.stored) + arriving
@@ -126,14 +147,21 @@ class Consumption:
             self.spare_protected.discard(topic.name)
             self._pinned.add(topic.name)
         else:
-            self.spare.discard(topic.name)
-            self.files.discard(topic.name)
-            self.awaited.put(topic.name, topic.size)
+            self._move(topic, self.awaited)
 
-    def set_begins_with_file(self, topic: StoredTopic, has_file: bool) -> None:
-        """Take note whether a topic's oldest event is the first piece of its newest file."""
-        source, target = (self.spare, self.files) if has_file else (self.files, self.spare)
-        if source.discard(topic.name):
+    def on_searched(self, topic: StoredTopic, *, has_files: bool, begins_with_file: bool) -> None:
+        """Take note whether a topic has files, and whether its oldest event is the first piece of the newest."""
+        if topic.policy.until_acked or topic.name in self.awaited:
+            return
+        if has_files:
+            self._move(topic, self.files if begins_with_file else self.replaced)
+        else:
+            self._move(topic, self.spare)
+
+    def _move(self, topic: StoredTopic, target: SizeIndex) -> None:
+        if topic.name not in target:
+            for index in self._unprotected:
+                index.discard(topic.name)
             target.put(topic.name, topic.size)
 
     def is_pinned(self, topic: str) -> bool:
@@ -150,7 +178,7 @@ class Consumption:
     def forget(self, name: str) -> None:
         """Drop all knowledge of a deleted topic."""
         self.protected_bytes -= self.protected.pop(name, 0)
-        for index in (self.spare, self.spare_protected, self.awaited, self.files, self._pinned):
+        for index in (*self._unprotected, self.spare_protected, self._pinned):
             index.discard(name)
         for names in self._advanced:
             names.pop(name, None)

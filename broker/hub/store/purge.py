@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from broker.errors import TopicError, ValidationFailed
 from broker.hub.store import StoredRun
-from broker.hub.store.retention import MAX_RUNS_PER_STEP, MAX_TOPICS_PER_STEP
+from broker.hub.store.step_budget import STEP_PAGES, TOPIC_PAGES
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.protocol.groups.tracks import IndexRanges
@@ -26,6 +26,8 @@ __all__ = ["PURGE_INPUT", "Progress", "Purge", "PurgeRequest"]
 log = logging.getLogger("broker.hub")
 
 REASON: Final = "purged"
+MAX_RUNS_PER_STEP: Final = 200
+"""The most stored rows of one topic that a step of a purge deletes."""
 MAX_TIME: Final = 1e11
 """The latest time that a purge accepts. A greater number is probably in milliseconds."""
 PURGE_INPUT: Final = {
@@ -140,18 +142,24 @@ class Purge:
         if not self._pending:
             self._store.when_stored(self._finish)
             return
-        selected = [self._pending.popleft() for _ in range(min(len(self._pending), MAX_TOPICS_PER_STEP))]
-        firsts = [(topic.name, topic.first) for topic, _ in selected]
+        selected: list[tuple[StoredTopic, int]] = []
+        pages = 0
+        while self._pending and pages < STEP_PAGES:
+            topic, end = self._pending.popleft()
+            selected.append((topic, end))
+            pages += TOPIC_PAGES + min(topic.stored - topic.first, MAX_RUNS_PER_STEP)
+        firsts = {topic.name: topic.first for topic, _ in selected}
 
-        def on_read(oldest: list[list[StoredRun]]) -> None:
-            for (topic, end), runs in zip(selected, oldest, strict=True):
+        def on_read(oldest: dict[str, list[StoredRun]]) -> None:
+            for topic, end in selected:
+                runs = oldest[topic.name]
                 if self._exists(topic) and self._trim(
                     topic, runs, self._limit(topic, min(end, topic.stored)), progress
                 ):
                     self._pending.append((topic, end))
             self._step(progress)
 
-        self._store.query(lambda store: [store.oldest(*first, MAX_RUNS_PER_STEP) for first in firsts], on_read)
+        self._store.query(lambda store: store.oldest_of_each(firsts, MAX_RUNS_PER_STEP), on_read)
 
     def _trim(self, topic: StoredTopic, runs: list[StoredRun], end: int, progress: Progress) -> bool:
         """Delete a topic's events before the index ``end`` from among its oldest rows, and return whether more may

@@ -1,7 +1,7 @@
 """Deletes stored events: a topic's oldest when they exceed its retention policy, and those of the largest topics when
 the whole store is out of space.
 
-For space, events that no consumer group waits for go first. A topic whose policy has ``until_acked`` (a *protected*
+shortage.py says which events go first for space. A topic whose policy has ``until_acked`` (a *protected*
 topic) gives up a needed event only when its own ttl has passed; topics/holding.py makes its publishers wait instead.
 
 The default age *spares* a topic's newest event, its last value, for subscribers. Consumer groups lose it as if it were
@@ -20,49 +20,46 @@ import heapq
 import logging
 import math
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, Protocol, TypeVar
 
 from broker.hub.store import StoredRun, StoreReader, TopicRow
 from broker.hub.store.consumers import Consumption, FirstUnfinished, SizeIndex
 from broker.hub.store.policies import Policies
-from broker.hub.store.redis_memory import TOPIC_OVERHEAD, RedisMemory
+from broker.hub.store.redis_memory import RedisMemory
+from broker.hub.store.shortage import Shortage, find_shortage
+from broker.hub.store.step_budget import StepBudget
 from broker.hub.store.stored_topic import StoredTopic, is_clear, may_have_clears
 from broker.hub.store.timeline import Timeline
 from broker.protocol.topics.retention import RetentionPolicy
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 from broker.runtime.clock import Alarm, Clock
 
-__all__ = ["FILES_SHARE", "Retention"]
+__all__ = ["Retention"]
 
 log = logging.getLogger("broker.hub")
 
 T = TypeVar("T")
 _Space = int | RedisMemory | None
-_Read = tuple[list[list[StoredRun]], list[int | None], dict[str, StoredRun | None], _Space]
+_FileSearch = Callable[[StoreReader], int | None]
 
 CHECK_INTERVAL: Final = 1.0
 """Seconds between retention checks, and so the time for which a topic may exceed its limits."""
 URGENT_INTERVAL: Final = 0.02
 """Seconds until the next retention check when publishers may have to wait for the space that it frees."""
+URGENT_BYTES: Final = 256 << 10
+"""The excess over the free space of the disk or of Redis from which a retention check is urgent."""
+URGENT_SHARE: Final = 0.01
+"""The same excess as a share of the store, for a small one."""
 PROTECTED_SHARE: Final = 0.9
 """The share of the store that protected topics may fill. The rest lets the other topics go on."""
-OTHER_SHARE: Final = 0.01
-"""The share of the store that the other topics keep even if it has shrunk below what the protected ones hold."""
-SPARED_SHARE: Final = 0.1
-"""The share of a full store beyond which spared last values are deleted before any newer event."""
-FILES_SHARE: Final = 0.5
-"""The share of a full store up to which the topics' newest files are deleted only after ordinary events."""
 HEADROOM_SHARE: Final = 0.9
 """The share of a byte limit from which protected topics lose acknowledged events, so that their publishers do not
 wait for that at the limit itself."""
-MAX_FIRST_ROWS_PER_STEP: Final = 512
+MAX_FIRST_ROWS_PER_STEP: Final = 128
 """Maximum number of topics of which one retention check reads only the oldest row, to learn when it is due."""
-MAX_TOPICS_PER_STEP, MAX_RUNS_PER_STEP = 16, 200
-"""Maximum number of topics, and of stored rows per topic, that one check for events to delete reads, so that commits do
-not wait long behind it."""
 MIN_RETAINED_BYTES: Final = 64 << 20
 """Bytes of stored events that the hub keeps however full the disk is. Deleting so little would not help."""
 MAX_SLEEP: Final = 10.0
@@ -86,25 +83,45 @@ class _Store(Protocol):
 
     @property
     def freeing_bytes(self) -> int: ...
-    def query(self, read: Callable[[StoreReader], T], then: Callable[[T], object], /) -> None: ...
+    def query_first(self, read: Callable[[StoreReader], T], then: Callable[[T], object], /) -> None: ...
     def on_trimmed(self, topic: StoredTopic, size: int, /) -> None: ...
     def on_spared(self, topic: StoredTopic, /) -> None: ...
     def on_consumed(self, topic: StoredTopic, /) -> None: ...
 
 
 @dataclass(slots=True)
-class _Shortage:
-    """The ``bytes`` that one retention check should free, and the ``topics`` to take them from, largest first.
+class _Check:
+    """One topic in a step of retention, with its ``first`` and ``stored`` indexes at the start of the step."""
 
-    No topic is trimmed below ``min_size``, because larger ones go first. Events that a consumer group waits for are
-    deleted only with ``takes_awaited``, and a topic's newest file only with ``takes_files``.
-    """
+    topic: StoredTopic
+    first: int
+    stored: int
+    rows: int
+    """The number of rows to read."""
+    is_for_size: bool
+    """Whether events may be deleted for a size or for space. Only that needs a search for the topic's files."""
+    search: _FileSearch | None
+    runs: list[StoredRun] = field(default_factory=list)
+    """The headers of the oldest rows. The topic's newest row has its frames if it may clear the last value."""
+    file: int | None = None
+    """The result of ``search``."""
 
-    bytes: int
-    topics: list[str]
-    min_size: int
-    takes_awaited: bool
-    takes_files: bool
+
+@dataclass(slots=True)
+class _Step:
+    """The work of one step of retention, chosen when the store had ``size`` bytes."""
+
+    size: int
+    shortage: Shortage | None
+    checks: dict[str, _Check] = field(default_factory=dict)
+    largest: list[str] = field(default_factory=list)
+    """The topics that give up space, each down to ``level`` bytes at most."""
+    level: float = 0.0
+    has_all_ordinary: bool = False
+    """Whether these are all the topics with ordinary events."""
+    unread: dict[str, StoredTopic] = field(default_factory=dict)
+    leaves_work: bool = False
+    """Whether more topics were due than fit into the step."""
 
 
 class Retention:
@@ -121,7 +138,7 @@ class Retention:
         self._store, self._max_bytes, self._clock = store, max_bytes, clock
         self.policies, self.limits = policies, policies.limits
         self.consumption = Consumption(store.topics)
-        self.find_file: Callable[[StoredTopic], Callable[[StoreReader], int | None] | None] = lambda _: None
+        self.find_file: Callable[[StoredTopic], _FileSearch | None] = lambda _: None
         """Returns the read that finds the topic index from which a topic's files are kept, if it may have any."""
         self.capacity = max_bytes
         """The most bytes that the store may hold, given the free disk space at the last check."""
@@ -161,7 +178,14 @@ class Retention:
         """The topics that have only a spared last value."""
         self._cleared: set[str] = set()
         """The topics whose only row is kept because it ends with an event that clears the last value."""
+        self._unsearched: OrderedDict[str, None] = OrderedDict()
+        """The topics that may have come to begin with a replaced file. They are searched when the store is full."""
+        self._budget = StepBudget()
         self._reading = self._step_again = False
+        self._is_behind = False
+        """Whether the last step left work that was due at its start."""
+        self._is_drained = False
+        """Whether the last step deleted for space all ordinary events that the store had at its start."""
         self.is_active = True
         """Whether this hub deletes events. Of the hubs on a shared log, only one does."""
         self.removed = Counter[str]()
@@ -169,25 +193,30 @@ class Retention:
 
     # What the store and the consumer groups report.
 
-    def on_appended(self, topic: StoredTopic, run: StoredRun | None = None) -> None:
-        """Handle a topic that was loaded, or whose new events were committed, beginning with the row ``run``."""
+    def on_appended(self, topic: StoredTopic, runs: Sequence[StoredRun] = (), *, has_grown: bool = True) -> None:
+        """Handle a topic that was loaded, or whose new events were committed, as the rows ``runs`` if they are known.
+
+        A shared log also reports topics that have changed without growing.
+        """
         self.consumption.on_resized(topic)
+        if has_grown:
+            self._unsearched[topic.name] = None
+            if self._is_behind:
+                self._budget.debt += len(runs) or 1
         if (topic.aged and topic.name in self._spared) or topic.name in self._cleared:
             self._cancel_check(topic.name)
         if topic.name not in self._due:
-            if run is not None and run.start == topic.first:
-                self._schedule_check(topic, run)
+            if runs and runs[0].start == topic.first:
+                self._schedule_check(topic, runs[0])
             else:
                 self._unread[topic.name] = None
-        if topic.name in self.consumption.files.classes:  # its file may no longer be the newest
-            self._soon[topic.name] = None
         self._check_size(topic)
-        self.wake(URGENT_INTERVAL if self.is_disk_short and self._store.size > self.capacity else None)
+        self.wake(URGENT_INTERVAL if self._is_urgent else None)
 
     def _check_size(self, topic: StoredTopic) -> None:
         policy = topic.policy
         if not self.consumption.is_pinned(topic.name):
-            if topic.size > _byte_limit(topic) or 0 < policy.events < topic.stored - topic.first:
+            if _is_too_large(topic):
                 self._soon[topic.name] = None
             if policy.until_acked and (topic.size > _byte_limit(topic) or self._protected_excess() > 0):
                 self.wake(URGENT_INTERVAL)
@@ -199,12 +228,14 @@ class Retention:
         self._full_at = self._engine_bytes + memory.limit - memory.used
         self.can_block = self.policies.has_protection or memory.limit < math.inf
         self.space_limit = "Redis's memory (maxmemory)"
-        if self.is_active and self.is_disk_short and self._find_shortage():
-            self.wake(URGENT_INTERVAL)
+        if self.is_active and self.is_disk_short and self._find_shortage(self._store.size):
+            self.wake(URGENT_INTERVAL if self._is_urgent or self._protected_excess() > 0 else None)
 
     def forget(self, topic: StoredTopic) -> None:
         """Drop a topic that is being deleted."""
         self._cancel_check(topic.name)
+        self._unsearched.pop(topic.name, None)
+        self._budget.forget(topic.name)
         self.consumption.forget(topic.name)
 
     def _cancel_check(self, name: str) -> None:
@@ -236,6 +267,7 @@ class Retention:
             return
         was_pinned = self.consumption.is_pinned(name)
         self.consumption.on_advanced(topic)
+        self._unsearched[name] = None
         self._store.on_consumed(topic)
         if was_pinned:
             self.review(topic)
@@ -280,6 +312,12 @@ class Retention:
         return self.capacity < self._max_bytes
 
     @property
+    def _is_urgent(self) -> bool:
+        """Whether the engine could run out of space before the next regular check."""
+        excess = self._store.size - self.capacity
+        return excess > 0 and self.is_disk_short and excess > min(URGENT_BYTES, self.capacity * URGENT_SHARE)
+
+    @property
     def free_memory(self) -> float:
         """An estimate of the bytes that Redis has left below its ``maxmemory``; infinite without such a limit."""
         return self._full_at - self._engine_bytes
@@ -295,67 +333,135 @@ class Retention:
         self.alarm.set(self._clock.monotonic() + (CHECK_INTERVAL if after is None else after))
 
     def _step(self) -> None:
+        """Read the oldest rows of the topics that are due or must give up space, and then trim them."""
         if not self.is_active:
+            self._set_behind(False)
             return
         if self._reading:
             self._step_again = True
             return
-        topics, now = self._store.topics, self._store.now()
+        step = self._plan_step()
+        firsts = {name: topic.first for name, topic in step.unread.items()}
+
+        def read(store: StoreReader) -> tuple[dict[str, StoredRun | None], _Space]:
+            _read_checks(store, step.checks)
+            return store.rows_at(firsts, None) if firsts else {}, store.free_space(self.limits.free_bytes)
+
+        self._reading = True
+        self._step_again = False
+        self._store.query_first(read, lambda found: self._apply_step(step, *found))
+
+    def _plan_step(self) -> _Step:
+        topics = self._store.topics
+        step = _Step(self._store.size, self._find_shortage(self._store.size))
+        self._queue_due()
+        due = self._budget.select(self._soon)
+        for_space = self._plan_for_space(step, step.shortage) if step.shortage else {}
+        for name in due | for_space:
+            topic = topics[name]
+            rows = max(due.get(name, 0), for_space.get(name, 0))
+            is_for_size = name in for_space or name in self.consumption.files or _is_too_large(topic)
+            search = self.find_file(topic) if is_for_size else None
+            step.checks[name] = _Check(topic, topic.first, topic.stored, rows, is_for_size, search)
+        step.unread = {name: topics[name] for name in islice(self._unread, MAX_FIRST_ROWS_PER_STEP)}
+        for name in step.unread:
+            del self._unread[name]
+        step.leaves_work = len(due) < len(self._soon) or bool(self._unread)
+        return step
+
+    def _plan_for_space(self, step: _Step, shortage: Shortage) -> dict[str, int]:
+        """Choose the topics that a step cuts. Return them and those to search, each with the number of rows to read."""
+        searched = dict.fromkeys(self._take_unsearched(), 1)
+        if shortage.takes_files and self._unsearched:  # a replaced file may yet be found
+            return searched
+        names, step.level = self._select_largest(shortage)
+        selected = self._budget.select(names)
+        step.largest = list(selected)
+        step.has_all_ordinary = self.consumption.spare in shortage.rank and len(selected) == shortage.count_topics()
+        return searched | selected
+
+    def _apply_step(self, step: _Step, first_rows: Mapping[str, StoredRun | None], free: _Space) -> None:
+        store = self._store
+        size = store.size
+        self._reading = self._is_drained = False
+        for name, run in first_rows.items():
+            if store.topics.get(name) is step.unread[name]:
+                self._on_first_row(step.unread[name], run)
+        for check in step.checks.values():
+            self._trim(check)
+        if step.shortage:
+            self._free_space(step, step.shortage, freed=size - store.size)
+        for name, check in step.checks.items():
+            if store.topics.get(name) is check.topic:
+                self._budget.on_checked(name, sum(run.end <= check.topic.first for run in check.runs))
+        self._adopt_free_space(free)
+
+        # What has arrived during the step waits for the next regular one, or each event would cause its own.
+        arrived = size - step.size
+        is_short = self._find_shortage(store.size - arrived) is not None
+        has_more = any(name in self._soon for name in [*step.checks, *step.unread])
+        self._set_behind(step.leaves_work or is_short or has_more)
+        self._finish_step(is_short=is_short)
+
+    def _set_behind(self, is_behind: bool) -> None:
+        self._is_behind = is_behind
+        if not is_behind:
+            self._budget.debt = 0
+
+    def _queue_due(self) -> None:
+        now = self._store.now()
         while self._later and self._later[0][0] <= now:
             due, name = heapq.heappop(self._later)
             if self._due.get(name) == due:
                 self._soon[name] = None
-        shortage = self._find_shortage()
-        names = shortage.topics if shortage else list(islice(self._soon, MAX_TOPICS_PER_STEP))
-        selected = [(topics[name], topics[name].first, topics[name].stored) for name in names]
-        searches = [self.find_file(topics[name]) for name in names]
-        unread = {name: topics[name] for name in islice(self._unread, MAX_FIRST_ROWS_PER_STEP)}
-        firsts = {name: topic.first for name, topic in unread.items()}
-        for name in unread:
-            del self._unread[name]
 
-        def read(store: StoreReader) -> _Read:
-            oldest = [_read_oldest(store, topic.name, first, stored) for topic, first, stored in selected]
-            kept = [search(store) if search else None for search in searches]
-            return oldest, kept, store.rows_at(firsts, None) if firsts else {}, store.free_space(self.limits.free_bytes)
+    def _find_shortage(self, size: int) -> Shortage | None:
+        return find_shortage(
+            self.consumption,
+            self._spared,
+            size=size,
+            capacity=self.capacity,
+            protected_excess=self._protected_excess(),
+            is_drained=self._is_drained,
+        )
 
-        def on_read(found: _Read) -> None:
-            oldest, kept, first_rows, free = found
-            self._reading = False
-            for name, run in first_rows.items():
-                if topics.get(name) is unread[name]:
-                    self._on_first_row(unread[name], run)
-            for (topic, _, stored), runs, file in zip(selected, oldest, kept, strict=True):
-                if topics.get(topic.name) is topic and self.is_active:
-                    self._trim(topic, runs, stored, file, shortage)
-            self._finish_step(free)
+    def _take_unsearched(self) -> list[str]:
+        """Return the next topics to search for replaced files, passing over those that are known to have none."""
+        names: list[str] = []
+        count = self._budget.max_topics
+        while self._unsearched and len(names) < count:
+            name, _ = self._unsearched.popitem(last=False)
+            if name in self.consumption.files or self.find_file(self._store.topics[name]):
+                names.append(name)
+        return names
 
-        self._reading, self._step_again = True, False
-        self._store.query(read, on_read)
+    def _select_largest(self, shortage: Shortage) -> tuple[list[str], float]:
+        """Return the topics that give up space next, largest first, and the size to which they may be cut."""
+        names, level = shortage.choose(self._budget.max_topics)
+        expected = 0.0
+        for count, name in enumerate(names, 1):
+            topic = self._store.topics[name]
+            one_event = topic.size / max(1, topic.stored - topic.first)
+            expected += max(topic.size - level, one_event)
+            if expected >= shortage.bytes:
+                return names[:count], level
+        return names, level
 
-    def _find_shortage(self) -> _Shortage | None:
-        """Return which topics must give up events for lack of space, or None if none must or none can."""
-        topics, consumption = self._store.topics, self.consumption
-        excess = self._store.size - max(self.capacity, consumption.protected_bytes + int(self.capacity * OTHER_SHARE))
-        spared = self._spared.estimate_total() + TOPIC_OVERHEAD * len(self._spared) if excess > 0 else 0
-        files = sum(topics[name].size for name in consumption.files.largest_first()) if excess > 0 else 0
-        for wanted, indexes in (
-            (min(excess, spared - int(self.capacity * SPARED_SHARE)), [self._spared]),
-            (self._protected_excess(), [consumption.spare_protected]),
-            (min(excess, files - int(self.capacity * FILES_SHARE)), [consumption.files]),
-            (excess, [consumption.spare, consumption.spare_protected]),
-            (excess, [consumption.files]),
-            (excess, [consumption.awaited]),
-        ):
-            if wanted > 0 and any(indexes):
-                names = [name for index in indexes for name in islice(index.largest_first(), MAX_TOPICS_PER_STEP)]
-                takes_files = consumption.files in indexes  # one at a time, since a file is of no use once it is cut
-                names = heapq.nlargest(
-                    1 if takes_files else MAX_TOPICS_PER_STEP, names, key=lambda name: topics[name].size
-                )
-                takes_awaited = consumption.awaited in indexes or self._spared in indexes
-                return _Shortage(wanted, names, topics[names[0]].size // 2, takes_awaited, takes_files or takes_awaited)
-        return None
+    def _free_space(self, step: _Step, shortage: Shortage, *, freed: int) -> None:
+        """Cut a step's largest topics until enough is ``freed``, unless it has found a replaced file to go first."""
+        latest = self._find_shortage(self._store.size)
+        if latest is None or (latest.rank != shortage.rank and self.consumption.replaced in latest.rank):
+            return
+        self._is_drained = step.has_all_ordinary
+        for name in step.largest:
+            check = step.checks[name]
+            size = check.topic.size
+            # The search may have moved the topic to a later rank.
+            if freed < shortage.bytes and (shortage.has(name) or shortage.takes_awaited):
+                self._trim(check, shortage, max(step.level, size - (shortage.bytes - freed)))
+                freed += size - check.topic.size
+            if shortage.has(name) and check.topic.first < check.stored:
+                self._is_drained = False
 
     def _on_first_row(self, topic: StoredTopic, run: StoredRun | None) -> None:
         """Schedule a topic's next check from its oldest stored row."""
@@ -374,20 +480,23 @@ class Retention:
             self._shortened.discard(name)
             self._unchecked.discard(name)
 
-    def _finish_step(self, free: _Space) -> None:
-        store = self._store
-        if self._unchecked and self._unchecked.isdisjoint(self._soon) and self._unchecked.isdisjoint(self._unread):
-            self._unchecked.clear()
-        if not self._unchecked:
-            self._report_overdue()
+    def _adopt_free_space(self, free: _Space) -> None:
         self.capacity = self._max_bytes
         if isinstance(free, RedisMemory):
             self.on_measured(free)
         elif free is not None:
             self.capacity = min(self._max_bytes, max(MIN_RETAINED_BYTES, self._engine_bytes + free))
-        is_short = self._find_shortage() is not None
-        if self._soon or self._unread or is_short or self._step_again:
+
+    def _finish_step(self, *, is_short: bool) -> None:
+        store = self._store
+        if self._unchecked and self._unchecked.isdisjoint(self._soon) and self._unchecked.isdisjoint(self._unread):
+            self._unchecked.clear()
+        if not self._unchecked:
+            self._report_overdue()
+        if self._is_behind or self._step_again:
             self.wake(0)
+        elif self._soon or self._unread:
+            self.wake()
         elif self.is_disk_short and self._protected_excess() > 0:
             self.wake()  # publishers may be waiting for someone to free disk space
         elif self._later or self._unreported or self._unacknowledged:
@@ -422,32 +531,30 @@ class Retention:
                 *(overdue.total(), self._stored_at_start, _format_largest(overdue)),
             )
 
-    def _trim(
-        self, topic: StoredTopic, runs: list[StoredRun], stored: int, file: int | None, shortage: _Shortage | None
-    ) -> None:
-        """Delete those of a topic's oldest stored events that exceed its retention policy or must go to free space.
-
-        ``runs`` are from `_read_oldest`, called when its committed events ended at the index ``stored``. ``file``
-        is the result of `find_file` at that time.
-        """
-        policy, now, first, size = topic.policy, self._store.now(), topic.first, topic.size
+    def _trim(self, check: _Check, shortage: Shortage | None = None, level: float = math.inf) -> None:
+        """Delete those of a topic's oldest events that exceed its retention policy or, in a shortage, the level."""
+        topic = check.topic
+        if self._store.topics.get(topic.name) is not topic or not self.is_active:
+            return
+        policy = topic.policy
+        first, size = topic.first, topic.size
+        now = self._store.now()
         needed = self.consumption.first_needed(topic)
+        takes_awaited = shortage is not None and shortage.takes_awaited
+        takes_files = shortage is not None and shortage.takes_files
+        kept_from = check.file if check.is_for_size else first
+        oldest = first
         self._cancel_check(topic.name)
-        for run in runs:
-            if run.end <= topic.first or run.end > stored:
+        for run in check.runs:
+            if run.end <= topic.first or run.end > check.stored:
                 continue
             if is_cleared := run.end == topic.stored and bool(run.frames) and is_clear(run.frames[-1]):
                 run = run._replace(expires=run.at + (policy.age or math.inf))
-            is_short = shortage is not None and shortage.bytes > size - topic.size and topic.size > shortage.min_size
-            takes_awaited = shortage is not None and shortage.takes_awaited
+            is_short = topic.size > level
             for_space = is_short and (run.end <= needed or takes_awaited)
             reason, end = _verdict(topic, run, now, for_space=for_space, spares_last=self._spares_last(topic, run))
-            if (
-                file is not None
-                and reason in ("size", "room")
-                and not (for_space and shortage and shortage.takes_files)
-            ):
-                end = min(end, file)
+            if kept_from is not None and reason in ("size", "room") and not (for_space and takes_files):
+                end = min(end, kept_from)
             is_kept = policy.until_acked and end > needed and reason != "expired"
             if is_kept:
                 end = needed
@@ -460,15 +567,18 @@ class Retention:
                 if is_cleared:
                     self._cleared.add(topic.name)
                 self._schedule_check(topic, run)
+                oldest = run.start  # later than the first index if rows are missing
                 break
         else:
-            if len(runs) == MAX_RUNS_PER_STEP or topic.stored != stored:
+            if len(check.runs) == check.rows or topic.stored != check.stored:
                 self._soon[topic.name] = None
             elif topic.size:  # the engine has lost the topic's last rows
                 topic.size, topic.removed_offset = 0, topic.last_offset
-        self.consumption.set_begins_with_file(topic, topic.first == file)
-        if shortage is not None:
-            shortage.bytes -= size - topic.size
+        if check.is_for_size:
+            begins_with_file = check.file is not None and topic.first <= check.file <= max(oldest, topic.first)
+            self.consumption.on_searched(topic, has_files=check.file is not None, begins_with_file=begins_with_file)
+        else:
+            self._check_size(topic)  # it may have grown during the step
         if (topic.first, topic.size) != (first, size):
             self.on_trimmed(topic, size - topic.size)
         self._on_checked(topic.name)
@@ -514,12 +624,22 @@ class Retention:
             heapq.heappush(self._later, (due, topic.name))
 
 
-def _read_oldest(store: StoreReader, name: str, first: int, stored: int) -> list[StoredRun]:
-    """Read the headers of a topic's oldest rows, and the frames of its newest if that may clear the last value."""
-    return [
-        store.rows_at({name: run.start}, 1).get(name) or run if run.end == stored and may_have_clears(run) else run
-        for run in store.oldest(name, first, MAX_RUNS_PER_STEP)
-    ]
+def _read_checks(store: StoreReader, checks: Mapping[str, _Check]) -> None:
+    """Fill in what the store says about the topics of a step."""
+    by_rows: dict[int, dict[str, int]] = {}
+    for name, check in checks.items():
+        check.file = check.search(store) if check.search else None
+        by_rows.setdefault(check.rows, {})[name] = check.first
+    for rows, firsts in by_rows.items():
+        for name, runs in store.oldest_of_each(firsts, rows).items():
+            checks[name].runs = runs
+            for at, run in enumerate(runs):
+                if run.end == checks[name].stored and may_have_clears(run):
+                    runs[at] = store.rows_at({name: run.start}, 1).get(name) or run
+
+
+def _is_too_large(topic: StoredTopic) -> bool:
+    return topic.size > _byte_limit(topic) or 0 < topic.policy.events < topic.stored - topic.first
 
 
 def _byte_limit(topic: StoredTopic) -> float:

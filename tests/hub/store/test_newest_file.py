@@ -61,6 +61,33 @@ async def test_files_keep_half_of_a_full_store(start_hub, tmp_path):
         assert [await is_whole(rig, f"files.{size}") for size in (600_000, 700_000, 800_000)] == [True, True, False]
 
 
+async def send_to(rig, topic, seed, size):
+    (path := rig.path.with_name("file")).write_bytes(content(seed, size))
+    await rig.sender.send_file(topic, path)
+    await until(lambda: rig.hub.router.store.size <= CAPACITY)
+
+
+async def test_replaced_files_go_before_any_other_topics_events(start_hub):
+    async with start_hub() as rig:
+        await fill(rig, size=300_000)
+        for topic in ("files.a", "files.b"):
+            await send_to(rig, topic, 1, 900_000)
+        for seed in range(6):
+            await send_to(rig, "files.app", seed, 300_000)
+        assert [name for name, topic in rig.hub.router.store.topics.items() if topic.first] == ["files.app"]
+        assert await is_whole(rig, "files.app")
+
+
+async def test_the_rest_of_a_cut_file_goes_before_another_file(start_hub):
+    async with start_hub() as rig:
+        topics = [f"files.{number}" for number in range(5)]
+        for topic in topics:
+            await send_to(rig, topic, 1, 570_000)
+        for _ in range(6):
+            await fill(rig, size=100_000)
+        assert sum([await is_whole(rig, topic) for topic in topics]) == 4
+
+
 @pytest.mark.parametrize("rule", [{"bytes": 400_000}, {"events": 250}])
 async def test_abandoned_transfers_do_not_push_the_file_out_of_its_rule(start_hub, rule):
     async with start_hub(**rule) as rig:
