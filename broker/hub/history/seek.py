@@ -5,15 +5,16 @@ The functions that take a `StoreReader` block, so they run on the store's worker
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple
+from itertools import islice
+from typing import Final, NamedTuple
 
 from broker.hub.store import StoredRun, StoreReader
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
-from broker.protocol.topics.cursor import RingSequence
+from broker.protocol.topics.sequence_table import SequenceTable
 
 __all__ = [
     "SeekTarget",
@@ -26,6 +27,9 @@ __all__ = [
     "seek_sequence",
     "seek_time",
 ]
+
+STEP_TOPICS: Final = 256
+"""The topics that one query searches for a time. A search whose subscriber has left ends after that query."""
 
 SequenceKey = tuple[str, str, str]
 """A topic, a publisher and an epoch."""
@@ -163,12 +167,17 @@ class TimeStart(NamedTuple):
 
 
 class _Snapshot(NamedTuple):
-    """A stored topic at the start of a look-up. ``sequences`` has the lowest and highest retained number of each, and
-    the topic index of its newest event."""
+    """A stored topic at the start of a look-up.
+
+    Attributes:
+        forgot: The topic index of the newest event that belongs to none of the ``sequences``, or -1.
+        sequences: The lowest and highest retained number of each, and the topic index of its newest event.
+    """
 
     first: int
     stored: int
     removed_offset: int
+    forgot: int
     sequences: dict[tuple[str, str], tuple[int, int, int]]
 
 
@@ -185,27 +194,40 @@ def seek_indexes(
 
 def seek_time(
     store: TopicStore,
-    get_topics: Callable[[], Mapping[StoredTopic, Iterable[RingSequence]]],
+    get_topics: Callable[[], Mapping[StoredTopic, SequenceTable]],
     time: float,
+    is_wanted: Callable[[], bool],
     then: Callable[[dict[StoredTopic, TimeStart]], object],
 ) -> None:
-    """Pass to ``then`` the start at a system time of some topics.
+    """Pass to ``then`` the start at a system time of some topics, unless ``is_wanted`` returns False before.
 
     ``get_topics`` is called during the search, and returns them, each with its sequences.
     """
 
     def with_offset(offset: int) -> None:
-        topics = {topic: _snapshot(topic, sequences) for topic, sequences in get_topics().items()}
-        store.query(partial(_find_starts, topics, offset, time - store.now.jump), then)
+        remaining = iter(get_topics().items())
+        store_time = time - store.now.jump
+        starts: dict[StoredTopic, TimeStart] = {}
+
+        def search_next(found: dict[StoredTopic, TimeStart]) -> None:
+            starts.update(found)
+            topics = {topic: _snapshot(topic, sequences) for topic, sequences in islice(remaining, STEP_TOPICS)}
+            if not topics:
+                then(starts)
+            elif is_wanted():
+                store.query(partial(_find_starts, topics, offset, store_time), search_next)
+
+        search_next({})
 
     store.offset_at(time, with_offset)
 
 
-def _snapshot(topic: StoredTopic, sequences: Iterable[RingSequence]) -> _Snapshot:
+def _snapshot(topic: StoredTopic, sequences: SequenceTable) -> _Snapshot:
     ranges = {
-        (one.publisher, one.epoch): (max(one.first, one.removed + 1), one.stored, one.newest_index) for one in sequences
+        (one.publisher, one.epoch): (max(one.first, one.removed + 1), one.stored, one.newest_index)
+        for one in sequences.all()
     }
-    return _Snapshot(topic.first, topic.stored, topic.removed_offset, ranges)
+    return _Snapshot(topic.first, topic.stored, topic.removed_offset, sequences.newest_evicted_index, ranges)
 
 
 def _find_starts(
@@ -213,24 +235,41 @@ def _find_starts(
 ) -> dict[StoredTopic, TimeStart]:
     """Find each topic's start, given an offset before which all events are older than ``time``."""
     rows = store.rows_from({one.name for one in topics}, offset)
-    return {one: _find_start(store, one.name, topics[one], rows.get(one.name), offset, time) for one in topics}
+    starts = {one: _find_start(store, one.name, topic, rows.get(one.name), time) for one, topic in topics.items()}
+
+    # If the row before a start is missing, its time is not known.
+    previous = {one.name: start.index - 1 for one, start in starts.items() if start.index > topics[one].first}
+    rows_before = store.rows_at(previous, None)
+    for one, topic in topics.items():
+        if one.name in previous:
+            row = rows_before[one.name]
+            is_cut = row is None or row.start > previous[one.name]
+        elif topic.first > 0:  # the removed events are too old only if a later event of any topic is
+            later = store.next_row(topic.removed_offset + 1) if 0 <= topic.removed_offset < offset else None
+            is_cut = later is None or later.offsets[-1] >= offset
+        else:
+            is_cut = False
+        starts[one] = starts[one]._replace(is_cut=is_cut)
+    return starts
 
 
-def _find_start(
-    store: StoreReader, name: str, topic: _Snapshot, run: StoredRun | None, offset: int, time: float
-) -> TimeStart:
-    """Find one topic's start, given its first row from the offset on."""
+def _find_start(store: StoreReader, name: str, topic: _Snapshot, run: StoredRun | None, time: float) -> TimeStart:
+    """Find one topic's start, except for ``is_cut``, given its first row that may be from the time on."""
     while run and run.at < time and run.end <= topic.stored:
         run = next(iter(store.oldest(name, run.end, 1)), None)
     index = min(max(topic.first, run.start), topic.stored) if run else topic.stored
-    first_seqs = {(run.publisher, run.epoch): run.first} if run and run.start == index else {}
+    known = {(run.publisher, run.epoch): run.first} if run and run.start == index else {}
+
+    first_seqs = dict(known)
+    most_events = 0
     for key, (low, high, newest_index) in topic.sequences.items():
-        if key not in first_seqs:
-            begin = high + 1 if newest_index < index else low
-            first_seqs[key] = _bisect(store, (name, *key), begin, high, lambda row: index - row.start)
-    if index == topic.first > 0:  # the removed events are too old only if a later event of any topic is
-        later = store.next_row(topic.removed_offset + 1) if topic.removed_offset >= 0 else None
-        return TimeStart(index, first_seqs, later is None or later.offsets[-1] >= offset)
-    # If the row before the start is missing, its time is not known.
-    is_cut = index > topic.first and not any(row.start < index for row in store.oldest(name, index - 1, 1))
-    return TimeStart(index, first_seqs, is_cut)
+        earliest = first_seqs.setdefault(key, high + 1 if newest_index < index else low)
+        most_events += max(0, high + 1 - earliest)
+
+    # If these earliest starts add up to the topic's events from the index on, they are exact. That is so where runs
+    # follow each other, as on a device's own topic.
+    if topic.forgot >= index or most_events != topic.stored - index:
+        for key, (_, high, _) in topic.sequences.items():
+            if key not in known:
+                first_seqs[key] = _bisect(store, (name, *key), first_seqs[key], high, lambda row: index - row.start)
+    return TimeStart(index, first_seqs, is_cut=False)

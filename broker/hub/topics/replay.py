@@ -13,13 +13,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from heapq import heapify, heappop, heappush
-from itertools import chain
+from itertools import chain, pairwise
 from operator import itemgetter
 from typing import Final
 
 from broker.hub.history.seek import SeekTarget, seek, seek_gaps
 from broker.hub.store import BLOCK_BYTES, BLOCK_OFFSETS, LogPage, PlainPage, StoredRun
-from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.lagging import MAX_READ_BYTES, LaggingSubscribers
 from broker.hub.topics.state import TopicState, lost_frame
@@ -32,8 +31,8 @@ PAGE_BYTES: Final = BLOCK_BYTES
 MANY_TOPICS: Final = 256
 """Number of topics from which pages are twice as large, because each read takes a few steps for every topic."""
 LOOKAHEAD_OFFSETS: Final = 64 * BLOCK_OFFSETS
-"""How far beyond the start of a page a topic's next unread event may lie for the topic to be read. Without this limit,
-one old unread event would make the replay fetch all that the subscriber already has of the other topics."""
+"""How far a topic's next unread event may lie beyond that of the topic before, for both to be read together. Without
+this limit, one old unread event would make the replay fetch all that the subscriber already has of the other topics."""
 MANY_ROWS: Final = 256
 """Number of rows in a page from which the next one is read without its rows, if they needed no special treatment."""
 MERGE_ARRIVALS: Final = 2_048
@@ -175,13 +174,8 @@ class Replay:
         store, offsets, members, count = self._store, self._offsets, self._reading, len(self._reading)
         unread = {topic: at for topic, (state, _) in members.items() if (at := offsets[state]) <= topic.last_offset}
         start = min(unread.values(), default=store.head)
-        horizon, limit = start - start % BLOCK_OFFSETS + LOOKAHEAD_OFFSETS, store.head
-        topics: list[StoredTopic] = []
-        for topic, offset in unread.items():
-            if offset < horizon:
-                topics.append(topic)
-            else:
-                limit = min(limit, offset - offset % BLOCK_OFFSETS)
+        limit = _first_distant_block(unread.values(), store.head)
+        topics = [topic for topic, offset in unread.items() if offset < limit]
 
         def found(page: LogPage) -> None:
             if page.end > limit or len(members) < count:
@@ -287,3 +281,12 @@ class Replay:
                 lagging.count_lost(state, peer, batch.lost)
                 lost += (lost_frame(state.topic, *span) for span in batch.lost)
         return [*lost, *map(itemgetter(1), sorted(chain.from_iterable(pairs), key=itemgetter(0)))], events
+
+
+def _first_distant_block(offsets: Iterable[int], head: int) -> int:
+    """Return the start of the block with the first offset that lies far beyond the one before, or else ``head``."""
+    for before, offset in pairwise(sorted(set(offsets))):
+        block = offset - offset % BLOCK_OFFSETS
+        if block - before > LOOKAHEAD_OFFSETS - BLOCK_OFFSETS:
+            return min(block, head)
+    return head
