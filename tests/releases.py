@@ -7,6 +7,7 @@
 The first use of a release on a machine compiles its extension, which can take minutes: mark such a test `system`.
 Tests get a development build. `python -m tests.releases [COMMIT ...]` makes release builds, for benchmarks.
 A release runs with the Python packages of the current environment, not with those it was released with.
+It also reports the installed version as its own.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ import pytest
 
 __all__ = ["RELEASES", "before", "environment", "extract", "peers", "since"]
 
-RELEASES: Final = ("c1526ad", "b985b8f", "76e1512", "c40fe2a")
+RELEASES: Final = ("c1526ad", "b985b8f", "76e1512", "c40fe2a", "b7ca666")
 """The released commits, oldest first."""
 ROOT: Final = Path(__file__).resolve().parent.parent
 EXTENSION: Final = "broker/_gossip_ext.abi3.so"
@@ -45,8 +46,8 @@ def since(commit: str) -> tuple[str, ...]:
 def peers(commits: Iterable[str] = RELEASES) -> list[object]:
     """Return the parameters of a test that runs these releases.
 
-    All but the newest of RELEASES are marked `extended`, so that CI builds only one. A test of a single release takes
-    its commit from here too.
+    All but the newest of RELEASES are marked `extended`, so that CI builds only one. Pass ``since(commit)``
+    wherever a test also holds for later releases, or it leaves CI with the next one.
     """
     marks = [pytest.mark.timeout(BUILD_TIMEOUT)]
     return [

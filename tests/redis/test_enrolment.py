@@ -188,7 +188,7 @@ async def test_a_hub_of_an_earlier_release_prevents_uses_and_damages_no_name(com
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("commit", releases.peers(["c40fe2a"]))
+@pytest.mark.parametrize("commit", releases.peers(releases.since("c40fe2a")))
 async def test_names_uses_and_bans_hold_while_a_released_hub_is_replaced(commit, hubs, server, start, tmp_path):
     new, env = await hubs.start(open=False), await asyncio.to_thread(releases.environment, commit)
     env |= {"BROKER_STORE_ENGINE": server.url, "BROKER_CLUSTER_SECRET": SECRET}

@@ -22,7 +22,7 @@ from broker.spoke.files.assembly import Assembly
 from tests.cli.processes import Running
 from tests.hub.access.test_reload import NODE, SECRET, access, reload
 from tests.hub.cluster.test_cluster import cluster_invite
-from tests.releases import environment, peers
+from tests.releases import environment, peers, since
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, take, until
 from tests.spoke.test_files import STEP, TOPIC, content, pieces, publish
 
@@ -317,8 +317,8 @@ async def test_each_hub_of_a_cluster_serves_its_own_receivers(tmp_path):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("commit", peers(["c40fe2a"]))
-async def test_a_receiver_of_0_4_0_continues_a_part_beside_an_exchange(fleet, withheld, commit):
+@pytest.mark.parametrize("commit", peers(since("c40fe2a")))
+async def test_a_released_receiver_continues_a_part_beside_an_exchange(fleet, withheld, commit):
     withheld.add(10)
     await fleet.send(DATA)
     device, _ = await fleet.add(), await fleet.add()

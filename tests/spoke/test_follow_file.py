@@ -15,13 +15,16 @@ from broker import Client, Subscription, connect, keys
 from broker import _gossip_ext as ext
 from broker.admin import Admin, mark_restored
 from broker.errors import ExecutionFailed
+from broker.hub.spokes import registrations
 from broker.protocol.files import FileList
+from broker.protocol.reports.files import FILE_RECEIPTS
+from broker.protocol.wire import EXCHANGE
 from broker.runtime.tasks import in_background
 from broker.spoke.files import receiving
 from tests.cli.processes import Running, broker
 from tests.hub.cluster.test_cluster import cluster_invite
 from tests.hub.reports.rig import counts, devices  # noqa: F401
-from tests.releases import environment, peers
+from tests.releases import environment, peers, since
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, take, until
 from tests.spoke.test_files import OLD, TOPIC, a_rig, content, use_events
 
@@ -340,7 +343,7 @@ async def restored(directory):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("remedy", ["send", pytest.param("accept", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("remedy", ["send", "accept"])
 @pytest.mark.parametrize("commit", peers(["c40fe2a"]))
 async def test_after_a_restore_a_receiver_of_0_4_0_waits_and_a_subscriber_can_send(tmp_path, remedy, commit):
     old, data = environment(commit), await restored(tmp_path)
@@ -361,20 +364,56 @@ async def test_after_a_restore_a_receiver_of_0_4_0_waits_and_a_subscriber_can_se
         assert rig.path.read_bytes() == (b"fix" if remedy == "send" else BACKUP)
 
 
+async def test_after_a_restore_the_queries_of_0_4_0_find_no_file_until_one_is_sent(tmp_path):
+    async with a_rig(tmp_path, data=await restored(tmp_path)) as rig:
+        files = await rig.device.call("hub.files", {"topic": TOPIC})
+        assert [one["state"] for one in files["transfers"]] == ["sending"]
+        with pytest.raises(ExecutionFailed, match="restored store") as refused:
+            await rig.device.call("hub.files", {"topic": TOPIC, "positions": True})
+        assert refused.value.retryable
+        await rig.send(b"fix")
+        files = await rig.device.call("hub.files", {"topic": TOPIC, "positions": True})
+        assert [one["state"] for one in files["transfers"]] == ["finished"]
+
+
 @pytest.mark.system
-@pytest.mark.parametrize("commit", peers(["c40fe2a"]))
-async def test_at_a_hub_of_0_4_0_the_receipt_waits_for_the_installer_too(tmp_path, commit):
+@pytest.mark.parametrize("commit", peers(since("b7ca666")))
+async def test_after_a_restore_a_released_receiver_keeps_its_file(tmp_path, commit):
+    old = environment(commit)
+    async with a_rig(tmp_path, data=await restored(tmp_path)) as rig:
+        with Running("receive", rig.hub.ticket, TOPIC, rig.path, errors=tmp_path / "log", **old) as device:
+            await asyncio.to_thread(device.end)
+        assert "keeps its file" in device.errors
+        assert rig.path.read_bytes() == OLD
+
+
+async def assert_receipt_waits_for_installer(ticket, path):
+    installer = Installer()
+    async with (
+        connect(ticket) as spoke,
+        spoke.subscribe("fleet.>"),
+        in_background(spoke.follow_file(TOPIC, path, installer)),
+    ):
+        for _ in range(2):  # the first may be sent before the receiver has subscribed
+            sent = await spoke.send_file(TOPIC, __file__)
+            await installer.started.get()
+            early = await spoke.receipts(TOPIC, sent.first, sent.last, timeout=0.3)
+            installer.finish()
+            assert await spoke.receipts(TOPIC, sent.first, sent.last, timeout=TIMEOUT)
+        assert not early
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("commit", peers(since("c40fe2a")))
+async def test_at_a_released_hub_the_receipt_waits_for_the_installer_too(tmp_path, commit):
     with Running("hub", "--open", "--http", "off", "--json", errors=tmp_path / "log", **environment(commit)) as hub:
-        ticket, installer = (await asyncio.to_thread(hub.row))["ticket"], Installer()
-        async with (
-            connect(ticket) as spoke,
-            spoke.subscribe("fleet.>"),
-            in_background(spoke.follow_file(TOPIC, tmp_path / "copy", installer)),
-        ):
-            for _ in range(2):  # the first may be sent before the receiver has subscribed
-                sent = await spoke.send_file(TOPIC, __file__)
-                await installer.started.get()
-                early = await spoke.receipts(TOPIC, sent.first, sent.last, timeout=0.3)
-                installer.finish()
-                assert await spoke.receipts(TOPIC, sent.first, sent.last, timeout=TIMEOUT)
-            assert not early
+        ticket = (await asyncio.to_thread(hub.row))["ticket"]
+        await assert_receipt_waits_for_installer(ticket, tmp_path / "copy")
+
+
+@pytest.mark.slow
+async def test_at_a_hub_without_file_receipts_the_receipt_waits_for_the_installer_too(tmp_path, monkeypatch):
+    as_in_0_4_0 = tuple(one for one in registrations.CAPABILITIES if one not in (FILE_RECEIPTS, EXCHANGE))
+    monkeypatch.setattr(registrations, "CAPABILITIES", as_in_0_4_0)
+    async with a_hub() as hub:
+        await assert_receipt_waits_for_installer(hub.ticket, tmp_path / "copy")

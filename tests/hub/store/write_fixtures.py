@@ -1,18 +1,21 @@
 """Writes the stores that test_released_*.py open. Run it once for a release, with that release's code:
 
-    env $(python -m tests.releases c40fe2a) python tests/hub/store/write_fixtures.py tests/hub/store/written_by_c40fe2a
+    env $(python -m tests.releases b7ca666) python tests/hub/store/write_fixtures.py tests/hub/store/written_by_b7ca666
 
 Never rewrite an existing fixture: it stands for what users have on disk. For each engine the output has the hub's data
 directory, `expected.json` (what was published, acknowledged and read, with saved positions) and for Redis `dump.rdb`.
 `fleet/` has the same for a closed hub with named devices and a file, and the directory of a device with half that file.
-Key files are left out: each key is one byte, 32 times. The scenarios need 0.4.0 or later; earlier forms of this file
+`crash/` has what a kill leaves of a hub and its devices in the middle of a rollout.
+Key files are left out: each key is one byte, 32 times. The scenarios need 0.5.0 or later; earlier forms of this file
 wrote the older fixtures.
 """
 
 import asyncio
 import hashlib
 import json
+import multiprocessing
 import shutil
+import signal
 import sys
 import tempfile
 from contextlib import AsyncExitStack, suppress
@@ -22,7 +25,13 @@ from unittest import mock
 from broker import Hub, HubConfig, connect, keys
 from broker import _gossip_ext as ext
 from broker.hub.cluster.secret import ClusterSecret
+from broker.protocol.exchange.machine import Exchange
+from broker.protocol.exchange.messages import Kind, Packet
+from broker.runtime.tasks import in_background
+from tests.hub.topics.test_age import reboots, remembered
 from tests.redis.servers import DURABLE, RedisServer
+from tests.rig import until
+from tests.spoke.test_files import STEP, pieces
 
 HUB, ADMIN, REALM, ANN, BOB, READER, DEVICE = (bytes([number]) * 32 for number in range(1, 8))
 DEAD, FAILED_ONCE = (2, 5), 3
@@ -34,6 +43,15 @@ KIOSK, REPLACED, SPARE = (bytes([number]) * 32 for number in range(8, 11))
 FLEET_ADMIN = ClusterSecret(REALM).admin_key()
 FILE_TOPIC, FIRMWARE = "fleet.firmware", hashlib.shake_128(b"firmware").digest(80_000)
 CENTURY = 100 * 365 * 86_400
+
+INSTALLED, FAILED, FETCHING, PATCHING, BANNED = (bytes([number]) * 32 for number in range(11, 16))
+"""The devices of the rollout that a kill interrupts."""
+OLD_IMAGE = hashlib.shake_128(b"image").digest(60 * STEP)
+NEW_IMAGE = OLD_IMAGE[: 40 * STEP] + hashlib.shake_128(b"fix").digest(8 * STEP) + OLD_IMAGE[48 * STEP :]
+HOLES = (2, 5)
+"""The pieces that FETCHING lacks of the file, and PATCHING of the patch."""
+SAVE_SECONDS = 6
+"""The time in which the other pieces arrive, and the hub saves its subscribers."""
 
 
 class Scenario:
@@ -139,13 +157,25 @@ def prepare_fleet_hub(data, engine):
     return config | {"data": data}
 
 
+def withholding(*indexes):
+    """Return a context in which receivers get all pieces of an exchange but these."""
+    receive = Exchange.receive
+
+    def filtered(exchange, peer, data, now):
+        packet = Packet.decode(data)
+        if packet.kind == Kind.OFFER:
+            data = packet._replace(pieces=tuple(one for one in packet.pieces if one not in indexes)).encode()
+        receive(exchange, peer, data, now)
+
+    return mock.patch.object(Exchange, "receive", filtered)
+
+
 def stop_halfway(done, size):
     if done >= size / 2:
         raise InterruptedError
 
 
 @mock.patch("broker.hub.access.admission.MAX_TTL", CENTURY)  # the invites must not expire
-@mock.patch("broker.spoke.files.receiving.PIECES_PER_WRITE", 0)  # a small file would be written in one step
 async def write_fleet(out, engine):
     (out / "device").mkdir(parents=True)
     config = HubConfig.model_validate(prepare_fleet_hub(out / "data", engine))
@@ -166,7 +196,7 @@ async def write_fleet(out, engine):
         await admin.send_file(FILE_TOPIC, source)
         source.unlink()
         async with connect(invite["ticket"], name="kiosk-1", secret=KIOSK) as kiosk:
-            with suppress(InterruptedError):
+            with withholding(2, 3), suppress(InterruptedError):
                 await kiosk.receive_file(FILE_TOPIC, out / "device/firmware", progress=stop_halfway)
 
         # The hub saves the coverage of a broadcast whose subscribers are connected when it stops.
@@ -178,16 +208,85 @@ async def write_fleet(out, engine):
         return {"invite": invite["secret"], "withdrawn": withdrawn["secret"], "sender": admin.node_id}
 
 
-def write(scenario, out, engine):
-    expected = asyncio.run(scenario(out, engine))
+def prepare_crash_hub(data, engine):
+    """Return the config of the hub that is killed. It has a data directory on Redis too, for its journals."""
+    save_keys(data, FLEET_ADMIN)
+    retention = {"t": {"events": 3, "age": 0}, "fleet.>": {"age": 0}}
+    return prepare_fleet_hub(data, engine) | {"data": data, "topics": {"retention": retention}}
+
+
+async def forget_runs(hub):
+    """Publish 0 to 9 on "t", each in its own run, of which the hub forgets six. Return positions from two moments."""
+    positions = {}
+    for name, numbers in (("before all", range(7)), ("before the retained", range(7, 10))):
+        async with connect(hub.ticket, secret=FLEET_ADMIN) as spoke, spoke.subscribe("t") as events:
+            await events.settle()
+            positions[name] = events.positions()
+        await reboots(hub, numbers, FLEET_ADMIN)
+    await until(lambda: remembered(hub) == 4)
+    return positions
+
+
+async def refuse_to_install(file):
+    raise RuntimeError("this device's installer is meant to fail")
+
+
+@mock.patch("broker.hub.access.admission.MAX_TTL", CENTURY)
+@mock.patch("broker.hub.topics.expired.MAX_EXPIRED_SEQUENCES", 0)
+async def write_crash(out, engine):
+    async def follow(name, secret, install=None):
+        device = await stack.enter_async_context(connect(invite["ticket"], name=name, secret=secret))
+        await stack.enter_async_context(in_background(device.follow_file(FILE_TOPIC, devices / name, install)))
+
+    devices = out / "devices"
+    devices.mkdir(parents=True)
+    config = HubConfig.model_validate(prepare_crash_hub(out / "data", engine))
+    async with asyncio.timeout(60), Hub(config) as hub, AsyncExitStack() as stack:
+        positions = await forget_runs(hub)
+        admin = await stack.enter_async_context(connect(hub.ticket, secret=FLEET_ADMIN))
+        for piece in (*pieces(OLD_IMAGE), *pieces(NEW_IMAGE)):
+            await admin.publish(FILE_TOPIC, piece)
+        await admin.flush()
+
+        # A ban rewrites admissions.json, so only the journal has the devices that enrol after it.
+        invite = await admin.call("hub.invite", {"uses": 6, "scopes": ["kiosk"], "ttl": CENTURY})
+        async with connect(invite["ticket"], name="banned", secret=BANNED):
+            pass
+        await admin.call("hub.ban", {"node_id": ext.node_id(BANNED)})
+
+        await follow("installed", INSTALLED, lambda file: None)
+        await follow("failed", FAILED, refuse_to_install)
+        await until(lambda: (devices / "installed").exists() and (devices / "failed").exists())
+        (devices / "patching").write_bytes(OLD_IMAGE)
+        with withholding(*HOLES):
+            await follow("fetching", FETCHING)
+            await follow("patching", PATCHING)
+            await until(lambda: len(list(devices.glob(".*.parts/*.ahead"))) == 2)
+            await asyncio.sleep(SAVE_SECONDS)
+            save_expected(out, {"invite": invite["secret"], "positions": positions})
+            signal.raise_signal(signal.SIGKILL)
+
+
+def save_expected(out, expected):
     (out / "expected.json").write_text(json.dumps(expected) + "\n")
-    for path in (*out.glob("data/*.key"), *out.glob("data/lock")):
+
+
+def run(scenario, out, engine):
+    save_expected(out, asyncio.run(scenario(out, engine)))
+
+
+def write(scenario, out, engine):
+    process = multiprocessing.get_context("spawn").Process(target=run, args=(scenario, out, engine))
+    process.start()
+    process.join()
+    assert (out / "expected.json").exists(), f"{scenario.__name__} failed on {engine}"
+    for path in (*out.glob("data/*.key"), *out.glob("data/lock"), *out.glob("data/*-shm")):
         path.unlink()
 
 
 def main(root):
     root.mkdir()  # fails if the release already has fixtures
-    for scenario, out in ((write_events, root), (write_fleet, root / "fleet")):
+    for scenario, out in ((write_events, root), (write_fleet, root / "fleet"), (write_crash, root / "crash")):
         write(scenario, out / "sqlite", "sqlite")
         with tempfile.TemporaryDirectory() as scratch, RedisServer(Path(scratch), *DURABLE) as server:
             write(scenario, out / "redis", server.url)
