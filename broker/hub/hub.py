@@ -700,26 +700,27 @@ class Hub:
         router = self.router
         topics = router.topics
         overview = router.endpoint.overview(RTT_BUCKETS)
-        spokes = {conn for conn, session in router.sessions.items() if not session.is_hub}
+        spokes = router.sessions.keys() - {hub.peer for hub in router.sessions.hubs()}
         sockets = self.web.transport.connections
         paths = Counter(("iroh", path) for conn, path in overview.paths if conn in spokes)
-        paths.update((one.stats.path, one.stats.path) for conn, one in sockets.items() if conn in spokes)
+        web_paths = Counter([one.stats.path for conn, one in sockets.items() if conn in spokes])
+        paths.update({(path, path): count for path, count in web_paths.items()})
         counters = router.endpoint.counters()
         counters["lane_full"] += self.web.transport.lane_full
         return HubGauges(
             spokes=paths,
             calls_in_flight=router.shortcuts.in_flight + len(router.calls),
-            queue_depth=overview.queued_frames + sum(one.queued_frames() for one in sockets.values()),
-            queue_bytes=overview.queued_bytes + sum(one.queued_bytes() for one in sockets.values()),
+            queue_depth=lambda: overview.queued_frames + sum(one.queued_frames() for one in sockets.values()),
+            queue_bytes=lambda: overview.queued_bytes + sum(one.queued_bytes() for one in sockets.values()),
             slow_consumers=router.lagging.count,
             topics=len(topics.by_name),
-            patterns=len(router.subscriptions),
-            ring_events=sum(len(state.ring) for state in topics.by_name.values()),
+            patterns=lambda: len(router.subscriptions),
+            ring_events=lambda: sum(len(state.ring) for state in topics.by_name.values()),
             ring_bytes=topics.ring_bytes,
             stray_answers=router.calls.stray,
             dropped_commits=0 if self._redis_store is None else self._redis_store.dropped_commits,
             endpoint=counters,
-            websocket=self.web.transport.traffic(),
+            websocket=self.web.transport.traffic,
             overview=overview,
             datagrams_refused=router.datagrams.refused,
             swarms=[

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
-from functools import lru_cache
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property, lru_cache
 from inspect import signature
 from itertools import accumulate
 from typing import Final
@@ -28,6 +28,7 @@ __all__ = [
     "GaugeTable",
     "Histogram",
     "HistogramTable",
+    "Rows",
     "TracedHistogram",
     "content_type",
     "encode",
@@ -36,6 +37,8 @@ __all__ = [
 
 Labels = tuple[tuple[str, str], ...]
 """The labels of a series as (name, value), sorted by name."""
+Rows = Sequence[tuple[tuple[str, ...], int]]
+"""The series of a table, each as its label values and its count."""
 
 OTHER: Final = "other"
 """The catch-all metric label value, under which topics or operations beyond the limit on distinct labels
@@ -148,24 +151,32 @@ class FastFamily(Metric):
 
 
 class CounterTable(FastFamily):
-    """A Prometheus counter family with many series, which formats its own text for speed. Each of ``rows`` is (label
-    values, count)."""
+    """A Prometheus counter family with many series, which formats its own text for speed.
+
+    ``rows`` may be a function, which is called when the table is first read. Use one to count over all topics or
+    connections: the console's alerts collect every family, but read only a few.
+    """
 
     _TYPE, _SUFFIX = "counter", "_total"
 
-    def __init__(
-        self, name: str, text: str, labels: tuple[str, ...], rows: Sequence[tuple[tuple[str, ...], int]]
-    ) -> None:
+    def __init__(self, name: str, text: str, labels: tuple[str, ...], rows: Rows | Callable[[], Rows]) -> None:
         super().__init__(name, text, self._TYPE)
-        self._names, self._rows = labels, rows
+        self._names = labels
+        self._source = rows
+
+    @cached_property
+    def _rows(self) -> Rows:
+        return self._source() if callable(self._source) else self._source
 
     def series(self, name: str, bound: str | None) -> Iterable[tuple[Labels, float]]:
+        if name != self.name + self._SUFFIX:
+            return ()
         return [(_pair_labels(self._names, values), count) for values, count in self._rows]
 
     def _lines(self, openmetrics: bool) -> Iterator[str]:
         name, names = self.name + self._SUFFIX, self._names
         for values, count in self._rows:
-            yield f"{name}{{{_format_labels(names, values)}}} {count}.0\n"
+            yield f"{name}{{{_format_labels(names, values)}}} {count}.0\n" if names else f"{name} {count}.0\n"
 
     def _samples(self) -> Iterator[Sample]:
         for values, count in self._rows:
@@ -176,6 +187,11 @@ class GaugeTable(CounterTable):
     """A gauge family whose samples are given as rows of whole numbers."""
 
     _TYPE, _SUFFIX = "gauge", ""
+
+    @classmethod
+    def single(cls, name: str, text: str, value: int | Callable[[], int]) -> GaugeTable:
+        """Return a gauge without labels. If ``value`` is a function, it is called when the gauge is first read."""
+        return cls(name, text, (), lambda: [((), value() if callable(value) else value)])
 
 
 class HistogramTable(FastFamily):

@@ -7,8 +7,8 @@ them, and sends the result to the console.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import pairwise
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import groupby, pairwise
 from typing import Any, Final
 
 from prometheus_client.core import Metric as Family
@@ -56,6 +56,8 @@ class Health:
         self._pending_since: dict[str, dict[Labels, float]] = {}
         """For each alert, the monotonic time since which its condition has held for each subject."""
         self._alerts: dict[str, dict[str, Any]] = {}
+        self.result: dict[str, Any] = {}
+        """The result of the last finished evaluation, as `evaluate` describes it."""
 
     def evaluate(self, now: float, time: float) -> dict[str, Any]:
         """Read the hub's metrics, and update the console's alerts from them.
@@ -68,7 +70,15 @@ class Health:
             ``alerts``, most severe first, and ``figures``: the time series for the console's graphs, oldest value
             first. An alert with several subjects, such as topics, is listed once.
         """
-        reading = self._take_reading(now, time)
+        for _ in self.steps(now, time):
+            pass
+        return self.result
+
+    def steps(self, now: float, time: float) -> Iterator[None]:
+        """Do the work of `evaluate` in short steps, between which the event loop may run, and then set `result`."""
+        values: dict[Metric, Vector] = {}
+        yield from self._read_all(values)
+        reading = Reading(now, time, values)
         readings = [*(one for one in self._readings if one.at <= now - 1), reading]
         if not self._readings or now >= self._readings[-1].at + READING_INTERVAL:
             self._readings.append(reading)
@@ -76,9 +86,10 @@ class Health:
         for rule, condition, console in _CHECKS:
             summary, lasted = self._summarise(rule, condition.evaluate(readings), now)
             self._update_alert(rule.name, rule.severity, console, summary, time - lasted, time)
+            yield
         alerts = [one for one in self._alerts.values() if (one["until"] or time) > time - RESOLVED_ALERT_RETENTION]
         alerts.sort(key=lambda one: (one["until"] is not None, one["severity"] != "page", one["since"]))
-        return {"alerts": alerts, "figures": _figures(readings)}
+        self.result = {"alerts": alerts, "figures": _figures(readings)}
 
     def sum_by(self, label: str, counter: str) -> dict[str, float]:
         """Sum a counter, named without ``_total``, by ``label``, as of the last reading."""
@@ -100,12 +111,23 @@ class Health:
     def _read(self, metric: Metric) -> Vector:
         return metric.read(self._series(metric.name, metric.only.get("le")))
 
-    def _take_reading(self, now: float, time: float) -> Reading:
-        self._families = {family.name: family for family in self._collect() if family.name in _FAMILIES}
-        values = {metric: self._read(metric) for metric in _METRICS}
-        if self._readings:  # to save memory, share what has not changed
-            values |= {metric: old for metric, old in self._readings[-1].values.items() if old == values[metric]}
-        return Reading(now, time, values)
+    def _read_all(self, values: dict[Metric, Vector]) -> Iterator[None]:
+        """Fill in the values of a new reading. Each family takes one step, so that a histogram's series agree."""
+        families = {}
+        for family in self._collect():
+            if family.name in _FAMILIES:
+                families[family.name] = family
+            # The process's collector has listed every open file. The hub's own collectors share one step, because
+            # their tables must not change while they are suspended.
+            if family.name == "process_open_fds":
+                yield
+        self._families = families
+        previous = self._readings[-1].values if self._readings else {}
+        for _, metrics in groupby(sorted(_METRICS, key=_stem), key=_stem):
+            yield
+            for metric in metrics:
+                vector = self._read(metric)
+                values[metric] = previous[metric] if previous.get(metric) == vector else vector  # to save memory
 
     def _summarise(self, rule: Rule, found: Mapping[Labels, float], now: float) -> tuple[str, float]:
         """Return the summary of the worst subject for which a rule's condition has held long enough, and for how many
@@ -131,6 +153,10 @@ class Health:
         else:
             fields = {"name": name, "severity": severity, **console._asdict()}
             self._alerts[name] = {**fields, "summary": summary, "since": round(since), "until": None}
+
+
+def _stem(metric: Metric) -> str:
+    return metric.name.rpartition("_")[0]
 
 
 def _figures(readings: Sequence[Reading]) -> dict[str, list[float]]:

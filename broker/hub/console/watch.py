@@ -44,6 +44,8 @@ REFRESH_INTERVAL: Final = 1.0
 IDLE_FACTOR: Final = 20
 """Limits the CPU spent on refreshing the console's live lists: the next refresh waits at least this many times as long
 as the last one took."""
+TURN_SECONDS: Final = 0.002
+"""Seconds after which the evaluation of alerts lets the event loop do other work."""
 ITEM_INTERVAL: Final = 0.02
 """Seconds between the messages of one large update to a console list, which would not fit into a connection's send
 queue together."""
@@ -132,6 +134,8 @@ class ConsoleWatch(Component):
         self._previous_event_counts: tuple[float, dict[str, int]] = (-math.inf, {})
         """The time at which topics were last listed, and each topic's event count then, for computing rates."""
         self._refreshed_at, self._refresh_cost, self._idle_interval = -math.inf, 0.0, math.inf
+        self._steps: Iterator[None] | None = None
+        """The remaining steps of the evaluation of alerts, while one is in progress."""
         properties = {"list": {"enum": sorted(self._lists)}, "topic": {"type": "string"}}
         operations.add(
             "hub.watch",
@@ -189,8 +193,10 @@ class ConsoleWatch(Component):
         interval = REFRESH_INTERVAL if ready else self._idle_interval
         if interval == math.inf:
             return None
-        if now >= self._next_refresh(interval):
-            self._refresh(now)
+        if self._steps or now >= self._next_refresh(interval):
+            self._refresh(now, TURN_SECONDS)
+        if self._steps:
+            return now
         for one in ready:
             if not one.items:
                 self._queue_changes(one, self._snapshot(one.list))
@@ -201,11 +207,22 @@ class ConsoleWatch(Component):
     def _next_refresh(self, interval: float) -> float:
         return self._refreshed_at + max(interval, min(READING_INTERVAL, IDLE_FACTOR * self._refresh_cost))
 
-    def _refresh(self, now: float) -> None:
-        self._hub |= self._health.evaluate(now, self._clock.time())
-        self._own_rows.clear()
-        self._snapshots.clear()
-        self._refreshed_at, self._refresh_cost = now, self._clock.monotonic() - now
+    def _refresh(self, now: float, seconds: float = math.inf) -> None:
+        """Evaluate the alerts for at most about ``seconds``. Once that is finished, have the lists built anew."""
+        if self._steps is None:
+            self._steps = self._health.steps(now, self._clock.time())
+            self._refreshed_at = now
+            self._refresh_cost = 0.0
+        began = self._clock.monotonic()
+        for _ in self._steps:
+            if self._clock.monotonic() >= began + seconds:
+                break
+        else:
+            self._steps = None
+            self._hub |= self._health.result
+            self._own_rows.clear()
+            self._snapshots.clear()
+        self._refresh_cost += self._clock.monotonic() - began
 
     def _snapshot(self, list_id: ListId) -> Snapshot | None:
         """Return the current snapshot of a list, or None while it waits for other hubs."""

@@ -12,7 +12,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from broker.hub.gossip.context import SwarmTotals
 from broker.hub.gossip.swarm import TopicSwarm
-from broker.monitoring.exposition import GaugeTable
+from broker.monitoring.exposition import GaugeTable, Rows
 from broker.monitoring.extension import DIRECTIONS, labelled_counter
 from broker.monitoring.swarms import BAD_BATCH_REASONS, SWARM_HELP, traffic_families
 from broker.protocol.gossip.uplink import Uplink
@@ -101,7 +101,13 @@ def swarm_families(totals: SwarmTotals, swarms: Iterable[TopicSwarm]) -> Iterato
         "to",
         totals.switches,
     )
-    yield _verdict_family(swarms)
+    yield GaugeTable(
+        "broker_swarm_sequences",
+        "Sequences (one per topic, publisher and epoch) in gossip swarms, by the hub's own verdict: complete, "
+        "repaired, lost, missing (a gap is still open) or unknown.",
+        ("verdict",),
+        lambda: _count_verdicts(swarms),
+    )
 
 
 def uplink_families(uplink: Uplink, counters: Mapping[str, int], now: float) -> Iterator[Metric]:
@@ -120,15 +126,12 @@ def uplink_families(uplink: Uplink, counters: Mapping[str, int], now: float) -> 
     )
 
 
-def _verdict_family(swarms: Iterable[TopicSwarm]) -> Metric:
-    """Build the Prometheus gauge that counts the publishers on gossip topics, once per topic and epoch, by how
-    completely the hub received their events."""
+def _count_verdicts(swarms: Iterable[TopicSwarm]) -> Rows:
+    """Count the sequences of gossip topics by how completely the hub received their events."""
     counts = dict.fromkeys(("complete", "repaired", "lost", "missing", "unknown"), 0)
     for swarm in swarms:
-        for verdict in swarm.sequences.verdicts():
+        verdicts = swarm.sequences.incomplete_verdicts()
+        counts["complete"] += len(swarm.sequences) - len(verdicts)
+        for verdict in verdicts:
             counts["missing" if verdict.missing else verdict.word.partition("(")[0]] += 1
-    text = (
-        "Sequences (one per topic, publisher and epoch) in gossip swarms, by the hub's own verdict: complete, "
-        "repaired, lost, missing (a gap is still open) or unknown."
-    )
-    return GaugeTable("broker_swarm_sequences", text, ("verdict",), [((word,), n) for word, n in counts.items()])
+    return [((word,), count) for word, count in counts.items()]

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache, partial
 from typing import TYPE_CHECKING, Final, Literal, get_args
 
 from prometheus_client import CollectorRegistry
@@ -20,7 +21,7 @@ from prometheus_client.registry import Collector
 
 from broker.hub.metrics.topics import TopicCounters, TopicTotals, topic_families
 from broker.monitoring.calls import CallStats
-from broker.monitoring.exposition import OTHER, CounterTable, Histogram
+from broker.monitoring.exposition import OTHER, CounterTable, GaugeTable, Histogram, Rows
 from broker.monitoring.extension import DIRECTIONS, batch_family, endpoint_families, runtime_families
 from broker.monitoring.labels import LabelTable
 from broker.monitoring.process import LAG_BUCKETS, process_families
@@ -95,20 +96,23 @@ class _ReasonCounter:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HubGauges:
-    """A snapshot of values that the hub tracks anyway, taken at each Prometheus scrape."""
+    """A snapshot of values that the hub tracks anyway, taken at each Prometheus scrape.
+
+    A value that is summed over all topics or connections is a function, which is called only if its metric is read.
+    """
 
     spokes: Mapping[tuple[str, str], int] = field(default_factory=dict)
     """The number of connected spokes by (transport, path), such as ``("iroh", "direct")``."""
     calls_in_flight: int = 0
-    queue_depth: int = 0
+    queue_depth: int | Callable[[], int] = 0
     """The number of frames in the send queues of all connections."""
-    queue_bytes: int = 0
+    queue_bytes: int | Callable[[], int] = 0
     slow_consumers: int = 0
     """The number of lagging subscribers, which the hub serves from a topic's ring buffer because their send queue was
     full."""
     topics: int = 0
-    patterns: int = 0
-    ring_events: int = 0
+    patterns: int | Callable[[], int] = 0
+    ring_events: int | Callable[[], int] = 0
     ring_bytes: int = 0
     stray_answers: int = 0
     """The total number of responses to calls that had ended, were unknown, or were assigned to another spoke."""
@@ -116,7 +120,7 @@ class HubGauges:
     """The total number of commits that the hub could not keep until every Redis replica had them."""
     endpoint: Mapping[str, int] = field(default_factory=dict)
     """The extension's network counters, from ``Endpoint.counters()``."""
-    websocket: Traffic = field(default_factory=Traffic)
+    websocket: Callable[[], Traffic] = Traffic
     overview: ext.Overview | None = None
     datagrams_refused: Mapping[str, int] = field(default_factory=dict)
     """The total number of received datagrams that the hub did not forward, by reason."""
@@ -140,6 +144,16 @@ _GAUGE_HELP: Final = {
 
 
 def _transport_families(gauges: HubGauges) -> Iterator[Metric]:
+    websocket = cache(gauges.websocket)
+
+    def rows(unit: str, iroh_counters: Sequence[str]) -> Rows:
+        found = []
+        for direction in DIRECTIONS:
+            iroh = sum(gauges.endpoint.get(f"{counter}_{direction}", 0) for counter in iroh_counters)
+            found.append((("iroh", direction), iroh))
+            found.append((("websocket", direction), getattr(websocket(), f"{unit}_{direction}")))
+        return found
+
     for unit, iroh_counters, text in (
         (
             "bytes",
@@ -154,14 +168,8 @@ def _transport_families(gauges: HubGauges) -> Iterator[Metric]:
             "included, and gossip is not.",
         ),
     ):
-        rows = []
-        for direction in DIRECTIONS:
-            iroh = sum(gauges.endpoint.get(f"{counter}_{direction}", 0) for counter in iroh_counters)
-            rows += [
-                (("iroh", direction), iroh),
-                (("websocket", direction), getattr(gauges.websocket, f"{unit}_{direction}")),
-            ]
-        yield CounterTable(f"broker_transport_{unit}", text, ("transport", "direction"), rows)
+        labels = "transport", "direction"
+        yield CounterTable(f"broker_transport_{unit}", text, labels, partial(rows, unit, iroh_counters))
 
 
 class HubMetrics(Collector):
@@ -202,8 +210,8 @@ class HubMetrics(Collector):
         self._batches = BatchSizes()
         self.record_batch = self._batches.add
         self.registry = CollectorRegistry(auto_describe=False)
+        ProcessCollector(registry=self.registry)  # first, so that console/health.py gives it a step of its own
         self.registry.register(self)
-        ProcessCollector(registry=self.registry)
 
     def topic(self, name: str, carrier: str = "stream") -> TopicCounters:
         """Return a topic's metric counters for one delivery mode (stream, gossip or datagram), and give the topic a
@@ -281,10 +289,10 @@ class HubMetrics(Collector):
         yield from self._calls.families("broker")
         yield self._calls.absent_family()
         self._topics.review()
-        yield from topic_families(self._topics.rows.values())
+        yield from topic_families(list(self._topics.rows.values()))
         yield from gauges.swarms
         for name, text in _GAUGE_HELP.items():
-            yield GaugeMetricFamily(f"broker_{name}", text, value=getattr(gauges, name))
+            yield GaugeTable.single(f"broker_{name}", text, getattr(gauges, name))
         yield CounterMetricFamily(
             "broker_stray_answers",
             "Responses to calls that had already ended, were unknown or were assigned to another spoke.",

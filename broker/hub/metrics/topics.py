@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from functools import partial
 from itertools import count
 from operator import attrgetter
 from typing import Final
 
 from prometheus_client.core import Metric
 
-from broker.monitoring.exposition import OTHER, CounterTable, HistogramTable, TracedHistogram
+from broker.monitoring.exposition import OTHER, CounterTable, HistogramTable, Rows, TracedHistogram
 from broker.protocol.reports.message import Counts
 
 __all__ = ["TopicCounters", "TopicTotals", "topic_families"]
@@ -107,28 +108,39 @@ class TopicTotals:
 
 def topic_families(totals: Collection[TopicTotals]) -> Iterator[Metric]:
     """Yield the per-topic Prometheus metrics for the given totals."""
-    by_carrier = [((one.label, carrier), counters) for one in totals for carrier, counters in one.by_carrier.items()]
+
+    def by_topic(attribute: str) -> Rows:
+        read = attrgetter(attribute)
+        return [((one.label,), read(one)) for one in totals]
+
+    def by_carrier(attribute: str) -> Rows:
+        return [
+            ((one.label, carrier), getattr(counters, attribute))
+            for one in totals
+            for carrier, counters in one.by_carrier.items()
+        ]
+
+    def received(unit: str) -> Rows:
+        return [
+            ((one.label, carrier), getattr(one.reported, f"{carrier}_{unit}"))
+            for one in totals
+            for carrier in ("stream", "gossip")
+        ]
+
     for attribute, text in EVENT_COUNTER_HELP.items():
-        events = [(labels, getattr(counters, attribute)) for labels, counters in by_carrier]
-        yield CounterTable(f"broker_events_{attribute}", text, ("topic", "carrier"), events)
+        yield CounterTable(f"broker_events_{attribute}", text, ("topic", "carrier"), partial(by_carrier, attribute))
     for attribute, (name, text) in BY_TOPIC.items():
-        yield CounterTable(
-            f"broker_{name}", text, ("topic",), [((one.label,), getattr(one, attribute)) for one in totals]
-        )
+        yield CounterTable(f"broker_{name}", text, ("topic",), partial(by_topic, attribute))
     for unit in ("events", "bytes"):
         yield CounterTable(
             f"broker_subscriber_received_{unit}",
             f"{unit.capitalize()} that subscribers report as received, without duplicates, by topic and by the "
             "carrier through which they arrived (stream, gossip).",
             ("topic", "carrier"),
-            [
-                ((one.label, carrier), getattr(one.reported, f"{carrier}_{unit}"))
-                for one in totals
-                for carrier in ("stream", "gossip")
-            ],
+            partial(received, unit),
         )
     for name, text in REPORTED.items():
-        rows = [((one.label,), getattr(one.reported, name)) for one in totals]
+        rows = partial(by_topic, f"reported.{name}")
         yield CounterTable(f"broker_subscriber_{name}_events", text, ("topic",), rows)
     yield HistogramTable(
         "broker_delivery_seconds",

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterator
-from functools import partial
+from functools import cache, partial
 from heapq import nlargest
 from itertools import chain, islice, zip_longest
 from typing import Final, NamedTuple
@@ -27,7 +27,7 @@ from broker.hub.store.stored_topic import REPLACED
 from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
-from broker.monitoring.exposition import GaugeTable
+from broker.monitoring.exposition import GaugeTable, Rows
 from broker.protocol.reports.coverage import MAX_TOPICS, STALL_SECONDS, Broadcast
 from broker.protocol.reports.receipts import PRECEDENCE
 from broker.protocol.wire import HUB_TOPIC_PREFIXES
@@ -220,21 +220,35 @@ class Coverage(Component, Collector):
             "broker_coverage_missing_seconds",
             "The longest time for which a subscriber of a broadcast topic has been behind, offline or missed, or 0.",
             ("topic",),
-            [((topic,), int(now - min([now, *one.missing.values()]))) for topic, one in topics.items()],
+            lambda: [((topic,), int(now - min([now, *one.missing.values()]))) for topic, one in topics.items()],
         )
-        named, absent = self.named()
+        named = cache(self.named)
+
+        def missing_rows() -> Rows:
+            missing, _ = named()
+            return _durations(missing, now)
+
+        def absent_rows() -> Rows:
+            _, absent = named()
+            return _durations(absent, now)
+
+        def omitted_rows() -> Rows:
+            missing, _ = named()
+            unnamed = sum(len(one.missing) for one in topics.values()) - len(missing)
+            return [(("topics",), self._omitted_topics), (("names",), unnamed)]
+
         yield GaugeTable(
             "broker_coverage_missing_subscriber_seconds",
             f"The time for which a subscriber has lacked an event of a broadcast topic, for up to {MAX_NAMED} of them.",
             ("topic", "spoke", "node_id", "status"),
-            [(one[:4], int(max(now - one.since, 0))) for one in named],
+            missing_rows,
         )
         yield GaugeTable(
             "broker_coverage_absent_subscriber_seconds",
             f"The time for which a subscriber has been gone or shut_down, for the newest {MAX_NAMED} of each. "
             "It is listed under one of its topics.",
             ("topic", "spoke", "node_id", "status"),
-            [(one[:4], int(max(now - one.since, 0))) for one in absent],
+            absent_rows,
         )
         yield GaugeTable(
             "broker_slow_consumers_downloading",
@@ -242,14 +256,17 @@ class Coverage(Component, Collector):
             (),
             [((), self._count_lagging_downloads())],
         )
-        unnamed = sum(len(one.missing) for one in topics.values()) - len(named)
         yield GaugeTable(
             "broker_coverage_omitted",
             f"What the coverage metrics leave out, by kind: broadcast topics beyond {MAX_TOPICS}, and the names of "
             f"missing subscribers beyond {MAX_NAMED}.",
             ("kind",),
-            [(("topics",), self._omitted_topics), (("names",), unnamed)],
+            omitted_rows,
         )
+
+
+def _durations(subscribers: list[Named], now: float) -> Rows:
+    return [(one[:4], int(max(now - one.since, 0))) for one in subscribers]
 
 
 def _expiry(state: TopicState | None, broadcast: Broadcast) -> float:

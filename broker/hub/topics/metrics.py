@@ -10,7 +10,7 @@ from prometheus_client.registry import Collector
 from broker.hub.sessions import Sessions
 from broker.hub.topics.missing import REASONS, MissingTopics
 from broker.hub.topics.state import TopicState
-from broker.monitoring.exposition import OTHER
+from broker.monitoring.exposition import OTHER, GaugeTable, Rows
 from broker.protocol.topics.patterns import SubscriptionTable
 
 __all__ = ["TopicGauges"]
@@ -31,12 +31,18 @@ class TopicGauges(Collector):
         self._followers = followers
 
     def collect(self) -> Iterator[Metric]:
-        yield self._subscribers()
-        yield GaugeMetricFamily(
+        yield GaugeTable(
+            "broker_topic_subscribers",
+            "Connected subscribers of each topic, by delivery mode (the label carrier). A subscriber with a "
+            "wildcard counts once for each topic that it matches, also where topics share a label value.",
+            ("topic", "carrier"),
+            self._subscribers,
+        )
+        yield GaugeTable.single(
             "broker_topics_unlabelled",
             "Topics that have no label value of their own, and are counted under the topic other. Topics that carry "
             "only datagrams are left out.",
-            value=sum(state.counters.totals.label == OTHER for state in self._topics.values()),
+            lambda: sum(state.counters.totals.label == OTHER for state in self._topics.values()),
         )
         topics, hubs = self._missing.counts()
         for name, text, counts in (
@@ -52,9 +58,8 @@ class TopicGauges(Collector):
                 family.add_metric((reason,), counts[reason])
             yield family
 
-    def _subscribers(self) -> Metric:
-        """Build the gauge of subscribers by delivery mode. It uses each topic's own sets, since matching patterns would
-        slow a scrape down."""
+    def _subscribers(self) -> Rows:
+        """Count subscribers by delivery mode. Each topic's own sets are used, since matching patterns is slow."""
         counts: dict[str, list[int]] = {}
         hubs = {hub.peer for hub in self._sessions.hubs()}
         has_log_subscribers = len(self._log) > 0
@@ -65,13 +70,8 @@ class TopicGauges(Collector):
             row[0] += len(self._log.match(state.topic)) if has_log_subscribers and state.stored else 0
             row[0] += self._followers.count_peers(state.topic)
             row[1] += len(state.gossip_subscribers) - len(hubs & state.gossip_subscribers)
-        family = GaugeMetricFamily(
-            "broker_topic_subscribers",
-            "Connected subscribers of each topic, by delivery mode (the label carrier). A subscriber with a "
-            "wildcard counts once for each topic that it matches, also where topics share a label value.",
-            labels=("topic", "carrier"),
-        )
-        for label, (by_stream, by_gossip) in counts.items():
-            family.add_metric((label, "stream"), by_stream)
-            family.add_metric((label, "gossip"), by_gossip)
-        return family
+        return [
+            ((label, carrier), count)
+            for label, row in counts.items()
+            for carrier, count in zip(("stream", "gossip"), row, strict=True)
+        ]
