@@ -274,7 +274,7 @@ class Listings:
                     "subscribers": len(subscribers) + len(self._log_subscriptions.match(name)),
                     "by_gossip": len(state.gossip_subscribers.intersection(subscribers)),  # not other hubs
                     "carrier": state.ingress.name,
-                    "authors": len({author for author, _, _ in state.ring.heads()}),
+                    "authors": len({author for author, _ in state.ring.sequences.current}),
                     "events": state.published,
                     "kept": len(state.ring),
                     "stored": state.stored and state.stored.stored - state.stored.first,

@@ -63,7 +63,7 @@ def find_continuations(
     for state in stored:
         ring = state.ring
         after = ring.index_after_watermark(watermark)  # exact if it lies in the ring, and otherwise a lower bound
-        for one in ring.sequences.recent(after):
+        for one in ring.recent_sequences(after):
             key = state.topic, one.publisher, one.epoch
             if one.newest_index < after or (one.stored == one.newest and one.watermark < watermark):
                 found.firsts[key] = one.newest + 1

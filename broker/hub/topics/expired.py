@@ -28,7 +28,7 @@ __all__ = ["ExpiredSequences"]
 MAX_EXPIRED_SEQUENCES: Final = 8_192
 """The most expired sequences that a hub remembers, at 1 to 2 kB each."""
 VISITS_PER_REMOVAL: Final = 16
-"""A topic's sequences are searched once it has lost an event for every so many of them."""
+"""A topic's sequences are searched when one may have expired, and it has lost an event for every so many of them."""
 
 
 class ExpiredSequences(StoreListener):
@@ -43,14 +43,24 @@ class ExpiredSequences(StoreListener):
 
     def on_events_removed(self, topic: str) -> None:
         state = self._by_name[topic]
-        table, first = state.ring.sequences, state.stored.first if state.stored and state.durable else 0
-        if not 2 < len(table) <= (first - state.swept_index) * VISITS_PER_REMOVAL:
-            return
-        state.swept_index = first
+        if state.stored and state.durable and state.stored.first >= state.sweep_index and len(state.ring.sequences) > 2:
+            self._find_successors(state, state.stored.first)
+            self._forget_surplus()
+
+    def _find_successors(self, state: TopicState, first: int) -> None:
+        """Note the successors that end before the topic index ``first``, and decide when to look again."""
+        table = state.ring.sequences
+        next_end = state.ring.stored
         oldest: dict[str, RingSequence] = {}
         for one in table.all():
-            if oldest.setdefault(one.publisher, one) is not one and 0 <= one.newest_index < first:
-                self._successors[one] = topic, one.newest_index
+            has_earlier_run = oldest.setdefault(one.publisher, one) is not one
+            if (end := one.newest_index) >= first:
+                next_end = min(next_end, end)
+            elif has_earlier_run and end >= 0:
+                self._successors[one] = state.topic, end
+        state.sweep_index = max(next_end + 1, first + len(table) // VISITS_PER_REMOVAL)
+
+    def _forget_surplus(self) -> None:
         changed: dict[TopicState, None] = {}
         while len(self._successors) > MAX_EXPIRED_SEQUENCES:
             one, (name, index) = self._successors.popitem(last=False)

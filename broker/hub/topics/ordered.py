@@ -48,7 +48,7 @@ def repair_in_order(lagging: LaggingSubscribers, state: TopicState, peer: int, g
         return False
     oldest = ring.oldest_seq(sequence)
     before = ring.index_after({sequence: gap.first - 2}) if gap.first > oldest else 0
-    if not any(one is not sequence and one.newest_index >= before for one in ring.sequences.all()):
+    if all(one is sequence for one in ring.sequences_from(before)):
         return False
     index = ring.index_after({sequence: gap.first - 1}) if gap.first >= oldest else ring.first_index
     if peer in state.lagging and ring.cursor(peer).index <= index:

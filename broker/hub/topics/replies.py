@@ -37,6 +37,7 @@ from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import encode
 from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.positions import UNREAD_LAST_VALUES, SequenceStart, compact_entry
+from broker.protocol.topics.sequence_table import SequenceTable
 from broker.protocol.topics.times import StartTime
 from broker.runtime.clock import Clock
 
@@ -83,7 +84,7 @@ class Replies:
         """
 
         def query(read: Callable[[StoreReader], Any], then: Callable[[Any], None]) -> None:
-            if request.peer in self._sessions:  # abandoned searches would add up, and delay commits
+            if request.peer in self._sessions:  # abandoned searches would add up, and delay other reads
                 self._store.query(read, then)
 
         if isinstance(request.since, StartTime):
@@ -158,9 +159,9 @@ class Replies:
         at = bisect_left(self._batches, self._clock.monotonic() - (now - time), key=itemgetter(0))
         _, arrival, watermark = self._batches[at - 1] if at else (0.0, 0, 0)
 
-        def get_topics() -> dict[StoredTopic, Iterable[RingSequence]]:
+        def get_topics() -> dict[StoredTopic, SequenceTable]:
             states = self._registry.matching(request.patterns)
-            return {state.stored: state.ring.sequences.all() for state in states if state.stored}
+            return {state.stored: state.ring.sequences for state in states if state.stored}
 
         def finish(starts: dict[StoredTopic, TimeStart]) -> None:
             for state in self._registry.matching(request.patterns):
@@ -177,7 +178,7 @@ class Replies:
             request.is_restored = bool(forgot) and self._losses.is_restored_since(watermark)
             done()
 
-        seek_time(self._store, get_topics, time, finish)
+        seek_time(self._store, get_topics, time, lambda: request.peer in self._sessions, finish)
 
     # Abridged replies.
 
@@ -242,8 +243,9 @@ class Replies:
         for key in [key for key in table.active if state.publishers.get(key) not in self._sessions]:
             if table.active[key].newest_index < index:  # a shared log may still move later events
                 table.deactivate(key)
+        state.forget_arrived()
         announced = filter(None, (table.get(*key) for key in state.announced))
-        return list(dict.fromkeys([*table.recent(index), *announced]))
+        return list(dict.fromkeys([*state.ring.recent_sequences(index), *announced]))
 
 
 def _in_ring(state: TopicState, arrival: int, stored: TimeStart | None) -> TimeStart:

@@ -177,7 +177,7 @@ class TopicState:
         "ring",
         "stored",
         "swarm_first",
-        "swept_index",
+        "sweep_index",
         "throttled",
         "topic",
         "unacked",
@@ -225,8 +225,8 @@ class TopicState:
         """The sequences of a stored topic whose rows the next commit must write or delete."""
         self.file_search = Searched()
         """The result of the last search for the topic's newest file (hub/files.py)."""
-        self.swept_index = 0
-        """The index of the oldest stored event when the hub last looked for expired sequences (expired.py)."""
+        self.sweep_index = 0
+        """The index that retention must reach before the hub next looks for expired sequences (expired.py)."""
         self.replaced = -1
         """The log position at which another hub had an event that this one will not get, if any."""
         self.lost_value: dict[tuple[str, str], int] = {}
@@ -318,10 +318,14 @@ class TopicState:
         Ranges that have arrived completely are forgotten. Each range starts after the events that existing subscribers
         are assumed to have, which is where a subscriber that does not know the publisher begins.
         """
+        self.forget_arrived()
+        return [SequenceStart(*key, received + 1, seq) for key, (received, _, seq) in self.announced.items()]
+
+    def forget_arrived(self) -> None:
+        """Drop the announcements whose events have all arrived."""
         newest = self.ring.newest
         for key in [key for key, (*_, seq) in self.announced.items() if newest(*key) >= seq]:
             del self.announced[key]
-        return [SequenceStart(*key, received + 1, seq) for key, (received, _, seq) in self.announced.items()]
 
     def streams_to(self, peer: int) -> bool:
         """Return whether a connection is sent all of the topic's events by stream, live or lagging."""
@@ -350,6 +354,9 @@ class TopicState:
         ring, rows = self.ring, dict[tuple[str, str], SequenceStart]()
         heads = self.ingress.heads_beyond_ring()
         received = ring.received_up_to(since) if isinstance(since, dict) else {}
+        if among is None and changed_only and after is not None and since is None:
+            self.forget_arrived()
+            among = list(ring.sequences_from(after))
         for sequence in ring.sequences.all() if among is None else among:
             key = sequence.publisher, sequence.epoch
             if isinstance(since, dict) and (after is None or since.get(sequence.publisher, ("",))[0] == sequence.epoch):

@@ -71,6 +71,8 @@ class GroupProgress:
         self.changed_attempts: dict[tuple[str, int], None] = {}
         self._unfetched: dict[TopicProgress, None] = {}
         """The topics with unsettled events that are yet to be fetched from the store."""
+        self._moved: dict[TopicProgress, None] = {}
+        """Those of them whose next event to fetch may no longer be at their ``location``."""
         self._position = 0
         """No unsettled event before this offset is yet to be fetched."""
         self._head = cursor
@@ -112,6 +114,7 @@ class GroupProgress:
         as lost. They may lie beyond those that the group has to process so far."""
         self._settle_range(track, begin, min(end, track.end))
         track.settled.add(begin, end)
+        self._note_moved(track)
         self.cursor.changed[track.topic] = self.advanced[track.topic] = None
 
     def unpark(self, track: TopicProgress, begin: int, end: int) -> None:
@@ -132,7 +135,7 @@ class GroupProgress:
             if buffer:
                 self._fetch(track, run)
             elif track not in self._unfetched and (index := track.settled.first_missing(track.fetched)) < track.end:
-                self._unfetched[track] = None
+                self._unfetched[track] = self._moved[track] = None
                 track.location = Location(index, run.offsets[0], run.at)
         if not self._unfetched:
             self._position = self._head
@@ -204,6 +207,7 @@ class GroupProgress:
         """Settle a topic's events from the index ``begin`` to before ``end``, and return how many were unsettled."""
         if count := track.settled.count_missing(begin, end):
             track.settled.add(begin, end)
+            self._note_moved(track)
             self.waiting -= count
             self.advanced[track.topic] = None
             self.cursor.list_through(track, end)
@@ -238,14 +242,17 @@ class GroupProgress:
 
         Pass what the headers of the stored rows say about them to `on_found`.
         """
-        indexes = ((track, track.settled.first_missing(track.fetched)) for track in self._unfetched)
-        return {track: index for track, index in indexes if index != track.location.topic_index}
+        indexes = ((track, track.settled.first_missing(track.fetched)) for track in self._moved)
+        unknown = {track: index for track, index in indexes if index != track.location.topic_index}
+        self._moved = dict.fromkeys(unknown)
+        return unknown
 
     def on_found(self, asked: Mapping[TopicProgress, int], found: Mapping[TopicProgress, Location]) -> None:
         """Record the answer to `next_search`, which lacks the topics whose remaining events are missing."""
         for track, index in asked.items():
             if index <= track.settled.first_missing(track.fetched):
                 track.location = found.get(track) or track.location._replace(topic_index=index)
+                self._note_moved(track)
         self._must_search = False
 
     @property
@@ -319,6 +326,7 @@ class GroupProgress:
         self._unfetched = {
             track: None for track in self.tracks.values() if track.settled.first_missing(track.fetched) < track.end
         }
+        self._moved = self._unfetched.copy()
         if not self._unfetched:
             self._position = self._head
 
@@ -358,9 +366,16 @@ class GroupProgress:
                 self.cursor.list_through(track, index + 1)
             track.fetched = end
 
+    def _note_moved(self, track: TopicProgress) -> None:
+        if track in self._unfetched:
+            self._moved[track] = None
+
     def _review(self, track: TopicProgress) -> None:
-        if track in self._unfetched and track.settled.first_missing(track.fetched) >= track.end:
-            del self._unfetched[track]
+        if track not in self._unfetched:
+            return
+        self._moved[track] = None
+        if track.settled.first_missing(track.fetched) >= track.end:
+            del self._unfetched[track], self._moved[track]
             if not self._unfetched:
                 self._position = self._head
 

@@ -30,7 +30,7 @@ from __future__ import annotations
 
 import itertools
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice, pairwise
 from operator import itemgetter
 from typing import Final
@@ -122,6 +122,8 @@ class Ring:
         """
         self.sequences = SequenceTable(sequence_limits)
         self._dirty: list[RingSequence] = []
+        self._last_evicted: RingSequence | None = None
+        """The sequence that `origin_before` last found before the ring."""
         self._cursors: dict[Peer, Cursor] = {}
         self._uncredited: list[Cursor] = []
         self._effects: list[Demoted | Disconnect] = []
@@ -547,8 +549,37 @@ class Ring:
         if index > self.first_index:
             sequence, seq = self._entries.origin_at(index - 1)
             return Origin(sequence.publisher, sequence.epoch, seq)
-        evicted = (one for one in self.sequences.all() if one.last_evicted_index == index - 1 >= 0)
-        return next((Origin(one.publisher, one.epoch, self.oldest_seq(one) - 1) for one in evicted), None)
+        found = self._last_evicted and self.sequences.get(self._last_evicted.publisher, self._last_evicted.epoch)
+        if found is None or found.last_evicted_index != index - 1:
+            matching = (one for one in reversed(self.sequences.all()) if one.last_evicted_index == index - 1 >= 0)
+            found = self._last_evicted = next(matching, None)
+        return None if found is None else Origin(found.publisher, found.epoch, self.oldest_seq(found) - 1)
+
+    def sequences_from(self, index: int) -> Iterable[RingSequence]:
+        """Return the sequences that have an event at the log position ``index`` or later, in the table's order."""
+        if self._has_few_events_from(index):
+            return self._in_table_order(self._entries.newest_seqs(index, self.next_index))
+        return (one for one in self.sequences.all() if one.newest_index >= index)
+
+    def recent_sequences(self, index: int) -> list[RingSequence]:
+        """Return the sequences that are active, or have an event at the log position ``index`` or later."""
+        is_at_end = index >= self.next_index - 1  # the table needs no search for that
+        if is_at_end or not self._has_few_events_from(index):
+            return self.sequences.recent(index)
+        changed = self._entries.newest_seqs(index, self.next_index)
+        return self._in_table_order({*changed, *self.sequences.active.values()})
+
+    def _has_few_events_from(self, index: int) -> bool:
+        """Return whether the events from ``index`` on are all buffered, and are fewer than the sequences."""
+        return index >= self.first_index and self.next_index - index < len(self.sequences)
+
+    def _in_table_order(self, wanted: Collection[RingSequence]) -> list[RingSequence]:
+        """Sort recent sequences as the table does, which tells subscribers the order of a publisher's epochs."""
+        newest_first = filter(wanted.__contains__, reversed(self.sequences.current.values()))
+        found = list(islice(newest_first, len(wanted)))
+        if len(found) == len(wanted):
+            return found[::-1]
+        return list(filter(wanted.__contains__, self.sequences.all()))
 
     def pause(self, peer: Peer, options: SubscribeOptions | None = None) -> None:
         """Stop serving a subscriber whose queue is full. It keeps its position, and resumes with `seek` or
@@ -787,7 +818,7 @@ class Ring:
             self._update_bounds()
         if self.first_index < self._min_index:
             return
-        evicted_up_to = {sequence: self.oldest_seq(sequence) - 1 for sequence in self.sequences.all()}
+        evicted_up_to: dict[RingSequence, int] = {}
         for peer, cursor in self._cursors.items():
             if not cursor.in_ring or cursor.index > self.first_index:
                 continue
@@ -796,6 +827,9 @@ class Ring:
                 continue
             if cursor.options.policy == "disconnect":
                 self._effects.append(Disconnect(peer, self.next_index - cursor.index))
-            received = {sequence: max(seq, cursor.skip.get(sequence, 0)) for sequence, seq in evicted_up_to.items()}
-            cursor.overtaken_at, cursor.blocking_since = (received if cursor.skip else evicted_up_to), None
+            evicted_up_to = evicted_up_to or {one: self.oldest_seq(one) - 1 for one in self.sequences.all()}
+            cursor.overtaken_at = evicted_up_to
+            cursor.blocking_since = None
+            if cursor.skip:
+                cursor.overtaken_at = {one: max(seq, cursor.skip.get(one, 0)) for one, seq in evicted_up_to.items()}
         self._update_bounds()
