@@ -115,12 +115,12 @@ def _list(state: StoreState, json: bool) -> None:
 
 
 def _find_damage(opened: SqliteStore, state: StoreState) -> Iterator[str]:
+    intact = _count_intact(opened, state)  # first, because it fills the system's cache faster than SQLite's check
     faults = opened.check_integrity()
     yield from faults
-    # Only a read of each topic shows which of them a damaged index affects.
-    intact = Counter[str]() if faults else _count_intact(opened, state)
     for name, topic in state.topics.items():
-        if intact[name] == topic.next - topic.first:
+        # Only a read of each topic shows which of them a damaged index affects.
+        if not faults and intact[name] == topic.next - topic.first:
             continue
         try:
             yield from _find_topic_damage(opened, name, topic)

@@ -19,7 +19,7 @@ from typing import Final, TypeVar
 
 from broker.hub.store import LogPage, PlainPage, SequenceRow, StoredRun, StoreError, StoreState, TopicRow, WriteBatch
 from broker.hub.store.damage import is_corrupt, is_damage
-from broker.hub.store.sqlite_checkpoint import BackgroundCheckpoint
+from broker.hub.store.sqlite_checkpoint import KEPT_WAL_BYTES, BackgroundCheckpoint
 from broker.hub.store.sqlite_format import (
     APPLICATION_ID,
     FORMAT,
@@ -49,7 +49,7 @@ SETTINGS: Final = f"""
     PRAGMA synchronous = FULL;
     PRAGMA fullfsync = ON;
     PRAGMA secure_delete = FAST;
-    PRAGMA journal_size_limit = 67108864;
+    PRAGMA journal_size_limit = {KEPT_WAL_BYTES};
     PRAGMA temp_store = MEMORY;
     PRAGMA cache_size = -{CACHE_KIB};
 """
@@ -84,7 +84,7 @@ class SqliteStore:
         self._db: sqlite3.Connection | None = None
         self._reader: SqliteReader | None = None
         self._writer = SqliteWriter(path.name)
-        self._checkpoint = BackgroundCheckpoint(lambda: _connect(path, "rw"))
+        self._checkpoint = BackgroundCheckpoint(path, lambda: _connect(path, "rw"))
         self.give_way: Callable[[], None] = lambda: None
         """Called between the steps of a read, where other jobs may use the engine (worker.py)."""
         self.format = FORMAT
@@ -189,9 +189,11 @@ class SqliteStore:
 
     def write(self, batch: WriteBatch) -> None:
         def write(db: sqlite3.Connection) -> None:
+            self._checkpoint.hand_back(db)
             self._run_with_room(db, batch, lambda: self._write_if_room(db, batch))
             wal_bytes = self._check_files(db)
-            self._checkpoint.on_committed(db, has_large_log=wal_bytes > LARGE_WAL)
+            if wal_bytes > LARGE_WAL:
+                self._checkpoint.on_large_log(db, wal_bytes)
 
         self._run_with_repair(write)
 
@@ -226,7 +228,7 @@ class SqliteStore:
     def compact(self) -> bool:
         with self._connection() as db:
             # While another program reads the file, nothing can shrink, and the write-ahead log would only grow.
-            if self._refusing or self._checkpoint.is_running or (_stat(self._wal)[1] > LARGE_WAL and not empty_wal(db)):
+            if self._refusing or self._checkpoint.is_busy or (_stat(self._wal)[1] > LARGE_WAL and not empty_wal(db)):
                 raise StoreError(f"{self.path.name} is in use by another program")
             return self._run_with_room(db, WriteBatch(), lambda: self._writer.compactor.step(db))
 
@@ -405,10 +407,9 @@ class SqliteStore:
         self._disconnect()
 
     def _disconnect(self) -> None:
-        self._checkpoint.stop()
         db, self._db, self._reader, self._inodes = self._db, None, None, (None, None)
         if db is not None:
-            db.close()
+            self._checkpoint.close(db)
 
     # For `broker store`.
 

@@ -1,6 +1,7 @@
 """A long read of the store, by the hub or by another program, holds up no commit."""
 
 import asyncio
+import os
 import sqlite3
 import threading
 from contextlib import closing
@@ -118,7 +119,8 @@ def test_a_read_of_many_rare_topics_takes_steps_and_keeps_the_order_of_the_log(s
 async def test_no_commit_writes_what_a_backup_has_held_back(store, monkeypatch):
     monkeypatch.setattr(sqlite_checkpoint, "LOOK_INTERVAL", 0.01)
     connect, may_connect = sqlite3.connect, threading.Event()
-    written = []
+    written, synced = [], []
+    monkeypatch.setattr(sqlite_checkpoint, "sync_file", lambda file: synced.append(os.fstat(file).st_size))
 
     def commit(size):
         written.append(run(len(written), len(written) + 1, 1, size=size))
@@ -137,13 +139,25 @@ async def test_no_commit_writes_what_a_backup_has_held_back(store, monkeypatch):
     assert store.path.stat().st_size < sqlite.LARGE_WAL
     may_connect.set()
     await until(lambda: all(one.name != "broker-checkpoint" for one in threading.enumerate()))
-    assert store.path.stat().st_size > sqlite.LARGE_WAL
+    assert store.path.stat().st_size == synced[-1] > sqlite.LARGE_WAL
     commit(20)
     monkeypatch.setattr(sqlite, "LARGE_WAL", ALL)
     commit(5 << 20)  # commits checkpoint again
     assert store.path.stat().st_size > sum(one.size for one in written)
     assert store.read("t", 0, ALL) == written
     assert store.check_integrity() == []
+
+
+def test_a_large_write_ahead_log_shrinks_in_steps(store, monkeypatch):
+    monkeypatch.setattr(sqlite_checkpoint, "LOOK_INTERVAL", 0)
+    monkeypatch.setattr(sqlite_checkpoint, "KEPT_WAL_BYTES", 1 << 20)
+    monkeypatch.setattr(sqlite_checkpoint, "SHRINK_BYTES", 1 << 20)
+    monkeypatch.setattr(sqlite, "LARGE_WAL", 1 << 19)
+    sizes = []
+    for at, size in enumerate([3 << 20, 20, 20, 20]):
+        store.write(batch_of(run(at, at + 1, 1, size=size)))
+        sizes.append(store.path.with_name("topics.db-wal").stat().st_size >> 20)
+    assert sizes == [3, 2, 1, 1]
 
 
 def test_a_check_of_an_intact_store_reads_it_in_the_order_of_the_log(store, monkeypatch, capsys):
