@@ -27,7 +27,7 @@ _Job = tuple[Callable[[], Any], Callable[[Any], object]]
 
 MIN_TURN: Final = 0.02
 """Seconds for which a read always runs before it gives way at the end of a step."""
-MAX_TURNS: Final = 0.25
+MAX_TURNS: Final = 0.15
 """The most seconds that the reads share in return for their wait. With short turns alone, slow commits starve them."""
 STEP_ITEMS: Final = 128
 """The most topics or scattered rows in one step of a read. Each can cost a read from the disk."""
