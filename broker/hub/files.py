@@ -303,7 +303,8 @@ class FileSearch:
             then([], False)
             return
         end = state.stored.stored if state.stored else state.ring.next_index
-        expects_files |= state.file_search.has_files
+        earlier = state.file_search
+        expects_files |= earlier.has_files
         heads, read = self._prepare(state)
 
         def search(store: StoreReader | None) -> tuple[list[Transfer], bool]:
@@ -311,6 +312,9 @@ class FileSearch:
             return ([], False) if is_plain else find_transfers(heads, partial(read, store))
 
         def finish(found: tuple[list[Transfer], bool]) -> None:
+            if state.file_search is not earlier and state.file_search.end > end:  # a later search has ended first
+                self._find(state, then, expects_files=expects_files)
+                return
             by_state = {one.state: one for one in found[0]}
             # Devices keep a file that the hub has deleted.
             file = state.file_search.file if state.replaced < 0 else None

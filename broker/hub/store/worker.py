@@ -1,7 +1,7 @@
 """Runs a storage engine's blocking calls outside the event loop, one at a time.
 
 A long read *gives way*: between two of its steps, it lets the jobs that have arrived since run first. So a read must
-expect that rows are added and deleted between its steps. A commit never gives way.
+expect that rows are added and deleted between its steps, and that a later read ends first. A commit never gives way.
 """
 
 from __future__ import annotations

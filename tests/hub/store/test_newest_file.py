@@ -1,5 +1,7 @@
 """Retention keeps a topic's newest file. tests/redis/test_files.py runs these tests on Redis."""
 
+import asyncio
+
 import pytest
 
 from broker.errors import FileError
@@ -126,3 +128,18 @@ async def test_a_transfer_that_has_lost_its_start_does_not_replace_a_later_file(
         await until(lambda: rig.hub.router.store.topics[TOPIC].first == 50)
         await publish(rig.other, old[50:])
         assert (await rig.receive()).author == rig.sender.node_id
+
+
+async def test_a_search_that_another_has_overtaken_does_not_bring_back_the_file_before(start_hub, monkeypatch):
+    async with start_hub() as rig:
+        await publish(rig.sender, pieces(content(1, 2_000)))
+        paused = []
+        with monkeypatch.context() as patch:
+            patch.setattr(rig.hub.router.store, "query", lambda *job: paused.append(job))
+            slow = asyncio.ensure_future(rig.device.call("hub.files", {"topic": TOPIC}))
+            await until(lambda: paused)
+        await publish(rig.sender, pieces(content(2, 3_000)))
+        assert await is_whole(rig)
+        for job in paused:
+            rig.hub.router.store.query(*job)
+        assert [one["size"] for one in (await slow)["transfers"]] == [3_000]
