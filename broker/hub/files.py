@@ -22,6 +22,7 @@ from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster_queries import Row
 from broker.hub.history.losses import Losses
 from broker.hub.store import StoredRun, StoreReader
+from broker.hub.store.retention import KeptSearch
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.shortage import FILES_SHARE
 from broker.hub.store.stored_topic import StoredTopic
@@ -42,6 +43,8 @@ MAX_PENDING: Final = 256
 TOPICS_PER_READ: Final = 1_000
 MAX_EARLIER: Final = 3
 """The files before a topic's newest from which a patch is made."""
+PIECE_MARK: Final = b'"sha256"'
+"""Bytes that every encoded piece contains."""
 MAX_HEADS: Final = MAX_READS + MAX_EARLIER + 1
 """The newest sequences that can affect a search: those that it reads or skips, and one to show that there are more."""
 
@@ -331,7 +334,7 @@ class FileSearch:
         else:
             self._store.query(search, finish)
 
-    def _find_kept(self, topic: StoredTopic) -> Callable[[StoreReader], int | None] | None:
+    def _find_kept(self, topic: StoredTopic) -> KeptSearch | None:
         """Return the read that finds where a topic's newest whole file begins, or an earlier one that is being sent."""
         state, policy = self._topics.get(topic.name), topic.policy
         if state is None or policy.until_acked or state.file_search.ordinary_end == state.ring.next_index:
@@ -348,9 +351,9 @@ class FileSearch:
         def fits(one: Transfer) -> bool:
             return not (0 < policy.bytes < one.size * 4 // 3 or 0 < policy.events <= one.last - one.first)
 
-        def search(store: StoreReader) -> int | None:
+        def search(store: StoreReader, newest: bytes | None = None) -> int | None:
             read = partial(read_from, store)
-            is_ordinary = not _ends_with_piece(heads, read)
+            is_ordinary = (newest is not None and PIECE_MARK not in newest) or not _ends_with_piece(heads, read)
             searched.ordinary_end = end if is_ordinary else -1  # a shared log repeats a read that was not valid
             transfers = [] if is_ordinary else find_transfers(heads, read)[0]
             starts = (read(one.origin(one.first)) for one in transfers if one.state != "stalled" and fits(one))
@@ -412,6 +415,7 @@ class FileSearch:
             others = self._store.size - (stored.size if stored else 0)
             room = max(room - others, int(room * FILES_SHARE))
         text = f"{retention.policies.describe(topic)}, and the whole store has room for {room} bytes"
+        text += " (store.bytes; the newest files of all topics share half of a full store)"
         return int(min(policy.bytes or math.inf, room)), policy.events, text
 
 
@@ -422,7 +426,7 @@ def _may_have_files(state: TopicState) -> bool:
     ring = state.ring
     if ring.first_index == ring.next_index:
         return state.file_search.ordinary_end != ring.next_index
-    return b'"sha256"' in ring.newest_frame()
+    return PIECE_MARK in ring.newest_frame()
 
 
 def _ends_with_piece(heads: _Heads, read: Callable[[Origin], Found | None]) -> bool:

@@ -5,6 +5,7 @@ The functions that take a `StoreReader` block, so they run on the store's worker
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -240,17 +241,27 @@ def _find_starts(
     # If the row before a start is missing, its time is not known.
     previous = {one.name: start.index - 1 for one, start in starts.items() if start.index > topics[one].first}
     rows_before = store.rows_at(previous, None)
+    removed = {topic.removed_offset for one, topic in topics.items() if one.name not in previous}
+    too_old = _known_to_be_older(store, removed, offset)
     for one, topic in topics.items():
         if one.name in previous:
             row = rows_before[one.name]
             is_cut = row is None or row.start > previous[one.name]
-        elif topic.first > 0:  # the removed events are too old only if a later event of any topic is
-            later = store.next_row(topic.removed_offset + 1) if 0 <= topic.removed_offset < offset else None
-            is_cut = later is None or later.offsets[-1] >= offset
         else:
-            is_cut = False
+            is_cut = topic.first > 0 and topic.removed_offset not in too_old
         starts[one] = starts[one]._replace(is_cut=is_cut)
     return starts
+
+
+def _known_to_be_older(store: StoreReader, removed: set[int], offset: int) -> set[int]:
+    """Return those offsets of removed events that are followed by a row, of any topic, before ``offset``."""
+
+    def may_be_newer(removed_offset: int) -> bool:
+        later = store.next_row(removed_offset + 1)
+        return later is None or later.offsets[-1] >= offset
+
+    candidates = sorted(one for one in removed if 0 <= one < offset)
+    return set(candidates[: bisect_left(candidates, True, key=may_be_newer)])
 
 
 def _find_start(store: StoreReader, name: str, topic: _Snapshot, run: StoredRun | None, time: float) -> TimeStart:

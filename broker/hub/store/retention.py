@@ -37,13 +37,14 @@ from broker.protocol.topics.retention import RetentionPolicy
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 from broker.runtime.clock import Alarm, Clock
 
-__all__ = ["Retention"]
+__all__ = ["KeptSearch", "Retention"]
 
 log = logging.getLogger("broker.hub")
 
 T = TypeVar("T")
 _Space = int | RedisMemory | None
-_FileSearch = Callable[[StoreReader], int | None]
+KeptSearch = Callable[[StoreReader, bytes | None], int | None]
+"""Finds the index from which a topic's files are kept. It gets the newest stored event, if that has been read."""
 
 CHECK_INTERVAL: Final = 1.0
 """Seconds between retention checks, and so the time for which a topic may exceed its limits."""
@@ -60,6 +61,10 @@ HEADROOM_SHARE: Final = 0.9
 wait for that at the limit itself."""
 MAX_FIRST_ROWS_PER_STEP: Final = 128
 """Maximum number of topics of which one retention check reads only the oldest row, to learn when it is due."""
+NEWEST_ROWS_BYTES: Final = 4 << 20
+"""The most bytes that a step reads of the topics' newest rows, which spare most of them a search for files."""
+MAX_UNREAD_ROWS: Final = 64
+"""The most rows that other hubs are assumed to add to a topic between two polls. Further events share these rows."""
 MIN_RETAINED_BYTES: Final = 64 << 20
 """Bytes of stored events that the hub keeps however full the disk is. Deleting so little would not help."""
 MAX_SLEEP: Final = 10.0
@@ -67,6 +72,8 @@ MAX_SLEEP: Final = 10.0
 jump of the system clock."""
 REPORT_INTERVAL: Final = 60.0
 """Minimum seconds between log warnings about stored events that retention has deleted."""
+MAX_REPORT_DELAY: Final = 10.0
+"""Seconds for which that warning waits for the end of a shortage, so that it can give the total."""
 MAX_REPORTED: Final = 5
 """Maximum number of topics or consumer groups that one log line about deleted events lists."""
 MANY_EVENTS, LARGE_SHARE = 1_000, 0.1
@@ -100,7 +107,7 @@ class _Check:
     """The number of rows to read."""
     is_for_size: bool
     """Whether events may be deleted for a size or for space. Only that needs a search for the topic's files."""
-    search: _FileSearch | None
+    search: KeptSearch | None
     runs: list[StoredRun] = field(default_factory=list)
     """The headers of the oldest rows. The topic's newest row has its frames if it may clear the last value."""
     file: int | None = None
@@ -138,7 +145,7 @@ class Retention:
         self._store, self._max_bytes, self._clock = store, max_bytes, clock
         self.policies, self.limits = policies, policies.limits
         self.consumption = Consumption(store.topics)
-        self.find_file: Callable[[StoredTopic], _FileSearch | None] = lambda _: None
+        self.find_file: Callable[[StoredTopic], KeptSearch | None] = lambda _: None
         """Returns the read that finds the topic index from which a topic's files are kept, if it may have any."""
         self.capacity = max_bytes
         """The most bytes that the store may hold, given the free disk space at the last check."""
@@ -184,6 +191,7 @@ class Retention:
         self._reading = self._step_again = False
         self._is_behind = False
         """Whether the last step left work that was due at its start."""
+        self._behind_since = 0.0
         self._is_drained = False
         """Whether the last step deleted for space all ordinary events that the store had at its start."""
         self.is_active = True
@@ -193,16 +201,12 @@ class Retention:
 
     # What the store and the consumer groups report.
 
-    def on_appended(self, topic: StoredTopic, runs: Sequence[StoredRun] = (), *, has_grown: bool = True) -> None:
-        """Handle a topic that was loaded, or whose new events were committed, as the rows ``runs`` if they are known.
-
-        A shared log also reports topics that have changed without growing.
-        """
+    def on_appended(self, topic: StoredTopic, runs: Sequence[StoredRun] = (), *, unread_events: int = 0) -> None:
+        """Handle a loaded or changed topic, with its new rows ``runs``, or else other hubs' ``unread_events``."""
         self.consumption.on_resized(topic)
-        if has_grown:
-            self._unsearched[topic.name] = None
-            if self._is_behind:
-                self._budget.debt += len(runs) or 1
+        self._unsearched[topic.name] = None
+        if self._is_behind:
+            self._budget.debt += len(runs) or min(unread_events, MAX_UNREAD_ROWS)
         if (topic.aged and topic.name in self._spared) or topic.name in self._cleared:
             self._cancel_check(topic.name)
         if topic.name not in self._due:
@@ -404,6 +408,8 @@ class Retention:
         self._finish_step(is_short=is_short)
 
     def _set_behind(self, is_behind: bool) -> None:
+        if not self._is_behind:
+            self._behind_since = self._clock.monotonic()
         self._is_behind = is_behind
         if not is_behind:
             self._budget.debt = 0
@@ -502,7 +508,9 @@ class Retention:
         elif self._later or self._unreported or self._unacknowledged:
             due = self._later[0][0] if self._later else math.inf
             self.wake(min(max(due - store.now(), CHECK_INTERVAL), MAX_SLEEP))
-        if self._clock.monotonic() >= self._report_at and not (is_short or self._unchecked):
+        now = self._clock.monotonic()
+        awaits_total = is_short and now < self._behind_since + MAX_REPORT_DELAY
+        if now >= self._report_at and not (awaits_total or self._unchecked):
             self.report()
 
     def report(self) -> None:
@@ -626,9 +634,14 @@ class Retention:
 
 def _read_checks(store: StoreReader, checks: Mapping[str, _Check]) -> None:
     """Fill in what the store says about the topics of a step."""
+    searched = {name: check.stored - 1 for name, check in checks.items() if check.search}
+    newest_rows = store.rows_at(searched, NEWEST_ROWS_BYTES) if searched else {}
     by_rows: dict[int, dict[str, int]] = {}
     for name, check in checks.items():
-        check.file = check.search(store) if check.search else None
+        if check.search:
+            row = newest_rows.get(name)
+            newest = row.frames[-1] if row and row.frames and row.end == check.stored else None
+            check.file = check.search(store, newest)
         by_rows.setdefault(check.rows, {})[name] = check.first
     for rows, firsts in by_rows.items():
         for name, runs in store.oldest_of_each(firsts, rows).items():

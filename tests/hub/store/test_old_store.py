@@ -163,11 +163,12 @@ def overload(fleet, commits, topics):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("limit", "depth"), [("age", 2), ("events", 20), ("store", 20)])
-def test_retention_keeps_up_with_commits_that_are_larger_than_its_steps(monkeypatch, limit, depth):
+def test_retention_keeps_up_with_commits_that_are_larger_than_its_steps(monkeypatch, caplog, limit, depth):
     monkeypatch.setattr(step_budget, "STEP_PAGES", 12)
     with a_fleet(MemoryStore(persistent=True), 30, **limited(limit, 30, depth)) as fleet:
         overload(fleet, 200, fleet.topics)
         assert max(fleet.kept()) < 60
+        assert ("(room)" in caplog.text) == (limit == "store")
 
 
 @pytest.mark.slow
