@@ -1,6 +1,5 @@
 """A long read of the store, by the hub or by another program, holds up no commit."""
 
-import asyncio
 import os
 import sqlite3
 import threading
@@ -68,7 +67,13 @@ async def test_reads_that_give_way_never_run_beside_another_job(monkeypatch):
             threading.Event().wait(0.001)  # which lets other threads run
             engine.release()
 
-    await asyncio.gather(*(threads.run(lambda name=name: read(name)) for name in "abc"))
+    all_submitted = threading.Event()
+    results = []
+    threads.submit(all_submitted.wait, results.append)
+    for name in "abc":
+        threads.submit(lambda name=name: read(name), results.append)
+    all_submitted.set()
+    await until(lambda: len(results) == 4)
     threads.stop()
     assert order != sorted(order) == sorted("abc" * 20)
 
