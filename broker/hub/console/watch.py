@@ -208,7 +208,7 @@ class ConsoleWatch(Component):
         return self._refreshed_at + max(interval, min(READING_INTERVAL, IDLE_FACTOR * self._refresh_cost))
 
     def _refresh(self, now: float, seconds: float = math.inf) -> None:
-        """Evaluate the alerts for at most about ``seconds``. Once that is finished, have the lists built anew."""
+        """Evaluate the alerts for at most about ``seconds``. Once that is finished, have the lists rebuilt."""
         if self._steps is None:
             self._steps = self._health.steps(now, self._clock.time())
             self._refreshed_at = now

@@ -53,7 +53,7 @@ URGENT_INTERVAL: Final = 0.02
 URGENT_BYTES: Final = 256 << 10
 """The excess over the free space of the disk or of Redis from which a retention check is urgent."""
 URGENT_SHARE: Final = 0.01
-"""The same excess as a share of the store, for a small one."""
+"""The share of a small store from which an excess over the free space is urgent."""
 PROTECTED_SHARE: Final = 0.9
 """The share of the store that protected topics may fill. The rest lets the other topics go on."""
 HEADROOM_SHARE: Final = 0.9

@@ -72,7 +72,7 @@ class GroupProgress:
         self._unfetched: dict[TopicProgress, None] = {}
         """The topics with unsettled events that are yet to be fetched from the store."""
         self._moved: dict[TopicProgress, None] = {}
-        """Those of them whose next event to fetch may no longer be at their ``location``."""
+        """The unfetched topics whose next event to fetch may have moved from their ``location``."""
         self._position = 0
         """No unsettled event before this offset is yet to be fetched."""
         self._head = cursor
