@@ -17,7 +17,7 @@ from broker import Client, Spoke, connect
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, CallTimeout, FileError, UsageError, ValidationFailed
 from broker.protocol import files
-from broker.spoke.files import follower, receiving
+from broker.spoke.files import fetcher, follower
 from broker.testing import in_memory
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, not_reading, spokes, until
 
@@ -99,7 +99,7 @@ async def rig(request, tmp_path, monkeypatch):
 @pytest.fixture
 def quick_stall(monkeypatch):
     monkeypatch.setattr(files, "STALL_TIMEOUT", 0.5)
-    monkeypatch.setattr(receiving, "STALL_TIMEOUT", 0.0)
+    monkeypatch.setattr(fetcher, "STALL_TIMEOUT", 0.0)
 
 
 @pytest.mark.parametrize("size", [0, 23_040, 23_040 * 16 + 1])

@@ -20,7 +20,8 @@ from broker.protocol.files import FileList
 from broker.protocol.reports.files import FILE_RECEIPTS
 from broker.protocol.wire import EXCHANGE
 from broker.runtime.tasks import in_background
-from broker.spoke.files import receiving
+from broker.spoke.files import fetcher, receiving
+from broker.spoke.files.events import EventFetcher
 from tests.cli.processes import Running, broker
 from tests.hub.cluster.test_cluster import cluster_invite
 from tests.hub.reports.rig import counts, devices  # noqa: F401
@@ -138,7 +139,7 @@ async def test_a_withdrawal_at_another_hub_holds_after_both_have_restarted(tmp_p
 async def test_during_an_install_the_next_file_is_read_and_the_path_stays(tmp_path, monkeypatch, uses_events):
     if uses_events:
         use_events(monkeypatch)
-    monkeypatch.setattr(receiving, "QUEUE_EVENTS", 2)
+    monkeypatch.setattr("broker.spoke.files.events.QUEUE_EVENTS", 2)
     async with a_rig(tmp_path) as rig, booted(rig.hub, rig.path) as installer:
         await rig.send(content(1))
         await installer.started.get()
@@ -224,7 +225,7 @@ async def test_a_follower_does_not_go_back_at_a_hub_that_lacks_its_file(tmp_path
             await rig.send(content(seed))
             await until_status(rig.sender, "received", "device")
             lists.append(FileList.read(await rig.sender.call("hub.files", {"topic": TOPIC})))
-        monkeypatch.setattr(receiving, "list_files", AsyncMock(return_value=lists[0]))
+        monkeypatch.setattr(fetcher, "list_files", AsyncMock(return_value=lists[0]))
         cut(rig.hub, "device")
         await until(lambda: "has only an older one" in caplog.text or running.read_bytes() != content(2))
         assert running.read_bytes() == content(2)
@@ -233,19 +234,19 @@ async def test_a_follower_does_not_go_back_at_a_hub_that_lacks_its_file(tmp_path
 async def test_a_slow_device_finishes_its_file_and_then_skips_to_the_newest(tmp_path, monkeypatch):
     """Two newer files are sent during its download, and the hub holds them back while the queue is full."""
     use_events(monkeypatch)
-    monkeypatch.setattr(receiving, "QUEUE_EVENTS", 1)
+    monkeypatch.setattr("broker.spoke.files.events.QUEUE_EVENTS", 1)
     monkeypatch.setattr(Subscription, "_resume_if_drained", lambda _: None)
-    write, installed, seeds = receiving.Receiver._write_queued, [], [1, 2]  # noqa: SLF001
+    write, installed, seeds = EventFetcher._write_queued, [], [1, 2]  # noqa: SLF001
 
     async def write_slowly(receiver, events, *args):
         if seeds:
             await rig.device.call("hub.files", {"topic": TOPIC})  # the hub has now paused
-            monkeypatch.setattr(receiving, "QUEUE_EVENTS", 100)
+            monkeypatch.setattr("broker.spoke.files.events.QUEUE_EVENTS", 100)
             while seeds:
                 await rig.send(content(seeds.pop(0)))
         return await write(receiver, events, *args)
 
-    monkeypatch.setattr(receiving.Receiver, "_write_queued", write_slowly)
+    monkeypatch.setattr(EventFetcher, "_write_queued", write_slowly)
     async with a_rig(tmp_path) as rig:
         await rig.send(content(0, 8))
         async with in_background(
