@@ -9,7 +9,7 @@ import shutil
 from base64 import b64encode
 from contextlib import asynccontextmanager
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -72,6 +72,9 @@ class Rig:
     async def until_begun(self, data):
         """Wait until the receiver has a part of a file. Until then, it would skip that file for one being sent."""
         await until((self.path.with_name(".firmware.parts") / hashlib.sha256(data).hexdigest()).exists)
+
+    def part_bytes(self):
+        return sum(one.stat().st_size for one in self.leftovers() if one.is_file())
 
     def leftovers(self):
         return [one for one in self.path.parent.rglob("*") if one != self.path]
@@ -174,7 +177,7 @@ async def test_a_sender_that_stops_halfway_leaves_the_old_file(rig, quick_stall,
 
     rig.path.write_bytes(b"older still")
     assert (await rig.receive()).changed  # the newest whole file lies before the unfinished one
-    assert (rig.path.read_bytes(), rig.leftovers()) == (OLD, [])
+    assert rig.path.read_bytes() == OLD
     assert "stopped halfway" in caplog.text
     caplog.clear()
 
@@ -183,6 +186,42 @@ async def test_a_sender_that_stops_halfway_leaves_the_old_file(rig, quick_stall,
     await rig.send(content(1), rig.other)
     await following
     assert (rig.path.read_bytes(), rig.leftovers()) == (content(1), [])
+
+
+async def stall(rig, sender, data, caplog):
+    """Send 80 pieces of a file to a waiting receiver, which then notices that the transfer has stalled."""
+    rig.progress.clear()
+    with patch.object(files, "STALL_TIMEOUT", TIMEOUT):
+        await publish(sender, pieces(data)[:80])
+        await rig.until_received(80 * STEP)
+    await until(lambda: f"{sender.node_id[:10]} stopped halfway" in caplog.text)
+
+
+@pytest.mark.slow
+async def test_the_part_of_the_last_stalled_transfer_stays_and_continues(rig, quick_stall, caplog):
+    waiting = await rig.start_receiving(until_changed=True)
+    await stall(rig, rig.other, content(1), caplog)
+    await stall(rig, rig.sender, content(2), caplog)
+    assert rig.part_bytes() == 80 * STEP
+    before = rig.device.stats().bytes_received
+    await publish(rig.sender, pieces(content(2))[80:])
+    await waiting
+    assert (rig.path.read_bytes(), rig.leftovers()) == (content(2), [])
+    assert rig.device.stats().bytes_received - before < 80 * STEP
+
+
+@pytest.mark.slow
+async def test_a_stalled_part_gives_way_to_a_file_that_needs_its_space(rig, quick_stall, caplog, monkeypatch):
+    def disk_usage(path, real=shutil.disk_usage):
+        return Mock(free=150 * STEP - rig.part_bytes()) if Path(path).is_relative_to(rig.path.parent) else real(path)
+
+    waiting = await rig.start_receiving(until_changed=True)
+    await stall(rig, rig.other, content(1), caplog)
+    monkeypatch.setattr(shutil, "disk_usage", disk_usage)
+    await stall(rig, rig.sender, content(2), caplog)
+    await publish(rig.sender, pieces(content(2))[80:])
+    await waiting
+    assert (rig.path.read_bytes(), rig.leftovers()) == (content(2), [])
 
 
 async def test_a_newer_file_ends_the_wait_for_a_sender_that_has_stopped(rig, caplog):

@@ -17,6 +17,7 @@ from broker.runtime.tasks import in_background
 from broker.spoke.files.follower import Follower
 from broker.spoke.files.results import Progress
 from broker.spoke.files.search import list_files
+from broker.spoke.files.stalled import StalledPart
 from broker.spoke.files.target import Target
 from broker.spoke.runtime import SpokeRuntime
 
@@ -41,6 +42,7 @@ class Context:
     topic: str
     path: Path
     target: Target
+    stalled: StalledPart
     goal: Callable[[], Transfer | None]
     send_receipt: Callable[[], None]
     """Sends the current receipt. The hub accepts it only from a spoke that follows the topic or subscribes to it."""
@@ -51,6 +53,7 @@ class Context:
         overlap = self.target.parts.get(piece.sha256, 0) - piece.offset
         if overlap < 0 or (data := piece.decode()) is None:
             return False
+        self.stalled.give_way([piece])
         goal = self.goal()
         self.target.append(piece.sha256, piece.size, data[overlap:], goal.sha256 if goal else "")
         return True
@@ -172,6 +175,8 @@ class ExchangeFetcher(Fetcher):
         return files
 
     async def want(self, transfers: list[Transfer], files: FileList) -> None:
+        if self._context.stalled.sha256:
+            await self._target.run(self._context.stalled.give_way, transfers)
         goal = self._context.goal()
         offered = [goal] if goal and self._target.has(goal) else []
         self._follower.want([*offered, *transfers])

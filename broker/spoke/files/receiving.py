@@ -30,6 +30,7 @@ from broker.spoke.files.events import EventFetcher
 from broker.spoke.files.fetcher import Context, ExchangeFetcher, Fetcher, Unavailable
 from broker.spoke.files.follower import Follower
 from broker.spoke.files.results import Installer, Progress, ReceivedFile
+from broker.spoke.files.stalled import StalledPart
 from broker.spoke.files.target import Target
 from broker.spoke.runtime import SpokeRuntime
 
@@ -79,8 +80,9 @@ class Receiver:
         self._path = path
         self._installer = install
         self._target = Target(path)
+        self._stalled = StalledPart(self._target)
         self._context = Context(
-            runtime, topic, path, self._target, lambda: self._goal, self._send_receipt, self._log_once
+            runtime, topic, path, self._target, self._stalled, lambda: self._goal, self._send_receipt, self._log_once
         )
         self._follower = Follower(runtime, topic, self._target)
         self._by_exchange = ExchangeFetcher(self._context, self._follower)
@@ -260,11 +262,15 @@ class Receiver:
         return must_install or goal is not newest
 
     async def _drop_unlisted(self, files: FileList) -> None:
-        """Give up the files that can no longer become the goal."""
+        """Give up the files that are neither the goal, the newest nor being sent."""
         listed = {one.sha256 for one in (*files.transfers, self._goal) if one and one.state != "stalled"}
         self._follower.keep(listed)
-        await self._target.run(self._target.keep, listed - {self._target.sha256})
+        await self._target.run(self._delete_parts, files, listed)
         self._fetcher.coming &= listed
+
+    def _delete_parts(self, files: FileList, listed: set[str]) -> None:
+        self._stalled.choose(files, listed)
+        self._target.keep({*listed, self._stalled.sha256} - {self._target.sha256})
 
     def _choose_goal(self, newest: Transfer) -> Transfer:
         """Make the newest file the goal, unless it is incomplete and the present goal is on its way."""
