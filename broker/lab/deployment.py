@@ -54,13 +54,14 @@ class Deployment:
     Args:
         directory: The working directory of all processes. It receives ``ticket``, ``hub.log`` and ``fleet.log``.
         seed: Seeds the network's loss and jitter.
+        offload: Whether the network has segmentation offload, as `Wan` describes.
     """
 
     hub: subprocess.Popen[bytes]
     """The process of the hub that was started last."""
 
-    def __init__(self, directory: Path, *, seed: int = 0) -> None:
-        self.wan = Wan(directory, seed=seed)
+    def __init__(self, directory: Path, *, seed: int = 0, offload: bool = False) -> None:
+        self.wan = Wan(directory, seed=seed, offload=offload)
         self.directory = self.wan.directory
         self.ticket = ""
         self._spoke_options: dict[str, Any] = {}

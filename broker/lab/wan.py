@@ -136,14 +136,17 @@ class Wan:
     Args:
         directory: Receives the router program and the logs; created if necessary. Use one per network.
         seed: Seeds loss and jitter.
+        offload: Pass the segments of one TCP or UDP write through the router as one packet, which saves CPU time on
+            fast lines. Rates and byte counters still include the headers of every segment.
     """
 
     namespace: Namespace
     """The Linux network namespace of the emulated network, through which processes are started inside it."""
 
-    def __init__(self, directory: Path, *, seed: int = 0) -> None:
+    def __init__(self, directory: Path, *, seed: int = 0, offload: bool = False) -> None:
         self.directory = directory.resolve()
         self._seed = seed
+        self._offload = offload
 
     def __enter__(self) -> Self:
         check_requirements()
@@ -151,7 +154,7 @@ class Wan:
         with ExitStack() as cleanup:
             self.namespace = Namespace(self.directory)
             cleanup.callback(self.namespace.close)
-            self.router, self._state = start_router(self.namespace, self._seed)
+            self.router, self._state = start_router(self.namespace, self._seed, offload=self._offload)
             for host in ALL_HOSTS:
                 # A stride of 7 gives even a few consecutive hosts both short and long delays.
                 extra = 0.002 * (7 * host % 16) if FIRST_SPOKE <= host < UNBOUND else 0

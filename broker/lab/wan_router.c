@@ -6,6 +6,7 @@
  * For the line of one host (line.py), its own addresses are host 1 and all others are host 0.
  * A packet passes, in this order: the sender's uplink, partitions, random loss, the receiver's firewall, the delay of
  * both hosts, and the receiver's downlink. Settings and counters are in memory shared with wan_router.py.
+ * With segmentation offload, a packet can stand for many segments. They are delayed or dropped together.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -20,7 +21,8 @@
 #include <unistd.h>
 
 #define HOSTS 256
-#define MAX_PACKET_BYTES 2048
+#define MAX_PACKET_BYTES 65536
+#define UDP_HEADER_BYTES 8
 #define MAX_IN_FLIGHT (1 << 18) /* further packets are counted as overruns */
 #define MAX_READS_PER_TICK 512
 #define TICK_SECONDS 0.001 /* waking once per tick, not once per packet, keeps the router cheap */
@@ -43,12 +45,21 @@ typedef struct {
     Link links[HOSTS];
     Counters counters[HOSTS];
     uint64_t overruns;
+    uint64_t offload; /* whether an Offload precedes each packet; set before the router starts */
 } State;
+
+/* struct virtio_net_hdr of linux/virtio_net.h. */
+typedef struct {
+    uint8_t flags, gso_type;
+    uint16_t hdr_len, gso_size, csum_start, csum_offset;
+} Offload;
 
 typedef struct {
     double due;
     uint64_t serial; /* keeps packets with the same due time in order */
-    int to, size, passed_downlink;
+    int to, passed_downlink;
+    int size;   /* on the line */
+    int length; /* of data */
     unsigned char data[];
 } Packet;
 
@@ -155,20 +166,36 @@ static int host_of(const unsigned char *address) {
     return own_count ? 0 : address[3];
 }
 
-static void route(const unsigned char *data, int size, double now) {
-    if (size < 20 || data[0] >> 4 != 4) return; /* not IPv4 */
-    const int from = host_of(data + 12), to = host_of(data + 16);
+/* Returns the bytes that an offloaded packet takes on a line, where each of its segments has IP and TCP or UDP headers. */
+static int segmented_size(const unsigned char *data, int length) {
+    Offload offload;
+    memcpy(&offload, data, sizeof offload);
+    const unsigned char *ip = data + sizeof offload;
+    const int size = length - sizeof offload;
+    if (!offload.gso_size) return size;
+    const int ip_header = 4 * (ip[0] & 15);
+    const int headers = ip_header + (ip[9] == IPPROTO_TCP ? 4 * (ip[ip_header + 12] >> 4) : UDP_HEADER_BYTES);
+    const int further_segments = (size - headers - 1) / offload.gso_size;
+    return size + further_segments * headers;
+}
+
+static void route(const unsigned char *data, int length, double now) {
+    const int prefix = state->offload ? sizeof(Offload) : 0;
+    const unsigned char *ip = data + prefix;
+    if (length < prefix + 20 || ip[0] >> 4 != 4) return; /* not IPv4 */
+    const int size = state->offload ? segmented_size(data, length) : length;
+    const int from = host_of(ip + 12), to = host_of(ip + 16);
     const int same_site = state->links[from].uplink == state->links[to].uplink;
     double due = now;
     if (!same_site && !cross_network(from, to, size, &due)) return;
 
-    Packet *packet = in_flight < MAX_IN_FLIGHT ? malloc(sizeof(Packet) + size) : NULL;
+    Packet *packet = in_flight < MAX_IN_FLIGHT ? malloc(sizeof(Packet) + length) : NULL;
     if (!packet) {
         state->overruns++;
         return;
     }
-    *packet = (Packet){.due = due, .to = to, .size = size, .passed_downlink = same_site};
-    memcpy(packet->data, data, size);
+    *packet = (Packet){.due = due, .to = to, .size = size, .length = length, .passed_downlink = same_site};
+    memcpy(packet->data, data, length);
     heap_push(packet);
 }
 
@@ -187,7 +214,7 @@ static void deliver_due_packets(int tun, double now) {
         } else {
             counters->received_bytes += packet->size;
             counters->received_packets++;
-            if (write(tun, packet->data, packet->size) < 0) state->overruns++;
+            if (write(tun, packet->data, packet->length) < 0) state->overruns++;
         }
         free(packet);
     }
@@ -208,7 +235,7 @@ int main(int argc, char **argv) {
     for (; own_count < argc - 4; own_count++) own[own_count] = inet_addr(argv[4 + own_count]);
 
     for (;;) {
-        unsigned char data[MAX_PACKET_BYTES];
+        unsigned char data[sizeof(Offload) + MAX_PACKET_BYTES];
         const double now = monotonic();
         int reads = 0;
         for (ssize_t size; reads < MAX_READS_PER_TICK; reads++) {

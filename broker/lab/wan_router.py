@@ -43,6 +43,12 @@ HOSTS: Final = 256
 TUNSETIFF: Final = 0x400454CA
 IFF_TUN: Final = 0x0001
 IFF_NO_PI: Final = 0x1000
+IFF_VNET_HDR: Final = 0x4000
+TUNSETOFFLOAD: Final = 0x400454D0
+TUN_F_CSUM: Final = 0x01
+TUN_F_TSO4: Final = 0x02
+TUN_F_USO4: Final = 0x20
+TUN_F_USO6: Final = 0x40
 
 
 class HostLink(ctypes.Structure):
@@ -63,7 +69,12 @@ class Counters(ctypes.Structure):
 class RouterState(ctypes.Structure):
     """The memory that Python shares with the packet router. The layout must match ``State`` in wan_router.c."""
 
-    _fields_ = (("links", HostLink * HOSTS), ("counters", Counters * HOSTS), ("overruns", ctypes.c_uint64))
+    _fields_ = (
+        ("links", HostLink * HOSTS),
+        ("counters", Counters * HOSTS),
+        ("overruns", ctypes.c_uint64),
+        ("offload", ctypes.c_uint64),
+    )
 
 
 def is_prebuilt() -> bool:
@@ -72,16 +83,19 @@ def is_prebuilt() -> bool:
 
 
 def start_router(
-    namespace: Namespace, seed: int, own: Iterable[str] = ()
+    namespace: Namespace, seed: int, own: Iterable[str] = (), *, offload: bool = False
 ) -> tuple[subprocess.Popen[bytes], RouterState]:
     """Create the emulated network's TUN device in ``namespace``, and start the packet router there.
 
     With ``own`` addresses it serves one host's line: these are host 1, and all others are host 0.
     """
     program = PREBUILT if is_prebuilt() else _compile(namespace.directory)
-    with open(_memory_file(), "r+b") as memory, open(namespace.call(create_device), "rb") as device:
+    with open(_memory_file(), "r+b") as memory, open(namespace.call(lambda: create_device(offload)), "rb") as device:
         memory.truncate(ctypes.sizeof(RouterState))
         state = RouterState.from_buffer(mmap.mmap(memory.fileno(), 0))
+        state.offload = offload
+        if offload:
+            _enable_offload(device.fileno())
         descriptors = device.fileno(), memory.fileno()
         command = [str(program), *map(str, descriptors), str(seed), *own]
         return namespace.start(command, log="router", pass_fds=descriptors), state
@@ -114,11 +128,19 @@ def _compile(directory: Path) -> Path:
     return program
 
 
-def create_device() -> int:
+def _enable_offload(descriptor: int) -> None:
+    try:
+        fcntl.ioctl(descriptor, TUNSETOFFLOAD, TUN_F_CSUM | TUN_F_TSO4 | TUN_F_USO4 | TUN_F_USO6)
+    except OSError as error:
+        raise UsageError(f"cannot turn on segmentation offload: {error.strerror}; use Linux 6.2 or later") from None
+
+
+def create_device(offload: bool = False) -> int:
     """Create the TUN device and return its descriptor. The device exists while some process has the descriptor open."""
+    flags = IFF_TUN | IFF_NO_PI | (IFF_VNET_HDR if offload else 0)
     descriptor = os.open(TUN, os.O_RDWR | os.O_NONBLOCK)
     try:
-        fcntl.ioctl(descriptor, TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), IFF_TUN | IFF_NO_PI))
+        fcntl.ioctl(descriptor, TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), flags))
     except OSError as error:
         os.close(descriptor)
         busy = error.errno == errno.EBUSY

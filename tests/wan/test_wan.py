@@ -18,6 +18,7 @@ pytestmark = pytest.mark.system
 
 A, B, C = spoke_hosts(3)
 PORT = 5000
+UDP_SEGMENT = 103  # from linux/udp.h
 HEADERS = 28  # IPv4 and UDP
 PACKET = bytes(1250 - HEADERS)  # 10,000 bits on the wire
 
@@ -224,3 +225,15 @@ def test_killing_the_owner_ends_all_its_processes(tmp_path):
 
     assert len(children) == 2
     until(lambda: all(map(ended, children)))
+
+
+@pytest.mark.parametrize(("offload", "packets"), [(False, 10), (True, 1)])
+def test_offload_passes_segments_together_and_counts_the_same_bytes(tmp_path, offload, packets):
+    with Wan(tmp_path, offload=offload) as wan, ExitStack() as stack:
+        hosts = Hosts(wan, stack)
+        hosts[A].setsockopt(socket.SOL_UDP, UDP_SEGMENT, len(PACKET))
+        meter = wan.meter()
+        hosts.send(A, B, [10 * PACKET])
+        assert hosts.receive(B, 10) == 10 * [PACKET]
+        assert meter(A).sent_packets == packets
+        assert meter(A).sent_bytes == meter(B).received_bytes == 10 * (len(PACKET) + HEADERS)
