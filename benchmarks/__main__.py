@@ -34,6 +34,7 @@ from benchmarks.selection import HEADLINE
 from benchmarks.servers import certificates, check_installed
 from benchmarks.thousand import measure as thousand
 from benchmarks.transfer import measure as transfer
+from benchmarks.transfer.rows import LARGE_ROWS
 from benchmarks.tuned import rows as tuned
 from benchmarks.tuned.gossip import build_bare
 from benchmarks.tuned.rows import GOSSIP_PARTS
@@ -123,7 +124,8 @@ def main(
         str,
         typer.Option(
             help=f"Comma-separated rows of fleet ({', '.join(FLEET_ROWS)}), brokers ({', '.join(REALISTIC_ROWS)}), "
-            f"transfer ({', '.join(transfer.ALL_ROWS)}) or thousand ({', '.join(thousand.ROWS)}). Default: all."
+            f"transfer ({', '.join(transfer.ALL_ROWS)}) or thousand ({', '.join(thousand.ROWS)}). Default: all. "
+            f"On request, transfer also has {', '.join(LARGE_ROWS)}."
         ),
     ] = "",
     fleet_systems: Annotated[

@@ -16,7 +16,7 @@ from statistics import median
 from benchmarks.delivery import describe_errors
 from benchmarks.deployment import DeploymentRig
 from benchmarks.fleet_report import Figure
-from benchmarks.processes import KILL_WITH_PARENT
+from benchmarks.processes import KILL_WITH_PARENT, peak_kib
 from benchmarks.table import Table, format_ratio
 from broker.lab.deployment import BROKER
 from broker.lab.fleet import FleetError
@@ -81,15 +81,10 @@ async def _run(size: int, lab: DeploymentRig) -> Figure:
             await asyncio.sleep(POLL_SECONDS)
         peaks = {"send": await peak_of("send", original.name)}
     peaks |= {"waiting": max(task.result() for task in waiting), "late": await peak_of("receive", "late")}
-    peaks["hub"] = _peak_so_far(lab.hub.pid)
+    peaks["hub"] = peak_kib(lab.hub.pid)
     same = [filecmp.cmp(original, lab.directory / path, shallow=False) for path in (*WAITING, "late")]
     pieces = round(sum((await lab.metrics("broker_file_pieces_total")).values()))
     return {role: kib / 1024 for role, kib in peaks.items()} | {"missing": same.count(False), "pieces": pieces}
-
-
-def _peak_so_far(pid: int) -> int:
-    """Return the peak of a running process in KiB."""
-    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0])
 
 
 def tables(figures: Sequence[Figure]) -> Iterator[Table]:

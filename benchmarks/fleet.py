@@ -334,7 +334,7 @@ def meter_cpu(fleets: Fleets) -> Callable[[], Figure]:
         after = psutil.cpu_times()
         return {
             "cpu_busy": round(1 - (after.idle - before.idle) / max(sum(after) - sum(before), 0.01), 2),
-            "fleet_cpu": round(max(meter.lap()["all"] for meter in meters), 2),
+            "fleet_cpu": round(max((meter.lap()["all"] for meter in meters), default=0), 2),
         }
 
     return busy

@@ -29,6 +29,7 @@ NAMES = {
     "nats": "core NATS",
     "mosquitto": "Mosquitto",
     "libtorrent": "libtorrent",
+    "rsync": "rsync -z",
     "before": "the other checkout",
     "old": "our hub, old receivers",
     "some-old": "our hub, a quarter old",

@@ -14,7 +14,16 @@ from typing import Any, Self
 import orjson
 import psutil
 
-__all__ = ["AGAINST_VARIABLE", "KILL_WITH_PARENT", "CpuMeter", "Process", "Worker", "WorkerIO", "split_evenly"]
+__all__ = [
+    "AGAINST_VARIABLE",
+    "KILL_WITH_PARENT",
+    "CpuMeter",
+    "Process",
+    "Worker",
+    "WorkerIO",
+    "peak_kib",
+    "split_evenly",
+]
 
 AGAINST_VARIABLE = "BROKER_BENCH_AGAINST"
 """The environment variable with the directory of the checkout that runs the system ``before`` (``--against``)."""
@@ -30,6 +39,11 @@ MAX_LINE_BYTES = 16 << 20
 def split_evenly(count: int, processes: int) -> list[int]:
     """Return how many of ``count`` clients each process runs. Processes that would have none are left out."""
     return [len(range(n, count, processes)) for n in range(min(count, processes))]
+
+
+def peak_kib(pid: int) -> int:
+    """Return the peak memory of a running process in KiB."""
+    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0])
 
 
 class CpuMeter:

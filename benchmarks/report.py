@@ -46,6 +46,7 @@ def machine() -> dict[str, Any]:
         **{name: _package_version(name) for name in ("uvloop", "orjson", "nats-py", "redis", "hiredis")},
         **{name: _package_version(name) for name in ("aiomqtt", "libtorrent")},
         "mosquitto": _command_output("mosquitto", "-h").partition("\n")[0],
+        "rsync": _command_output("rsync", "--version").partition("\n")[0],
         "nats-server": _command_output("nats-server", "--version"),
         "redis-server": _command_output("redis-server", "--version"),
         "commit": _command_output("git", "-C", str(Path(__file__).parent), "rev-parse", "--short", "HEAD"),

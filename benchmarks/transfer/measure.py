@@ -20,7 +20,8 @@ from benchmarks.fleet import Case, Figure, Plan
 from benchmarks.processes import CpuMeter
 from benchmarks.thousand import measure as thousand
 from benchmarks.thousand.lines import MOBILE
-from benchmarks.transfer.rows import FILE_BYTES, ROWS, edit
+from benchmarks.transfer import large
+from benchmarks.transfer.rows import FILE_BYTES, LARGE_ROWS, ROWS, edit
 from benchmarks.transfer.spoke_worker import path_of
 from benchmarks.transfer.systems import TICK_TOPIC, Spokes, System, Torrents
 from benchmarks.wan_lines import Network, connect_lines
@@ -33,6 +34,7 @@ __all__ = ["ALL_ROWS", "OLD_EVERY", "SYSTEMS", "check", "measure"]
 HUNDRED = "hundred"
 """The row ``file`` of ``thousand``, whose emulated clock cannot run libtorrent."""
 ALL_ROWS = (*ROWS, HUNDRED)
+"""The rows that run by default. LARGE_ROWS run only on request."""
 OLD_EVERY = {"before": 1, "old": 1, "some-old": 4}
 """The systems with receivers of the other checkout, each with the N of "every Nth". Only those receivers are timed."""
 SYSTEMS = ("ours", "libtorrent", *OLD_EVERY)
@@ -46,11 +48,12 @@ DEADLINE_SECONDS = 150
 
 def check(plan: Plan) -> None:
     """Raise ValueError for an invalid plan, and UsageError if this machine cannot run it."""
-    fleet.check_names(plan, ALL_ROWS, SYSTEMS)
+    fleet.check_names(plan, (*ALL_ROWS, *LARGE_ROWS), SYSTEMS)
     if set(plan.rows) == {HUNDRED} and not set(plan.systems) & set(thousand.SYSTEMS):
         raise ValueError(f"the row {HUNDRED} runs only the systems ours and before")
     if any(len(spoke_hosts(count)) < 2 for count in plan.subscribers):
         raise ValueError("transfer needs at least 2 receivers")
+    large.check(plan)
     check_requirements({"nft": "nftables"})
     if "libtorrent" in plan.systems and importlib.util.find_spec("libtorrent") is None:
         raise UsageError("the comparison needs libtorrent: .venv/bin/python -m pip install --group torrent")
@@ -79,6 +82,7 @@ async def measure(plan: Plan, directory: Path, emit: Callable[[Figure], None], l
         for case, turns in runs.items():
             if turns:
                 emit(_summarise(case, size, turns))
+    await large.measure(plan, directory, emit, log)
     if HUNDRED in plan.rows:
         systems = [system for system in plan.systems if system in thousand.SYSTEMS]
         await thousand.measure(replace(plan, rows=["file"], systems=systems), directory, emit, log)

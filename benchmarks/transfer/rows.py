@@ -8,9 +8,10 @@ from typing import NamedTuple
 
 from benchmarks.thousand.lines import Line, Nat, equal_lines, mixed_lines
 
-__all__ = ["FILE_BYTES", "ROWS", "Row", "Tuning", "edit"]
+__all__ = ["FILE_BYTES", "LARGE_BYTES", "LARGE_ROWS", "ROWS", "LargeRow", "Row", "Tuning", "edit"]
 
 FILE_BYTES = 2_000_000
+LARGE_BYTES = 150_000_000
 SHOP_DEVICES = 6
 MIXED_SEED = 6
 """All rounds have the same mixed lines, because the slowest of them limits the result."""
@@ -63,6 +64,29 @@ ROWS = {
     "late": Row(_equal, 6, Tuning(6, 6), late=0.5),
     "shops": Row(_shops, 4, Tuning(5, 4, requests=3), receivers=30),
     "changed": Row(_equal, 2, Tuning(2, 4), is_update=True),
+}
+
+
+class LargeRow(NamedTuple):
+    """A row in which receivers ask for a large file that the server has already."""
+
+    mbit: float
+    """The rate of every line in each direction, including the hub's."""
+    piece_bytes: int
+    """The size of libtorrent's pieces."""
+    requests: int
+    """The most requests that libtorrent has outstanding on one connection."""
+    receivers: int = 1
+    has_further: bool = False
+    """Whether one more receiver asks when the others have left."""
+    is_update: bool = False
+    """Whether the file is an image whose previous version the receivers have."""
+
+
+LARGE_ROWS = {
+    "gigabit": LargeRow(1_000, piece_bytes=1 << 20, requests=1_500, has_further=True),
+    "eight": LargeRow(100, piece_bytes=256 << 10, requests=32, receivers=8),
+    "image": LargeRow(1_000, piece_bytes=16 << 10, requests=1_500, is_update=True),
 }
 
 

@@ -50,6 +50,21 @@ class TransferWorker(SpokeWorker):
                 follower.result()
         return self._installed_at
 
+    async def leave(self) -> dict[int, dict[str, int]]:
+        """Close all receivers, and return how many events, and how many pieces of an exchange, each has received."""
+        counts = {
+            host: {
+                "events": spoke.counts()["received"],
+                "pieces": getattr(spoke._runtime, "file_counts", {}).get("received", 0),  # 0.4.0 has no exchange
+            }
+            for host, spoke in self._spokes.items()
+        }
+        for follower in self._followers:
+            follower.cancel()
+        await asyncio.wait(self._followers)
+        await self.close(list(self._spokes))
+        return counts
+
 
 if __name__ == "__main__":
     broker.run(serve(TransferWorker()))

@@ -18,7 +18,7 @@ from broker.lab.deployment import START_SECONDS
 from broker.lab.fleet import Fleet
 from broker.lab.wan import HUB, PUBLISHER, address
 
-__all__ = ["TICK_TOPIC", "Spokes", "System", "Torrents"]
+__all__ = ["FIRST_PORT", "POLL_SECONDS", "TICK_TOPIC", "TORRENT_WORKER", "Spokes", "System", "Torrents"]
 
 TICK_TOPIC = "ticks"
 SPOKE_WORKER = (sys.executable, "-P", spoke_worker.__file__)

@@ -44,6 +44,14 @@ TUNED = {
     "aio_threads": 1,
     "hashing_threads": 1,
 }
+FAST_LINES = {
+    # The buffers hold a round trip at 1 Gbit/s, and requests are limited only by the row's number.
+    "send_buffer_low_watermark": 1 << 20,
+    "send_buffer_watermark": 8 << 20,
+    "send_buffer_watermark_factor": 150,
+    "max_queued_disk_bytes": 100 << 20,
+    "request_queue_time": 3,
+}
 
 
 class TorrentWorker(SpokeWorker):
@@ -54,16 +62,18 @@ class TorrentWorker(SpokeWorker):
         self._checked: set[int] = set()
         self._installed_at: dict[int, float] = {}
 
-    async def open_torrents(self, peers: list[tuple[int, str, int]], requests: int) -> None:
+    async def open_torrents(
+        self, peers: list[tuple[int, str, int]], requests: int, piece_bytes: int = PIECE_BYTES, is_fast: bool = False
+    ) -> None:
         """Give each host the torrent of the hub's file, and wait until it has checked the file that it has."""
         files = libtorrent.list_files(str(path_of(HUB)))
-        torrent = libtorrent.create_torrent(files, PIECE_BYTES, libtorrent.create_torrent.v1_only)
+        torrent = libtorrent.create_torrent(files, piece_bytes, libtorrent.create_torrent.v1_only)
         libtorrent.set_piece_hashes(torrent, str(path_of(HUB).parent))
         for host, address, port in peers:
             parameters = libtorrent.load_torrent_buffer(libtorrent.bencode(torrent.generate()))
             parameters.save_path = str(path_of(host).parent)
             parameters.flags &= ~(libtorrent.torrent_flags.auto_managed | libtorrent.torrent_flags.paused)
-            self._sessions[host] = _open_session(address, port, requests)
+            self._sessions[host] = _open_session(address, port, requests, is_fast)
             self._torrents[host] = self._sessions[host].add_torrent(parameters)
         self._reader = asyncio.create_task(self._read_alerts())
         while len(self._checked) < len(peers):  # noqa: ASYNC110
@@ -87,12 +97,13 @@ class TorrentWorker(SpokeWorker):
         return self._installed_at
 
 
-def _open_session(address: str, port: int, requests: int) -> Any:
+def _open_session(address: str, port: int, requests: int, is_fast: bool) -> Any:
     own = {
         "listen_interfaces": f"{address}:{port}",
         "outgoing_interfaces": address,
         "max_out_request_queue": requests,
         "alert_mask": libtorrent.alert_category.status,
+        **(FAST_LINES if is_fast else {}),
     }
     return libtorrent.session({**NO_DISCOVERY, **TUNED, **own}, flags=0)  # without plugins, and so peer exchange
 

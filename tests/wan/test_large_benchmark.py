@@ -1,0 +1,87 @@
+"""The large rows of the benchmark ``transfer`` run at a small size, and notice a wrong file or a fallback to events."""
+
+import random
+import subprocess
+import zipfile
+
+import pytest
+
+from benchmarks import fleet, report
+from benchmarks.delivery import describe_errors
+from benchmarks.transfer import images
+from benchmarks.transfer import measure as transfer
+from benchmarks.transfer.servers import TorrentServer
+from benchmarks.transfer.spoke_worker import path_of
+from tests import releases
+
+pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(180)]
+
+WITHOUT_EXCHANGE = "c40fe2a"
+
+
+async def measure(directory, row, *systems, scale=0.01):
+    plan = fleet.Plan("transfer", [row], [], systems, 1, scale)
+    figures = []
+    transfer.check(plan)
+    await transfer.measure(plan, directory, figures.append, print)
+    return figures
+
+
+async def test_a_further_receiver_gets_its_copy_from_the_hub(tmp_path):
+    ours, torrent = await measure(tmp_path, "gigabit", "ours", "libtorrent")
+    for figure in (ours, torrent):
+        assert describe_errors(figure) == ""
+        assert 1 < figure["hub_copies"] < 2
+        assert 1 < figure["further_hub_copies"] < 2
+    assert ours["sender_mb"] > ours["size"] / 1e6
+    idle = ours | dict.fromkeys(["cpu_busy", "hub_busy", "receiver_busy", "router_busy"], 0.5)
+    table = report.markdown([report.machine(), idle, idle | {"hub_busy": 0.95}])
+    assert "| exchange | no | ok |" in table
+    assert "| exchange | hub 95% | ok |" in table
+
+
+async def test_an_image_is_made_from_a_wheel_and_updated_beside_rsync(tmp_path, monkeypatch):
+    for version in ("1", "2"):
+        with zipfile.ZipFile(tmp_path / f"sample-{version}-py3-none-any.whl", "w") as wheel:
+            wheel.writestr("data", random.Random(0).randbytes(1_000_000))
+            wheel.writestr("version", version)
+            info = f"sample-{version}.dist-info"
+            wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: sample\nVersion: {version}\n")
+            wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\n")
+    monkeypatch.setenv("PIP_NO_INDEX", "1")
+    monkeypatch.setenv("PIP_FIND_LINKS", str(tmp_path))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setattr(images, "OLD", "sample==1")
+    monkeypatch.setattr(images, "NEW", "sample==2")
+    monkeypatch.setattr(images, "IMAGE_BYTES", 4 << 20)
+    figures = await measure(tmp_path, "image", "ours", scale=1)
+    assert [(one["system"], describe_errors(one)) for one in figures] == [("ours", ""), ("rsync", "")]
+    assert all(0 < one["down_mb"] < 0.5 for one in figures)
+    assert read_from_image(images.image_of(images.NEW), "version") == b"2"
+
+
+def read_from_image(image, name):
+    return subprocess.check_output(["debugfs", "-R", f"cat {name}", image])
+
+
+async def test_wrong_files_of_both_receivers_count_as_missing(tmp_path, monkeypatch):
+    async def wait_and_damage(self, hosts, until):
+        times = await wait(self, hosts, until)
+        with next(tmp_path.glob(f"*/{path_of(hosts[0])}")).open("r+b") as file:
+            file.write(b"wrong")
+        return times
+
+    wait = TorrentServer.wait
+    monkeypatch.setattr(TorrentServer, "wait", wait_and_damage)
+    figures = await measure(tmp_path, "gigabit", "libtorrent")
+    assert describe_errors(figures[0]) == "2 missing"
+    assert "| unfinished |" in report.markdown([report.machine(), *figures])
+
+
+@pytest.mark.parametrize("commit", releases.peers([WITHOUT_EXCHANGE]))
+async def test_only_the_other_checkout_may_send_the_file_as_events(tmp_path, monkeypatch, commit):
+    env = releases.environment(commit)
+    monkeypatch.setattr(fleet, "environment", lambda _: env)
+    figures = await measure(tmp_path, "gigabit", "ours", "before")
+    assert [one["travelled_by"] for one in figures] == ["events", "events"]
+    assert [describe_errors(one) for one in figures] == ["the file did not travel by exchange alone", ""]
