@@ -47,6 +47,10 @@ class StormProcess:
     async def start(self) -> None:
         raise NotImplementedError
 
+    async def cut(self, seconds: float) -> None:
+        """Drop the process's packets for a while."""
+        raise NotImplementedError
+
     async def line(self, timeout: float) -> bytes:
         """Read the next line of the process's standard output."""
         assert self.running.stdout is not None
@@ -80,11 +84,11 @@ class HubProcess(StormProcess):
 
     def __init__(self, name: str, folder: Path, record: Record, config: Mapping[str, object]) -> None:
         super().__init__(name, folder, record)
-        self._env = {f"BROKER_{key.upper()}": str(value) for key, value in config.items()}
+        self._env = {f"BROKER_{key.upper()}": str(value) for key, value in {"http": "off", **config}.items()}
 
     async def start(self) -> None:
         data = str(self.folder / self.name)
-        await self.launch([*COMMAND, "hub", "--data", data, "--open", "--http", "off", "--json"], self._env)
+        await self.launch([*COMMAND, "hub", "--data", data, "--open", "--json"], self._env)
         self.ticket = orjson.loads(await self.line(START_TIMEOUT))["ticket"]
 
     async def invite(self) -> str:
@@ -111,14 +115,25 @@ class ProgramProcess(StormProcess):
         return self.folder / f"{self.name}.{incarnation}.ndjson"
 
     async def start(self) -> None:
-        self.close_proxy()
-        self.proxy, ticket = await UdpProxy.to(self._hub.ticket)
+        ticket = await self._route_to_hub()
         incarnation = self.incarnation + 1
         arguments = {**self._arguments, "ticket": ticket, "seed": f"{self._seed} {self.name} {incarnation}"}
         command = [sys.executable, "-m", f"tests.faults.storm.{self.module}", str(self.file(incarnation))]
         before = self.file(self.incarnation)
         previous = [str(before)] if self.module == "subscriber" and before.exists() else []
         await self.launch([*command, orjson.dumps(arguments).decode(), *previous], {})
+
+    async def _route_to_hub(self) -> str:
+        """Return the ticket for a new incarnation, which leads through a new proxy."""
+        self.close_proxy()
+        self.proxy, ticket = await UdpProxy.to(self._hub.ticket)
+        return ticket
+
+    async def cut(self, seconds: float) -> None:
+        if (proxy := self.proxy) is not None:
+            proxy.cut = True
+            await asyncio.sleep(seconds)
+            proxy.cut = False
 
     def close_proxy(self) -> None:
         if self.proxy is not None:
@@ -139,6 +154,32 @@ class ProgramProcess(StormProcess):
         self.check()
 
 
+class Client(ProgramProcess):
+    """A client process that reports when it is ready, and takes commands (client.py)."""
+
+    async def start(self) -> None:
+        await super().start()
+        await self._wait_ready()
+
+    async def command(self, text: str) -> None:
+        assert self.running.stdin is not None
+        self.running.stdin.write(f"{text}\n".encode())
+        await self._wait_ready()
+
+    async def run_once(self) -> None:
+        await super().start()
+        await self.end()
+
+    async def _wait_ready(self) -> None:
+        try:
+            if await self.line(FINISH_TIMEOUT):
+                return
+        except TimeoutError:
+            pass
+        errors = (self.folder / f"{self.name}.errors").read_text(errors="replace")
+        raise RuntimeError(f"{self.name} has exited or does not answer: {errors[-2_000:]}")
+
+
 async def inject(fault: Fault, process: StormProcess, record: Record) -> None:
     """Wait until a fault is due, apply it, and undo it when its time is over."""
     await asyncio.sleep(fault.at)
@@ -153,10 +194,8 @@ async def inject(fault: Fault, process: StormProcess, record: Record) -> None:
         process.signal(signal.SIGSTOP)
         await asyncio.sleep(fault.seconds)
         process.signal(signal.SIGCONT)
-    elif isinstance(process, ProgramProcess) and (proxy := process.proxy) is not None:
-        proxy.cut = True
-        await asyncio.sleep(fault.seconds)
-        proxy.cut = False
+    else:
+        await process.cut(fault.seconds)
 
 
 @asynccontextmanager

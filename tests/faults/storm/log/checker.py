@@ -51,11 +51,12 @@ REQUIRED = (
 class Findings:
     faults: list[str] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
+    required: tuple[str, ...] = REQUIRED
 
     @property
     def unexercised(self) -> list[str]:
         """The faults and checks that did not occur."""
-        return [name for name in REQUIRED if not self.counts[name]]
+        return [name for name in self.required if not self.counts[name]]
 
     def __str__(self) -> str:
         lines = [", ".join(f"{name}: {count}" for name, count in sorted(self.counts.items())), *self.faults[:SHOWN]]

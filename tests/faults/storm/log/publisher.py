@@ -13,7 +13,7 @@ from typing import Any
 
 from broker import Spoke, connect
 from broker.errors import BrokerError, CallTimeout
-from tests.faults.storm.log.client import OPTIONS, TIMEOUT, commands, run_client
+from tests.faults.storm.client import OPTIONS, TIMEOUT, commands, run_client
 from tests.faults.storm.publisher import BRIEF_TIMEOUT, pause
 from tests.faults.storm.records import Record
 

@@ -19,7 +19,7 @@ import orjson
 
 from broker import connect
 from broker.spoke import Subscription
-from tests.faults.storm.log.client import OPTIONS, TIMEOUT, commands, run_client
+from tests.faults.storm.client import OPTIONS, TIMEOUT, commands, run_client
 from tests.faults.storm.records import Record, Row, read
 
 SAVE_INTERVAL = {"log": 0.05, "stream": 0.5}

@@ -17,38 +17,12 @@ from tests.cli.processes import broker
 from tests.faults.storm.log.plan import JOB_AGE, Plan
 from tests.faults.storm.plan import Fault, Program
 from tests.faults.storm.records import Record, Row, read
-from tests.faults.storm.runner import FINISH_TIMEOUT, HubProcess, ProgramProcess, StormProcess, files, inject
+from tests.faults.storm.runner import Client, HubProcess, StormProcess, files, inject
 
 __all__ = ["storm"]
 
 STALL = JOB_AGE + 1.5
 """Seconds for which the first events wait for frozen workers. Retention runs once a second."""
-
-
-class Client(ProgramProcess):
-    """A client process that reports when it is ready, and takes commands (client.py)."""
-
-    async def start(self) -> None:
-        await super().start()
-        await self._wait_ready()
-
-    async def command(self, text: str) -> None:
-        assert self.running.stdin is not None
-        self.running.stdin.write(f"{text}\n".encode())
-        await self._wait_ready()
-
-    async def run_once(self) -> None:
-        await super().start()
-        await self.end()
-
-    async def _wait_ready(self) -> None:
-        try:
-            if await self.line(FINISH_TIMEOUT):
-                return
-        except TimeoutError:
-            pass
-        errors = (self.folder / f"{self.name}.errors").read_text(errors="replace")
-        raise RuntimeError(f"{self.name} has exited or does not answer: {errors[-2_000:]}")
 
 
 class Storm:

@@ -16,7 +16,7 @@ from typing import Any
 from broker import Event, Retry, connect
 from broker.errors import CallTimeout
 from broker.spoke import GroupSubscription
-from tests.faults.storm.log.client import OPTIONS, TIMEOUT, commands, run_client
+from tests.faults.storm.client import OPTIONS, TIMEOUT, commands, run_client
 from tests.faults.storm.records import Record
 
 FAILURE_RATE = 0.01

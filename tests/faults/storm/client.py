@@ -1,4 +1,4 @@
-"""What the client processes of a log storm share. Each runs as ``python -m MODULE FILE ARGUMENTS``.
+"""What the client processes of the log and file storms share. Each runs as ``python -m MODULE FILE ARGUMENTS``.
 
 A client prints a line when it is ready, and another when it has carried out a command from standard input.
 """

@@ -1,0 +1,166 @@
+"""Generates the plan of a file storm from its seed: the receivers, and rounds of sends and faults.
+
+A fault waits for bytes on its target's line and not for a time, so it meets a transfer on a machine of any speed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Final, Literal
+
+from tests import releases
+from tests.faults.storm.plan import IDLE_TIMEOUT, Fault, FaultKind
+
+__all__ = ["MAX_FILE_BYTES", "RELEASES", "SENDERS", "Plan", "Round", "Send", "Strike", "draw"]
+
+RELEASES: Final = releases.since("c40fe2a")
+"""The releases that can receive files."""
+SENDERS: Final = ("sender1", "sender2")
+RECEIVERS: Final[dict[str, dict[str, Any]]] = {
+    "neighbour1": {},
+    "neighbour2": {},
+    "installer": {"installs": True},
+    "metered": {"metered": True},
+    "websocket": {"websocket": True},
+}
+MIN_FILE_BYTES: Final = 1_500_000
+MAX_FILE_BYTES: Final = 6_000_000
+EDITS: Final = 3
+"""The places at which an edit changes a file."""
+EDIT_BYTES: Final = 80_000
+BRIEF: Final = 0.3
+LONG: Final = 1.5 * IDLE_TIMEOUT
+"""The length of a freeze or cut that ends the connection."""
+FAULTS: Final[tuple[tuple[FaultKind, float], ...]] = (
+    *(("kill", BRIEF), ("kill", LONG)),
+    *(("freeze", BRIEF), ("freeze", LONG)),
+    *(("cut", BRIEF), ("cut", LONG)),
+)
+
+Change = Literal["new", "edit", "repeat", "rollback"]
+
+
+@dataclass(frozen=True)
+class Send:
+    sender: str
+    change: Change
+    content: bytes = field(repr=False)
+    retries: bool = True
+    """Whether the sender sends the file again after a kill."""
+
+    @cached_property
+    def sha256(self) -> str:
+        return hashlib.sha256(self.content).hexdigest()
+
+
+@dataclass(frozen=True)
+class Strike:
+    """A fault that is due when its target has sent or received ``after_bytes`` in the round."""
+
+    fault: Fault
+    after_bytes: float
+
+
+@dataclass(frozen=True)
+class Round:
+    sends: list[Send]
+    """The sends, which overlap if there are two."""
+    strikes: list[Strike]
+    settles: bool = True
+    """Whether the next round waits until all receivers have the newest file. The last round always does."""
+
+
+@dataclass(frozen=True)
+class Plan:
+    seed: int
+    receivers: dict[str, dict[str, Any]]
+    """The arguments of each receiver, by name."""
+    rounds: list[Round]
+    uninstallable: list[str]
+    """The hashes of the files for which the installer fails."""
+    command: str
+    """The command that runs this plan again."""
+
+
+def draw(seed: int, random_rounds: int, commits: Sequence[str] = ()) -> Plan:
+    receivers = RECEIVERS | {f"{commit}-release": {"release": commit} for commit in commits}
+    planner = _Planner(random.Random(seed), list(receivers))
+    rounds = planner.certain_rounds() + [planner.random_round() for _ in range(random_rounds)]
+    edits = [send.sha256 for one in rounds for send in one.sends if send.change == "edit"]
+    command = f".venv/bin/python -m tests.faults.storm.files --seed {seed} --rounds {random_rounds}"
+    if commits:
+        command += f" --releases {' '.join(commits)}"
+    return Plan(seed, receivers, rounds, uninstallable=edits[::4], command=command)
+
+
+class _Planner:
+    def __init__(self, rng: random.Random, receivers: list[str]) -> None:
+        self._rng = rng
+        self._receivers = receivers
+        self._history: list[bytes] = []
+
+    def certain_rounds(self) -> list[Round]:
+        """Plan each kind of send and of fault, and a kill of each kind of process."""
+        faults: dict[Change, list[tuple[FaultKind, str, float]]] = {
+            "new": [("kill", "sender1", BRIEF), ("kill", "hub", BRIEF), ("kill", "installer", BRIEF)],
+            "edit": [("kill", "metered", BRIEF), ("cut", "neighbour1", LONG), ("freeze", "websocket", LONG)],
+            "rollback": [("freeze", "hub", BRIEF), ("kill", "neighbour2", BRIEF)],
+            "repeat": [("cut", "sender1", BRIEF)],
+        }
+        rounds = []
+        for change, chosen in faults.items():
+            send = Send("sender1", change, self._content(change, largest=2 * MIN_FILE_BYTES))
+            rounds.append(Round([send], [self._strike(send, *fault, latest=0.6) for fault in chosen]))
+        return rounds
+
+    def random_round(self) -> Round:
+        rng = self._rng
+        senders = rng.sample(SENDERS, rng.choice((1, 1, 1, 2)))
+        sends = []
+        for sender in senders:
+            change: Change = rng.choice(("new", "new", "edit", "edit", "edit", "repeat", "rollback"))
+            sends.append(Send(sender, change, self._content(change, MAX_FILE_BYTES), retries=rng.random() < 0.7))
+        targets = rng.sample(self._receivers, rng.randint(1, 3))
+        targets += [name for name in ("hub", *senders) if rng.random() < 0.4]
+        strikes = []
+        for target in targets:
+            what, seconds = rng.choice(FAULTS)
+            strikes.append(self._strike(sends[0], what, target, seconds * rng.uniform(0.5, 1.5), latest=1.1))
+        return Round(sends, strikes, settles=rng.random() < 0.5)
+
+    def _strike(self, send: Send, what: FaultKind, target: str, seconds: float, *, latest: float) -> Strike:
+        """Plan a fault within the share ``latest`` of the bytes that its target is expected to transfer."""
+        download = len(send.content) if send.change == "new" else EDITS * EDIT_BYTES
+        if target in SENDERS:
+            expected = len(send.content)
+        elif target == "hub":
+            expected = len(send.content) + download * len(self._receivers)
+        else:
+            expected = download
+        return Strike(Fault(0, what, target, seconds), expected * self._rng.uniform(0.1, latest))
+
+    def _content(self, change: Change, largest: int) -> bytes:
+        """Return the next file. A tenth of a new one is zeros, so that only some of its pieces compress."""
+        rng = self._rng
+        if change == "new":
+            size = rng.randint(MIN_FILE_BYTES, largest)
+            content = self._splice(rng.randbytes(size), size // 10, bytes(size // 10))
+        elif change == "edit":
+            content = self._history[-1]
+            for _ in range(EDITS):
+                removed = int(EDIT_BYTES * rng.uniform(0.9, 1.1))
+                content = self._splice(content, removed, rng.randbytes(EDIT_BYTES))
+        elif change == "rollback":
+            content = rng.choice([one for one in self._history if one != self._history[-1]][-4:])
+        else:
+            content = self._history[-1]
+        self._history.append(content)
+        return content
+
+    def _splice(self, content: bytes, removed: int, inserted: bytes) -> bytes:
+        at = self._rng.randrange(len(content) - removed)
+        return content[:at] + inserted + content[at + removed :]

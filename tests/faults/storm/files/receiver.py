@@ -1,0 +1,76 @@
+"""The receiver process of a file storm, which follows the topic. It also runs with earlier releases."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from prometheus_client import CollectorRegistry
+
+from broker import Spoke
+from broker.errors import CallError
+from broker.spoke import ReceivedFile
+from tests.faults.storm.client import commands, run_client
+from tests.faults.storm.files.paths import Paths
+from tests.faults.storm.files.spokes import TOPIC, connect_host
+from tests.faults.storm.records import Record
+
+INSTALL_SECONDS = 0.4
+METRICS_INTERVAL = 0.5
+
+
+def record_replaced_files(paths: Paths, record: Record) -> None:
+    """Record the path's file before each rename, because the observer can miss one that is replaced at once."""
+
+    def on_audit(event: str, _arguments: object) -> None:
+        if event == "os.rename":
+            record("seen", paths=paths.hashes())
+
+    sys.addaudithook(on_audit)
+
+
+async def install(paths: Paths, record: Record, uninstallable: list[str], file: ReceivedFile) -> None:
+    record("installing", sha256=file.sha256, paths=paths.hashes())
+    await asyncio.sleep(INSTALL_SECONDS)
+    if file.sha256 in uninstallable:
+        record("not installed", sha256=file.sha256, paths=paths.hashes())
+        raise CallError("the plan lets this install fail")
+    record("installed", sha256=file.sha256, paths=paths.hashes())
+
+
+async def follow(spoke: Spoke, paths: Paths, record: Record, arguments: dict[str, Any]) -> None:
+    (path,) = paths.by_name.values()
+    while not hasattr(spoke, "follow_file"):  # 0.4.0
+        await spoke.receive_file(TOPIC, path, until_changed=True)
+    installer = partial(install, paths, record, arguments["uninstallable"]) if arguments.get("installs") else None
+    await spoke.follow_file(TOPIC, path, installer, **arguments.get("keywords", {}))
+
+
+async def count_pieces(spoke: Spoke, record: Record) -> None:
+    registry = CollectorRegistry()
+    spoke.export_metrics(registry)
+    while True:
+        await asyncio.sleep(METRICS_INTERVAL)
+        for family in registry.collect():
+            if family.name == "broker_spoke_file_pieces":
+                record("pieces", counts={sample.labels["kind"]: int(sample.value) for sample in family.samples})
+
+
+async def main(file: Path, arguments: dict[str, Any]) -> None:
+    record = Record(file)
+    paths = Paths(file.parent, [arguments["name"]])
+    record_replaced_files(paths, record)
+    async with connect_host(arguments) as spoke, asyncio.TaskGroup() as group:
+        following = group.create_task(follow(spoke, paths, record, arguments))
+        counting = group.create_task(count_pieces(spoke, record))
+        async for _ in commands():
+            pass
+        following.cancel()
+        counting.cancel()
+
+
+if __name__ == "__main__":
+    run_client(main)
