@@ -56,14 +56,38 @@ def is_node_id(text: str) -> bool:
 def node_id(secret: bytes) -> str:
     """Return the NodeId (the public key as 64 hex digits) of a secret key. Raises ValueError unless it is 32 bytes."""
 
-def compress(data: bytes, base: bytes = ...) -> bytes:
-    """Compress data with Zstandard, without the GIL. With a base, the result is a patch as of ``zstd --patch-from``."""
+def compress(data: bytes, base: bytes = ..., level: int | None = None) -> bytes:
+    """Compress data with Zstandard, without the GIL. With a base, the result is a patch as of ``zstd --patch-from``.
+
+    The default level is 9 for a patch, and otherwise 3.
+    """
 
 def decompress(data: bytes, limit: int, base: bytes = ...) -> bytes:
     """Reverse :func:`compress`, without the GIL. A wrong base can give wrong bytes and no error.
 
     Raises:
         ValueError: The data is invalid, or the result has more than ``limit`` bytes.
+    """
+
+def decode_pieces(texts: Sequence[str]) -> list[bytes | None]:
+    """Decode each text from base64, without the GIL. One that is not in the canonical form gives None."""
+
+def hash_pieces(first: int, pieces: Sequence[bytes]) -> bytes:
+    """Return the joined hashes of a file's pieces from the index ``first`` on, without the GIL."""
+
+def pack_pieces(pieces: Sequence[bytes]) -> list[bytes]:
+    """Compress each piece into one Zstandard frame, without the GIL."""
+
+def unpack_pieces(body: bytes, step: int, max_count: int) -> list[tuple[bytes, bytes]] | None:
+    """Split joined frames, and return the content and the frame of each piece, without the GIL.
+
+    Return None if a frame is invalid or holds more than ``step`` bytes, or if there are more than ``max_count``.
+    """
+
+def fingerprints(data: bytes, bits: int) -> list[int]:
+    """Return hashes of 64 bytes each, at places that the content chooses, without the GIL.
+
+    There is about one for each ``2 ** bits`` bytes, and at most eight. Raises ValueError if ``bits`` exceeds 24.
     """
 
 def sign(secret: bytes, message: bytes) -> bytes:
@@ -478,6 +502,9 @@ class Endpoint:
 
     def read_compressed(self, conn: int) -> None:
         """Decompress a connection's compressed frames from now on. An invalid one closes it with code 18."""
+
+    def set_downloading(self, conn: int, is_downloading: bool) -> None:
+        """Let a hub that this endpoint has dialled send 4 MiB ahead, for a file, or return to the usual 1 MiB."""
 
     def acknowledged_bytes(self) -> int:
         """Return the bytes that peers beyond the local network have acknowledged to this process, gossip included."""

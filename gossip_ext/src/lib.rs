@@ -47,6 +47,10 @@ mod _gossip_ext {
     #[pymodule_export]
     use crate::python::keys::{generate_secret, is_node_id, node_id, sign, verify};
     #[pymodule_export]
+    use crate::python::pieces::{
+        decode_pieces, fingerprints, hash_pieces, pack_pieces, unpack_pieces,
+    };
+    #[pymodule_export]
     use crate::python::relay::Relay;
     #[pymodule_export]
     use crate::python::runtime::{

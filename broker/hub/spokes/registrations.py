@@ -75,6 +75,7 @@ CAPABILITIES = (
     REPORTS,
     FILE_RECEIPTS,
     EXCHANGE,
+    wire.EXCHANGE_2,
     COVERAGE,
     wire.LEAVING,
 )

@@ -27,6 +27,8 @@ use crate::net::admission::Admission;
 use crate::net::gossip_peers::PeerConnection;
 use crate::net::heartbeat;
 use crate::net::paths;
+use crate::net::quic::RECEIVE_WINDOW;
+use crate::net::receive_window::ReceiveWindow;
 use crate::net::sockets::Sockets;
 use crate::net::stream;
 use crate::runtime::counters::{Counters, Traffic};
@@ -204,7 +206,8 @@ impl Gossip {
             let socket = self.sockets.current()?;
             let connecting = socket.iroh.connect(self.address(peer), GOSSIP_ALPN);
             let connection = socket.drain.until_released(connecting).await?;
-            connection.ok().inspect(heartbeat::start)
+            let window = ReceiveWindow::new(RECEIVE_WINDOW);
+            connection.ok().inspect(|one| heartbeat::start(one, window))
         };
         if let Ok(Some(connection)) = timeout(DIAL_TIMEOUT, connecting).await
             && self.adopt(connection).await

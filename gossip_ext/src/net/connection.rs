@@ -16,12 +16,14 @@ use tokio::sync::Notify;
 use crate::net::flight::Flight;
 use crate::net::paths;
 use crate::net::quic::Profile;
+use crate::net::receive_window::ReceiveWindow;
 use crate::runtime::counters::{Counter, Counters};
 use crate::runtime::inbox::InboxShare;
 use crate::runtime::lock;
 use crate::runtime::writers::{self, Writer};
 use crate::wire::close::{self, Close, CloseInfo};
 use crate::wire::outbox::{Outbox, Push, SharedFrames};
+use crate::wire::window::FILE_WINDOW_BYTES;
 
 /// How long a close waits for the peer's QUIC to acknowledge the contents of the `CALLS` lane. A LAN needs 1 ms and a
 /// distant relay 300 ms. A peer that does not read must not keep the connection open for longer.
@@ -80,6 +82,8 @@ pub struct Link {
     pub reads_bundles: AtomicBool,
     /// The largest payload that the peer may send.
     pub receive_limit: AtomicUsize,
+    /// QUIC's receive window for the connection.
+    pub receive_window: ReceiveWindow,
     /// The number of frames read.
     pub frames_in: Counter,
     /// The number of frames handed to QUIC.
@@ -136,6 +140,7 @@ impl Link {
             id,
             socket,
             peer: quic.remote_id(),
+            receive_window: ReceiveWindow::new(profile.windows(quic.side()).connection),
             incoming,
             quic,
             profile,
@@ -158,6 +163,15 @@ impl Link {
             flushed: Notify::new(),
             activity: Mutex::default(),
         })
+    }
+
+    /// Widens the receive window for the download of a file, or returns to the usual one.
+    pub fn set_downloading(&self, is_downloading: bool) {
+        let bytes = match is_downloading {
+            true => FILE_WINDOW_BYTES as u32,
+            false => self.profile.windows(self.quic.side()).connection,
+        };
+        self.receive_window.resize(&self.quic, bytes);
     }
 
     /// Locks the connection's send lanes.

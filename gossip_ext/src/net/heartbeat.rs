@@ -8,21 +8,30 @@ use std::time::Duration;
 use iroh::endpoint::{Connection, PathEventStream, WeakConnectionHandle};
 use n0_future::StreamExt;
 
-use crate::net::quic::RECEIVE_WINDOW;
+use crate::net::receive_window::ReceiveWindow;
 
 /// The time between two heartbeats: half of the silence after which a path is abandoned.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts sending heartbeats on a connection that this side has dialled. The acknowledgements serve the other end.
-pub fn start(connection: &Connection) {
-    tokio::spawn(run(connection.weak_handle(), connection.path_events()));
+pub fn start(connection: &Connection, window: ReceiveWindow) {
+    tokio::spawn(run(
+        connection.weak_handle(),
+        connection.path_events(),
+        window,
+    ));
 }
 
-async fn run(handle: WeakConnectionHandle, mut path_events: PathEventStream) {
+async fn run(
+    handle: WeakConnectionHandle,
+    mut path_events: PathEventStream,
+    window: ReceiveWindow,
+) {
     while let Some(connection) = handle.upgrade() {
         let needed = connection.close_reason().is_none() && has_both_kinds_of_path(&connection);
         if needed {
-            ping(&connection);
+            // iroh has no function for a ping, but every peer's QUIC acknowledges this packet.
+            window.announce(&connection);
         }
         drop(connection); // holding it would keep the connection open
         if needed {
@@ -36,11 +45,4 @@ async fn run(handle: WeakConnectionHandle, mut path_events: PathEventStream) {
 fn has_both_kinds_of_path(connection: &Connection) -> bool {
     let paths = connection.paths();
     paths.iter().any(|path| path.is_ip()) && paths.iter().any(|path| path.is_relay())
-}
-
-/// Sends a packet on the path in use that the peer's QUIC must acknowledge. iroh has no function for that, but a
-/// receive window that grows is announced immediately, and every peer understands that.
-fn ping(connection: &Connection) {
-    connection.set_receive_window((RECEIVE_WINDOW - 1).into());
-    connection.set_receive_window(RECEIVE_WINDOW.into());
 }

@@ -14,6 +14,7 @@ pub mod keys;
 pub mod open;
 pub mod paths;
 pub mod quic;
+pub mod receive_window;
 pub mod router;
 pub mod sockets;
 pub mod stats;

@@ -72,7 +72,7 @@ pub fn open(core: &Arc<Core>, socket: u64, opened: Opened, token: Option<i64>) -
     if core.options.timeouts.relays {
         tokio::spawn(follow_paths(core.counters.clone(), link.clone()));
         if !link.incoming && profile != Profile::MeteredHubLink {
-            heartbeat::start(&link.quic);
+            heartbeat::start(&link.quic, link.receive_window.clone());
         }
     }
     tokio::spawn(stream::run(core.clone(), link, send, recv, decoder));

@@ -9,7 +9,7 @@ use iroh::endpoint::{
 
 use crate::net::congestion::RecoveringCubic;
 use crate::wire::alpn::{HUB_LINK_MARKER, METERED_MARKER};
-use crate::wire::window::SEND_BUFFER_BYTES;
+use crate::wire::window::{FILE_WINDOW_BYTES, SEND_BUFFER_BYTES};
 
 /// Bytes that a peer may send on one stream ahead of this side's reading. Together with `SEND_BUFFER_BYTES`, this is the
 /// buffering beyond the lanes when a reader is slow. At 1 MiB, a path with a 50 ms round trip still carries 20 MB/s.
@@ -84,6 +84,30 @@ impl Profile {
         }
     }
 
+    /// Returns the flow control windows of one side.
+    ///
+    /// iroh can resize only a connection's receive window. So from a hub to a spoke, the other two windows have room
+    /// for a file, and that one keeps all other traffic at `STREAM_WINDOW`.
+    pub fn windows(self, side: Side) -> Windows {
+        let usual = Windows {
+            stream: STREAM_WINDOW,
+            connection: RECEIVE_WINDOW,
+            send: SEND_BUFFER_BYTES as u64,
+        };
+        match (self, side) {
+            (Self::Peer, _) => usual,
+            (_, Side::Client) => Windows {
+                stream: FILE_WINDOW_BYTES as u32,
+                connection: STREAM_WINDOW,
+                ..usual
+            },
+            (_, Side::Server) => Windows {
+                send: FILE_WINDOW_BYTES as u64,
+                ..usual
+            },
+        }
+    }
+
     /// Returns the silence after which a keep-alive of a hub link is overdue; `None` for other connections.
     pub fn silent_after(self) -> Option<Duration> {
         match self {
@@ -92,6 +116,17 @@ impl Profile {
             Self::MeteredHubLink => Some(MAX_KEEP_ALIVE * 3 / 2),
         }
     }
+}
+
+/// The flow control windows of one side of a connection, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct Windows {
+    /// The receive window of each stream.
+    pub stream: u32,
+    /// The receive window of all streams together.
+    pub connection: u32,
+    /// The unacknowledged data that QUIC accepts for sending.
+    pub send: u64,
 }
 
 /// The timeouts of an endpoint's connections.
@@ -138,6 +173,7 @@ impl Timeouts {
             (Profile::Peer, _) | (_, Side::Client) => RecoveringCubic::default(),
             _ => RecoveringCubic::spacing_packets(self.relays),
         };
+        let windows = profile.windows(side);
         // Do not set ack_frequency_config: noq-proto 1.4.0 writes that frame past the end of packets that are too short
         // for it, so a peer that falls silent after its handshake crashes the process (docs/decisions/0005,
         // tests/faults/test_silent_peers.py).
@@ -147,9 +183,9 @@ impl Timeouts {
             .default_path_max_idle_timeout(path_idle)
             .default_path_keep_alive_interval(path_keep_alive)
             .congestion_controller_factory(Arc::new(congestion))
-            .stream_receive_window(STREAM_WINDOW.into())
-            .receive_window(RECEIVE_WINDOW.into())
-            .send_window(SEND_BUFFER_BYTES as u64)
+            .stream_receive_window(windows.stream.into())
+            .receive_window(windows.connection.into())
+            .send_window(windows.send)
             .max_concurrent_bidi_streams(MAX_BIDI_STREAMS.into())
             .max_concurrent_uni_streams(MAX_UNI_STREAMS.into())
             .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER_BYTES))

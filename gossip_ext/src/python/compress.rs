@@ -1,4 +1,4 @@
-//! Python functions for Zstandard, which compress the pieces of a file and make patches.
+//! Python functions for Zstandard, which make and apply patches.
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -11,8 +11,8 @@ const PATCH_WINDOW_LOG: u32 = 30;
 
 /// Compresses data, as a patch if there is a base.
 #[pyfunction]
-#[pyo3(signature = (data, base=b"".as_slice()))]
-pub fn compress(py: Python<'_>, data: &[u8], base: &[u8]) -> PyResult<Vec<u8>> {
+#[pyo3(signature = (data, base=b"".as_slice(), level=None))]
+pub fn compress(py: Python<'_>, data: &[u8], base: &[u8], level: Option<i32>) -> PyResult<Vec<u8>> {
     py.detach(|| {
         let mut context = CCtx::create();
         if !base.is_empty() {
@@ -20,6 +20,9 @@ pub fn compress(py: Python<'_>, data: &[u8], base: &[u8]) -> PyResult<Vec<u8>> {
             context.set_parameter(CParameter::WindowLog(PATCH_WINDOW_LOG))?;
             context.set_parameter(CParameter::EnableLongDistanceMatching(true))?;
             context.ref_prefix(base)?;
+        }
+        if let Some(level) = level {
+            context.set_parameter(CParameter::CompressionLevel(level))?;
         }
         let mut out = Vec::with_capacity(zstd_safe::compress_bound(data.len()));
         context.compress2(&mut out, data).map(|_| out)
@@ -40,6 +43,7 @@ pub fn decompress(py: Python<'_>, data: &[u8], limit: u32, base: &[u8]) -> PyRes
     .map_err(value_error)
 }
 
-fn value_error(code: ErrorCode) -> PyErr {
+/// Converts an error of Zstandard.
+pub fn value_error(code: ErrorCode) -> PyErr {
     PyValueError::new_err(format!("zstd: {}", zstd_safe::get_error_name(code)))
 }

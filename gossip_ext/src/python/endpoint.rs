@@ -423,6 +423,12 @@ impl Endpoint {
         }
     }
 
+    fn set_downloading(&self, conn: u64, is_downloading: bool) {
+        if let Some(link) = self.core.link(conn) {
+            link.set_downloading(is_downloading);
+        }
+    }
+
     fn acknowledged_bytes(&self) -> u64 {
         crate::net::congestion::acknowledged_bytes()
     }

@@ -11,6 +11,7 @@ pub mod error;
 pub mod fanout;
 pub mod inbox;
 pub mod keys;
+pub mod pieces;
 pub mod relay;
 pub mod runtime;
 pub mod signal;

@@ -14,6 +14,7 @@ pub mod event;
 pub mod frame;
 pub mod outbox;
 pub mod pace;
+pub mod pieces;
 pub mod pins;
 pub mod proxy;
 pub mod queue;
