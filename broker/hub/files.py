@@ -14,6 +14,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
+from broker import _gossip_ext as ext
 from broker.config import TopicsConfig
 from broker.errors import AccessDenied, ExecutionFailed, FrameError, TopicError, ValidationFailed
 from broker.events import Event
@@ -42,10 +43,12 @@ MAX_PENDING: Final = 256
 """The most calls of ``hub.files`` that wait for the store. Further callers try again."""
 TOPICS_PER_READ: Final = 1_000
 MAX_EARLIER: Final = 3
-"""The files before a topic's newest from which a patch is made."""
+"""The different files before a topic's newest from which a patch is made."""
+MAX_EARLIER_SENDS: Final = 16
+"""The sends among which those files are sought, since the same file may have been sent several times."""
 PIECE_MARK: Final = b'"sha256"'
 """Bytes that every encoded piece contains."""
-MAX_HEADS: Final = MAX_READS + MAX_EARLIER + 1
+MAX_HEADS: Final = MAX_READS + MAX_EARLIER_SENDS + 1
 """The newest sequences that can affect a search: those that it reads or skips, and one to show that there are more."""
 
 T = TypeVar("T")
@@ -245,29 +248,32 @@ class FileSearch:
             return transfer.count
         return min(transfer.count, (sequence.stored if state.stored else sequence.newest) + 1 - transfer.first)
 
+    def is_stored(self, topic: str) -> bool:
+        return topic in self._store.topics
+
+    def is_cut(self, topic: str, transfer: Transfer) -> bool:
+        """Return whether the first piece of a transfer is gone."""
+        state = self._topics.get(topic)
+        spans = _span_of(state, transfer.author, transfer.epoch) if state else {}
+        return not any(span.oldest <= transfer.first for span in spans.values())
+
     def read_pieces(
         self,
         topic: str,
         transfer: Transfer,
         indexes: Sequence[int],
-        convert: Callable[[int, bytes], bytes],
-        then: Callable[[bytes | None], None],
+        convert: Callable[[list[bytes]], T],
+        then: Callable[[T | None], None],
     ) -> None:
-        """Pass ``then`` some pieces, converted and joined, or None if one is gone or is not as the transfer says."""
+        """Pass ``then`` some pieces, converted in the store's thread, or None if one is gone or wrong."""
 
-        def join(read: _Read) -> bytes | None:
-            converted = []
-            for index in indexes:
-                piece = Piece.of(found.detail) if (found := read(transfer.origin(transfer.first + index))) else None
-                right = transfer.sha256, transfer.size, transfer.step, index * transfer.step
-                if not piece or piece != Piece(*right, piece.data) or (data := piece.decode()) is None:
-                    return None
-                converted.append(convert(index, data))
-            return b"".join(converted)
+        def job(read: _Read) -> T | None:
+            contents = _read_contents(read, transfer, indexes)
+            return None if contents is None else convert(contents)
 
         if state := self._topics.get(topic):
             spans = _span_of(state, transfer.author, transfer.epoch)
-            self._read_later(state, self._reader(state, spans), join, then)
+            self._read_later(state, self._reader(state, spans), job, then)
         else:
             self._clock.call_soon(then, None)
 
@@ -275,14 +281,19 @@ class FileSearch:
         """Pass ``then`` the file with this hash, if it is among the last ones before another."""
 
         def search(heads: _Heads, read: _Read) -> Transfer | None:
-            one: Transfer | None = later
-            for _ in range(MAX_EARLIER):
-                if one and one.sha256 != sha256:
-                    before = one.origin(one.first - 1)
-                    heads = [(index, before if head[:2] == before[:2] else head) for index, head in heads]
-                    found = find_transfers([head for head in heads if head[1].seq], read)[0]
-                    one = found[0] if found and found[0].state == "finished" else None
-            return one if one and one.sha256 == sha256 else None
+            one = later
+            seen = {later.sha256}
+            for _ in range(MAX_EARLIER_SENDS):
+                if one.sha256 == sha256 or len(seen) > MAX_EARLIER:
+                    break
+                before = one.origin(one.first - 1)
+                heads = [(index, before if head[:2] == before[:2] else head) for index, head in heads]
+                found, _ = find_transfers([head for head in heads if head[1].seq], read)
+                if not found or found[0].state != "finished":
+                    break
+                one = found[0]
+                seen.add(one.sha256)
+            return one if one.sha256 == sha256 else None
 
         if state := self._topics.get(topic):
             heads, read_from = self._prepare(state)
@@ -417,6 +428,24 @@ class FileSearch:
         text = f"{retention.policies.describe(topic)}, and the whole store has room for {room} bytes"
         text += " (store.bytes; the newest files of all topics share half of a full store)"
         return int(min(policy.bytes or math.inf, room)), policy.events, text
+
+
+def _read_contents(read: _Read, transfer: Transfer, indexes: Sequence[int]) -> list[bytes] | None:
+    pieces = []
+    for index in indexes:
+        found = read(transfer.origin(transfer.first + index))
+        piece = Piece.of(found.detail) if found else None
+        right = transfer.sha256, transfer.size, transfer.step, index * transfer.step
+        if piece is None or piece != Piece(*right, piece.data):
+            return None
+        pieces.append(piece)
+    contents = []
+    for piece, decoded in zip(pieces, ext.decode_pieces([one.data for one in pieces]), strict=True):
+        content = piece.decode() if decoded is None else decoded  # Python also accepts line breaks
+        if content is None or len(content) != piece.length:
+            return None
+        contents.append(content)
+    return contents
 
 
 def _may_have_files(state: TopicState) -> bool:

@@ -414,7 +414,9 @@ class HubRouter(Router):
         )  # fmt: skip
         self.receipts = receipts
         context = Context(transport, sessions, swarms, clock, rng, Counter())
-        self.followers: Followers = Followers(context, receipts, admission, limits, topic_store, fan_out, scheduler)
+        self.followers: Followers = Followers(
+            config, context, receipts, admission, limits, topic_store, fan_out, scheduler
+        )
         metrics.registry.register(self.followers)
         self.coverage = Coverage(receipts, topics, lagging, sessions, queries, metrics, clock)
         metrics.registry.register(self.coverage)

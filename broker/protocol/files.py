@@ -62,10 +62,14 @@ class Piece(Schema):
     def is_last(self) -> bool:
         return self.offset + self.step >= self.size
 
+    @property
+    def length(self) -> int:
+        return min(self.step, self.size - self.offset)
+
     def decode(self) -> bytes | None:
         """Return the piece's bytes, or None if they are not as many as it says."""
         with suppress(ValueError):
-            if len(data := a2b_base64(self.data)) == min(self.step, self.size - self.offset):
+            if len(data := a2b_base64(self.data)) == self.length:
                 return data
         return None
 

@@ -9,7 +9,10 @@ from typing import Any
 from broker.errors import FrameError
 from broker.protocol.codec import decode
 from broker.protocol.exchange import messages as m
-from broker.protocol.exchange.machine import MAX_TURNS, Exchange, Peer, WrongPiece
+from broker.protocol.exchange.download import Unpacked, WrongPiece
+from broker.protocol.exchange.machine import HubExchange, ReceiverExchange
+from broker.protocol.exchange.peer import MAX_TURNS, Peer
+from broker.protocol.exchange.upload import Uploader
 from tests.fuzz.script import MAX_STEPS, Script
 
 ALLOWANCE = 20
@@ -23,33 +26,36 @@ class _Sink:
     def __init__(self, have: int) -> None:
         self.have = have
 
-    def has_room(self) -> bool:
-        return True
+    def room(self) -> float:
+        return m.SPAN
 
-    def unpack(self, packed: bytes) -> bytes:
-        return packed
+    def unpack(self, first: int, body: bytes) -> list[Unpacked]:
+        return [Unpacked(one, one, m.hash_piece(index, one)) for index, one in enumerate(body.split(), first)]
 
-    def write(self, index: int, data: bytes, packed: bytes) -> None:
-        assert data == b"%d" % index
-        self.have ^= 1 << index
+    def write(self, pieces: dict[int, Unpacked]) -> None:
+        for index, piece in pieces.items():
+            assert piece.data == b"%d" % index
+            self.have ^= 1 << index
 
 
 def exchange(data: bytes) -> None:
     """Check that a node writes only right pieces and stays within its bounds, whatever its peers send."""
     script, uploads, now = Script(data), list[int](), 0.0
 
-    def upload(peer: Peer, index: int) -> None:
-        uploads.append(index)
-        peer.send(peer.data_packet(index, b""))
+    def upload(peer: Peer, run: range) -> None:
+        uploads.extend(run)
+        peer.send(peer.data_packet(run, []))
 
+    with suppress(FrameError):
+        assert m.wrap_binary(*m.unwrap_binary(data))[1:] == data[1:]
     _check_message(script)
     is_hub, count = script.flag(), script.one((1, 8, 2 * m.SPAN))
     sink = _Sink(script.byte() % (1 << count))
-    own: Any = {} if is_hub else {"sink": sink, "have": sink.have}
-    node = Exchange(count, upload, Random(0).random, now, allowance=ALLOWANCE, **own)
+    uploader = Uploader(count, upload, Random(0).random, now, is_hub=is_hub, allowance=ALLOWANCE)
+    node: Any = HubExchange(uploader) if is_hub else ReceiverExchange(uploader, sink, sink.have, now)
     hashes = b"".join(m.hash_piece(index, b"%d" % index) for index in range(node.start, min(count, 40)))
     roles: Any = ["remote"] * 3 if is_hub else ["remote", "parent", "child"]
-    peers = [Peer(m.Packet.decode, role, 0.1) for role in roles]
+    peers = [Peer(m.Packet.decode, role, 0.1, m.MAX_RUN) for role in roles]
     if is_hub:
         node.publish(hashes, now)
     else:
@@ -77,11 +83,16 @@ def _packet(script: Script, count: int) -> bytes:
     def index() -> int:
         return script.one((*range(10), count - 1, count, m.SPAN, 2**32 - 1))
 
+    def run() -> range:
+        first = index() % 2**24
+        return range(first, first + script.one((1, 1, 2, m.MAX_RUN, m.MAX_RUN + 1)))
+
     if (kind := script.number(0, 7)) == 7:
         return script.take(200)
     start, clock = index(), script.one((0, 1, -9e12, 9e12))
-    body = b"%d" % start if script.flag() else script.take(2) * script.one((1, 64, 65))
-    return m.Packet(kind, start, body, tuple(script.many(2, index)), script.number(0, 5), clock).encode()
+    right = b" ".join(b"%d" % one for one in range(start, start + script.one((1, 2, m.MAX_RUN))))
+    body = right if script.flag() else script.take(2) * script.one((1, 64, 65))
+    return m.Packet(kind, start, body, tuple(script.many(2, run)), script.number(0, 5), clock).encode()
 
 
 def _check_message(script: Script) -> None:

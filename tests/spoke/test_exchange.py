@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
+from itertools import groupby
 from unittest.mock import Mock
 
 import pytest
@@ -13,12 +14,10 @@ from broker import _gossip_ext as ext
 from broker import connect, keys
 from broker.admin import Admin
 from broker.errors import AccessDenied
-from broker.hub.exchange import sources
 from broker.protocol.exchange.machine import Exchange
 from broker.protocol.exchange.messages import Kind, Packet
 from broker.protocol.ticket import Ticket
 from broker.runtime.tasks import cancel_and_wait, in_background
-from broker.spoke.files.assembly import Assembly
 from tests.cli.processes import Running
 from tests.hub.access.test_reload import NODE, SECRET, access, reload
 from tests.hub.cluster.test_cluster import cluster_invite
@@ -97,6 +96,12 @@ async def fleet(tmp_path):
         yield fleet
 
 
+def without(runs, held):
+    """Return the runs that are left of an offer when some pieces are taken out."""
+    parts = [list(part) for run in runs for is_held, part in groupby(run, held.__contains__) if not is_held]
+    return tuple(range(part[0], part[-1] + 1) for part in parts)
+
+
 @pytest.fixture
 def withheld(monkeypatch):
     """Return a set of pieces that no receiver gets, while the others go on."""
@@ -104,7 +109,7 @@ def withheld(monkeypatch):
 
     def filtered(exchange, peer, data, now):
         if (packet := Packet.decode(data)).kind == Kind.OFFER:
-            data = packet._replace(pieces=tuple(one for one in packet.pieces if one not in held)).encode()
+            data = packet._replace(runs=without(packet.runs, held)).encode()
         receive(exchange, peer, data, now)
 
     monkeypatch.setattr(Exchange, "receive", filtered)
@@ -138,7 +143,8 @@ async def test_a_late_receiver_gets_only_right_pieces_from_one_that_has_the_file
         await until(lambda: MetricValues(fleet.hub)("topic_subscribers"))
         assert await fleet.sender.receipts(TOPIC, timeout=TIMEOUT)
         if fault == "false":
-            monkeypatch.setattr("broker.spoke.files.share.ext", Mock(wraps=ext, compress=lambda _: ext.compress(b"?")))
+            false = Mock(wraps=ext, pack_pieces=lambda pieces: ext.pack_pieces([b"?"] * len(pieces)))
+            monkeypatch.setattr("broker.spoke.files.share.ext", false)
         if fault == "edited":
             early.path.write_bytes(b"private" * len(DATA))
         late = await fleet.add()
@@ -331,49 +337,39 @@ async def test_a_released_receiver_continues_a_part_beside_an_exchange(fleet, wi
     assert not (fleet.directory / ".device-0.parts").exists()
 
 
-async def test_a_large_file_for_a_few_near_receivers_travels_as_events_and_its_update_as_a_patch(fleet, monkeypatch):
-    monkeypatch.setattr("broker.hub.exchange.followers.LARGE_BYTES", STEP)
-    device = await fleet.add()
-    await fleet.send_once_linked()
-    await until(lambda: not device.spoke.verdict_counts())
-    await fleet.send(CHANGED)
-    await fleet.until_installed(CHANGED)
-    assert (device.spoke.counts()["received"], fleet.sent(), fleet.sent("patch")) == (COUNT, 0, 11)
+@pytest.mark.slow
+@pytest.mark.parametrize("max_frame_bytes", [4_096, 1_048_576])
+@pytest.mark.parametrize("by_websocket", [False, True])
+async def test_runs_wait_for_room_in_a_small_send_queue(tmp_path, max_frame_bytes, by_websocket):
+    limits = {"max_frame_bytes": max_frame_bytes, "topics_queue_bytes": 65_536}
+    (sent := tmp_path / "sent").write_bytes(data := content(1, 5_000_000))
+    async with a_fleet(tmp_path, http="127.0.0.1:0", limits=limits) as fleet:
+        await fleet.sender.send_file(TOPIC, sent)
+        device = await fleet.add(ticket=fleet.hub.url if by_websocket else None)
+        await fleet.until_installed(data)
+        assert device.pieces("received") == fleet.sent() > 0
+        assert device.spoke.counts()["received"] == 0
 
 
-async def test_a_patch_is_made_once_and_only_for_those_with_its_base(fleet, monkeypatch):
-    monkeypatch.setattr(sources, "ext", counted := Mock(wraps=ext))
-    for data in DATA, CHANGED, CHANGED:
+@pytest.mark.system
+@pytest.mark.parametrize("commit", peers(since("b7ca666")))
+@pytest.mark.parametrize("is_released_first", [False, True])
+async def test_a_released_receiver_is_a_neighbour(tmp_path, commit, is_released_first):
+    data = content(1, 20 * len(DATA))
+    path = tmp_path / "released"
+    if is_released_first:
+        path.write_bytes(data)
+    async with a_fleet(tmp_path) as fleet:
         await fleet.send(data)
-    for has, count in (DATA, 11), (DATA, 11), (DATA[:-1], 105), (None, 105):
-        device = await fleet.add(has)
-        await fleet.until_installed(CHANGED)
-        await cancel_and_wait(device.task)
-        assert (device.pieces("received"), device.done) == (count, len(CHANGED))
-    assert [one.args for one in counted.compress.call_args_list if len(one.args) == 2] == [(CHANGED, DATA)]
-    assert (fleet.sent("patch"), list(fleet.directory.glob(".*.parts"))) == (22, [])
-
-
-async def test_a_receiver_does_not_wait_for_a_patch_that_is_unlikely(fleet):
-    await fleet.send(DATA)
-    device, new = await fleet.add(DATA), content(2, 20_000) + DATA
-    await fleet.send(new, slice(20))
-    await until(lambda: device.done == 20_000)
-    await fleet.send(new, slice(20, None))
-    await fleet.until_installed(new)
-
-
-@pytest.mark.parametrize("why", ["saves little", "too large", "no room", "wrong result", "base changed"])
-async def test_on_any_doubt_about_a_patch_the_whole_file_comes(fleet, monkeypatch, why):
-    new, apply = DATA[:40_000] + content(2, 65_000) if why == "saves little" else CHANGED, Assembly.apply
-    if limit := {"too large": "MAX_PATCHED_BYTES", "no room": "MAX_PATCHES_BYTES"}.get(why):
-        monkeypatch.setattr(sources, limit, STEP)
-    if why == "wrong result":
-        monkeypatch.setattr("broker.spoke.files.assembly.ext", Mock(decompress=lambda *_: new[::-1]))
-    if why == "base changed":
-        monkeypatch.setattr(Assembly, "apply", lambda *args: device.path.write_bytes(DATA[::-1]) and apply(*args))
-    await fleet.send(DATA)
-    await fleet.send(new)
-    device = await fleet.add(DATA)
-    await fleet.until_installed(new)
-    assert (fleet.sent(), bool(fleet.sent("patch"))) == (105, why in ("wrong result", "base changed"))
+        arguments = "receive", fleet.hub.ticket, TOPIC, path, "--follow"
+        device = None if is_released_first else await fleet.add(data)
+        await until(lambda: is_released_first or MetricValues(fleet.hub)("topic_subscribers"))
+        with Running(*arguments, errors=tmp_path / "log", cwd=tmp_path, **environment(commit)):
+            await until(lambda: MetricValues(fleet.hub)("topic_subscribers"))
+            assert await fleet.sender.receipts(TOPIC, timeout=TIMEOUT)
+            device = device or await fleet.add()
+            await until(lambda: device.has(data) and path.exists())
+        assert path.read_bytes() == data
+        assert fleet.sent() < len(pieces(data))
+        assert device.pieces("received" if is_released_first else "sent")
+        assert MetricValues(fleet.hub)("file_wrong_pieces_total") == 0

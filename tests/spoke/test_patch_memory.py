@@ -6,9 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from broker import _gossip_ext as ext
-from broker.hub.exchange import sources
+from broker.hub.exchange import patches
 from broker.runtime import memory
-from broker.spoke.files import assembly
+from broker.spoke.files import patching
 from tests.rig import TIMEOUT, until
 from tests.spoke.test_exchange import CHANGED, DATA, a_fleet
 from tests.spoke.test_files import STEP, pieces
@@ -20,7 +20,7 @@ SMALL = DATA[: 5 * STEP]
 
 @pytest.fixture
 async def fleet(tmp_path, monkeypatch):
-    monkeypatch.setattr(sources, "COMPRESSOR_BYTES", 0)
+    monkeypatch.setattr(patches, "COMPRESSOR_BYTES", 0)
     async with a_fleet(tmp_path, topics={"carrier": "stream"}) as fleet:
         await fleet.send(DATA)
         yield fleet
@@ -75,7 +75,7 @@ async def test_the_receivers_of_a_process_apply_their_patches_in_turn(fleet, mon
         may_finish.wait(TIMEOUT)
         return ext.decompress(*arguments)
 
-    monkeypatch.setattr(assembly, "ext", counted := Mock(decompress=Mock(wraps=decompress)))
+    monkeypatch.setattr(patching, "ext", counted := Mock(decompress=Mock(wraps=decompress)))
     await fleet.send(CHANGED)
     for _ in range(3):
         await fleet.add(DATA)

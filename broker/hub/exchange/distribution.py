@@ -6,15 +6,15 @@ import logging
 import math
 from collections import Counter
 from dataclasses import dataclass
-from functools import partial
 from random import Random
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from broker.hub.exchange.feed import Feed
 from broker.hub.exchange.sources import Source
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
-from broker.protocol.exchange.machine import Exchange, Peer
+from broker.protocol.exchange.machine import HubExchange
 from broker.protocol.exchange.mesh import Mesh, Node
 from broker.protocol.exchange.messages import (
     HASH_BYTES,
@@ -24,9 +24,13 @@ from broker.protocol.exchange.messages import (
     PacketMessage,
     Role,
     count_pieces,
+    longest_run,
+    wrap_binary,
 )
+from broker.protocol.exchange.peer import Peer
+from broker.protocol.exchange.upload import Uploader
 from broker.runtime.clock import Clock
-from broker.transport import CALLS, TOPICS, Transport
+from broker.transport import TOPICS, Transport
 
 __all__ = ["Context", "Distribution", "Member"]
 
@@ -63,16 +67,21 @@ class Distribution:
     """The exchange of one source."""
 
     def __init__(self, context: Context, source: Source) -> None:
-        self._context, self.source, self._state = context, source, source.state
+        self._context = context
+        self.source = source
+        self._state = source.state
         self.members: dict[Member, None] = {}
-        self._exchange: Exchange | None = None
-        self._mesh, self._publish_at = Mesh(self._tell, context.rng.random), 0.0
-        self._by_peer, self._by_node_id = dict[Peer, Member](), dict[str, Member]()
+        self._exchange: HubExchange | None = None
+        self._mesh = Mesh(self._tell, context.rng.random)
+        self._publish_at = 0.0
+        self._feeds: dict[Peer, Feed] = {}
+        """The feed of each member that lacks pieces."""
+        self._by_node_id: dict[str, Member] = {}
 
     @property
     def is_active(self) -> bool:
         """Whether any member lacks pieces."""
-        return bool(self._by_peer or (self.members and self._state in (None, "unlikely")))
+        return bool(self._feeds or (self.members and self._state in (None, "unlikely")))
 
     def add(self, member: Member) -> None:
         self.members[member] = None
@@ -84,8 +93,11 @@ class Distribution:
         self._remove_node(member)
 
     def close(self) -> None:
-        """Break the reference cycles, so that a patch is freed at once."""
-        del self._exchange, self._mesh
+        self.source.close()
+
+    def on_drained(self, member: Member) -> None:
+        if member.peer:
+            self._feeds[member.peer].on_drained()
 
     def update(self) -> None:
         """Pass on what has changed in the source."""
@@ -99,7 +111,7 @@ class Distribution:
         if self._exchange and (hashes := source.hashes[self._exchange.start * HASH_BYTES :]):
             is_all = len(source.hashes) == self._exchange.count * HASH_BYTES
             if is_all or now >= self._publish_at:
-                self._publish_at = now + len(self._by_peer) / HASH_PACKET_RATE
+                self._publish_at = now + len(self._feeds) / HASH_PACKET_RATE
                 self._exchange.publish(bytes(hashes), now)
 
     def tick(self, now: float) -> None:
@@ -112,14 +124,14 @@ class Distribution:
         """Handle a member's packet, and return whether it shows that its download advances."""
         if (peer := member.peer) is None or self._exchange is None:
             return False
-        before = peer.start + peer.covered.bit_count()
+        before = peer.progress
         self._exchange.receive(peer, packet, self._context.clock.monotonic())
         if peer.start == self._exchange.count:
             self._stop_serving(member)
             if member.node:
                 self._mesh.finish(member.node)
         self._place(member)  # its path may have become direct
-        return peer.start + peer.covered.bit_count() > before
+        return peer.progress > before
 
     def give_up(self, member: Member, neighbour: str, *, is_wrong: bool) -> None:
         if member.node and self._mesh.give_up(member.node, neighbour) and is_wrong:
@@ -128,45 +140,64 @@ class Distribution:
             log.warning("%s: %s reports a wrong piece from %s", self.source.topic, member.session.label, sender)
 
     def _answer(self, member: Member) -> None:
-        (transport, sessions, swarms, clock, rng, _), source = self._context, self.source
-        conn, number, step, now = member.session.peer, member.join.number, source.transfer.step, clock.monotonic()
-        if self._state is not None:
-            sessions.queue(conn, ContentMessage(number, self._state, source.sha256, source.size).frame())
+        if self._state is not None or member.join.version > 1:
+            answer = ContentMessage(member.join.number, self._state or "waiting", self.source.sha256, self.source.size)
+            self._context.sessions.queue(member.session.peer, answer.frame())
         if self._state != "ready":
             self._stop_serving(member)
             return
         if self._exchange is None:
-            rate = swarms.uplink.bandwidth(now) / step if swarms.uplink.source(now) == "configured" else math.inf
-            self._exchange = Exchange(count_pieces(source.size, step), self._upload, rng.random, now, rate=rate)
-        if not member.join.is_whole and (stats := transport.stats(conn)):
-            round_trip = min(stats.rtt or math.inf, swarms.directory.peers.round_trip(conn))
-            member.peer = Peer(
-                lambda data: sessions.queue(conn, PacketMessage.wrap(number, data)), "remote", round_trip
-            )
-            self._by_peer[member.peer] = member
-            self._exchange.add(member.peer, now)
+            self._exchange = self._create_exchange()
+        if not member.join.is_whole:
+            self._serve(member, self._exchange)
         self._place(member)
+
+    def _create_exchange(self) -> HubExchange:
+        now = self._context.clock.monotonic()
+        uplink = self._context.swarms.uplink
+        step = self.source.transfer.step
+        uploader = Uploader(
+            count_pieces(self.source.size, step),
+            lambda peer, run: self._feeds[peer].add(run),
+            self._context.rng.random,
+            now,
+            is_hub=True,
+            rate=uplink.bandwidth(now) / step if uplink.source(now) == "configured" else math.inf,
+            weigh=self.source.weigh,
+        )
+        return HubExchange(uploader)
+
+    def _serve(self, member: Member, exchange: HubExchange) -> None:
+        transport, sessions, swarms, clock, _, counts = self._context
+        conn = member.session.peer
+        join = member.join
+        if (stats := transport.stats(conn)) is None:
+            return
+        is_binary = join.version > 1 and stats.path != "websocket"
+        peer = Peer(
+            lambda packet: sessions.queue(conn, PacketMessage.wrap(join.number, packet)),
+            "remote",
+            min(stats.rtt or math.inf, swarms.directory.peers.round_trip(conn)),
+            longest_run(join.version, join.transfer.step, sessions.max_frame_bytes),
+        )
+
+        def encode(run: range, packed: list[bytes]) -> Any:
+            counts["patch" if join.base else "file"] += len(run)
+            packet = peer.data_packet(run, packed)
+            if is_binary:
+                return [wrap_binary(join.number, packet)]
+            # Only what is packed gets compressed, which undoes base64.
+            return transport.pack([PacketMessage.wrap(join.number, packet)])
+
+        member.peer = peer
+        self._feeds[peer] = Feed(self.source, clock, encode, lambda frames: transport.send(conn, frames, TOPICS))
+        exchange.add(peer, clock.monotonic())
 
     def _stop_serving(self, member: Member) -> None:
         if member.peer and self._exchange:
             self._exchange.remove(member.peer, self._context.clock.monotonic())
-            del self._by_peer[member.peer]
+            self._feeds.pop(member.peer).close()
             member.peer = None
-        if not self._by_peer:
-            self.source.cache.clear()
-
-    def _upload(self, peer: Peer, index: int) -> None:
-        self.source.read(index, partial(self._send_piece, peer, index))
-
-    def _send_piece(self, peer: Peer, index: int, packed: bytes) -> None:
-        if member := self._by_peer.get(peer):
-            context, conn = self._context, member.session.peer
-            context.counts["patch" if member.join.base else "file"] += 1
-            frame = PacketMessage.wrap(member.join.number, peer.data_packet(index, packed))
-            # Only what is packed gets compressed, which undoes base64.
-            frames = context.transport.pack([frame]) if len(frame) <= context.sessions.max_frame_bytes else None
-            if frames is None or not any(context.transport.send(conn, frames, lane) for lane in (TOPICS, CALLS)):
-                context.sessions.queue(conn, frame)
 
     def _place(self, member: Member) -> None:
         """Have a member get neighbours, if it may."""
@@ -181,7 +212,8 @@ class Distribution:
         ):
             if earlier := self._by_node_id.get(session.node_id):  # the connection of a killed spoke lingers
                 self._remove_node(earlier)
-            member.node, member.is_placed = Node(session.node_id, site, member.peer is None), True
+            member.node = Node(session.node_id, site, member.peer is None, member.join.rate or math.inf)
+            member.is_placed = True
             self._by_node_id[session.node_id] = member
             self._mesh.add(member.node)
 
@@ -192,8 +224,11 @@ class Distribution:
             member.node = None
 
     def _tell(self, node: Node, other: Node, role: Role | None) -> None:
-        member, contact = self._by_node_id[node.id], self._context.swarms.directory.peers.contact(other.id)
-        change = {"add": [[contact, role]]} if role and contact else {"remove": [other.id]}
-        self._context.sessions.send(
-            member.session.peer, NeighboursMessage.TYPE, {"number": member.join.number} | change
-        )
+        member = self._by_node_id[node.id]
+        contact = self._context.swarms.directory.peers.contact(other.id)
+        detail: dict[str, Any] = {"number": member.join.number}
+        if role and contact:
+            detail |= {"add": [[contact, role]], "version": self._by_node_id[other.id].join.version}
+        else:
+            detail["remove"] = [other.id]
+        self._context.sessions.send(member.session.peer, NeighboursMessage.TYPE, detail)

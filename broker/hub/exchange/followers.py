@@ -5,17 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from prometheus_client.core import CounterMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from broker.config import HubConfig
+from broker.config.values import MIB
 from broker.errors import TopicError
 from broker.hub.access.admission import Admission
 from broker.hub.access.limits import NodeLimits
 from broker.hub.component import AccessChange, Component, Scheduler
 from broker.hub.exchange.distribution import Context, Distribution, Member
-from broker.hub.exchange.sources import Patch, Patcher, Source
+from broker.hub.exchange.patches import Patch, Patcher
+from broker.hub.exchange.sources import PieceCache, Source, Storage, StoredFile
+from broker.hub.exchange.spool import Spools
 from broker.hub.reports.receipts import ReceiptService
 from broker.hub.session import Session
 from broker.hub.store import StoredRun
@@ -25,10 +29,11 @@ from broker.hub.store.topic_store import StoreListener, TopicStore
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.state import TopicState
 from broker.monitoring.exposition import CounterTable
-from broker.protocol.exchange.machine import TICK
 from broker.protocol.exchange.messages import (
     MAX_PIECES,
     MAX_STEP,
+    TICK,
+    VERSION,
     ContentMessage,
     FollowMessage,
     JoinMessage,
@@ -36,18 +41,29 @@ from broker.protocol.exchange.messages import (
     PacketMessage,
 )
 from broker.protocol.files import Transfer
-from broker.protocol.gossip.policy import MIN_SUBSCRIBERS
 from broker.protocol.topics.patterns import SubscribeOptions, check_topic
 
 __all__ = ["Followers"]
 
 MAX_JOINED: Final = 64
 """The most exchanges of one connection. It gets further files as events."""
-LARGE_BYTES: Final = 4 * 1024 * 1024
 MAX_IDLE: Final = 16
-"""The most files and patches without members whose hashes the hub keeps."""
+"""The most files and patches without members whose hashes and spools the hub keeps."""
+SPOOLS_SHARE: Final = 0.5
+"""The most that the spools on the disk hold, as a share of ``store.bytes``."""
+MEMORY_SPOOLS_BYTES: Final = 64 * MIB
+"""The most that the spools in memory hold. Only patches use them."""
+PACKET_OVERHEAD: Final = 160
+"""The most bytes that a frame has beside its piece in base64."""
 
-_Key = tuple[str, Transfer, str | None]
+
+class _Key(NamedTuple):
+    """Identifies a source. Each version of the exchange has its own format of patches."""
+
+    topic: str
+    transfer: Transfer
+    base: str | None
+    patch_version: int
 
 
 class Followers(Component, StoreListener, Collector):
@@ -55,6 +71,7 @@ class Followers(Component, StoreListener, Collector):
 
     def __init__(
         self,
+        config: HubConfig,
         context: Context,
         receipts: ReceiptService,
         admission: Admission,
@@ -63,16 +80,32 @@ class Followers(Component, StoreListener, Collector):
         fan_out: FanOut,
         scheduler: Scheduler,
     ) -> None:
-        self._context, self._sessions, self._receipts, self._files = context, context.sessions, receipts, receipts.files
-        self._admission, self._limits, self._store, self._fan_out = admission, limits, store, fan_out
-        self._scheduler, self._table, self._patcher = scheduler, receipts.followers, Patcher()
+        self._context = context
+        self._sessions = context.sessions
+        self._receipts = receipts
+        self._files = receipts.files
+        self._table = receipts.followers
+        self._admission = admission
+        self._limits = limits
+        self._store = store
+        self._fan_out = fan_out
+        self._scheduler = scheduler
+        self._patcher = Patcher()
+        disk = None
+        if config.data is not None:
+            disk = Spools(config.data, int(SPOOLS_SHARE * config.store.bytes), config.store.free_bytes, context.clock)
+        self._storage = Storage(self._files, PieceCache(), disk, Spools(None, MEMORY_SPOOLS_BYTES, 0, context.clock))
+        store.retention.cached_bytes = self._count_spooled
         self._found: dict[str, object] = {}
         """By followed topic, what its last search has found."""
         self._changed, self._searching = set[str](), set[str]()
         self._members: dict[int, dict[int, Member]] = {}
         self._distributions: dict[_Key, Distribution] = {}
-        self._active, self._idle = dict[Distribution, None](), dict[_Key, None]()
-        self._due, self._is_listening = 0.0, False
+        self._keys_by_topic: dict[str, dict[_Key, None]] = {}
+        self._active: dict[Distribution, None] = {}
+        self._idle: dict[_Key, None] = {}
+        self._due = 0.0
+        self._is_listening = False
         self.controls = {
             FollowMessage.TYPE: self._on_follow,
             JoinMessage.TYPE: self._on_join,
@@ -146,6 +179,20 @@ class Followers(Component, StoreListener, Collector):
 
     def on_events_removed(self, topic: str) -> None:
         self._note_change(topic)
+        for key in list(self._keys_by_topic.get(topic, ())):
+            if self._files.is_cut(topic, key.transfer):
+                self._on_cut(key)
+
+    def on_topic_deleted(self, topic: str) -> None:
+        for key in list(self._keys_by_topic.get(topic, ())):
+            self._on_cut(key)
+
+    def _on_cut(self, key: _Key) -> None:
+        source = self._distributions[key].source
+        if key in self._idle:
+            self._forget(key)
+        elif not source.is_cut:
+            source.on_cut()
 
     def _note_change(self, topic: str) -> None:
         if topic in self._found:
@@ -154,7 +201,7 @@ class Followers(Component, StoreListener, Collector):
 
     def on_found(self, topic: str, transfers: list[Transfer]) -> None:
         listed = {one.sha256 for one in transfers}
-        for older in [key for key in self._idle if key[0] == topic and key[1].sha256 not in listed]:
+        for older in [key for key in self._idle if key.topic == topic and key.transfer.sha256 not in listed]:
             self._forget(older)
         if topic in self._found:
             before, self._found[topic] = self._found[topic], {(one.origin(one.first), one.state) for one in transfers}
@@ -167,32 +214,31 @@ class Followers(Component, StoreListener, Collector):
     # Exchanges.
 
     def _on_join(self, session: Session, detail: Any) -> None:
-        join, joined = JoinMessage.read(detail), self._members.setdefault(session.peer, {})
-        fits = join.transfer.count <= MAX_PIECES and join.transfer.step <= MAX_STEP and len(joined) < MAX_JOINED
-        if (
-            not (fits and self._table.is_subscribed(session.peer, join.topic))
-            or join.number in joined
-            or self._is_faster_by_events(session, join)
-        ):
+        join = JoinMessage.read(detail)
+        joined = self._members.setdefault(session.peer, {})
+        has_place = join.number not in joined and len(joined) < MAX_JOINED
+        if not (has_place and self._can_exchange(join) and self._table.is_subscribed(session.peer, join.topic)):
             self._sessions.queue(session.peer, ContentMessage(join.number, "refused").frame())
             return
-        self._idle.pop(key := _key(join), None)
+        key = _key(join)
+        self._idle.pop(key, None)
         if key not in self._distributions:
-            about = self._files, join.topic, join.transfer, partial(self._on_source_changed, key)
-            source = Patch(*about, join.base, self._patcher) if join.base else Source(*about)
-            self._distributions[key] = Distribution(self._context, source)
+            self._distributions[key] = Distribution(self._context, self._create_source(key, join.transfer))
+            self._keys_by_topic.setdefault(key.topic, {})[key] = None
         member = joined[join.number] = Member(session, join, self._distributions[key])
         member.distribution.add(member)
         self._on_source_changed(key)
 
-    def _is_faster_by_events(self, session: Session, join: JoinMessage) -> bool:
-        """Return whether processors are the limit: a large file goes to a few receivers on the hub's own network."""
-        if join.base or join.is_whole or join.transfer.size < LARGE_BYTES:
-            return False
-        return (
-            not self._context.swarms.uplink.is_distant(session.peer)
-            and self._table.count_peers(join.topic) < MIN_SUBSCRIBERS
-        )
+    def _can_exchange(self, join: JoinMessage) -> bool:
+        file = join.transfer
+        fits_frame = min(file.step, file.size) * 4 // 3 + PACKET_OVERHEAD <= self._sessions.max_frame_bytes
+        return fits_frame and file.count <= MAX_PIECES and file.step <= MAX_STEP and join.version <= VERSION
+
+    def _create_source(self, key: _Key, transfer: Transfer) -> Source:
+        on_change = partial(self._on_source_changed, key)
+        if key.base is None:
+            return StoredFile(self._storage, key.topic, transfer, on_change)
+        return Patch(self._storage, key.topic, transfer, on_change, key.base, key.patch_version, self._patcher)
 
     def _on_source_changed(self, key: _Key) -> None:
         if distribution := self._distributions.get(key):
@@ -221,7 +267,9 @@ class Followers(Component, StoreListener, Collector):
     def _forget(self, key: _Key) -> None:
         del self._idle[key]
         self._active.pop(self._distributions[key], None)
-        self._patcher.cancel(self._distributions[key].source)
+        del self._keys_by_topic[key.topic][key]
+        if not self._keys_by_topic[key.topic]:
+            del self._keys_by_topic[key.topic]
         self._distributions.pop(key).close()
 
     def _on_packet(self, session: Session, detail: Any) -> None:
@@ -229,6 +277,19 @@ class Followers(Component, StoreListener, Collector):
         member = self._members.get(session.peer, {}).get(message.number)
         if member and member.distribution.on_packet(member, message.unwrap()):
             self._receipts.coverage.unconfirmed.setdefault(member.join.topic, set()).add(session.node_id)
+
+    def on_drained(self, conn: int) -> None:
+        for member in self._members.get(conn, {}).values():
+            member.distribution.on_drained(member)
+
+    def stop(self) -> None:
+        for distribution in self._distributions.values():
+            distribution.close()
+        if self._storage.disk:
+            self._storage.disk.close()
+
+    def _count_spooled(self) -> int:
+        return self._storage.disk.size if self._storage.disk else 0
 
     def flush(self, now: float) -> float | None:
         return self._due if self._active or self._changed else None
@@ -250,7 +311,10 @@ class Followers(Component, StoreListener, Collector):
         yield CounterTable("broker_file_pieces", text, ("kind",), [((one,), counts[one]) for one in ("file", "patch")])
         text = "Pieces from a neighbour that receivers report as wrong. The hub's log names both spokes."
         yield CounterMetricFamily("broker_file_wrong_pieces", text, value=counts["wrong"])
+        text = "Disk space of the hub's spools, from which it serves files and patches. It gives way to the store."
+        yield GaugeMetricFamily("broker_file_spool_bytes", text, value=self._count_spooled())
 
 
 def _key(join: JoinMessage) -> _Key:
-    return join.topic, replace(join.transfer, oldest=1, state="finished", at=0.0), join.base
+    transfer = replace(join.transfer, oldest=1, state="finished", at=0.0)
+    return _Key(join.topic, transfer, join.base, join.version if join.base else 0)

@@ -1,218 +1,219 @@
-"""The sources of an exchange: a file that the hub reads from a topic's events, or a patch between two files."""
+"""The source of an exchange's pieces, and the kind of source that reads a file from a topic's events."""
 
 from __future__ import annotations
 
-import hashlib
-import logging
-from collections import deque
-from collections.abc import Callable
+import math
+from abc import ABC, abstractmethod
+from array import array
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
 from functools import partial
-from io import BytesIO
-from typing import Final, Literal
-from weakref import WeakSet
+from typing import Final, Literal, NamedTuple
 
 from broker import _gossip_ext as ext
 from broker.config.values import MIB
+from broker.hub.exchange.spool import Spool, Spools
 from broker.hub.files import FileSearch
-from broker.hub.store.worker import ThreadWorker
-from broker.protocol.exchange.messages import HASH_BYTES, MAX_PATCHED_BYTES, count_pieces, hash_piece
+from broker.protocol.exchange.messages import MAX_RUN
 from broker.protocol.files import Transfer
-from broker.runtime.memory import has_memory_for
 
-__all__ = ["Patch", "Patcher", "Source"]
+__all__ = ["PIECES_PER_READ", "OnRead", "PieceCache", "Source", "Storage", "StoredFile"]
 
-log = logging.getLogger("broker.hub")
+PIECES_PER_READ: Final = 64
+CACHE_BYTES: Final = 32 * MIB
+CACHE_ENTRY_BYTES: Final = 256
+"""The memory of a cached piece beside its content."""
+MIN_SPOOLED_BYTES: Final = 4 * MIB
+"""The size below which the cache in memory suffices for a file."""
+WEIGHT_STEPS: Final = 16
+"""A piece's weight is a multiple of one in this many, so that sums of weights are exact."""
 
-PIECES_PER_READ: Final = 32
-CACHED_PIECES: Final = 128
-MAX_PATCH_SHARE: Final = 0.5
-"""The largest share of the compressed file that a patch may have."""
-MAX_PATCHES_BYTES: Final = 64 * 1024 * 1024
-"""The bytes of all patches that a hub holds."""
-COMPRESSOR_BYTES: Final = 32 * MIB
-"""The memory of Zstandard's tables while it makes a patch. 28 MiB were measured for the largest base."""
-SAMPLE_BYTES: Final = 4 * MIB
-"""The bytes of a file that are compressed at once to learn its compressed size."""
+OnRead = Callable[[list[bytes]], None]
+"""A function that is given the compressed pieces of a run."""
 
 
-class Source:
-    """A file. ``on_change`` is called when its ``state`` has changed or ``hashes`` has those of further pieces."""
-
-    def __init__(self, files: FileSearch, topic: str, transfer: Transfer, on_change: Callable[[], None]) -> None:
-        self.files, self.topic, self.transfer, self._on_change = files, topic, transfer, on_change
-        self.state: Literal["ready", "unlikely", "refused"] | None = "ready"
-        self.sha256, self.size, self.hashes = transfer.sha256, transfer.size, bytearray()
-        self.cache: dict[int, bytes] = {}
-        self._is_busy = False
-
-    @property
-    def is_worth_keeping(self) -> bool:
-        return self.state == "ready" and bool(self.hashes)
-
-    def advance(self) -> None:
-        """Work on the pieces that have reached the hub since the last call."""
-        first = len(self.hashes) // HASH_BYTES
-        if not self._is_busy and (new := range(first, self.files.count_arrived(self.topic, self.transfer))):
-            self._is_busy = True
-            self.files.read_pieces(self.topic, self.transfer, new[:PIECES_PER_READ], hash_piece, self._on_hashed)
-
-    def _on_hashed(self, hashes: bytes | None) -> None:
-        self._is_busy = False
-        if hashes is None:
-            self.state = "refused"
-        self.hashes += hashes or b""
-        self._on_change()
-
-    def read(self, index: int, then: Callable[[bytes], None]) -> None:
-        """Pass a compressed piece to ``then``, unless it is gone."""
-
-        def on_read(packed: bytes | None) -> None:
-            if packed is None:
-                self.state = "refused"
-                self._on_change()
-                return
-            self.cache[index] = packed
-            if len(self.cache) > CACHED_PIECES:
-                del self.cache[next(iter(self.cache))]
-            then(packed)
-
-        if index in self.cache:
-            then(self.cache[index])
-        else:
-            self.files.read_pieces(self.topic, self.transfer, [index], lambda _, data: ext.compress(data), on_read)
-
-
-class Patch(Source):
-    """The patch to a file from the one with the hash ``base``.
-
-    It needs the whole file. So that receivers do not wait for the sender in vain, the first pieces are tried earlier.
-    """
-
-    def __init__(
-        self,
-        files: FileSearch,
-        topic: str,
-        transfer: Transfer,
-        on_change: Callable[[], None],
-        base: str,
-        patcher: Patcher,
-    ) -> None:
-        super().__init__(files, topic, transfer, on_change)
-        self.state, self.data, self._patcher, self._is_busy, self._tried = None, b"", patcher, True, 0
-        self.base = transfer
-        files.find_earlier(topic, transfer, base, self._on_base)
-
-    @property
-    def is_worth_keeping(self) -> bool:
-        return bool(self._tried)
-
-    def _on_base(self, base: Transfer | None) -> None:
-        if base is None or max(base.size, self.size) > MAX_PATCHED_BYTES:
-            self.state = "refused"
-        else:
-            self.base, self._is_busy = base, False
-        self._on_change()
-
-    def advance(self) -> None:
-        count, arrived = self.transfer.count, self.files.count_arrived(self.topic, self.transfer)
-        wanted = count if arrived == count else min(count // 16 + 1, PIECES_PER_READ)
-        if not self._is_busy and self._tried < wanted <= arrived:
-            self._is_busy, self._tried = True, wanted
-            self._patcher.submit(self, wanted)
-
-    def on_made(self, made: tuple[bytes, str, bytes] | None) -> None:
-        self._is_busy = False
-        if self._tried < self.transfer.count:
-            self.state = None if made else "unlikely"
-        elif made:
-            self.data, self.sha256, self.hashes[:] = made
-            self.state, self.size = "ready", len(self.data)
-        else:
-            self.state = "refused"
-        self._on_change()
-
-    def read(self, index: int, then: Callable[[bytes], None]) -> None:
-        step = self.transfer.step
-        then(ext.compress(self.data[index * step : (index + 1) * step]))
-
-
-class Patcher:
-    """Makes patches in a thread, one at a time and only if there is room, because each needs two files in memory."""
+class PieceCache:
+    """The compressed pieces that were read from the store last, and that no spool has."""
 
     def __init__(self) -> None:
-        self._waiting = deque[tuple[Patch, int]]()
-        self._made = WeakSet[Patch]()
-        self._is_busy = False
+        self._pieces = OrderedDict[tuple["Source", int], bytes]()
+        self._size = 0
 
-    def submit(self, patch: Patch, count: int) -> None:
-        """Make a patch for the first ``count`` pieces."""
-        self._waiting.append((patch, count))
-        self._start_next()
+    def get(self, source: Source, run: range) -> list[bytes] | None:
+        try:
+            return [self._pieces[source, index] for index in run]
+        except KeyError:
+            return None
 
-    def cancel(self, source: Source) -> None:
-        """Drop a patch that has not been started."""
-        self._waiting = deque(job for job in self._waiting if job[0] is not source)
+    def put(self, source: Source, first: int, packed: list[bytes]) -> None:
+        for index, piece in enumerate(packed, first):
+            self._remove((source, index))
+            self._pieces[source, index] = piece
+            self._size += len(piece) + CACHE_ENTRY_BYTES
+        while self._size > CACHE_BYTES:
+            self._remove(next(iter(self._pieces)))
 
-    def _start_next(self) -> None:
-        while self._waiting and not self._is_busy:
-            patch, count = self._waiting.popleft()
-            # The result can be as large as the new file, and the extension copies it.
-            needed = patch.base.size + 3 * patch.transfer.size + COMPRESSOR_BYTES
-            if has_memory_for(needed):
-                self._start(patch, count)
-                return
-            if count == patch.transfer.count:
-                message = "%s: the hub cannot spare %d MiB of memory for a patch, so it sends the whole file"
-                log.warning(message, patch.topic, needed // MIB)
-            patch.on_made(None)
+    def forget(self, source: Source) -> None:
+        for index in range(source.count):
+            self._remove((source, index))
 
-    def _start(self, patch: Patch, count: int) -> None:
-        self._is_busy = True
-        old = BytesIO()
-        new = BytesIO()
-
-        def make() -> tuple[bytes, str, bytes] | None:
-            with old, new:  # frees them before the next patch looks for room
-                return _make_patch(old.getvalue(), new.getvalue(), patch.transfer.step)
-
-        def on_loaded() -> None:
-            worker = ThreadWorker()
-            worker.submit(make, partial(self._finish, patch))
-            worker.stop()
-
-        of_base = range(patch.base.count)[: None if count == patch.transfer.count else 4 * count]
-        load_base = partial(self._load, patch, patch.base, of_base, old, on_loaded)
-        self._load(patch, patch.transfer, range(count), new, load_base)
-
-    def _load(self, patch: Patch, file: Transfer, left: range, buffer: BytesIO, then: Callable[[], None]) -> None:
-        def on_read(block: bytes | None) -> None:
-            if block is None:
-                self._finish(patch, None)
-                return
-            buffer.write(block)
-            if len(left) > PIECES_PER_READ:
-                self._load(patch, file, left[PIECES_PER_READ:], buffer, then)
-            else:
-                then()
-
-        patch.files.read_pieces(patch.topic, file, left[:PIECES_PER_READ], lambda _, data: data, on_read)
-
-    def _finish(self, patch: Patch, made: tuple[bytes, str, bytes] | Exception | None) -> None:
-        self._is_busy = False
-        self._start_next()
-        room = MAX_PATCHES_BYTES - sum(len(one.data) for one in self._made)
-        self._made.add(patch)
-        patch.on_made(made if isinstance(made, tuple) and len(made[0]) <= room else None)
+    def _remove(self, key: tuple[Source, int]) -> None:
+        if (piece := self._pieces.pop(key, None)) is not None:
+            self._size -= len(piece) + CACHE_ENTRY_BYTES
 
 
-def _make_patch(old: bytes, new: bytes, step: int) -> tuple[bytes, str, bytes] | None:
-    """Return a patch, its hash and those of its pieces, or None if it saves too little."""
-    data = ext.compress(new, old)
-    if len(data) > MAX_PATCH_SHARE * len(new) or len(data) > MAX_PATCH_SHARE * _compressed_size(new):
-        return None
-    hashes = (hash_piece(at, data[at * step : (at + 1) * step]) for at in range(count_pieces(len(data), step)))
-    return data, hashlib.sha256(data).hexdigest(), b"".join(hashes)
+class Storage(NamedTuple):
+    """Where sources find and keep pieces. A hub without a data directory has no spools on ``disk``."""
+
+    files: FileSearch
+    cache: PieceCache
+    disk: Spools | None
+    memory: Spools
+
+    def open_disk_spool(self, topic: str) -> Spool | None:
+        """Return a new spool on the disk, unless there can be none or the topic is kept only in memory."""
+        return self.disk.open() if self.disk and self.files.is_stored(topic) else None
 
 
-def _compressed_size(data: bytes) -> int:
-    return sum(len(ext.compress(data[at : at + SAMPLE_BYTES])) for at in range(0, len(data), SAMPLE_BYTES))
+class Source(ABC):
+    """A file or patch. ``on_change`` is called when its ``state`` has changed or it has further pieces."""
+
+    def __init__(self, storage: Storage, topic: str, transfer: Transfer, on_change: Callable[[], None]) -> None:
+        self.storage = storage
+        self.topic = topic
+        self.transfer = transfer
+        self.state: Literal["ready", "unlikely", "refused"] | None = None
+        self.sha256 = transfer.sha256
+        self.size = transfer.size
+        self.hashes = bytearray()
+        self.is_cut = False
+        """Whether a purge or retention has deleted events of the transfer."""
+        self._on_change = on_change
+        self._weights = array("B")
+        self._spool: Spool | None = None
+
+    @property
+    def count(self) -> int:
+        """The pieces that the source has so far."""
+        return len(self._weights)
+
+    @property
+    @abstractmethod
+    def is_worth_keeping(self) -> bool:
+        """Whether the source has done work that a later member would need again."""
+
+    @abstractmethod
+    def advance(self) -> None:
+        """Work on the pieces that have reached the hub since the last call."""
+
+    def weigh(self, run: range) -> float:
+        """Return the size of a run on the wire, in pieces that do not compress."""
+        return sum(self._weights[run.start : run.stop]) / WEIGHT_STEPS
+
+    def cached(self, run: range) -> list[bytes] | None:
+        return self.storage.cache.get(self, run)
+
+    def read(self, run: range, then: OnRead) -> None:
+        """Call ``then`` later with the pieces of a run or, if they are gone, become refused."""
+        if self._spool and self._spool.has(run):
+            self._spool.read(run, lambda packed: then(packed) if packed else self._read_unspooled(run, then))
+        else:
+            self._read_unspooled(run, then)
+
+    @abstractmethod
+    def _read_unspooled(self, run: range, then: OnRead) -> None: ...
+
+    def on_cut(self) -> None:
+        """Drop the copies of the pieces, so that nothing is served that the store has deleted."""
+        self.is_cut = True
+        self._drop_copies()
+
+    def close(self) -> None:
+        self.state = "refused"
+        self._drop_copies()
+
+    def _drop_copies(self) -> None:
+        self.storage.cache.forget(self)
+        if self._spool:
+            self._spool.close()
+            self._spool = None
+
+    def _add_pieces(self, hashes: bytes, packed_sizes: Iterable[int]) -> None:
+        self.hashes += hashes
+        for size in packed_sizes:
+            share = min(size / self.transfer.step, 1)
+            self._weights.append(math.ceil(share * WEIGHT_STEPS))
+
+    def _refuse(self) -> None:
+        self.close()
+        self._on_change()
+
+
+class StoredFile(Source):
+    """A transfer's file. The hub reads it once from its start to hash the pieces, and spools them meanwhile."""
+
+    def __init__(self, storage: Storage, topic: str, transfer: Transfer, on_change: Callable[[], None]) -> None:
+        super().__init__(storage, topic, transfer, on_change)
+        self.state = "ready"
+        self._is_hashing = False
+        self._loading: dict[range, list[tuple[range, OnRead]]] = {}
+        """The blocks that are being read from the store, and the runs that wait for each."""
+
+    @property
+    def is_worth_keeping(self) -> bool:
+        return self.state == "ready" and self.count > 0 and not self.is_cut
+
+    def advance(self) -> None:
+        if self._is_hashing or self.state != "ready":
+            return
+        files = self.storage.files
+        if new := range(self.count, files.count_arrived(self.topic, self.transfer))[:PIECES_PER_READ]:
+            self._is_hashing = True
+            files.read_pieces(self.topic, self.transfer, new, partial(_hash_and_pack, new.start), self._on_hashed)
+
+    def _on_hashed(self, result: tuple[bytes, list[bytes]] | None) -> None:
+        if result is None or self.state != "ready":
+            self._refuse()
+            return
+        hashes, packed = result
+        if self.count == 0 and self.size >= MIN_SPOOLED_BYTES and not self.is_cut:
+            self._spool = self.storage.open_disk_spool(self.topic)
+        if self._spool:
+            self._spool.append_later(packed, partial(self._publish, hashes, packed))
+        else:
+            self._publish(hashes, packed, False)
+
+    def _publish(self, hashes: bytes, packed: list[bytes], is_spooled: bool | None) -> None:
+        if not is_spooled:
+            self._cache(self.count, packed)
+        self._add_pieces(hashes, map(len, packed))
+        self._is_hashing = False
+        self._on_change()
+
+    def _read_unspooled(self, run: range, then: OnRead) -> None:
+        """Read the whole block around a run, because a row of the store has about as many pieces."""
+        first = run.start - run.start % MAX_RUN
+        block = range(first, min(first + MAX_RUN, self.count))
+        if block in self._loading:
+            self._loading[block].append((run, then))
+            return
+        self._loading[block] = [(run, then)]
+        on_loaded = partial(self._on_loaded, block)
+        self.storage.files.read_pieces(self.topic, self.transfer, block, ext.pack_pieces, on_loaded)
+
+    def _on_loaded(self, block: range, packed: list[bytes] | None) -> None:
+        waiting = self._loading.pop(block)
+        if packed is None:
+            self._refuse()
+            return
+        self._cache(block.start, packed)
+        for run, then in waiting:
+            then(packed[run.start - block.start : run.stop - block.start])
+
+    def _cache(self, first: int, packed: list[bytes]) -> None:
+        if self.state == "ready":
+            self.storage.cache.put(self, first, packed)
+
+
+def _hash_and_pack(first: int, pieces: list[bytes]) -> tuple[bytes, list[bytes]]:
+    return ext.hash_pieces(first, pieces), ext.pack_pieces(pieces)

@@ -147,6 +147,8 @@ class Retention:
         self.consumption = Consumption(store.topics)
         self.find_file: Callable[[StoredTopic], KeptSearch | None] = lambda _: None
         """Returns the read that finds the topic index from which a topic's files are kept, if it may have any."""
+        self.cached_bytes: Callable[[], int] = lambda: 0
+        """Returns the disk space of caches that give way to the store, and so counts as free."""
         self.capacity = max_bytes
         """The most bytes that the store may hold, given the free disk space at the last check."""
         self._full_at = math.inf
@@ -349,7 +351,8 @@ class Retention:
 
         def read(store: StoreReader) -> tuple[dict[str, StoredRun | None], _Space]:
             _read_checks(store, step.checks)
-            return store.rows_at(firsts, None) if firsts else {}, store.free_space(self.limits.free_bytes)
+            first_rows = store.rows_at(firsts, None) if firsts else {}
+            return first_rows, store.free_space(self.limits.free_bytes - self.cached_bytes())
 
         self._reading = True
         self._step_again = False

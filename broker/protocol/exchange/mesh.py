@@ -6,6 +6,7 @@ other sites. Two receivers that both have the file are not linked.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
@@ -30,6 +31,8 @@ class Node:
     id: str
     site: str
     is_whole: bool
+    rate: float = math.inf
+    """The receiver's limit, in bytes a second."""
     links: dict[Node, Role] = field(default_factory=dict, repr=False)
     avoided: set[str] = field(default_factory=set)
 
@@ -87,7 +90,8 @@ class Mesh:
 
     def settle(self) -> None:
         """Find neighbours for the receivers that are new or have lost one."""
-        nodes, self._unsettled = sorted(self._unsettled, key=lambda one: not one.is_whole), {}
+        nodes = sorted(self._unsettled, key=lambda one: (not one.is_whole, -one.rate))
+        self._unsettled = {}
         for node in nodes:
             if not (node in self._places or node.parent or self._find_parent(node)):
                 self._places[node] = len(self._roots)
@@ -101,15 +105,17 @@ class Mesh:
         if node.is_whole or len(node.avoided) >= MAX_LOCAL_FAILURES:
             return False
         for other in self._sites.get(node.site, ()):
-            if node.may_link(other) and _root_of(other) is not node:
+            is_fast_enough = other.rate >= node.rate
+            if is_fast_enough and node.may_link(other) and _root_of(other) is not node:
                 self._link(node, other, "parent", "child")
                 self._list_if_free(other)
                 return True
         return False
 
     def _list_if_free(self, node: Node) -> None:
-        # A root also uploads to other sites.
-        if node.site and list(node.links.values()).count("child") < (1 if node in self._places else 2):
+        # A root also uploads to other sites, and a limited rate suffices for only one child.
+        max_children = 1 if node in self._places or node.rate < math.inf else 2
+        if node.site and list(node.links.values()).count("child") < max_children:
             self._sites.setdefault(node.site, {})[node] = None
         else:
             self._unlist(node)

@@ -11,22 +11,34 @@ from typing import Annotated, Final, Literal, NamedTuple
 from broker.errors import FrameError
 from broker.protocol.codec import encode
 from broker.protocol.files import Transfer
-from broker.protocol.messages import MAX_CONTACTS, Contact, Id, Ids, Number, Schema
+from broker.protocol.messages import MAX_CONTACTS, Contact, Id, Ids, Number, Schema, Seq
 from broker.protocol.schema import Field
-from broker.protocol.wire import CloseCode
+from broker.protocol.wire import BINARY_PACKET_MARK, PACKET, CloseCode
 
+VERSION: Final = 2
+"""The newest version of the exchange. Version 1 has no runs, binary packets, rate limits or patches in segments."""
+TICK: Final = 0.1
+"""Seconds between two ticks of a node's state machine."""
+STARVED_AFTER: Final = 2.0
+"""Seconds without a piece from its neighbours after which a receiver relies on the hub."""
 SPAN: Final = 1_024
 """The pieces, from its first missing one on, among which a receiver takes any. This bounds every bitmap."""
 HASH_BYTES: Final = 8
 MAX_PIECES, MAX_STEP = 1 << 20, 65_536
 """A file with more or larger pieces travels as events."""
+MAX_RUN: Final = 16
+"""The most pieces in a run. No run that a node offers crosses a multiple of this."""
+MAX_PACKET_BYTES: Final = 768 * 1024
 MAX_PATCHED_BYTES: Final = 64 * 1024 * 1024
-"""The largest file from or to which a patch is made. Both are in memory meanwhile."""
+"""The largest file from or to which a patch of version 1 is made. Both are in memory meanwhile."""
 
 Role = Literal["remote", "parent", "child"]
 """A neighbour's relation to a receiver: at another site, or its parent or child in their site's tree."""
 
 _HEADER: Final = struct.Struct("!BBIqB")
+_BINARY_HEADER: Final = struct.Struct("!BQ")
+_LENGTH_UNIT: Final = 1 << 24
+"""A run is its first piece's index plus this for each further piece. So a run of one piece is that piece's index."""
 
 
 class FollowMessage(Schema):
@@ -47,6 +59,10 @@ class JoinMessage(Schema):
     base: Id | None = None
     uploads: bool = False
     is_whole: bool = False
+    version: Seq = 1
+    """The newest version that both the follower and the hub know."""
+    rate: Seq | None = None
+    """The follower's limit, in bytes a second."""
 
 
 class LeaveMessage(Schema):
@@ -63,7 +79,7 @@ class ContentMessage(Schema):
 
     TYPE = "topic.file.content"
     number: Number
-    state: Literal["ready", "unlikely", "refused"]
+    state: Literal["waiting", "ready", "unlikely", "refused"]
     sha256: Id | None = None
     size: Number = 0
 
@@ -75,12 +91,14 @@ class NeighboursMessage(Schema):
     number: Number
     add: Annotated[tuple[tuple[Contact, Role], ...], Field(max_length=MAX_CONTACTS, fail_fast=True)] = ()
     remove: Ids = ()
+    version: Seq = 1
+    """The version with which the added neighbours have joined."""
 
 
 class PacketMessage(Schema):
-    """A packet in base64, for the connection to the hub, which carries only JSON."""
+    """A packet in base64, for the connection to the hub."""
 
-    TYPE = "topic.file.packet"
+    TYPE = PACKET
     number: Number
     data: str
 
@@ -93,6 +111,19 @@ class PacketMessage(Schema):
             return a2b_base64(self.data)
         except ValueError:
             raise bad_packet("it is not base64") from None
+
+
+def wrap_binary(number: int, packet: bytes) -> bytes:
+    """Return the binary form of a `PacketMessage`, which a hub sends over QUIC."""
+    return _BINARY_HEADER.pack(BINARY_PACKET_MARK, number) + packet
+
+
+def unwrap_binary(frame: bytes) -> tuple[int, bytes]:
+    """Return the number and the packet in a binary frame."""
+    if len(frame) < _BINARY_HEADER.size:
+        raise bad_packet("it is cut short")
+    _, number = _BINARY_HEADER.unpack_from(frame)
+    return number, frame[_BINARY_HEADER.size :]
 
 
 class Kind(IntEnum):
@@ -119,7 +150,7 @@ class Need(IntEnum):
 
 
 class Packet(NamedTuple):
-    """In `Kind.DATA` and `Kind.HASHES`, ``body`` is the piece ``start``, or the hashes from there on.
+    """In `Kind.DATA` and `Kind.HASHES`, ``body`` has the pieces or the hashes from ``start`` on.
 
     Otherwise ``start`` is the sender's first missing piece, and ``body`` a bitmap of those that it has or expects.
     """
@@ -127,25 +158,40 @@ class Packet(NamedTuple):
     kind: int
     start: int
     body: bytes
-    pieces: tuple[int, ...] = ()
+    runs: tuple[range, ...] = ()
     need: int = Need.ANY
     clock: float = 0.0
 
     def encode(self) -> bytes:
-        header = _HEADER.pack(self.kind, self.need, self.start, int(self.clock * 1e6), len(self.pieces))
-        return header + struct.pack(f"!{len(self.pieces)}I", *self.pieces) + self.body
+        header = _HEADER.pack(self.kind, self.need, self.start, int(self.clock * 1e6), len(self.runs))
+        codes = [run.start + (len(run) - 1) * _LENGTH_UNIT for run in self.runs]
+        return header + struct.pack(f"!{len(codes)}I", *codes) + self.body
 
     @classmethod
     def decode(cls, data: bytes) -> Packet:
         try:
             kind, need, start, clock, count = _HEADER.unpack_from(data)
-            pieces = struct.unpack_from(f"!{count}I", data, _HEADER.size)
+            codes = struct.unpack_from(f"!{count}I", data, _HEADER.size)
         except struct.error:
             raise bad_packet("it is cut short") from None
         body = data[_HEADER.size + 4 * count :]
-        if kind > Kind.HASHES or need > Need.ALL or len(body) > (SPAN // 8 if kind < Kind.DATA else 2 * MAX_STEP):
+        max_bytes = SPAN // 8 if kind < Kind.DATA else MAX_PACKET_BYTES
+        if kind > Kind.HASHES or need > Need.ALL or len(body) > max_bytes:
             raise bad_packet("its kind, need or length is out of range")
-        return cls(kind, start, body, pieces, need, clock / 1e6)
+        return cls(kind, start, body, tuple(map(_decode_run, codes)), need, clock / 1e6)
+
+
+def _decode_run(code: int) -> range:
+    further, first = divmod(code, _LENGTH_UNIT)
+    if further >= MAX_RUN:
+        raise bad_packet("a run is too long")
+    return range(first, first + further + 1)
+
+
+def longest_run(version: int, step: int, max_frame_bytes: int = MAX_PACKET_BYTES) -> int:
+    """Return the most pieces in a run. They fill half of a frame, which leaves room for base64 and headers."""
+    fitting = min(max_frame_bytes, MAX_PACKET_BYTES) // (2 * step)
+    return 1 if version == 1 else max(1, min(fitting, MAX_RUN))
 
 
 def bad_packet(why: str) -> FrameError:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 from collections import Counter, deque
 from collections.abc import Container, Mapping
 from contextlib import suppress
@@ -12,18 +13,21 @@ from typing import Any, Final
 
 from broker.errors import Closed
 from broker.protocol.exchange.messages import (
-    MAX_PATCHED_BYTES,
+    VERSION,
     ContentMessage,
     FollowMessage,
     JoinMessage,
     NeighboursMessage,
     PacketMessage,
+    unwrap_binary,
 )
+from broker.protocol.exchange.rate import RateLimit, RateLimits
 from broker.protocol.files import Transfer
+from broker.protocol.messages import MAX_SEQ
 from broker.protocol.topics.positions import Origin
-from broker.protocol.wire import EXCHANGE, CloseCode
+from broker.protocol.wire import EXCHANGE, EXCHANGE_2, CloseCode
 from broker.spoke.component import Acceptor, Component, ConnectedHub
-from broker.spoke.files.assembly import can_patch
+from broker.spoke.files.patching import can_patch, wants_patch
 from broker.spoke.files.results import Progress
 from broker.spoke.files.share import Owner, Share
 from broker.spoke.files.target import Target
@@ -42,13 +46,18 @@ class _Dispatcher(Component):
     """The spoke component that passes messages and connections to the followers. The first of them adds it."""
 
     def __init__(self, runtime: SpokeRuntime) -> None:
+        self._link = runtime.link
         self._connections = runtime.link.peer_connections
-        self.followers, self.shares, self.numbers = dict[str, Follower](), dict[int, Share](), itertools.count()
+        self.followers: dict[str, Follower] = {}
+        self.shares: dict[int, Share] = {}
+        self.numbers = itertools.count()
         self.connected = asyncio.Event()
-        shared = {
-            one.TYPE: partial(self._on_message, one) for one in (ContentMessage, NeighboursMessage, PacketMessage)
+        self.controls = {
+            FollowMessage.TYPE: self._on_follow,
+            ContentMessage.TYPE: partial(self._on_message, ContentMessage),
+            NeighboursMessage.TYPE: partial(self._on_message, NeighboursMessage),
+            PacketMessage.TYPE: self._on_packet,
         }
-        self.controls = {FollowMessage.TYPE: self._on_follow, **shared}
         runtime.add_first(self)
 
     def _on_follow(self, detail: Any) -> None:
@@ -58,10 +67,27 @@ class _Dispatcher(Component):
             if not message.is_on:
                 follower.use_events()
 
-    def _on_message(self, schema: type[ContentMessage | NeighboursMessage | PacketMessage], detail: Any) -> None:
+    def _on_message(self, schema: type[ContentMessage | NeighboursMessage], detail: Any) -> None:
         message = schema.read(detail)
         if share := self.shares.get(message.number):
             share.on_message(message)
+
+    def _on_packet(self, detail: Any) -> None:
+        if isinstance(detail, bytes):
+            number, packet = unwrap_binary(detail)
+            wire_bytes = len(detail)
+        else:
+            message = PacketMessage.read(detail)
+            number, packet = message.number, message.unwrap()
+            wire_bytes = len(message.data)
+        if share := self.shares.get(number):
+            share.on_packet(packet, wire_bytes)
+
+    def resize_window(self) -> None:
+        """Let the hub send further ahead for as long as a file is being downloaded."""
+        if self._link.endpoint is not None and self._link.conn is not None:
+            is_downloading = any(share.state == "loading" for share in self.shares.values())
+            self._link.endpoint.set_downloading(self._link.conn, is_downloading)
 
     def admit(self, node_id: str, registration: Mapping[str, Any] | None) -> Acceptor | None:
         if registration is None:  # a direct peer may be a neighbour too
@@ -87,10 +113,19 @@ class _Dispatcher(Component):
 
 
 class Follower:
-    """Follows one topic for one receiver. While it is not active, the receiver uses events."""
+    """Follows one topic for one receiver. While it is not active, the receiver uses events.
 
-    def __init__(self, runtime: SpokeRuntime, topic: str, target: Target) -> None:
-        self._runtime, self._link, self._topic, self._target = runtime, runtime.link, topic, target
+    ``rate`` limits the bytes a second in each direction, for all of its exchanges together.
+    """
+
+    def __init__(self, runtime: SpokeRuntime, topic: str, target: Target, rate: float = math.inf) -> None:
+        self._runtime = runtime
+        self._link = runtime.link
+        self._topic = topic
+        self._target = target
+        self._rate = None if rate > MAX_SEQ else math.ceil(rate)
+        now = self._link.clock.monotonic
+        self._limits = RateLimits(down=RateLimit(rate, now), up=RateLimit(rate, now))
         self._uploaded = Counter[str]()
         found = (one for one in runtime.components if isinstance(one, _Dispatcher))
         self._dispatcher = next(found, None) or _Dispatcher(runtime)
@@ -109,6 +144,17 @@ class Follower:
     def coming(self) -> set[str]:
         """The hashes of the files that it fetches, or has fetched and still has."""
         return {share.join.transfer.sha256 for share in self._shares.values() if not self._has_lost(share)}
+
+    @property
+    def _version(self) -> int:
+        return VERSION if EXCHANGE_2 in self._link.hub_capabilities else 1
+
+    @property
+    def _may_upload(self) -> bool:
+        options = self._link.options
+        # A hub that does not know the limit could make a faster neighbour depend on this receiver.
+        is_limit_unknown = self._rate is not None and self._version == 1
+        return options.gossip and not options.metered and not is_limit_unknown
 
     def _has_lost(self, share: Share) -> bool:
         return share.state == "whole" and not self._target.has(share.join.transfer)
@@ -172,8 +218,7 @@ class Follower:
     def want(self, transfers: list[Transfer]) -> None:
         """Fetch these files, and offer those that are whole to neighbours. Of equal ones, the last counts."""
         self._wanted = list({one.sha256: one for one in transfers}.values()) if self.is_active else []
-        options = self._link.options
-        uploads = options.gossip and not options.metered
+        uploads = self._may_upload
         wanted = {key: one for one in self._wanted for key in self._choose(one, uploads)}
         if any(key in self._refused and not self._target.has(one) for key, one in wanted.items()):
             self.use_events()
@@ -181,10 +226,12 @@ class Follower:
         for key, share in list(self._shares.items()):
             if key not in wanted or self._has_lost(share):
                 self._leave(key)
-        owner = Owner(self._runtime, self._target, self._uploaded, self._on_state, self._on_progress)
+        owner = Owner(self._runtime, self._target, self._uploaded, self._limits, self._on_state, self._on_progress)
         for key in wanted.keys() - self._shares.keys() - set(self._refused):
             number, one = next(self._dispatcher.numbers), wanted[key]
-            join = JoinMessage(number, self._topic, one, key[1], uploads, self._target.has(one))
+            join = JoinMessage(
+                number, self._topic, one, key[1], uploads, self._target.has(one), self._version, self._rate
+            )
             self._shares[key] = self._dispatcher.shares[number] = Share(owner, join)
         for sha256 in list(self._uploaded)[:-MAX_REMEMBERED]:
             del self._uploaded[sha256]
@@ -196,11 +243,9 @@ class Follower:
         if target.has(one):
             joined = [key for key, share in self._shares.items() if key[0] == origin and share.name]
             return [*joined, whole] if uploads else joined
-        is_half_done = 2 * target.parts.get(one.sha256, 0) > one.size
-        is_too_large = max(one.size, target.size) > MAX_PATCHED_BYTES
-        if not target.sha256 or one.count == 1 or is_too_large or is_half_done or patch in self._refused:
+        if patch in self._refused or not (target.sha256 and wants_patch(target, one, self._version)):
             return [whole]
-        if patch not in self._shares and not can_patch(target, one):
+        if patch not in self._shares and not can_patch(target, one, self._version):
             self._refused.append(patch)
             return [whole]
         is_unlikely = patch in self._shares and self._shares[patch].state == "unlikely"
@@ -208,8 +253,10 @@ class Follower:
 
     def _leave(self, key: _Key) -> None:
         self._dispatcher.shares.pop(self._shares.pop(key).join.number).leave()
+        self._dispatcher.resize_window()
 
     def _on_state(self, share: Share) -> None:
+        self._dispatcher.resize_window()
         key = share.join.transfer.origin(share.join.transfer.first), share.join.base
         if share.state == "refused":
             self._refused.append(key)

@@ -2,25 +2,35 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from broker.errors import Closed, FrameError
 from broker.protocol.codec import encode
-from broker.protocol.exchange.machine import Exchange, Peer, WrongPiece
-from broker.protocol.exchange.messages import MAX_STEP, Role
+from broker.protocol.exchange.download import WrongPiece
+from broker.protocol.exchange.machine import Exchange
+from broker.protocol.exchange.messages import MAX_PACKET_BYTES, Role
+from broker.protocol.exchange.peer import Peer
+from broker.protocol.exchange.rate import RateLimits
 from broker.protocol.messages import Contact
 from broker.protocol.wire import CloseCode
 from broker.spoke.link.link import Link
 
-__all__ = ["Neighbour"]
+__all__ = ["Assignment", "Neighbour"]
 
 DIAL_TIMEOUT: Final = 5.0
 """Seconds without a direct connection after which a neighbour is given up."""
 DIAL_PAUSE: Final = 0.5
 """Seconds after which the other end dials too, to open its router, and after which a refused dial is repeated."""
+
+
+class Assignment(NamedTuple):
+    """A neighbour as the hub has assigned it, and the most pieces that it accepts in one turn."""
+
+    contact: Contact
+    role: Role
+    max_run: int
 
 
 class Neighbour:
@@ -34,22 +44,31 @@ class Neighbour:
         link: Link,
         exchange: Exchange,
         name: list[str],
-        contact: Contact,
-        role: Role,
+        assignment: Assignment,
+        limits: RateLimits,
         on_failed: Callable[[bool], None],
     ) -> None:
-        self._link, self._connections, self._now = link, link.peer_connections, link.clock.monotonic
-        self._exchange, self._name, self._contact, self.role, self._on_failed = exchange, name, contact, role, on_failed
-        self._conns, self._is_closed = list[int](), False
+        self._link = link
+        self._connections = link.peer_connections
+        self._now = link.clock.monotonic
+        self._exchange = exchange
+        self._name = name
+        self._contact = assignment.contact
+        self.role = assignment.role
+        self._max_run = assignment.max_run
+        self._limits = limits
+        self._on_failed = on_failed
+        self._conns: list[int] = []
+        self._is_closed = False
         self._peer: Peer | None = None
         self._deadline = self._now() + DIAL_TIMEOUT
-        self._dial_at = self._now() + (DIAL_PAUSE if link.node_id > contact.id else 0)
+        self._dial_at = self._now() + (DIAL_PAUSE if link.node_id > self._contact.id else 0)
 
     def tick(self, now: float) -> None:
         if self._peer and self._link.transport and (stats := self._link.transport.stats(self._conns[0])):
             self._peer.round_trip = min(self._peer.round_trip, stats.rtt)
             self._peer.is_direct = stats.path == "direct"
-            if self._peer.is_direct and self._peer.heard_at > -math.inf:
+            if self._peer.is_direct and self._peer.was_heard:
                 self._deadline = now + DIAL_TIMEOUT
         if now >= self._deadline:
             self._on_failed(False)
@@ -70,6 +89,7 @@ class Neighbour:
             self._exchange.remove(peer, self._now())
 
     def _send(self, packet: bytes) -> None:
+        self._limits.up.spend(len(packet))
         if not self._connections.send(self._conns[0], [packet]):
             self._connections.close(self._conns[0], CloseCode.SLOW_CONSUMER, "the neighbour does not read")
 
@@ -81,17 +101,18 @@ class Neighbour:
             return
         self._conns.append(conn)
         self._link.transport.write_at_once(conn)
-        self._link.set_receive_limit(conn, 2 * MAX_STEP)
+        self._link.set_receive_limit(conn, MAX_PACKET_BYTES)
         if token:
             self._connections.send(conn, [encode("hub.register", {"operations": [], "file": self._name})])
         if self._peer is None:
-            self._peer = Peer(self._send, self.role, DIAL_TIMEOUT, is_direct=False)
+            self._peer = Peer(self._send, self.role, DIAL_TIMEOUT, self._max_run, is_direct=False)
             self._exchange.add(self._peer, self._now())
             self.tick(self._now())
 
     def on_frames(self, conn: int, frames: list[bytes]) -> None:
         try:
             for frame in frames:
+                self._limits.down.spend(len(frame))
                 if self._peer and conn in self._conns and not frame.startswith(b"{"):  # that is its hub.register
                     self._exchange.receive(self._peer, frame, self._now())
         except (FrameError, WrongPiece) as error:

@@ -7,24 +7,31 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
 from broker import _gossip_ext as ext
 from broker.errors import BrokerError
-from broker.protocol.exchange.machine import MAX_COPIES, TICK, Exchange, Peer, WrongPiece
+from broker.protocol.exchange.download import Unpacked, WrongPiece
+from broker.protocol.exchange.machine import MAX_COPIES, ReceiverExchange
 from broker.protocol.exchange.messages import (
+    HASH_BYTES,
+    MAX_RUN,
+    TICK,
     ContentMessage,
     JoinMessage,
     LeaveMessage,
     NeighboursMessage,
     PacketMessage,
-    Role,
+    longest_run,
 )
-from broker.protocol.messages import MAX_CONTACTS, Contact
+from broker.protocol.exchange.peer import Peer
+from broker.protocol.exchange.rate import RateLimits
+from broker.protocol.exchange.upload import Uploader
+from broker.protocol.messages import MAX_CONTACTS
 from broker.spoke.files.assembly import PIECES_PER_WRITE, Assembly, Vanished
-from broker.spoke.files.neighbour import Neighbour
+from broker.spoke.files.neighbour import Assignment, Neighbour
+from broker.spoke.files.patching import Patching
 from broker.spoke.files.target import Target
 from broker.spoke.runtime import SpokeRuntime
 
@@ -32,11 +39,12 @@ __all__ = ["Owner", "Share"]
 
 log = logging.getLogger("broker.spoke")
 
-MAX_UNWRITTEN: Final = 128
+MAX_UNWRITTEN: Final = 256
 """The pieces that wait for the disk before the receiver takes no more."""
 WRITE_DELAY: Final = 0.5
 """Seconds for which a piece waits for others to be written with it."""
-CACHED_PIECES: Final = 128
+CACHED_PIECES: Final = 256
+"""The newest pieces, which are uploaded without a read from the disk."""
 
 State = Literal["waiting", "unlikely", "loading", "whole", "refused", "vanished"]
 
@@ -47,6 +55,7 @@ class Owner(NamedTuple):
     runtime: SpokeRuntime
     target: Target
     uploaded: Counter[str]
+    limits: RateLimits
     on_state: Callable[[Share], None]
     on_progress: Callable[[int, int], None]
 
@@ -55,19 +64,29 @@ class Share:
     """Joins an exchange."""
 
     def __init__(self, owner: Owner, join: JoinMessage) -> None:
-        self._owner, self.join, self._link = owner, join, owner.runtime.link
-        self._counts, self._now = owner.runtime.file_counts, self._link.clock.monotonic
+        self.join = join
         self.state: State = "whole" if join.is_whole else "waiting"
-        self.name, self.neighbours = list[str](), dict[str, Neighbour]()
-        self._exchange: Exchange | None = None
+        self.name: list[str] = []
+        """The topic and the hash by which neighbours ask for the exchange, once the hub has answered."""
+        self.neighbours: dict[str, Neighbour] = {}
+        self._owner = owner
+        self._link = owner.runtime.link
+        self._counts = owner.runtime.file_counts
+        self._now = self._link.clock.monotonic
+        self._exchange: ReceiverExchange | None = None
         self._task: asyncio.Task[None] | None = None
-        self._assigned: dict[str, tuple[Contact, Role]] = {}
+        self._patching: Patching | None = None
+        self._assigned: dict[str, Assignment] = {}
         """The neighbours that wait for the exchange to start."""
-        self._writes, self._reads, self._cache = dict[int, bytes](), list[tuple[Peer, int]](), dict[int, bytes]()
-        self._has_work, self._is_ticking, self._has_left = asyncio.Event(), False, False
-        send, stats = self._link.send_control_frame, self._link.stats()
-        self._hub = Peer(lambda data: send(PacketMessage.wrap(join.number, data)), "hub", stats.rtt if stats else 0.0)
-        send(join.frame())
+        self._writes: dict[int, Unpacked] = {}
+        self._reads: list[tuple[Peer, range]] = []
+        self._cache: dict[int, bytes] = {}
+        self._has_work = asyncio.Event()
+        self._is_ticking = False
+        self._has_left = False
+        stats = self._link.stats()
+        self._hub = Peer(self._send_to_hub, "hub", stats.rtt if stats else 0.0)
+        self._link.send_control_frame(join.frame())
 
     def leave(self) -> None:
         if not self._has_left:
@@ -78,18 +97,27 @@ class Share:
             self._has_work.set()
             self._exchange = None
 
-    def on_message(self, message: ContentMessage | NeighboursMessage | PacketMessage) -> None:
+    # The hub.
+
+    def _send_to_hub(self, packet: bytes) -> None:
+        frame = PacketMessage.wrap(self.join.number, packet)
+        self._owner.limits.up.spend(len(frame))
+        self._link.send_control_frame(frame)
+
+    def on_packet(self, packet: bytes, wire_bytes: int) -> None:
+        self._owner.limits.down.spend(wire_bytes)
+        try:
+            if self._exchange:
+                self._exchange.receive(self._hub, packet, self._now())
+        except WrongPiece:
+            self._counts["wrong"] += 1
+            self._set_state("refused")
+
+    def on_message(self, message: ContentMessage | NeighboursMessage) -> None:
         if self._has_left:
             return
         if isinstance(message, NeighboursMessage):
             self._on_neighbours(message)
-        elif isinstance(message, PacketMessage):
-            try:
-                if self._exchange:
-                    self._exchange.receive(self._hub, message.unwrap(), self._now())
-            except WrongPiece:
-                self._counts["wrong"] += 1
-                self._set_state("refused")
         elif message.state != "ready":
             self._set_state(message.state)
         elif self._task is None and message.sha256 and message.size <= self.join.transfer.size:
@@ -112,10 +140,7 @@ class Share:
                     await self._note_progress(assembly, exchange)
                 await self._has_work.wait()
                 self._has_work.clear()
-                writes, reads, self._writes, self._reads = self._writes, self._reads, {}, []
-                pieces = await self._on_disk(partial(_write_and_read, assembly, writes, {one for _, one in reads}))
-                for peer, index in reads:
-                    self._send_piece(peer, index, pieces[index])
+                await self._write_and_read(assembly)
         except Vanished:
             self._set_state("vanished")
         except Exception as error:  # events need less disk space, and report an error that persists
@@ -131,77 +156,123 @@ class Share:
             raise Vanished
         return result
 
-    def _start(self, count: int, have: int) -> Exchange:
-        file, now, random = self.join.transfer, self._now(), self._link.rng.random
-        allowance = math.ceil(MAX_COPIES * file.count) - self._owner.uploaded[file.sha256]
-        self._exchange = exchange = Exchange(
-            count, self._upload, random, now, sink=self, have=have, allowance=allowance
+    async def _write_and_read(self, assembly: Assembly) -> None:
+        writes, self._writes = self._writes, {}
+        reads, self._reads = self._reads, []
+
+        def work() -> dict[int, bytes]:
+            if writes:
+                assembly.write(writes)
+            pieces = assembly.read({index for _, run in reads for index in run})
+            return dict(zip(pieces, ext.pack_pieces(list(pieces.values())), strict=True))
+
+        packed = await self._on_disk(work)
+        for peer, run in reads:
+            self._send_run(peer, run, packed)
+
+    def _start(self, count: int, have: int) -> ReceiverExchange:
+        file = self.join.transfer
+        now = self._now()
+        uploader = Uploader(
+            count,
+            self._upload,
+            self._link.rng.random,
+            now,
+            is_hub=False,
+            allowance=math.ceil(MAX_COPIES * file.count) - self._owner.uploaded[file.sha256],
+            credit=lambda: self._owner.limits.up.credit() / file.step,
         )
+        self._exchange = exchange = ReceiverExchange(uploader, self, have, now)
         self._connect(exchange)
         if not self.join.is_whole:
             exchange.add(self._hub, now)
             self._set_state("loading")
         return exchange
 
-    async def _note_progress(self, assembly: Assembly, exchange: Exchange) -> None:
-        file, base, pieces = self.join.transfer, self.join.base, exchange.have.bit_count() - len(self._writes)
-        if pieces:
+    async def _note_progress(self, assembly: Assembly, exchange: ReceiverExchange) -> None:
+        file = self.join.transfer
+        base = self.join.base
+        if pieces := exchange.have.bit_count() - len(self._writes):
             done = file.size * pieces // exchange.count if base else min(pieces * file.step, file.size)
             self._owner.on_progress(done, file.size)
-        if assembly.is_whole and base and not await self._on_disk(partial(assembly.apply, base)):
-            self._set_state("refused")
+        if assembly.is_whole and base:
+            await self._apply_patch(assembly, base)
         elif assembly.is_whole:
             self._set_state("whole")
 
-    def has_room(self) -> bool:
-        return len(self._writes) < MAX_UNWRITTEN
+    async def _apply_patch(self, assembly: Assembly, base: str) -> None:
+        """Apply the next step of a whole patch. Neighbours are served between two steps."""
+        if self._patching is None:
+            await self._on_disk(assembly.keep_open)
+            self._patching = Patching(self._owner.target, self.join.transfer, base, assembly.name)
+        is_applied = await self._on_disk(self._patching.step)
+        if is_applied is None:
+            self._has_work.set()
+        else:
+            self._set_state("whole" if is_applied else "refused")
 
-    def unpack(self, packed: bytes) -> bytes | None:
-        with suppress(ValueError):
-            return ext.decompress(packed, self.join.transfer.step)
-        return None
+    # The sink of the state machine.
 
-    def write(self, index: int, data: bytes, packed: bytes) -> None:
-        self._counts["received"] += 1
-        self._writes[index], self._cache[index] = data, packed
-        if len(self._cache) > CACHED_PIECES:
+    def room(self) -> float:
+        if len(self._writes) >= MAX_UNWRITTEN:
+            return 0
+        return self._owner.limits.down.credit() / self.join.transfer.step
+
+    def unpack(self, first: int, body: bytes) -> list[Unpacked]:
+        pieces = ext.unpack_pieces(body, self.join.transfer.step, MAX_RUN) or []
+        hashes = ext.hash_pieces(first, [data for data, _ in pieces])
+        return [
+            Unpacked(data, packed, hashes[place * HASH_BYTES : (place + 1) * HASH_BYTES])
+            for place, (data, packed) in enumerate(pieces)
+        ]
+
+    def write(self, pieces: dict[int, Unpacked]) -> None:
+        self._counts["received"] += len(pieces)
+        are_first = not self._writes
+        self._writes |= pieces
+        if self.neighbours:
+            self._cache |= {index: piece.packed for index, piece in pieces.items()}
+        while len(self._cache) > CACHED_PIECES:
             del self._cache[next(iter(self._cache))]
         if len(self._writes) >= PIECES_PER_WRITE or (self._exchange and self._exchange.is_whole):
             self._has_work.set()
-        elif len(self._writes) == 1:
+        elif are_first:
             self._link.timers.call_later(WRITE_DELAY, self._has_work.set)
-
-    def _upload(self, peer: Peer, index: int) -> None:
-        if index in self._cache:
-            self._send_piece(peer, index, self._cache[index])
-        else:
-            self._reads.append((peer, index))
-            self._has_work.set()
 
     # The neighbours.
 
-    def _send_piece(self, peer: Peer, index: int, packed: bytes) -> None:
+    def _upload(self, peer: Peer, run: range) -> None:
+        if all(index in self._cache for index in run):
+            self._send_run(peer, run, self._cache)
+        else:
+            self._reads.append((peer, run))
+            self._has_work.set()
+
+    def _send_run(self, peer: Peer, run: range, packed: dict[int, bytes]) -> None:
         if self._exchange and peer in self._exchange.peers:
-            self._counts["sent"] += 1
-            self._owner.uploaded[self.join.transfer.sha256] += 1
-            peer.send(peer.data_packet(index, packed))
+            self._counts["sent"] += len(run)
+            self._owner.uploaded[self.join.transfer.sha256] += len(run)
+            peer.send(peer.data_packet(run, [packed[index] for index in run]))
 
     def _on_neighbours(self, message: NeighboursMessage) -> None:
         for node_id in (*message.remove, *(contact.id for contact, _ in message.add)):
             self._assigned.pop(node_id, None)
             self._remove(node_id)
-        self._assigned |= {one[0].id: one for one in message.add[: MAX_CONTACTS - len(self._assigned)]}
+        max_run = longest_run(message.version, self.join.transfer.step)
+        for contact, role in message.add[: MAX_CONTACTS - len(self._assigned)]:
+            self._assigned[contact.id] = Assignment(contact, role, max_run)
         if self._exchange:
             self._connect(self._exchange)
 
-    def _connect(self, exchange: Exchange) -> None:
+    def _connect(self, exchange: ReceiverExchange) -> None:
+        limits = self._owner.limits
         while self._assigned:
-            _, (contact, role) = self._assigned.popitem()
-            if self.join.uploads and ext.is_node_id(contact.id):
-                on_failed = partial(self._give_up, contact.id)
-                self.neighbours[contact.id] = Neighbour(self._link, exchange, self.name, contact, role, on_failed)
-                self._owner.runtime.directs.peers.also_admit(contact.id, 1)
-                exchange.roles.append(role)
+            node_id, assignment = self._assigned.popitem()
+            if self.join.uploads and ext.is_node_id(node_id):
+                on_failed = partial(self._give_up, node_id)
+                self.neighbours[node_id] = Neighbour(self._link, exchange, self.name, assignment, limits, on_failed)
+                self._owner.runtime.directs.peers.also_admit(node_id, 1)
+                exchange.roles.append(assignment.role)
         self._tick_after(0)
 
     def _give_up(self, node_id: str, is_wrong: bool) -> None:
@@ -222,21 +293,17 @@ class Share:
             self._link.timers.call_later(delay, self._tick)
 
     def _tick(self) -> None:
-        self._is_ticking, now = False, self._now()
+        self._is_ticking = False
+        now = self._now()
         if (exchange := self._exchange) is None:
             return
         for neighbour in list(self.neighbours.values()):
             neighbour.tick(now)
         exchange.tick(now)
-        if self.state == "whole" and exchange.allowance < 1 and not any(peer.turns for peer in exchange.peers):
+        has_uploaded_all = exchange.uploader.allowance < 1 and not any(peer.turns for peer in exchange.peers)
+        if self.state == "whole" and has_uploaded_all:
             self.leave()
         if self.neighbours or not exchange.is_whole:
             self._tick_after(TICK)
         else:
             self._cache.clear()
-
-
-def _write_and_read(assembly: Assembly, writes: dict[int, bytes], reads: set[int]) -> dict[int, bytes]:
-    if writes:
-        assembly.write(writes)
-    return {index: ext.compress(data) for index, data in assembly.read(reads).items()}

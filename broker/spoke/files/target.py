@@ -195,8 +195,12 @@ class Target:
     def discard(self, prefix: str) -> None:
         """Delete the parts whose names begin so."""
         for name in {prefix, *(one for one in self.parts if one.startswith(prefix))}:
-            self.parts.pop(name, None)
-            (self._directory / name).unlink(missing_ok=True)
+            self.remove(name)
+
+    def remove(self, name: str) -> None:
+        """Delete one part, and none of those that belong to it."""
+        self.parts.pop(name, None)
+        (self._directory / name).unlink(missing_ok=True)
 
 
 def _file_of(name: str) -> str:

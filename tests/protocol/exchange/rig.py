@@ -6,15 +6,23 @@ import math
 from collections import Counter
 from random import Random
 
-from broker.protocol.exchange.machine import MAX_COPIES, TICK, Exchange, Peer, WrongPiece
+from broker.protocol.exchange.download import Unpacked, WrongPiece
+from broker.protocol.exchange.machine import MAX_COPIES, HubExchange, ReceiverExchange
 from broker.protocol.exchange.mesh import Mesh, Node
-from broker.protocol.exchange.messages import Kind, hash_piece
+from broker.protocol.exchange.messages import MAX_RUN, TICK, Kind, Packet, hash_piece
+from broker.protocol.exchange.peer import Peer
+from broker.protocol.exchange.rate import RateLimit
+from broker.protocol.exchange.upload import Uploader
 
 PIECE_BITS, HEADER_BYTES = 200_000, 100
 
 
 def piece(index):
-    return b"piece %d" % index
+    return b"piece %d\n" % index
+
+
+def count_in(data):
+    return Packet.decode(data).body.count(b"\n") if data[0] == Kind.DATA else 0
 
 
 class Line:
@@ -26,14 +34,21 @@ class Line:
 
 
 class Device:
-    """``fault`` is "false" (sends wrong pieces), "withholding" (offers, and sends none) or "silent"."""
+    """``fault`` is "false" (sends wrong pieces), "withholding" (offers, and sends none) or "silent".
 
-    def __init__(self, fleet, line, *, fault=None, have=0, is_hub=False):
+    ``rate`` is its limit in pieces a second.
+    """
+
+    def __init__(self, fleet, line, *, fault=None, have=0, is_hub=False, rate=math.inf, max_run=MAX_RUN):
         self.fleet, self.line, self.fault, self.peers = fleet, line, fault, {}
         self.counts, self.done_at, self.skew = Counter(), math.inf, fleet.rng.uniform(0, 1e6)
-        own = {} if is_hub else {"sink": self, "have": have, "allowance": math.ceil(MAX_COPIES * fleet.count)}
-        self.exchange = Exchange(fleet.count, self.upload, fleet.rng.random, self.now, **own)
-        self.node = Node(str(len(fleet.devices)), str(id(line)), self.exchange.is_whole)
+        self.max_run = max_run
+        self.down = RateLimit(rate, lambda: self.now)
+        self.up = RateLimit(rate, lambda: self.now)
+        own = {} if is_hub else {"allowance": math.ceil(MAX_COPIES * fleet.count), "credit": self.up.credit}
+        uploader = Uploader(fleet.count, self.upload, fleet.rng.random, self.now, is_hub=is_hub, **own)
+        self.exchange = HubExchange(uploader) if is_hub else ReceiverExchange(uploader, self, have, self.now)
+        self.node = Node(str(len(fleet.devices)), str(id(line)), self.exchange.is_whole, rate)
 
     @property
     def now(self):
@@ -41,10 +56,14 @@ class Device:
 
     def connect(self, other, role):
         round_trip = 0 if self.line is other.line else 2 * (self.line.delay + other.line.delay)
-        self.peers[other] = Peer(lambda data: self.fleet.carry(self, other, data), role, round_trip)
+        max_run = min(self.max_run, other.max_run)
+        self.peers[other] = Peer(lambda data: self.fleet.carry(self, other, data), role, round_trip, max_run)
         self.exchange.add(self.peers[other], self.now)
 
     def receive(self, sender, data):
+        assert all(len(run) <= self.max_run for run in Packet.decode(data).runs)
+        self.counts["packets"] += 1
+        self.down.spend(count_in(data))
         try:
             if sender in self.peers:
                 self.exchange.receive(self.peers[sender], data, self.now)
@@ -52,21 +71,22 @@ class Device:
             self.counts["wrong"] += 1
             self.fleet.mesh.give_up(self.node, sender.node.id)
 
-    def upload(self, peer, index):
-        assert self.exchange.have >> index & 1
-        self.counts["sent"] += 1
+    def upload(self, peer, run):
+        assert all(self.exchange.have >> index & 1 for index in run)
+        self.counts["sent"] += len(run)
+        self.up.spend(len(run))
         if self.fault != "withholding":
-            peer.send(peer.data_packet(index, piece(index + (self.fault == "false"))))
+            peer.send(peer.data_packet(run, [piece(index + (self.fault == "false")) for index in run]))
 
-    def has_room(self):
-        return True
+    def room(self):
+        return self.down.credit()
 
-    def unpack(self, packed):
-        return packed
+    def unpack(self, first, body):
+        return [Unpacked(one, one, hash_piece(index, one)) for index, one in enumerate(body.splitlines(True), first)]
 
-    def write(self, index, data, packed):
-        assert data == piece(index)
-        self.counts["written"] += 1
+    def write(self, pieces):
+        assert all(one.data == piece(index) for index, one in pieces.items())
+        self.counts["written"] += len(pieces)
         if self.exchange.is_whole:
             self.done_at = self.fleet.now
             self.fleet.at(self.fleet.now + 0.1, self.fleet.mesh.finish, self.node)
@@ -101,14 +121,14 @@ class Fleet:
     def carry(self, sender, receiver, data):
         self.largest[data[0]] = max(self.largest[data[0]], len(data))
         bits, up, down = (
-            PIECE_BITS if data[0] == Kind.DATA else 8 * (len(data) + HEADER_BYTES),
+            PIECE_BITS * count_in(data) or 8 * (len(data) + HEADER_BYTES),
             sender.line,
             receiver.line,
         )
 
         def arrive():
             down.down_free = max(self.now, max(down.down_free, self.now - bits / up.up) + bits / down.down)
-            down.pieces_in += data[0] == Kind.DATA
+            down.pieces_in += count_in(data)
             self.at(down.down_free, receiver.receive, sender, data)
 
         if sender.fault == "silent" and self.now > 0:

@@ -57,9 +57,9 @@ def test_the_line_of_a_site_carries_about_one_copy(seed, fault):
 def test_the_hub_serves_the_child_of_a_parent_that_trickles():
     fleet, line = Fleet(0, COUNT), Line()
     parent, child = fleet.add(line, have=(1 << COUNT) - 1), fleet.add(line)
-    parent.exchange.allowance = 0
+    parent.exchange.uploader.allowance = 0
     for second in range(COUNT):
-        fleet.at(second, setattr, parent.exchange, "allowance", 1)
+        fleet.at(second, setattr, parent.exchange.uploader, "allowance", 1)
     assert fleet.run([child]) < 2 * ONE_COPY
 
 
@@ -72,6 +72,57 @@ def test_a_device_without_neighbours_is_not_served_last():
 def test_a_fast_line_is_filled_within_a_few_round_trips():
     fleet = Fleet(0, 250, hub_up=1000)
     assert fleet.run([fleet.add(Line(down=1000, delay=0.04), uploads=False)]) < 1.2  # 12 round trips
+
+
+def test_runs_grow_with_the_line():
+    fleet = Fleet(0, count := 2_000, hub_up=1000)
+    fast = fleet.add(Line(down=1000), uploads=False)
+    slow = fleet.add(Line(down=2), uploads=False)
+    fleet.run([fast])
+    assert fast.counts["packets"] < count / 3
+    assert slow.counts["packets"] >= 2 * slow.counts["written"] > 0
+
+
+@seeds
+def test_receivers_without_runs_exchange_with_the_others(seed):
+    fleet = Fleet(seed, count := 300, hub_up=100)
+    devices = [fleet.add(Line(100, 100), max_run=max_run) for max_run in (1, 1, 16, 16)]
+    fleet.run(devices)
+    assert all(one.counts["sent"] and one.counts["written"] == count for one in devices)
+
+
+@pytest.mark.parametrize("rate", [2, 20, 200])
+def test_a_limited_receiver_reaches_its_rate_and_declines_few_offers(rate):
+    fleet = Fleet(0, count := 10 * rate, hub_up=1000)
+    limited = fleet.add(Line(100, 100), rate=rate)
+    assert fleet.run([limited]) == pytest.approx(10, abs=0.7)
+    assert limited.counts["packets"] < 8 * count
+
+
+@seeds
+def test_a_limited_receiver_uploads_within_its_rate(seed):
+    fleet = Fleet(seed, COUNT, hub_up=1)
+    limited = fleet.add(Line(up=100), have=(1 << COUNT) - 1, rate=5)
+    seconds = fleet.run([fleet.add(Line(up=0.5)) for _ in range(5)])
+    assert 3 * seconds < limited.counts["sent"] < 5 * (seconds + 1)
+
+
+@seeds
+@pytest.mark.parametrize("is_one_site", [False, True])
+def test_limited_receivers_hold_up_no_neighbour(seed, is_one_site):
+    fleet, line = Fleet(seed, count := 600, hub_up=200), Line(100, 100)
+    for _ in range(3):
+        fleet.add(line if is_one_site else Line(100, 100), rate=20)
+    fleet.mesh.settle()
+    assert fleet.run([fleet.add(line)]) < 2 * count * PIECE_BITS / 100e6
+
+
+@seeds
+@pytest.mark.parametrize("rate", [4, 20])
+def test_a_site_of_limited_receivers_gets_one_copy_at_their_rate(seed, rate):
+    fleet, lines = Fleet(seed, count := 12 * rate, hub_up=100), [Line(), Line()]
+    assert fleet.run([fleet.add(line, rate=rate) for line in lines for _ in range(4)]) < 14
+    assert all(line.pieces_in < 1.1 * count for line in lines)
 
 
 @seeds
@@ -92,6 +143,7 @@ def test_the_packets_of_a_large_file_stay_small():
     fleet.run(devices[:2])
     assert all(one.counts["sent"] for one in devices[1:])
     assert fleet.largest.pop(Kind.HASHES) < 2_100
+    del fleet.largest[Kind.DATA]
     assert max(fleet.largest.values()) < 170
 
 
