@@ -6,12 +6,12 @@ from unittest.mock import Mock
 import pytest
 
 from broker import _gossip_ext as ext
-from broker.hub.exchange import patches
+from broker.hub.exchange import makers
 from broker.runtime import memory
 from broker.spoke.files import patching
 from tests.rig import TIMEOUT, until
 from tests.spoke.test_exchange import CHANGED, DATA, a_fleet
-from tests.spoke.test_files import STEP, pieces
+from tests.spoke.test_files import STEP, TOPIC, content, pieces
 
 pytestmark = pytest.mark.slow
 
@@ -20,7 +20,7 @@ SMALL = DATA[: 5 * STEP]
 
 @pytest.fixture
 async def fleet(tmp_path, monkeypatch):
-    monkeypatch.setattr(patches, "COMPRESSOR_BYTES", 0)
+    monkeypatch.setattr(makers, "THOROUGH", makers.THOROUGH._replace(table_bytes=0))
     async with a_fleet(tmp_path, topics={"carrier": "stream"}) as fleet:
         await fleet.send(DATA)
         yield fleet
@@ -84,3 +84,19 @@ async def test_the_receivers_of_a_process_apply_their_patches_in_turn(fleet, mon
     may_finish.set()
     await fleet.until_installed(CHANGED)
     assert (at_once, fleet.sent()) == (1, 0)
+
+
+async def test_the_memory_for_a_patch_does_not_grow_with_the_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(memory, "free_memory", lambda: 112 * 2**20)
+    old = content(1, 24_000_000)
+    new = old[12_000_000:] + b"inserted" + old[:12_000_000]
+    path = tmp_path / "file"
+    async with a_fleet(tmp_path, topics={"retention": {TOPIC: {"bytes": "100MB"}}}) as fleet:
+        for data in old, new:
+            path.write_bytes(data)
+            await fleet.sender.send_file(TOPIC, path)
+        path.write_bytes(old)
+        await fleet.sender.receive_file(TOPIC, path, timeout=TIMEOUT)
+        assert (fleet.sent(), fleet.sent("patch")) == (0, 1)
+    is_right = path.read_bytes() == new  # pytest would take minutes to show a difference
+    assert is_right

@@ -1,16 +1,26 @@
 """A receiver that has an earlier version of a file gets a patch."""
 
-from unittest.mock import Mock
+import asyncio
+from contextlib import AsyncExitStack
+from unittest.mock import Mock, patch
 
 import pytest
 
 from broker import _gossip_ext as ext
-from broker.hub.exchange import patches
+from broker import connect, keys
+from broker.admin import Admin
+from broker.hub.exchange import makers
+from broker.hub.exchange.patches import Patcher
+from broker.hub.files import FileSearch
 from broker.runtime.tasks import cancel_and_wait
 from broker.spoke.files.patching import Patching
-from tests.rig import until
-from tests.spoke.test_exchange import CHANGED, DATA, a_fleet
-from tests.spoke.test_files import STEP, content
+from broker.spoke.files.share import Share
+from tests.cli.processes import Running
+from tests.hub.test_patch_makers import scale_down
+from tests.releases import environment, peers, since
+from tests.rig import FAST, TIMEOUT, MetricValues, until
+from tests.spoke.test_exchange import CHANGED, DATA, Fleet, a_fleet, withheld  # noqa: F401
+from tests.spoke.test_files import STEP, TOPIC, content, pieces
 
 
 @pytest.fixture
@@ -19,8 +29,60 @@ async def fleet(tmp_path):
         yield fleet
 
 
+@pytest.fixture
+def segmented(monkeypatch):
+    """Give the patches of small files about ten segments."""
+    scale_down(monkeypatch, 10 * STEP)
+
+
+class BaseReads:
+    """Counts the hub's reads of `DATA`, and holds them back until `release`."""
+
+    def __init__(self, monkeypatch):
+        self.count = 0
+        self.held = []
+        self._is_released = False
+        self._read = FileSearch.read_pieces
+        monkeypatch.setattr(FileSearch, "read_pieces", lambda *arguments: self._on_read(*arguments))
+
+    def _on_read(self, files, topic, transfer, *rest):
+        is_base = transfer.size == len(DATA)
+        self.count += is_base
+        if is_base and not self._is_released:
+            self.held.append((files, topic, transfer, *rest))
+        else:
+            self._read(files, topic, transfer, *rest)
+
+    def pass_one(self):
+        self._read(*self.held.pop())
+
+    def release(self):
+        self._is_released = True
+        self.pass_one()
+
+
+@pytest.fixture
+async def reads(fleet, segmented, monkeypatch):
+    """Start a patch for one device, and stop it in its first turn."""
+    await fleet.send(DATA)
+    await fleet.send(CHANGED)
+    reads = BaseReads(monkeypatch)
+    await fleet.add(DATA)
+    await until(lambda: reads.held)
+    return reads
+
+
+async def patch_another_topic(fleet):
+    path = fleet.directory / "other"
+    path.write_bytes(DATA[:5_000])
+    for piece in pieces(DATA[:5_000]) + pieces(DATA[:5_001]):
+        await fleet.sender.publish("other", piece)
+    await fleet.sender.flush()
+    await fleet.sender.receive_file("other", path, timeout=TIMEOUT)
+
+
 async def test_a_patch_is_made_once_and_only_for_those_with_its_base(fleet, monkeypatch):
-    monkeypatch.setattr(patches, "ext", counted := Mock(wraps=ext))
+    monkeypatch.setattr(makers, "ext", counted := Mock(wraps=ext))
     for data in DATA, CHANGED, CHANGED:
         await fleet.send(data)
     for has, count in (DATA, 11), (DATA, 11), (DATA[:-1], 105), (None, 105):
@@ -28,7 +90,7 @@ async def test_a_patch_is_made_once_and_only_for_those_with_its_base(fleet, monk
         await fleet.until_installed(CHANGED)
         await cancel_and_wait(device.task)
         assert (device.pieces("received"), device.done) == (count, len(CHANGED))
-    assert [one.args for one in counted.compress.call_args_list if len(one.args) == 2] == [(CHANGED, DATA)]
+    assert [one.args[:2] for one in counted.compress.call_args_list if len(one.args) > 1] == [(CHANGED, DATA)]
     assert (fleet.sent("patch"), list(fleet.directory.glob(".*.parts"))) == (22, [])
 
 
@@ -41,11 +103,11 @@ async def test_a_receiver_does_not_wait_for_a_patch_that_is_unlikely(fleet):
     await fleet.until_installed(new)
 
 
-@pytest.mark.parametrize("why", ["saves little", "too large", "no room", "wrong result", "base changed"])
+@pytest.mark.parametrize("why", ["saves little", "spool lost", "no room", "wrong result", "base changed"])
 async def test_on_any_doubt_about_a_patch_the_whole_file_comes(fleet, monkeypatch, why):
     new, apply = DATA[:40_000] + content(2, 65_000) if why == "saves little" else CHANGED, Patching.step
-    if limit := {"too large": "MAX_PATCHED_BYTES"}.get(why):
-        monkeypatch.setattr(patches, limit, STEP)
+    if why == "spool lost":
+        monkeypatch.setattr("broker.hub.exchange.spool.Spool.has", lambda *_: False)
     if why == "no room":
         monkeypatch.setattr("broker.hub.exchange.spool.Spool.append", lambda *_: False)
     if why == "wrong result":
@@ -57,3 +119,149 @@ async def test_on_any_doubt_about_a_patch_the_whole_file_comes(fleet, monkeypatc
     device = await fleet.add(DATA)
     await fleet.until_installed(new)
     assert (fleet.sent(), bool(fleet.sent("patch"))) == (105, why in ("wrong result", "base changed"))
+
+
+@pytest.mark.slow
+async def test_repeated_sends_do_not_use_up_the_bases(fleet):
+    for data in DATA, DATA[:2_000], DATA[:2_000], DATA[:3_000], CHANGED, CHANGED:
+        await fleet.send(data)
+    await fleet.add(DATA)
+    await fleet.until_installed(CHANGED)
+    assert fleet.sent() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("config", [{}, {"data": None}], ids=["stored", "in memory"])
+async def test_a_file_too_large_for_one_frame_gets_a_patch(tmp_path, segmented, monkeypatch, config):
+    monkeypatch.setattr(makers, "MAX_PATCHED_BYTES", STEP)
+    monkeypatch.setattr("broker.spoke.files.patching.MAX_PATCHED_BYTES", STEP)
+    async with a_fleet(tmp_path, **config) as fleet:
+        await fleet.send(DATA)
+        await fleet.send(CHANGED)
+        await fleet.add(DATA)
+        await fleet.until_installed(CHANGED)
+        assert (fleet.sent(), fleet.sent("patch")) == (0, 11)
+
+
+@pytest.mark.slow
+async def test_a_receiver_stops_fetching_the_whole_file_when_a_patch_is_likely_again(fleet, segmented):
+    new = content(2, 20_000) + DATA[20_000:]
+    await fleet.send(DATA)
+    await fleet.send(new, slice(20))
+    device = await fleet.add(DATA)
+    await until(lambda: device.done == 20_000)
+    with patch.object(Share, "leave", autospec=True, side_effect=Share.leave) as leave:
+        await fleet.send(new, slice(20, 45))
+        await until(lambda: leave.called)
+    await fleet.send(new, slice(45, None))
+    await fleet.until_installed(new)
+    assert fleet.sent() <= 45
+
+
+@pytest.mark.slow
+async def test_a_long_patch_lets_that_of_another_topic_pass(fleet, reads):
+    with patch.object(Patcher, "submit", autospec=True, side_effect=Patcher.submit) as submit:
+        other = asyncio.create_task(patch_another_topic(fleet))
+        await until(lambda: submit.called)
+    reads.pass_one()
+    await other
+    assert (fleet.sent(), fleet.sent("patch")) == (0, 1)
+    reads.release()
+    await fleet.until_installed(CHANGED)
+
+
+@pytest.mark.slow
+async def test_a_patch_pauses_while_nobody_wants_it(fleet, reads):
+    (device,) = fleet.devices
+    await cancel_and_wait(device.task)
+    await until(lambda: not MetricValues(fleet.hub)("topic_subscribers"))
+    reads.release()
+    await patch_another_topic(fleet)
+    assert reads.count == 1
+    with patch("broker.hub.exchange.patches.choose_maker", return_value=None):  # it must not begin again
+        await fleet.start(device)
+        await fleet.until_installed(CHANGED)
+    assert fleet.sent() == 0
+
+
+@pytest.mark.slow
+async def test_a_purge_ends_a_patch_and_the_next_one_is_made(fleet, reads):
+    async with connect(fleet.hub.ticket, secret=keys.load(fleet.directory / "data/admin.key")) as admin:
+        await Admin(admin).purge(TOPIC)
+    reads.release()
+    await patch_another_topic(fleet)
+    assert (reads.count, fleet.sent("patch")) == (1, 1)
+    assert fleet.devices[0].has(DATA)
+
+
+@pytest.mark.slow
+async def test_a_patch_continues_after_a_restart_of_the_hub(tmp_path, segmented, withheld):  # noqa: F811
+    withheld.add(10)
+    async with AsyncExitStack() as stack:
+        async with a_fleet(tmp_path) as fleet:
+            fleet.stack = stack
+            await fleet.send(DATA)
+            await fleet.send(CHANGED)
+            device = await fleet.add(DATA)
+            await until(lambda: device.done == len(CHANGED) * 10 // 11)
+        withheld.clear()
+        async with a_fleet(tmp_path):
+            await fleet.until_installed(CHANGED)
+        assert device.pieces("received") == 11
+
+
+@pytest.mark.slow
+async def test_a_receiver_that_stops_while_it_applies_a_patch_downloads_nothing_again(fleet, segmented):
+    steps = []
+    step = Patching.step
+
+    def stall_near_the_end(patching):
+        if len(steps) < 8:
+            steps.append(step(patching))
+
+    await fleet.send(DATA)
+    await fleet.send(CHANGED)
+    with patch.object(Patching, "step", stall_near_the_end):
+        device = await fleet.add(DATA)
+        await until(lambda: len(steps) == 8)
+        await cancel_and_wait(device.task)
+    part = min((fleet.directory / ".device-0.parts").iterdir())
+    assert len(CHANGED) / 2 < part.stat().st_size < len(CHANGED)
+    await fleet.start(device)
+    await fleet.until_installed(CHANGED)
+    assert device.pieces("received") == 11
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("commit", peers(since("b7ca666")))
+async def test_a_released_receiver_gets_a_patch_beside_one_that_gets_segments(fleet, segmented, commit):
+    await fleet.send(DATA)
+    await fleet.send(CHANGED)
+    await fleet.add(DATA)
+    await fleet.until_installed(CHANGED)
+    path = fleet.directory / "released"
+    path.write_bytes(DATA)
+    arguments = "receive", fleet.hub.ticket, TOPIC, path
+    with Running(*arguments, errors=fleet.directory / "log", cwd=fleet.directory, **environment(commit)) as old:
+        assert await asyncio.to_thread(old.end) == 0
+    assert path.read_bytes() == CHANGED
+    assert fleet.sent() == 0
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("commit", peers(since("b7ca666")))
+async def test_a_released_hub_patches_a_file_that_is_larger_than_a_segment(tmp_path, commit):
+    old = content(1, 9_000_000)
+    new = b"new" + old
+    arguments = "hub", "--open", "--http", "off", "--json"
+    with Running(*arguments, errors=tmp_path / "log", cwd=tmp_path, **environment(commit)) as hub:
+        ticket = (await asyncio.to_thread(hub.row))["ticket"]
+        async with connect(ticket, options=FAST) as sender, AsyncExitStack() as stack:
+            for data in old, new:
+                (tmp_path / "sent").write_bytes(data)
+                await sender.send_file(TOPIC, tmp_path / "sent")
+            fleet = Fleet(None, tmp_path, stack, sender)
+            device = await fleet.add(old, ticket=ticket)
+            await until(lambda: device.path.stat().st_size == len(new))
+            assert device.has(new)
+            assert (device.pieces("received"), device.spoke.counts()["received"]) == (1, 0)

@@ -1,20 +1,22 @@
-"""The kind of source that is a patch between two files."""
+"""The kind of source that is a patch between two files. It runs the turns of a maker (makers.py)."""
 
 from __future__ import annotations
 
 import hashlib
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from io import BytesIO
-from typing import Final
+from itertools import islice
+from typing import NamedTuple
 
 from broker import _gossip_ext as ext
 from broker.config.values import MIB
-from broker.hub.exchange.sources import PIECES_PER_READ, OnRead, Source, Storage
+from broker.hub.exchange.makers import Maker, Read, Turn, choose_maker
+from broker.hub.exchange.sources import MIN_SPOOLED_BYTES, PIECES_PER_READ, OnRead, Source, Storage
+from broker.hub.exchange.spool import Spool
 from broker.hub.store.worker import ThreadWorker
-from broker.protocol.exchange.messages import MAX_PATCHED_BYTES
 from broker.protocol.files import Transfer
 from broker.runtime.memory import has_memory_for
 
@@ -22,18 +24,62 @@ __all__ = ["Patch", "Patcher"]
 
 log = logging.getLogger("broker.hub")
 
-MAX_PATCH_SHARE: Final = 0.5
-"""The largest share of the compressed file that a patch may have."""
-COMPRESSOR_BYTES: Final = 32 * MIB
-"""The memory of Zstandard's tables while it makes a patch. 28 MiB were measured for the largest base."""
-SAMPLE_BYTES: Final = 4 * MIB
-"""The bytes of a file that are compressed at once to learn its compressed size."""
+
+class Patcher:
+    """Runs the turns of all patches one at a time and in order, so that a long patch holds up no other."""
+
+    def __init__(self) -> None:
+        self._waiting = deque[Callable[[], bool]]()
+        """At most one turn of each patch."""
+        self._is_busy = False
+
+    def submit(self, begin: Callable[[], bool]) -> None:
+        """Queue a turn. If ``begin`` returns True, `end_turn` must follow later."""
+        self._waiting.append(begin)
+        if not self._is_busy:
+            self.end_turn()
+
+    def cancel(self, begin: Callable[[], bool]) -> None:
+        if begin in self._waiting:
+            self._waiting.remove(begin)
+
+    def end_turn(self) -> None:
+        self._is_busy = True
+        while self._waiting:
+            if self._waiting.popleft()():
+                return
+        self._is_busy = False
+
+
+class _Pieces(NamedTuple):
+    hashes: bytes
+    packed: list[bytes]
+
+
+class _Cutter:
+    """Cuts a growing patch into compressed pieces."""
+
+    def __init__(self, step: int) -> None:
+        self.size = 0
+        self.digest = hashlib.sha256()
+        self._step = step
+        self._rest = b""
+
+    def add(self, data: bytes, *, is_last: bool) -> _Pieces:
+        first = self.size // self._step
+        self.size += len(data)
+        self.digest.update(data)
+        data = self._rest + data
+        end = len(data) if is_last else len(data) - len(data) % self._step
+        pieces = [data[at : at + self._step] for at in range(0, end, self._step)]
+        self._rest = data[end:]
+        return _Pieces(ext.hash_pieces(first, pieces), ext.pack_pieces(pieces))
 
 
 class Patch(Source):
     """The patch to a file from the one with the hash ``base``.
 
-    It needs the whole file. So that receivers do not wait for the sender in vain, the first pieces are tried earlier.
+    Each turn needs a call of `advance`, so the work pauses while the patch has no members.
     """
 
     def __init__(
@@ -47,130 +93,145 @@ class Patch(Source):
         patcher: Patcher,
     ) -> None:
         super().__init__(storage, topic, transfer, on_change)
-        self._patcher, self._is_busy, self._tried = patcher, True, 0
-        self.base = transfer
-        storage.files.find_earlier(topic, transfer, base, self._on_base)
+        self._patcher = patcher
+        self._cutter = _Cutter(transfer.step)
+        self._maker: Maker | None = None
+        """None before the base is found, and once the patch is ready or refused."""
+        self._turn: Turn | None = None
+        """The turn that waits or runs."""
+        self._has_result = False
+        """Whether a later member can use the work so far, even if that is a refusal."""
+        storage.files.find_earlier(topic, transfer, base, partial(self._on_base, version))
 
     @property
     def is_worth_keeping(self) -> bool:
-        return bool(self._tried) and not self.is_cut
+        return self._has_result and not self.is_cut
 
-    def _on_base(self, base: Transfer | None) -> None:
-        if base is None or max(base.size, self.size) > MAX_PATCHED_BYTES:
-            self.state = "refused"
+    def _on_base(self, version: int, base: Transfer | None) -> None:
+        if base and self.state != "refused":
+            self._maker = choose_maker(base, self.transfer, version)
+        if self._maker:
+            self._on_change()
         else:
-            self.base, self._is_busy = base, False
-        self._on_change()
+            self._refuse()
 
     def advance(self) -> None:
-        count, arrived = self.transfer.count, self.storage.files.count_arrived(self.topic, self.transfer)
-        wanted = count if arrived == count else min(count // 16 + 1, PIECES_PER_READ)
-        if not self._is_busy and self._tried < wanted <= arrived:
-            self._is_busy, self._tried = True, wanted
-            self._patcher.submit(self, wanted)
+        if self._maker and not self._turn:
+            count = self.storage.files.count_arrived(self.topic, self.transfer)
+            self._turn = self._maker.next_turn(min(count * self.transfer.step, self.transfer.size))
+            if self._turn:
+                self._patcher.submit(self._begin_turn)
 
-    def on_made(self, made: bytes | None) -> None:
-        self._is_busy = False
-        if self.state == "refused":
-            return
-        if self._tried < self.transfer.count:
-            self.state = None if made else "unlikely"
-        elif made and self._keep(made):
-            self.state = "ready"
-        else:
-            self.close()
-        self._on_change()
-
-    def _keep(self, data: bytes) -> bool:
-        pieces = [data[at : at + self.transfer.step] for at in range(0, len(data), self.transfer.step)]
-        packed = ext.pack_pieces(pieces)
-        self.sha256 = hashlib.sha256(data).hexdigest()
-        self.size = len(data)
-        self._add_pieces(ext.hash_pieces(0, pieces), map(len, packed))
-        self._spool = self.storage.memory.open()
-        return self._spool is not None and self._spool.append(packed)
-
-    def _read_unspooled(self, run: range, then: OnRead) -> None:
-        self.close()
+    def on_cut(self) -> None:
+        super().on_cut()
+        self._refuse()
 
     def close(self) -> None:
         super().close()
-        self._patcher.cancel(self)
+        self._maker = None
+        self._turn = None
+        self._patcher.cancel(self._begin_turn)
 
+    def _read_unspooled(self, run: range, then: OnRead) -> None:
+        self._has_result = False
+        self.close()
 
-class Patcher:
-    """Makes patches in a thread, one at a time and only if there is room, because each needs two files in memory."""
+    # A turn computes and reads alternately, and then spools its pieces.
 
-    def __init__(self) -> None:
-        self._waiting = deque[tuple[Patch, int]]()
-        self._is_busy = False
+    def _begin_turn(self) -> bool:
+        assert self._maker is not None
+        self._has_result = has_memory_for(self._maker.memory)
+        if self._has_result:
+            self._compute(None)
+            return True
+        message = "%s: the hub cannot spare %d MiB of memory for a patch, so it sends the whole file"
+        log.warning(message, self.topic, self._maker.memory // MIB)
+        self._refuse()
+        return False
 
-    def submit(self, patch: Patch, count: int) -> None:
-        """Make a patch for the first ``count`` pieces."""
-        self._waiting.append((patch, count))
-        self._start_next()
+    def _compute(self, data: bytes | None) -> None:
+        assert self._maker is not None
+        assert self._turn is not None
+        worker = ThreadWorker()
+        worker.submit(partial(_resume, self._maker, self._turn, self._cutter, data), self._on_computed)
+        worker.stop()
 
-    def cancel(self, source: Source) -> None:
-        """Drop a patch that has not been started."""
-        self._waiting = deque(job for job in self._waiting if job[0] is not source)
+    def _on_computed(self, result: Read | _Pieces | Exception | None) -> None:
+        if self._maker and isinstance(result, Read):
+            self._load(result.file, _slices(result), BytesIO())
+        elif self._maker and isinstance(result, _Pieces):
+            self._keep(result)
+        else:
+            self._give_up()
 
-    def _start_next(self) -> None:
-        while self._waiting and not self._is_busy:
-            patch, count = self._waiting.popleft()
-            # The result can be as large as the new file, and the extension copies it.
-            needed = patch.base.size + 3 * patch.transfer.size + COMPRESSOR_BYTES
-            if has_memory_for(needed):
-                self._start(patch, count)
-                return
-            if count == patch.transfer.count:
-                message = "%s: the hub cannot spare %d MiB of memory for a patch, so it sends the whole file"
-                log.warning(message, patch.topic, needed // MIB)
-            patch.on_made(None)
+    def _load(self, file: Transfer, left: Iterator[tuple[int, slice]], buffer: BytesIO) -> None:
+        """Read a few pieces at a time, so that the store commits in between."""
+        batch = list(islice(left, PIECES_PER_READ))
 
-    def _start(self, patch: Patch, count: int) -> None:
-        self._is_busy = True
-        old = BytesIO()
-        new = BytesIO()
+        def join(pieces: list[bytes]) -> bytes:
+            return b"".join(piece[wanted] for piece, (_, wanted) in zip(pieces, batch, strict=True))
 
-        def make() -> bytes | None:
-            with old, new:  # frees them before the next patch looks for room
-                return _make_patch(old.getvalue(), new.getvalue(), patch.transfer.step)
-
-        def on_loaded() -> None:
-            worker = ThreadWorker()
-            worker.submit(make, partial(self._finish, patch))
-            worker.stop()
-
-        of_base = range(patch.base.count)[: None if count == patch.transfer.count else 4 * count]
-        load_base = partial(self._load, patch, patch.base, of_base, old, on_loaded)
-        self._load(patch, patch.transfer, range(count), new, load_base)
-
-    def _load(self, patch: Patch, file: Transfer, left: range, buffer: BytesIO, then: Callable[[], None]) -> None:
-        def on_read(block: bytes | None) -> None:
-            if block is None:
-                self._finish(patch, None)
-                return
-            buffer.write(block)
-            if len(left) > PIECES_PER_READ:
-                self._load(patch, file, left[PIECES_PER_READ:], buffer, then)
+        def on_read(data: bytes | None) -> None:
+            if self._maker and data is not None:
+                buffer.write(data)
+                self._load(file, left, buffer)
             else:
-                then()
+                self._give_up()
 
-        patch.storage.files.read_pieces(patch.topic, file, left[:PIECES_PER_READ], b"".join, on_read)
+        if batch:
+            self.storage.files.read_pieces(self.topic, file, [index for index, _ in batch], join, on_read)
+        else:
+            with buffer:
+                self._compute(buffer.getvalue())
 
-    def _finish(self, patch: Patch, made: bytes | Exception | None) -> None:
-        self._is_busy = False
-        self._start_next()
-        patch.on_made(made if isinstance(made, bytes) else None)
+    def _keep(self, pieces: _Pieces) -> None:
+        self._add_pieces(pieces.hashes, map(len, pieces.packed))
+        if not pieces.packed:
+            self._on_kept(True)
+            return
+        self._spool = self._spool or self._open_spool()
+        if self._spool:
+            self._spool.append_later(pieces.packed, self._on_kept)
+        else:
+            self._on_kept(False)
+
+    def _open_spool(self) -> Spool | None:
+        on_disk = self.storage.open_disk_spool(self.topic) if self.transfer.size >= MIN_SPOOLED_BYTES else None
+        return on_disk or self.storage.memory.open()
+
+    def _on_kept(self, is_kept: bool | None) -> None:
+        if self._maker and not is_kept:
+            log.warning("%s: the hub has no room to keep a patch, so it sends the whole file", self.topic)
+        if not (self._maker and is_kept):
+            self._give_up()
+            return
+        if self._maker.verdict == "made":
+            self.state = "ready"
+            self.size = self._cutter.size
+            self.sha256 = self._cutter.digest.hexdigest()
+            self._maker = None
+        else:
+            self.state = "unlikely" if self._maker.verdict == "unlikely" else None
+        self._turn = None
+        self._on_change()
+        self._patcher.end_turn()
+
+    def _give_up(self) -> None:
+        self._refuse()
+        self._patcher.end_turn()
 
 
-def _make_patch(old: bytes, new: bytes, step: int) -> bytes | None:
-    """Return a patch, its hash and those of its pieces, or None if it saves too little."""
-    data = ext.compress(new, old)
-    if len(data) > MAX_PATCH_SHARE * len(new) or len(data) > MAX_PATCH_SHARE * _compressed_size(new):
-        return None
-    return data
+def _resume(maker: Maker, turn: Turn, cutter: _Cutter, data: bytes | None) -> Read | _Pieces | None:
+    """Run a turn up to its next read or its end. Return None if the patch has turned out useless."""
+    try:
+        return next(turn) if data is None else turn.send(data)
+    except StopIteration as end:
+        return None if maker.verdict == "useless" else cutter.add(end.value, is_last=maker.verdict == "made")
 
 
-def _compressed_size(data: bytes) -> int:
-    return sum(len(ext.compress(data[at : at + SAMPLE_BYTES])) for at in range(0, len(data), SAMPLE_BYTES))
+def _slices(read: Read) -> Iterator[tuple[int, slice]]:
+    """Yield the index of each piece that a read needs, and which of its bytes."""
+    step = read.file.step
+    for extent in read.extents:
+        for start in range(extent.offset - extent.offset % step, extent.end, step):
+            yield start // step, slice(max(extent.offset - start, 0), extent.end - start)

@@ -1,14 +1,23 @@
-"""Applies a patch to the file at a receiver's path."""
+"""Decides whether a receiver asks for a patch, and applies one that has arrived."""
 
 from __future__ import annotations
 
 import hashlib
 import logging
+import os
 import threading
-from contextlib import suppress
 
 from broker import _gossip_ext as ext
 from broker.protocol.exchange.messages import MAX_PATCHED_BYTES
+from broker.protocol.exchange.segments import (
+    MAGIC,
+    MAX_BASE_BYTES,
+    MAX_FRAME_BYTES,
+    MAX_SEGMENT_BYTES,
+    SEGMENTS_VERSION,
+    Extent,
+    Segment,
+)
 from broker.protocol.files import Transfer
 from broker.runtime.memory import has_memory_for
 from broker.spoke.files.target import Target
@@ -17,20 +26,30 @@ __all__ = ["Patching", "can_patch", "wants_patch"]
 
 log = logging.getLogger("broker.spoke")
 
-_patching = threading.Lock()
-"""Makes a process's receivers apply their patches in turn, so that no two count on the same free memory."""
+_turns = threading.Lock()
+"""Makes a process's receivers take their steps in turn, so that no two count on the same free memory."""
 
 
 def wants_patch(target: Target, file: Transfer, version: int) -> bool:
-    """Return whether a patch from the path's file could save a part of the download."""
+    """Return whether a patch from the path's file is possible with this version, and could save something."""
+    is_too_large = version < SEGMENTS_VERSION and not _fits_one_frame(target, file)
+    if not target.sha256 or file.count == 1 or is_too_large:
+        return False
     is_half_done = 2 * target.parts.get(file.sha256, 0) > file.size
-    is_too_large = max(file.size, target.size) > MAX_PATCHED_BYTES
-    return bool(target.sha256) and file.count > 1 and not (is_too_large or is_half_done)
+    has_patch = any(name.startswith(f"{file.sha256}.") and not name.endswith(".ahead") for name in list(target.parts))
+    return has_patch or not is_half_done
 
 
-def can_patch(target: Target, file: Transfer, version: int, patch_size: int = 0) -> bool:
+def can_patch(target: Target, file: Transfer, version: int) -> bool:
     """Return whether there is memory to turn the path's file into another, and warn if not."""
-    needed = target.size + patch_size + 2 * file.size  # the extension copies its result
+    return _has_memory(target, file, 0, has_segments=version >= SEGMENTS_VERSION)
+
+
+def _has_memory(target: Target, file: Transfer, patch_size: int, *, has_segments: bool) -> bool:
+    old = min(target.size, MAX_BASE_BYTES) if has_segments else target.size
+    new = min(file.size, MAX_SEGMENT_BYTES) if has_segments else file.size
+    frame = min(patch_size, MAX_FRAME_BYTES) if has_segments else patch_size
+    needed = old + frame + 2 * new  # the extension copies its result
     if has_memory_for(needed):
         return True
     message = "%s: this receiver cannot spare %.0f MiB of memory for a patch, so the whole file is fetched"
@@ -38,30 +57,107 @@ def can_patch(target: Target, file: Transfer, version: int, patch_size: int = 0)
     return False
 
 
+def _fits_one_frame(target: Target, file: Transfer) -> bool:
+    return max(target.size, file.size) <= MAX_PATCHED_BYTES
+
+
 class Patching:
-    """Turns the whole patch in the part ``name`` into the file's part."""
+    """Writes a file's part from the path's file, which has the hash ``base``, and the patch in the part ``name``.
+
+    It continues what the file's part has already. The patch stays on the disk, so a kill costs no download.
+    """
 
     def __init__(self, target: Target, file: Transfer, base: str, name: str) -> None:
         self._target = target
         self._file = file
         self._base = base
         self._name = name
+        self._rewind()
+
+    def _rewind(self) -> None:
+        self._patch_offset = len(MAGIC)
+        self._done = 0
+        self._digest = hashlib.sha256()
+        self._has_reused = False
+        """Whether the digest covers bytes that were in the part before."""
 
     def step(self) -> bool | None:
-        """Return whether the file's part is whole and right, or None if a further step is needed. This blocks."""
-        with _patching:
-            is_applied = can_patch(self._target, self._file, 1, self._target.parts[self._name]) and self._write()
-        if not is_applied:
-            self._target.discard(self._name)
-        return is_applied
+        """Apply one segment. This blocks, so call it through `Target.run`.
 
-    def _write(self) -> bool:
-        target, file, data = self._target, self._file, b""
-        with suppress(ValueError, OSError), target.reader(self._name) as patch, target.reader(self._base) as old:
-            data = ext.decompress(patch.read(), file.size, old.read(MAX_PATCHED_BYTES))
-        if hashlib.sha256(data).hexdigest() != file.sha256:
-            log.warning("%s: the patch does not give the right file, so the whole file is fetched", target.given)
-            return False
-        target.discard(file.sha256)
-        target.append(file.sha256, file.size, data, "")
-        return True
+        Returns:
+            None if further steps are needed, and True once the part is whole and has the right hash. False means
+            that the patch is of no use; it has then been deleted, with a warning.
+
+        Raises:
+            OSError: The part cannot be written.
+        """
+        target = self._target
+        if target.has(self._file):
+            return True
+        with _turns:
+            try:
+                segment = self._read_segment()
+                if segment is None:
+                    target.discard(self._name)
+                    return False
+                data = self._unpack(segment)
+            except (ValueError, OSError) as error:
+                return self._on_wrong(error)
+            if data:
+                target.append(self._file.sha256, self._file.size, data, "")
+        return True if self._done == self._file.size else None
+
+    def _read_segment(self) -> Segment | None:
+        """Return the next segment, or None if there is no memory for it. A single frame counts as one segment."""
+        target = self._target
+        with target.reader(self._name) as patch:
+            has_segments = patch.read(len(MAGIC)) == MAGIC
+            size = os.fstat(patch.fileno()).st_size
+            if not (has_segments or _fits_one_frame(target, self._file)):
+                raise ValueError("the files are too large for a single frame")
+            if not _has_memory(target, self._file, size, has_segments=has_segments):
+                return None
+            if not has_segments:
+                patch.seek(0)
+                return Segment(self._file.size, [Extent(0, target.size)], patch.read())
+            patch.seek(self._patch_offset)
+            segment = Segment.read(patch.read, target.size, self._file.size - self._done)
+            self._patch_offset = patch.tell()
+            return segment
+
+    def _unpack(self, segment: Segment) -> bytes:
+        """Return a segment's bytes that the part lacks. The file's last bytes are returned only if its hash matches."""
+        reused = min(self._target.parts.get(self._file.sha256, 0) - self._done, segment.size)
+        if reused < 0:
+            raise ValueError("the part was deleted")
+        if reused:
+            self._has_reused = True
+            self._digest.update(self._read(self._file.sha256, [Extent(self._done, reused)]))
+        data = self._decompress(segment)[reused:] if reused < segment.size else b""
+        self._digest.update(data)
+        self._done += segment.size
+        if self._done == self._file.size and self._digest.hexdigest() != self._file.sha256:
+            raise ValueError("the hash differs")
+        return data
+
+    def _decompress(self, segment: Segment) -> bytes:
+        old = self._read(self._base, segment.extents)
+        data = ext.decompress(segment.frame, segment.size, old) if segment.frame else old
+        if len(data) != segment.size:
+            raise ValueError(f"a segment gives {len(data)} bytes instead of {segment.size}")
+        return data
+
+    def _read(self, name: str, extents: list[Extent]) -> bytes:
+        with self._target.reader(name) as file:
+            return b"".join(os.pread(file.fileno(), one.size, one.offset) for one in extents)
+
+    def _on_wrong(self, error: Exception) -> bool | None:
+        target = self._target
+        if self._has_reused:  # a power cut may have damaged those bytes
+            target.remove(self._file.sha256)
+            self._rewind()
+            return None
+        message = "%s: the patch does not give the right file, so the whole file is fetched (%s)"
+        log.warning(message, target.given, error)
+        target.discard(self._file.sha256 if self._done else self._name)
+        return False
