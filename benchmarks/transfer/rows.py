@@ -85,7 +85,7 @@ class LargeRow(NamedTuple):
 
 LARGE_ROWS = {
     "gigabit": LargeRow(1_000, piece_bytes=1 << 20, requests=1_500, has_further=True),
-    "eight": LargeRow(100, piece_bytes=256 << 10, requests=32, receivers=8),
+    "eight": LargeRow(100, piece_bytes=16 << 10, requests=12, receivers=8),
     "image": LargeRow(1_000, piece_bytes=16 << 10, requests=1_500, is_update=True),
 }
 
