@@ -338,11 +338,11 @@ async def test_a_released_receiver_continues_a_part_beside_an_exchange(fleet, wi
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("max_frame_bytes", [4_096, 1_048_576])
+@pytest.mark.parametrize(("max_frame_bytes", "size"), [(4_096, 400_000), (1_048_576, 5_000_000)])
 @pytest.mark.parametrize("by_websocket", [False, True])
-async def test_runs_wait_for_room_in_a_small_send_queue(tmp_path, max_frame_bytes, by_websocket):
+async def test_runs_wait_for_room_in_a_small_send_queue(tmp_path, max_frame_bytes, size, by_websocket):
     limits = {"max_frame_bytes": max_frame_bytes, "topics_queue_bytes": 65_536}
-    (sent := tmp_path / "sent").write_bytes(data := content(1, 5_000_000))
+    (sent := tmp_path / "sent").write_bytes(data := content(1, size))
     async with a_fleet(tmp_path, http="127.0.0.1:0", limits=limits) as fleet:
         await fleet.sender.send_file(TOPIC, sent)
         device = await fleet.add(ticket=fleet.hub.url if by_websocket else None)

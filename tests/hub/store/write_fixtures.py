@@ -1,12 +1,12 @@
 """Writes the stores that test_released_*.py open. Run it once for a release, with that release's code:
 
-    env $(python -m tests.releases b7ca666) python tests/hub/store/write_fixtures.py tests/hub/store/written_by_b7ca666
+    env $(python -m tests.releases COMMIT) python tests/hub/store/write_fixtures.py tests/hub/store/written_by_COMMIT
 
 Never rewrite an existing fixture: it stands for what users have on disk. For each engine the output has the hub's data
 directory, `expected.json` (what was published, acknowledged and read, with saved positions) and for Redis `dump.rdb`.
 `fleet/` has the same for a closed hub with named devices and a file, and the directory of a device with half that file.
 `crash/` has what a kill leaves of a hub and its devices in the middle of a rollout.
-Key files are left out: each key is one byte, 32 times. The scenarios need 0.5.0 or later; earlier forms of this file
+Key files are left out: each key is one byte, 32 times. The scenarios need 0.6.0 or later; earlier forms of this file
 wrote the older fixtures.
 """
 
@@ -31,6 +31,7 @@ from broker.runtime.tasks import in_background
 from tests.hub.topics.test_age import reboots, remembered
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import until
+from tests.spoke.test_exchange import without
 from tests.spoke.test_files import STEP, pieces
 
 HUB, ADMIN, REALM, ANN, BOB, READER, DEVICE = (bytes([number]) * 32 for number in range(1, 8))
@@ -164,7 +165,7 @@ def withholding(*indexes):
     def filtered(exchange, peer, data, now):
         packet = Packet.decode(data)
         if packet.kind == Kind.OFFER:
-            data = packet._replace(pieces=tuple(one for one in packet.pieces if one not in indexes)).encode()
+            data = packet._replace(runs=without(packet.runs, indexes)).encode()
         receive(exchange, peer, data, now)
 
     return mock.patch.object(Exchange, "receive", filtered)
