@@ -19,6 +19,7 @@ from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_topic
 from broker.spoke import ReceivedFile, Spoke
+from broker.spoke.files.limit_rate import read_limit_rate
 from broker.spoke.files.receiving import receiving
 
 __all__ = ["receive", "send"]
@@ -90,6 +91,10 @@ def receive(
             help="Install the file with COMMAND, at each start and after each send. The receipt waits for status 0.",
         ),
     ] = None,
+    limit_rate: Annotated[
+        str | None,
+        typer.Option(metavar="RATE", help="Use at most RATE bytes a second in each direction, such as 500kB or 4Mbit."),
+    ] = None,
     http: HttpOption = None,
     *,
     common: ClientOptions,
@@ -98,6 +103,7 @@ def receive(
     if follow and timeout is not None:
         raise UsageError("--follow runs until it is stopped, so it takes no --timeout")
     check_topic(topic)
+    rate = read_limit_rate(limit_rate, "--limit-rate")
     address, target = http_address(http), Path(path)
     command = None if exec is None else Command.from_command_line(topic, exec, "--exec")
     if path == "-" or (path.endswith("/") and not target.is_dir()):
@@ -116,7 +122,7 @@ def receive(
 
     async def receive_files(spoke: Spoke) -> None:
         nonlocal status
-        async with receiving(spoke._runtime, topic, target, install if command else None) as receiver:
+        async with receiving(spoke._runtime, topic, target, install if command else None, rate) as receiver:
             while True:
                 bar = ProgressBar.on_terminal("-", quiet=common.json or command is not None)
                 with bar.shown():

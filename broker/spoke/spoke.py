@@ -1040,6 +1040,7 @@ class Spoke:
         until_changed: bool = False,
         timeout: float | None = None,
         progress: Progress | None = None,
+        limit_rate: float | str | None = None,
     ) -> ReceivedFile:
         """Replace a path with the newest file of a topic, or wait for the first.
 
@@ -1051,29 +1052,38 @@ class Spoke:
             until_changed: Wait for a file that differs from the one at the path, also while none can be had.
             timeout: Seconds for the whole call; None waits indefinitely.
             progress: Called on the spoke's event loop with the bytes that have arrived and the file's size.
+            limit_rate: The most bytes a second in each direction, as a number or a text such as ``"500kB"``.
         Returns:
             The file's size, hash and sender, and whether the path has changed. The sender is empty if the path has kept
             its own file, because that of a restored hub may be older.
         Raises:
             FileError: The path cannot be written or another receiver has it. Without ``until_changed``, also if the
                 sender has stopped halfway or the hub retains no whole file.
-            UsageError: The topic is invalid, or the path is not a regular file.
+            UsageError: The topic or ``limit_rate`` is invalid, or the path is not a regular file.
             AccessDenied: This spoke may not subscribe to the topic.
             CallTimeout: The timeout has passed.
             OperationNotFound: The hub is too old to support files.
         """
+        from broker.spoke.files.limit_rate import read_limit_rate
         from broker.spoke.files.receiving import receiving
 
         async def receive() -> ReceivedFile:
-            async with receiving(self._runtime, topic, Path(path)) as receiver:
+            async with receiving(self._runtime, topic, Path(path), rate=rate) as receiver:
                 return await receiver.receive(until_changed=until_changed, timeout=timeout, progress=progress)
 
         self._check_open()
         check_topic(topic)
+        rate = read_limit_rate(limit_rate)
         return await self._owner.run(receive)
 
     async def follow_file(
-        self, topic: str, path: StrPath, install: Installer | None = None, *, progress: Progress | None = None
+        self,
+        topic: str,
+        path: StrPath,
+        install: Installer | None = None,
+        *,
+        progress: Progress | None = None,
+        limit_rate: float | str | None = None,
     ) -> None:
         """Keep a path at the newest file of a topic, and install each, until this is cancelled or the spoke closes.
 
@@ -1084,19 +1094,22 @@ class Spoke:
                 receipt waits until it returns. An exception is logged, and withdraws the receipt. A ``def`` function
                 runs in a thread, and an ``async def`` function on the spoke's event loop.
             progress: Called on the spoke's event loop with the bytes that have arrived and the file's size.
+            limit_rate: The most bytes a second in each direction, as a number or a text such as ``"500kB"``.
         Raises:
             FileError: The path cannot be written or another receiver has it.
-            UsageError: The topic is invalid, or the path is not a regular file.
+            UsageError: The topic or ``limit_rate`` is invalid, or the path is not a regular file.
             AccessDenied: This spoke may not subscribe to the topic.
             OperationNotFound: The hub is too old to support files.
         """
+        from broker.spoke.files.limit_rate import read_limit_rate
         from broker.spoke.files.receiving import follow
 
         self._check_open()
         check_topic(topic)
         if not (install is None or callable(install)):
             raise TypeError(f"install must be a function, not {install!r:.60}")
-        await self._owner.run(partial(follow, self._runtime, topic, Path(path), install, progress))
+        rate = read_limit_rate(limit_rate)
+        await self._owner.run(partial(follow, self._runtime, topic, Path(path), install, progress, rate))
 
     # Use from threads.
 

@@ -68,3 +68,13 @@ def test_a_follower_keeps_trying_until_the_hub_admits_it(start, tmp_path):
     assert cli("unban", ticket, node_id, *admin).returncode == 0
     assert cli("send", ticket, "model", __file__, *admin).returncode == 0
     assert follower.row()["changed"]
+
+
+def test_a_rate_limit_holds_a_download_back_and_a_bad_one_is_refused(hub, tmp_path):
+    (source := tmp_path / "source").write_bytes(os.urandom(300_000))
+    assert cli("send", hub.ticket, "limited", source).returncode == 0
+    receive = "receive", hub.ticket, "limited", tmp_path / "copy", "--limit-rate"
+    assert cli(*receive, "10kB", "--timeout", 1.5).returncode == 3
+    refused = cli(*receive, "fast")
+    assert refused.returncode == 2
+    assert "--limit-rate must be" in refused.stderr

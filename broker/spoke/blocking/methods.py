@@ -22,6 +22,7 @@ from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.blocking.subscription import BlockingSubscription
 from broker.spoke.calls.client import RollCall
 from broker.spoke.direct.manager import Neighbour
+from broker.spoke.files.limit_rate import read_limit_rate
 from broker.spoke.files.results import Installer, Progress, ReceivedFile, SentFile
 from broker.spoke.groups.subscription import GroupSubscription
 from broker.spoke.link.link import Link
@@ -417,6 +418,7 @@ class Blocking(ABC):
         until_changed: bool = False,
         timeout: float | None = None,
         progress: Progress | None = None,
+        limit_rate: float | str | None = None,
     ) -> ReceivedFile:
         """Replace a path atomically with the newest file of a topic, or wait for the first.
 
@@ -426,17 +428,25 @@ class Blocking(ABC):
             until_changed: Wait for a file that differs from the one at the path, also while none can be had.
             timeout: Seconds for connecting and receiving together. None waits for the file indefinitely.
             progress: Called in the spoke's thread with the bytes that have arrived and the file's size.
+            limit_rate: The most bytes a second in each direction, as a number or a text such as ``"500kB"``.
         Returns:
             The file's size, hash and sender, and whether the path has changed.
         Raises:
             Unreachable: There was no connection in time.
             BrokerError: The transfer failed, as for `Spoke.receive_file`.
         """
-        options: dict[str, Any] = {"until_changed": until_changed, "progress": progress}
+        rate = read_limit_rate(limit_rate)
+        options: dict[str, Any] = {"until_changed": until_changed, "progress": progress, "limit_rate": rate}
         return self._run(lambda spoke, left: spoke.receive_file(topic, path, timeout=left, **options), timeout)
 
     def follow_file(
-        self, topic: str, path: StrPath, install: Installer | None = None, *, progress: Progress | None = None
+        self,
+        topic: str,
+        path: StrPath,
+        install: Installer | None = None,
+        *,
+        progress: Progress | None = None,
+        limit_rate: float | str | None = None,
     ) -> None:
         """Keep a path at the newest file of a topic, and install each, until the client or spoke closes.
 
@@ -447,14 +457,16 @@ class Blocking(ABC):
             path: The file to create or replace. Its directory must exist.
             install: Installs the file, as for `Spoke.follow_file`. It runs in another thread, and may use this client.
             progress: Called in the spoke's thread with the bytes that have arrived and the file's size.
+            limit_rate: The most bytes a second in each direction, as a number or a text such as ``"500kB"``.
         Raises:
             BrokerError: The path or the topic cannot be used, as for `Spoke.follow_file`.
         """
+        rate = read_limit_rate(limit_rate)
         spoke = self._spoke()
         with suppress(Refused):  # the spoke keeps trying
             self.wait_connected(math.inf)
         with suppress(Closed):  # the event loop may end before the receiver has finished its work on the disk
-            self._loop().block(partial(spoke.follow_file, topic, path, install, progress=progress))
+            self._loop().block(partial(spoke.follow_file, topic, path, install, progress=progress, limit_rate=rate))
 
     def ack(self, event: Event, timeout: float | None = 30.0) -> None:
         """Acknowledge a consumer group's event and wait until the hub has stored that; the blocking `Event.ack`.

@@ -6,6 +6,7 @@ import asyncio
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -130,6 +131,10 @@ class Fetcher(ABC):
     @abstractmethod
     async def stop(self) -> None:
         """Stop fetching. The fetcher can be used again."""
+
+    def subscribed(self) -> AbstractContextManager[None]:
+        """Return a context in which the hub accepts a receipt."""
+        return nullcontext()
 
     def has_lost_pieces(self) -> bool:
         """Return whether a file in `coming` may stay incomplete after all."""

@@ -14,6 +14,7 @@ import asyncio
 import hashlib
 import inspect
 import logging
+import math
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -29,6 +30,7 @@ from broker.runtime.tasks import in_background
 from broker.spoke.files.events import EventFetcher
 from broker.spoke.files.fetcher import Context, ExchangeFetcher, Fetcher, Unavailable
 from broker.spoke.files.follower import Follower
+from broker.spoke.files.paced import PacedFetcher
 from broker.spoke.files.results import Installer, Progress, ReceivedFile
 from broker.spoke.files.stalled import StalledPart
 from broker.spoke.files.target import Target
@@ -47,10 +49,10 @@ MAX_PAST_GOALS: Final = 64
 
 @asynccontextmanager
 async def receiving(
-    runtime: SpokeRuntime, topic: str, path: Path, install: Installer | None = None
+    runtime: SpokeRuntime, topic: str, path: Path, install: Installer | None = None, rate: float = math.inf
 ) -> AsyncIterator[Receiver]:
-    """Open a path for receiving a topic's files."""
-    receiver = Receiver(runtime, topic, path, install)
+    """Open a path for receiving a topic's files, with at most ``rate`` bytes a second in each direction."""
+    receiver = Receiver(runtime, topic, path, install, rate)
     try:
         await receiver.start()
         yield receiver
@@ -59,11 +61,11 @@ async def receiving(
 
 
 async def follow(
-    runtime: SpokeRuntime, topic: str, path: Path, install: Installer | None, progress: Progress | None
+    runtime: SpokeRuntime, topic: str, path: Path, install: Installer | None, progress: Progress | None, rate: float
 ) -> None:
     """Receive a topic's files until the spoke closes."""
     try:
-        async with receiving(runtime, topic, path, install) as receiver:
+        async with receiving(runtime, topic, path, install, rate) as receiver:
             while True:
                 await receiver.receive(until_changed=True, timeout=None, progress=progress)
     except BrokerError:
@@ -74,7 +76,7 @@ async def follow(
 class Receiver:
     """Receives one topic's files at one path. Create it with `receiving`."""
 
-    def __init__(self, runtime: SpokeRuntime, topic: str, path: Path, install: Installer | None) -> None:
+    def __init__(self, runtime: SpokeRuntime, topic: str, path: Path, install: Installer | None, rate: float) -> None:
         self._runtime = runtime
         self._topic = topic
         self._path = path
@@ -84,9 +86,9 @@ class Receiver:
         self._context = Context(
             runtime, topic, path, self._target, self._stalled, lambda: self._goal, self._send_receipt, self._log_once
         )
-        self._follower = Follower(runtime, topic, self._target)
+        self._follower = Follower(runtime, topic, self._target, rate)
         self._by_exchange = ExchangeFetcher(self._context, self._follower)
-        self._by_events = EventFetcher(self._context)
+        self._by_events = EventFetcher(self._context) if rate == math.inf else PacedFetcher(self._context, rate)
         self._fetcher: Fetcher = self._by_exchange
         """The one of those two that is in use."""
         name = hashlib.sha256(bytes(self._target.given)).hexdigest()[:16]
@@ -327,7 +329,8 @@ class Receiver:
             self._send_receipt()
 
     def _send_receipt(self) -> None:
-        self._runtime.reporter.report_file(self._receipt)
+        with self._fetcher.subscribed():
+            self._runtime.reporter.report_file(self._receipt)
 
     def _check_stalled(self, files: FileList, awaited: set[str]) -> None:
         """Report why there is nothing to receive, if that is a fault."""

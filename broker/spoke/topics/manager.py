@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from itertools import groupby
 from operator import itemgetter
-from typing import Any
+from typing import Any, Protocol
 
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, ConnectionLost, FrameError, TopicError
@@ -80,6 +80,14 @@ REFUSAL_CODES = ("BAD_PATTERN", "RESERVED_TOPIC", "ACCESS_DENIED", "LIMIT")
 
 async def _no_swarm(topic: str) -> None:
     raise TopicError(f"{topic}: this spoke does not gossip; use another carrier", code="NO_SWARM")
+
+
+class Tap(Protocol):
+    """Sees the events that the hub streams on one topic, with or without a subscription, until the connection ends."""
+
+    def on_events(self, key: SequenceKey, events: Sequence[Event]) -> None: ...
+    def on_lost(self, lost: Repair) -> None: ...
+    def end(self) -> None: ...
 
 
 class SubscriptionManager(Component):
@@ -160,6 +168,8 @@ class SubscriptionManager(Component):
         self._ended_losses = (0, 0)
         """The numbers of events that subscriptions which have ended lost and dropped."""
         self.observer = Observer()
+        self.taps: dict[str, Tap] = {}
+        """The taps by topic. Each adds and removes itself."""
         self.repair_delays: dict[str, float] = {}
         """For each topic whose gossip swarm this spoke has joined, the seconds to wait before missing events are
         requested."""
@@ -292,6 +302,11 @@ class SubscriptionManager(Component):
     async def leave(self) -> None:
         for subscription in list(self._all):
             subscription.finish(None)
+        self._end_taps()
+
+    def _end_taps(self) -> None:
+        for tap in list(self.taps.values()):
+            tap.end()
 
     def is_replaying(self) -> bool:
         """Return whether the hub is sending any subscription past events that it has announced."""
@@ -337,6 +352,7 @@ class SubscriptionManager(Component):
     def on_hub_disconnected(self) -> None:
         self._connected, self._sync_deadline = False, None
         self._alarm.cancel()
+        self._end_taps()
         for subscription in [one for one in self._all if not one._resumes]:
             self.end(subscription)
             subscription.finish(ConnectionLost("the connection to the hub has ended"))
@@ -364,6 +380,8 @@ class SubscriptionManager(Component):
         if size > limit:
             for subscription in route:
                 subscription.skip_too_large(topic, publisher, epoch, seq, now)
+            if topic in self.taps:
+                self.taps[topic].on_lost(Repair(topic, publisher, epoch, seq, seq))
             return 1
         events: Sequence[Event] = [event]
         if not seq:
@@ -381,6 +399,8 @@ class SubscriptionManager(Component):
                 ):
                     return count
             self.observer.on_events((topic, publisher, epoch), events, size, now)
+            if topic in self.taps:
+                self.taps[topic].on_events((topic, publisher, epoch), events)
             for subscription in route:
                 own = events if subscription is route[0] else copy_events(events)
                 subscription.receive(topic, publisher, epoch, seq, own, now, size)
@@ -399,6 +419,8 @@ class SubscriptionManager(Component):
         keys.insert(0, key)
         sizes, end = list(map(len, frames[at : at + len(events)])), 0
         self.observer.on_interleaved(keys, events, sizes, now)
+        if self.taps:
+            self._tap_each(keys, events)
         for route, same in groupby(map(self.matching, map(itemgetter(0), keys))):
             span = slice(end, end := end + len(list(same)))
             for subscription in route:
@@ -407,6 +429,11 @@ class SubscriptionManager(Component):
                 self._to_wake[subscription] = None
         self.received += end
         return end
+
+    def _tap_each(self, keys: list[SequenceKey], events: list[Event]) -> None:
+        for key, event in zip(keys, events, strict=True):
+            if tap := self.taps.get(event.type):
+                tap.on_events(key, [event])
 
     def on_datagram(self, event: Event) -> None:
         """Deliver an event that arrived as a datagram to the subscriptions that match its topic."""
@@ -571,6 +598,8 @@ class SubscriptionManager(Component):
         """Handle a ``topic.lost`` message, which names a range of events that will never arrive, by marking them as
         lost in that topic's subscriptions."""
         message, now = LostMessage.read(detail), self.clock.monotonic()
+        if tap := self.taps.get(message.topic):
+            tap.on_lost(message.range)
         for subscription in self.matching(message.topic):
             subscription.lost(*message.range, now, (message.why or "")[:MAX_REASON_CHARS])
             self._to_wake[subscription] = None

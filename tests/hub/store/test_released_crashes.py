@@ -24,6 +24,7 @@ from tests.hub.store.write_fixtures import (
     prepare_crash_hub,
 )
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, details, take
+from tests.spoke.test_files import use_events
 
 pytestmark = pytest.mark.parametrize("release", releases.since("b7ca666"))
 
@@ -90,3 +91,14 @@ async def test_an_exchange_continues_with_only_the_missing_pieces(hub, fixture, 
     assert not (devices / f".{name}.parts").exists()
     metrics = MetricValues(hub)
     assert metrics("file_pieces_total") == metrics("file_pieces_total", kind=kind) == len(HOLES)
+
+
+@pytest.mark.parametrize("name", ["fetching", "patching"])
+async def test_events_finish_an_exchange_and_leave_none_of_its_files(hub, fixture, tmp_path, monkeypatch, caplog, name):
+    use_events(monkeypatch)
+    devices = shutil.copytree(fixture / "devices", tmp_path / "devices")
+    async with connect(hub.ticket, secret=DEVICES[name], timeout=TIMEOUT) as device:
+        await device.receive_file(FILE_TOPIC, devices / name, timeout=TIMEOUT)
+    assert (devices / name).read_bytes() == NEW_IMAGE
+    assert not (devices / f".{name}.parts").exists()
+    assert "fetched again" not in caplog.text

@@ -13,6 +13,7 @@ from tests import releases
 from tests.hub.store.test_released_stores import NO_AGE_LIMIT, copy_data, engine, expected, written_by  # noqa: F401
 from tests.hub.store.write_fixtures import FILE_TOPIC, FIRMWARE, FLEET_ADMIN, KIOSK, REPLACED, SPARE, prepare_fleet_hub
 from tests.rig import TIMEOUT, MetricValues, a_hub, serving, until
+from tests.spoke.test_files import use_events
 
 pytestmark = pytest.mark.parametrize("release", releases.since("c40fe2a"))
 
@@ -76,6 +77,16 @@ async def test_a_half_received_file_resumes_with_only_the_rest(hub, fixture, tmp
     async with connect(hub.ticket, secret=KIOSK, timeout=TIMEOUT) as device:
         await device.receive_file(FILE_TOPIC, directory / "firmware", timeout=TIMEOUT)
     assert MetricValues(hub)("file_pieces_total") == PIECES / 2
+    assert {path.name: path.read_bytes() for path in directory.iterdir()} == {"firmware": FIRMWARE}
+
+
+@pytest.mark.parametrize("rate", [None, pytest.param("10MB", marks=pytest.mark.slow)])
+async def test_a_half_received_file_resumes_as_events_too(hub, fixture, tmp_path, monkeypatch, rate):
+    use_events(monkeypatch)
+    directory = shutil.copytree(fixture / "device", tmp_path / "device")
+    async with connect(hub.ticket, secret=KIOSK, timeout=TIMEOUT) as device:
+        await device.receive_file(FILE_TOPIC, directory / "firmware", timeout=TIMEOUT, limit_rate=rate)
+        assert device.stats().bytes_received < len(FIRMWARE)
     assert {path.name: path.read_bytes() for path in directory.iterdir()} == {"firmware": FIRMWARE}
 
 
