@@ -21,14 +21,17 @@ RELEASES: Final = releases.since("c40fe2a")
 """The releases that can receive files."""
 SENDERS: Final = ("sender1", "sender2")
 RECEIVERS: Final[dict[str, dict[str, Any]]] = {
-    "neighbour1": {},
-    "neighbour2": {},
+    "plain": {},
+    "limited": {"keywords": {"limit_rate": 1_500_000}},
     "installer": {"installs": True},
     "metered": {"metered": True},
     "websocket": {"websocket": True},
 }
-MIN_FILE_BYTES: Final = 1_500_000
-MAX_FILE_BYTES: Final = 6_000_000
+"""The first three exchange pieces with each other."""
+MAX_FILE_BYTES: Final = 11_000_000
+SMALL: Final = range(1_500_000, 3_000_000)
+LARGE: Final = range(9_000_000, MAX_FILE_BYTES)
+"""The sizes of files whose patches have more than one segment."""
 EDITS: Final = 3
 """The places at which an edit changes a file."""
 EDIT_BYTES: Final = 80_000
@@ -107,13 +110,13 @@ class _Planner:
         """Plan each kind of send and of fault, and a kill of each kind of process."""
         faults: dict[Change, list[tuple[FaultKind, str, float]]] = {
             "new": [("kill", "sender1", BRIEF), ("kill", "hub", BRIEF), ("kill", "installer", BRIEF)],
-            "edit": [("kill", "metered", BRIEF), ("cut", "neighbour1", LONG), ("freeze", "websocket", LONG)],
-            "rollback": [("freeze", "hub", BRIEF), ("kill", "neighbour2", BRIEF)],
+            "edit": [("kill", "metered", BRIEF), ("cut", "plain", LONG), ("freeze", "websocket", LONG)],
+            "rollback": [("freeze", "hub", BRIEF), ("kill", "limited", BRIEF)],
             "repeat": [("cut", "sender1", BRIEF)],
         }
         rounds = []
         for change, chosen in faults.items():
-            send = Send("sender1", change, self._content(change, largest=2 * MIN_FILE_BYTES))
+            send = Send("sender1", change, self._content(change, SMALL))
             rounds.append(Round([send], [self._strike(send, *fault, latest=0.6) for fault in chosen]))
         return rounds
 
@@ -123,7 +126,8 @@ class _Planner:
         sends = []
         for sender in senders:
             change: Change = rng.choice(("new", "new", "edit", "edit", "edit", "repeat", "rollback"))
-            sends.append(Send(sender, change, self._content(change, MAX_FILE_BYTES), retries=rng.random() < 0.7))
+            content = self._content(change, rng.choice((SMALL, SMALL, LARGE)))
+            sends.append(Send(sender, change, content, retries=rng.random() < 0.7))
         targets = rng.sample(self._receivers, rng.randint(1, 3))
         targets += [name for name in ("hub", *senders) if rng.random() < 0.4]
         strikes = []
@@ -143,11 +147,11 @@ class _Planner:
             expected = download
         return Strike(Fault(0, what, target, seconds), expected * self._rng.uniform(0.1, latest))
 
-    def _content(self, change: Change, largest: int) -> bytes:
+    def _content(self, change: Change, sizes: range) -> bytes:
         """Return the next file. A tenth of a new one is zeros, so that only some of its pieces compress."""
         rng = self._rng
         if change == "new":
-            size = rng.randint(MIN_FILE_BYTES, largest)
+            size = rng.choice(sizes)
             content = self._splice(rng.randbytes(size), size // 10, bytes(size // 10))
         elif change == "edit":
             content = self._history[-1]
