@@ -6,6 +6,7 @@ import hashlib
 import logging
 import os
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 from broker import _gossip_ext as ext
 from broker.protocol.exchange.messages import MAX_PATCHED_BYTES
@@ -91,20 +92,23 @@ class Patching:
         Raises:
             OSError: The part cannot be written.
         """
-        target = self._target
-        if target.has(self._file):
+        if self._target.has(self._file):
             return True
-        with _turns:
-            try:
-                segment = self._read_segment()
-                if segment is None:
-                    target.discard(self._name)
-                    return False
-                data = self._unpack(segment)
-            except (ValueError, OSError) as error:
-                return self._on_wrong(error)
-            if data:
-                target.append(self._file.sha256, self._file.size, data, "")
+        # glibc keeps freed buffers for each thread of the caller's pool. A new thread takes over those of the last.
+        with _turns, ThreadPoolExecutor(1, "broker-patch") as thread:
+            return thread.submit(self._apply_segment).result()
+
+    def _apply_segment(self) -> bool | None:
+        try:
+            segment = self._read_segment()
+            if segment is None:
+                self._target.discard(self._name)
+                return False
+            data = self._unpack(segment)
+        except (ValueError, OSError) as error:
+            return self._on_wrong(error)
+        if data:
+            self._target.append(self._file.sha256, self._file.size, data, "")
         return True if self._done == self._file.size else None
 
     def _read_segment(self) -> Segment | None:
