@@ -161,9 +161,10 @@ def test_a_patch_is_likely_again_after_a_long_new_beginning():
     assert verdicts == ["unlikely", "likely", "likely", "likely", "made"]
 
 
-def test_a_sparse_file_with_a_new_beginning_gets_a_patch():
-    old = bytes(SIZE) + OLD[:100_000]
-    assert Making(old, NOISE[:35_000] + old[35_000:]).verdicts == ["made"]
+def test_a_sparse_file_gets_a_patch_although_its_only_sample_with_content_is_new():
+    old = OLD[:30_000] + bytes(SIZE)
+    new = old[:24_000] + NOISE[:6_000] + old[30_000:]
+    assert Making(old, new, portions=2).verdicts == ["unlikely", "made"]
 
 
 def test_version_1_gets_a_single_frame_and_is_not_misled_by_zeros():
