@@ -191,7 +191,7 @@ async def test_a_bad_limit_is_refused_at_once(tmp_path):
 @pytest.mark.system
 @pytest.mark.parametrize("commit", peers(since("c40fe2a")))
 async def test_a_released_hub_serves_a_limited_device_and_lists_it_meanwhile(tmp_path, commit):
-    (config := tmp_path / "hub.toml").write_text("[topics]\nring_events = 2\n")  # the pieces come from its store
+    (config := tmp_path / "hub.toml").write_text("[topics]\nring_events = 16\n")  # most pieces come from its store
     flags = "--open", "--http", "off", "--json", "--data", tmp_path / "data", "--config", config
     installer = Installer()
     with Running("hub", *flags, errors=tmp_path / "log", **environment(commit)) as hub:
