@@ -12,9 +12,10 @@ from typing import Any, Final, Literal, final
 __all__ = [
     "BATCH", "CALLS", "CLOSED", "DATAGRAM", "DIAL_FAILED", "DRAINED", "FRAMES", "HEAD", "LAGGED", "NEIGHBOUR", "OPENED",
     "OPT_LEVEL", "SWARM_DRAINED", "TOPICS", "ConnectionStats", "Diagnostics", "Endpoint", "Frames", "Group", "Overview",
-    "Relay", "Swarm", "Voucher", "arrived", "begin_batch", "compress", "decompress", "drive", "end_batch", "event_hash",
-    "forget", "generate_secret", "is_node_id", "node_id", "open_batch", "run_parts", "runtime_stats",
-    "set_relay_grounds", "sign", "start_thread", "topic_id", "verify",
+    "Relay", "Swarm", "Voucher", "arrived", "begin_batch", "compress", "compress_upload", "decode_pieces", "decompress",
+    "drive", "end_batch", "event_hash", "fingerprints", "forget", "generate_secret", "hash_pieces", "is_node_id",
+    "node_id", "open_batch", "pack_pieces", "run_parts", "runtime_stats", "set_relay_grounds", "sign", "start_thread",
+    "topic_id", "unpack_pieces", "verify",
 ]  # fmt: skip
 
 # Inbox item kinds: the first member of each tuple that Endpoint.drain returns.
@@ -60,6 +61,12 @@ def compress(data: bytes, base: bytes = ..., level: int | None = None) -> bytes:
     """Compress data with Zstandard, without the GIL. With a base, the result is a patch as of ``zstd --patch-from``.
 
     The default level is 9 for a patch, and otherwise 3.
+    """
+
+def compress_upload(message: bytes) -> bytes:
+    """Return a message that is mostly base64 as a compressed upload, or unchanged if it has no smaller form.
+
+    The peer must have called :meth:`Endpoint.read_uploads`.
     """
 
 def decompress(data: bytes, limit: int, base: bytes = ...) -> bytes:
@@ -502,6 +509,13 @@ class Endpoint:
 
     def read_compressed(self, conn: int) -> None:
         """Decompress a connection's compressed frames from now on. An invalid one closes it with code 18."""
+
+    def read_uploads(self, conn: int) -> None:
+        """Reverse :func:`compress_upload` for a connection's frames from now on.
+
+        The frame limit and the inbox count the decompressed bytes. An upload that is invalid or too large closes the
+        connection with code 18.
+        """
 
     def set_downloading(self, conn: int, is_downloading: bool) -> None:
         """Let a hub that this endpoint has dialled send 4 MiB ahead, for a file, or return to the usual 1 MiB."""

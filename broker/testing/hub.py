@@ -122,6 +122,9 @@ class _NoEndpoint(NamedTuple):
     def set_peer_addresses(self, conn: int, addrs: object) -> None:
         pass
 
+    def read_uploads(self, conn: int) -> None:
+        pass
+
 
 class MemoryHub:
     """A hub in the running event loop, to which the spokes of any thread of this process can connect.

@@ -61,6 +61,8 @@ mod _gossip_ext {
     #[pymodule_export]
     use crate::python::swarm::Swarm;
     #[pymodule_export]
+    use crate::python::upload::compress_upload;
+    #[pymodule_export]
     use crate::python::vouch::{Voucher, set_relay_grounds};
 
     use pyo3::prelude::*;

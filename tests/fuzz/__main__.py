@@ -26,7 +26,7 @@ WORK: Final = ROOT / ".fuzz"
 COMMITTED: Final = Path(__file__).with_name("corpus")
 DICTIONARY: Final = Path(__file__).with_name("words.dict")
 CRATE: Final = ROOT / "gossip_ext/fuzz"
-IN_RUST: Final = {"extension": "frames", "batches": "batches"}
+IN_RUST: Final = {"extension": "frames", "batches": "batches", "uploads": "uploads"}
 """The targets that run under cargo-fuzz, each with its committed corpus, which a Python target also reads."""
 HYPOTHESIS: Final = "hypothesis"
 NAMES: Final = (*dict.fromkeys((*TARGETS, *IN_RUST, HYPOTHESIS)),)

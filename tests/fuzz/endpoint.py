@@ -111,6 +111,9 @@ class FakeEndpoint:
     def send_compressed(self, conn: int) -> None:
         assert conn in self.live
 
+    def read_uploads(self, conn: int) -> None:
+        assert conn in self.live
+
     def acknowledged_bytes(self) -> int:
         return 0
 

@@ -7,7 +7,8 @@ arguments (``fuzz_one_input``). Inputs come from atheris (drive.py) or the commi
 
 from __future__ import annotations
 
-from base64 import b32decode, b32encode
+import struct
+from base64 import b32decode, b32encode, b64encode
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, cast, get_args
@@ -308,6 +309,24 @@ def batches(data: bytes) -> None:
     assert not fault or fault.partition(":")[0] in {"malformed", "wrong_topic", "bad_signature"}
 
 
+# Compressed uploads, by the built extension
+
+
+def uploads(data: bytes) -> None:
+    """Check that a message stays as it is, or becomes a smaller upload as docs/reference/protocol.md describes it.
+
+    gossip_ext/fuzz/uploads.rs generates the inputs, and also gives them to the hub's decoder.
+    """
+    if (upload := ext.compress_upload(data)) == data:
+        return
+    mark, head_size, tail_size = struct.unpack_from(">BHH", upload)
+    head, tail = struct.unpack_from(f"5x{head_size}s{tail_size}s", upload)
+    body = upload[5 + head_size + tail_size :]
+    assert mark == 3
+    assert len(upload) < len(data)
+    assert head + b64encode(ext.decompress(body, len(data))) + tail == data
+
+
 TARGETS: Final[dict[str, Target]] = {
     target.__name__: target
     for target in (
@@ -326,6 +345,7 @@ TARGETS: Final[dict[str, Target]] = {
         hub,
         groups,
         batches,
+        uploads,
         exchange,
     )
 }

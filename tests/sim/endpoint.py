@@ -146,7 +146,7 @@ class SimEndpoint:
     def send_compressed(self, conn: int) -> None:
         """Do nothing: simulated streams are not compressed."""
 
-    read_compressed = send_compressed
+    read_compressed = read_uploads = send_compressed
 
     def acknowledged_bytes(self) -> int:
         return self.acknowledged

@@ -76,6 +76,7 @@ CAPABILITIES = (
     FILE_RECEIPTS,
     EXCHANGE,
     wire.EXCHANGE_2,
+    wire.COMPRESSED_UPLOADS,
     COVERAGE,
     wire.LEAVING,
 )
@@ -162,6 +163,7 @@ class Registrations(Component):
         if session.registration.capabilities:
             # Third-party spokes on PyPI's iroh announce no capabilities, and need small writes gathered.
             self._transport.write_at_once(session.peer)
+        self._endpoint.read_uploads(session.peer)
         reads_bundles = wire.COMPRESSED_STREAMS in session.registration.capabilities
         if reads_bundles and self._swarms.uplink.is_distant(session.peer):
             self._endpoint.send_compressed(session.peer)

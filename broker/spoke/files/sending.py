@@ -43,18 +43,23 @@ class Sender:
     """Sends one file to a topic. ``publish`` is the spoke's own method, so that its middleware applies."""
 
     def __init__(self, runtime: SpokeRuntime, publish: Callable[..., Awaitable[Published]], topic: str, path: Path):
-        self._runtime, self._publish, self._topic, self._path = runtime, publish, topic, path
+        self._runtime = runtime
+        self._publish = publish
+        self._topic = topic
+        self._path = path
         self._first = self._last = Published("", 0)
         self._size = self._step = self._modified = 0
 
     async def send(self, progress: Progress | None) -> SentFile:
         async with _locks.setdefault((self._runtime, self._topic), asyncio.Lock()):
-            return await self._send(progress)
+            with self._runtime.publisher.compressing(self._topic):
+                return await self._send(progress)
 
     async def _send(self, progress: Progress | None) -> SentFile:
         with self._open() as file:
             status = os.fstat(file.fileno())
-            self._size, self._modified = status.st_size, status.st_mtime_ns
+            self._size = status.st_size
+            self._modified = status.st_mtime_ns
             files = await list_files(self._runtime, self._topic, TIMEOUT)
             self._step = min(STEP, self._runtime.link.max_frame_bytes // 2)  # leaves room for a middleware's headers
             self._check_fits(files)
@@ -89,7 +94,9 @@ class Sender:
             )
 
     async def _send_pieces(self, file: BufferedReader, sha256: str) -> None:
-        size, step, digest = self._size, self._step, hashlib.sha256()
+        size = self._size
+        step = self._step
+        digest = hashlib.sha256()
         file.seek(0)
         for start in range(0, max(size, 1), step * PIECES_PER_READ):
             wanted = min(step * PIECES_PER_READ, size - start)
@@ -115,11 +122,13 @@ class Sender:
     async def _send_piece(self, piece: Piece) -> None:
         # The last piece is not queued behind others, or a cancelled transfer could still finish.
         confirm = piece.offset + 2 * piece.step >= piece.size
-        # By stream even in a swarm: the hub then compresses the piece, and this uplink carries it once.
+        # By stream even in a swarm: this uplink then carries the piece once, and compressed.
         sent = await self._publish(self._topic, piece.to_json(), carrier="stream", timeout=TIMEOUT, confirm=confirm)
         if piece.offset and sent != (self._last.epoch, self._last.seq + 1):
             raise FileError(f"this spoke published something else on {self._topic} while it was sending {self._path}")
-        self._first, self._last = self._first if piece.offset else sent, sent
+        if not piece.offset:
+            self._first = sent
+        self._last = sent
 
     def _acknowledged(self) -> int:
         publication = self._runtime.publisher.publication_of(self._topic, self._last.epoch)

@@ -80,6 +80,8 @@ pub struct Link {
     pub sends_bundles: AtomicBool,
     /// Whether the peer may send bundles.
     pub reads_bundles: AtomicBool,
+    /// Whether the peer may send compressed uploads (`wire/upload.rs`).
+    pub reads_uploads: AtomicBool,
     /// The largest payload that the peer may send.
     pub receive_limit: AtomicUsize,
     /// QUIC's receive window for the connection.
@@ -149,6 +151,7 @@ impl Link {
             skip_write_throttle: AtomicBool::new(false),
             sends_bundles: AtomicBool::new(false),
             reads_bundles: AtomicBool::new(false),
+            reads_uploads: AtomicBool::new(false),
             receive_limit: AtomicUsize::new(bounds.frame),
             frames_in: Counter::default(),
             frames_out: Counter::default(),

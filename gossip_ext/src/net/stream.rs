@@ -15,11 +15,11 @@ use crate::net::connection::Link;
 use crate::net::core::Core;
 use crate::net::turns;
 use crate::runtime::inbox::{FRAME_COST, Item};
-use crate::wire::bundle;
 use crate::wire::close::{self, Close, CloseInfo};
 use crate::wire::frame::Decoder;
 use crate::wire::pace::WriteThrottle;
 use crate::wire::window::Permit;
+use crate::wire::{bundle, upload};
 
 /// The most chunks, each one packet's payload, that one read takes: about 150 KiB, a tenth of the stream's window.
 const MAX_CHUNKS_PER_READ: usize = 128;
@@ -166,17 +166,22 @@ enum Taken {
     All,
 }
 
-/// Moves complete frames out of the decoder. It stops early when bundles have grown to more than a read could bring, so
-/// that the inbox keeps its limit.
+/// Moves complete frames out of the decoder. It stops early when compressed ones have grown to more than a read could
+/// bring, so that the inbox keeps its limit.
 fn take_frames(link: &Link, decoder: &mut Decoder, out: &mut Vec<Bytes>) -> Result<Taken, Close> {
-    let (limit, mut bytes) = (link.receive_limit.load(Ordering::Relaxed), 0);
+    let limit = link.receive_limit.load(Ordering::Relaxed);
+    let mut bytes = 0;
     decoder.set_limit(limit);
     while let Some(frame) = decoder.next_frame().map_err(close::bad_frame)? {
-        if !link.reads_bundles.load(Ordering::Relaxed) {
+        if link.reads_bundles.load(Ordering::Relaxed) {
+            bytes += bundle::unpack(frame, limit, out).ok_or_else(close::bad_bundle)?;
+        } else if upload::is_compressed(&frame) && link.reads_uploads.load(Ordering::Relaxed) {
+            let message = upload::decompress(&frame, limit).ok_or_else(close::bad_upload)?;
+            bytes += message.len();
+            out.push(message);
+        } else {
             out.push(frame);
-            continue;
         }
-        bytes += bundle::unpack(frame, limit, out).ok_or_else(close::bad_bundle)?;
         if bytes > MAX_UNPACKED_BYTES {
             return Ok(Taken::Some);
         }

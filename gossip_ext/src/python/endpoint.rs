@@ -429,6 +429,12 @@ impl Endpoint {
         }
     }
 
+    fn read_uploads(&self, conn: u64) {
+        if let Some(link) = self.core.link(conn) {
+            link.reads_uploads.store(true, Ordering::Relaxed);
+        }
+    }
+
     fn acknowledged_bytes(&self) -> u64 {
         crate::net::congestion::acknowledged_bytes()
     }

@@ -17,4 +17,5 @@ pub mod runtime;
 pub mod signal;
 pub mod stats;
 pub mod swarm;
+pub mod upload;
 pub mod vouch;

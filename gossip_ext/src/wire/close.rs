@@ -139,6 +139,12 @@ pub fn bad_bundle() -> Close {
     Close::new(CUT_SHORT, reason)
 }
 
+/// Returns the close for an upload that cannot be decompressed within its limits.
+pub fn bad_upload() -> Close {
+    let reason = "a compressed upload is invalid, or its message is too large";
+    Close::new(CUT_SHORT, reason)
+}
+
 /// Returns the close for a stream that ended inside a frame.
 pub fn cut_short(held: usize, announced: Option<u32>) -> Close {
     let whole = match announced {

@@ -21,9 +21,9 @@ const LEVEL: i32 = 3;
 const MIN_BYTES: usize = 512;
 
 thread_local! {
-    // A context takes some hundred kB, so all swarms share one.
-    static COMPRESSOR: RefCell<CCtx<'static>> = RefCell::default();
-    static DECOMPRESSOR: RefCell<DCtx<'static>> = RefCell::default();
+    // A context takes some hundred kB, so all swarms and streams share one.
+    pub static COMPRESSOR: RefCell<CCtx<'static>> = RefCell::default();
+    pub static DECOMPRESSOR: RefCell<DCtx<'static>> = RefCell::default();
 }
 
 /// Returns the compressed form of a message, or `None` if that is not smaller.

@@ -21,6 +21,7 @@ pub mod queue;
 pub mod run;
 pub mod token;
 pub mod tree;
+pub mod upload;
 pub mod verify;
 pub mod vouch;
 pub mod window;

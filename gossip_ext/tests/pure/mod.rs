@@ -2,6 +2,8 @@
 
 #[path = "../../fuzz/check.rs"]
 mod check;
+#[path = "../../fuzz/check_upload.rs"]
+mod check_upload;
 
 mod chains;
 mod compression;
@@ -13,4 +15,5 @@ mod rig;
 mod round_trips;
 mod runs;
 mod tokens;
+mod uploads;
 mod window;
