@@ -131,8 +131,7 @@ async def _download(lab: DeploymentRig, server: Server, hosts: Sequence[int], si
     await asyncio.sleep(SETTLE_SECONDS)
     traffic = lab.wan.meter()
     usage = _meter_processes(lab.wan, server, len(hosts))
-    began = time.monotonic()
-    await server.follow(hosts)
+    began = await server.request(hosts)
     installed = await server.wait(hosts, began + DEADLINE_SECONDS * max(1, size / LARGE_BYTES))
     result = usage() | {
         "down_mb": mean(traffic(host).received_bytes for host in hosts) / MB,

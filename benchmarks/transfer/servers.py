@@ -21,6 +21,7 @@ __all__ = ["HubServer", "RsyncServer", "Server", "TorrentServer"]
 
 RETAINED_COPIES = 6
 RSYNC_PORT = 873
+DIAL_POLL_SECONDS = 0.005
 
 
 class Server(System):
@@ -33,6 +34,12 @@ class Server(System):
 
     async def add_receivers(self, hosts: Sequence[int]) -> None:
         """Start receivers that do not ask for the file yet."""
+
+    async def request(self, hosts: Sequence[int]) -> float:
+        """Have these receivers ask for the file, and return the time from which their download counts."""
+        began = time.monotonic()
+        await self.follow(hosts)
+        return began
 
     async def remove_receivers(self) -> Figure:
         """End the receivers, and return what they have counted."""
@@ -85,6 +92,15 @@ class TorrentServer(Server):
         (fleet,) = self.fleets
         pairs = itertools.combinations([HUB, *hosts], 2)
         await fleet._call("dial", links=[(host, address(other), FIRST_PORT + other) for other, host in pairs])
+
+    async def request(self, hosts: Sequence[int]) -> float:
+        """Start the time at the first packet, because libtorrent dials only once a second."""
+        traffic = self._lab.wan.meter()
+        await self.follow(hosts)
+        async with asyncio.timeout(START_SECONDS):
+            while not any(traffic(host).sent_packets for host in hosts):  # noqa: ASYNC110
+                await asyncio.sleep(DIAL_POLL_SECONDS)
+        return time.monotonic()
 
     async def _open(self, hosts: Sequence[int]) -> Fleet:
         fleet = await self._lab.start_fleet(command=TORRENT_WORKER)
