@@ -108,14 +108,15 @@ class _Planner:
 
     def certain_rounds(self) -> list[Round]:
         """Plan each kind of send and of fault, and a kill of each kind of process."""
-        faults: dict[Change, list[tuple[FaultKind, str, float]]] = {
-            "new": [("kill", "sender1", BRIEF), ("kill", "hub", BRIEF), ("kill", "installer", BRIEF)],
-            "edit": [("kill", "metered", BRIEF), ("cut", "plain", LONG), ("freeze", "websocket", LONG)],
-            "rollback": [("freeze", "hub", BRIEF), ("kill", "limited", BRIEF)],
-            "repeat": [("cut", "sender1", BRIEF)],
-        }
+        faults: list[tuple[Change, list[tuple[FaultKind, str, float]]]] = [
+            ("new", [("kill", "sender1", BRIEF), ("kill", "hub", BRIEF), ("kill", "installer", BRIEF)]),
+            ("edit", [("kill", "metered", BRIEF), ("cut", "plain", LONG), ("freeze", "websocket", LONG)]),
+            ("rollback", [("freeze", "hub", BRIEF), ("kill", "limited", BRIEF)]),
+            ("repeat", [("cut", "sender1", BRIEF)]),
+            ("new", [("cut", "installer", BRIEF)]),  # the first one's kills leave neighbours little to exchange
+        ]
         rounds = []
-        for change, chosen in faults.items():
+        for change, chosen in faults:
             send = Send("sender1", change, self._content(change, SMALL))
             rounds.append(Round([send], [self._strike(send, *fault, latest=0.6) for fault in chosen]))
         return rounds

@@ -24,7 +24,7 @@ from tests.faults.storm.runner import files, inject
 __all__ = ["storm"]
 
 HUB_ADDRESS = f"{address(HUB)}:4433"
-HUB_MBIT = 60
+HUB_MBIT = 30
 """Less than the receivers' lines together, so that neighbours are of use."""
 SPOKE_MBIT = 30
 POLL_INTERVAL = 0.01
