@@ -273,7 +273,9 @@ class FileSearch:
 
         if state := self._topics.get(topic):
             spans = _span_of(state, transfer.author, transfer.epoch)
-            self._read_later(state, self._reader(state, spans), job, then)
+            are_consecutive = indexes[-1] - indexes[0] == len(indexes) - 1
+            read_ahead = len(indexes) * transfer.step * 4 // 3 if are_consecutive else 1
+            self._read_later(state, self._reader(state, spans, read_ahead), job, then)
         else:
             self._clock.call_soon(then, None)
 
@@ -381,8 +383,11 @@ class FileSearch:
         heads = [] if state.is_replaced else [head for head in heads if head[0] >= state.replaced]
         return heads, self._reader(state, spans)
 
-    def _reader(self, state: TopicState, spans: Mapping[_Key, _Span]) -> _ReadFrom:
-        """Return a function that reads an event of these spans from the store or, with None, from the ring."""
+    def _reader(self, state: TopicState, spans: Mapping[_Key, _Span], read_ahead: int = 1) -> _ReadFrom:
+        """Return a function that reads an event of these spans from the store or, with None, from the ring.
+
+        Its first read of the store fetches rows with ``read_ahead`` bytes, and each later one a single row.
+        """
         ring = state.ring
         # Senders need time to return to a hub that has just started.
         now, max_age = self._store.now(), self._clock.monotonic() - self._started_at
@@ -394,9 +399,10 @@ class FileSearch:
             if not any(
                 (run.publisher, run.epoch) == origin[:2] and run.first <= origin.seq <= run.last for run in runs
             ):
-                runs[:] = store.find(state.topic, *origin, 1)
+                runs[:] = store.find(state.topic, *origin, 1 if runs else read_ahead)
             for run in runs:
-                if max(run.first, (span := spans[origin[:2]]).oldest) <= origin.seq and not run.loss_reason(now):
+                span = spans[origin[:2]]
+                if max(run.first, span.oldest) <= origin.seq <= run.last and not run.loss_reason(now):
                     detail = decode(run.frames[origin.seq - run.first]).detail
                     index, age = run.start + origin.seq - run.first, min(now - run.at, max_age)
                     return Found(index, detail, age, span.oldest, run.at, span.is_trimmed)

@@ -53,7 +53,7 @@ SPOOLS_SHARE: Final = 0.5
 """The most that the spools on the disk hold, as a share of ``store.bytes``."""
 MEMORY_SPOOLS_BYTES: Final = 64 * MIB
 """The most that the spools in memory hold. Only patches use them."""
-PACKET_OVERHEAD: Final = 160
+ENVELOPE_BYTES: Final = 160
 """The most bytes that a frame has beside its piece in base64."""
 
 
@@ -231,7 +231,7 @@ class Followers(Component, StoreListener, Collector):
 
     def _can_exchange(self, join: JoinMessage) -> bool:
         file = join.transfer
-        fits_frame = min(file.step, file.size) * 4 // 3 + PACKET_OVERHEAD <= self._sessions.max_frame_bytes
+        fits_frame = min(file.step, file.size) * 4 // 3 + ENVELOPE_BYTES <= self._sessions.max_frame_bytes
         return fits_frame and file.count <= MAX_PIECES and file.step <= MAX_STEP and join.version <= VERSION
 
     def _create_source(self, key: _Key, transfer: Transfer) -> Source:

@@ -15,7 +15,7 @@ MAX_TURNS: Final = 128
 """The most open turns with one peer."""
 LOCAL_TURNS: Final = 8
 """The most open turns with a peer at the same site."""
-RUN_SECONDS: Final = 0.025
+RUN_SECONDS: Final = 0.1
 """A run has as many pieces as the peer gets in this time, so it delays little that is sent behind it."""
 SPEED_SECONDS: Final = 0.5
 """The time over which a peer's speed is averaged."""

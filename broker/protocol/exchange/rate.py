@@ -6,6 +6,8 @@ import math
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+PACKET_OVERHEAD: Final = 1.05
+"""The bytes on the wire for each byte of a frame, with the headers of QUIC, UDP and IP."""
 BURST_SECONDS: Final = 0.5
 """The time for which unused bytes are saved up."""
 

@@ -22,7 +22,9 @@ PAUSE: Final = 0.4
 RUNS_PER_WINDOW: Final = 4
 """The fewest runs that fill the window. With fewer, the line would idle during an offer."""
 RUNS_PER_PEER: Final = 16
-"""The most runs of full length that are open with one peer. They fit into a neighbour's send queue."""
+"""The most runs of full length that are open with a neighbour. They fit into its send queue."""
+HUB_RUNS_PER_PEER: Final = 32
+"""The same for the hub, which reads a run only when the send queue has room."""
 
 _Queue = dict[Peer, None]
 
@@ -148,7 +150,8 @@ class Uploader:
             return 0
         offered = (peer.offered >> peer.start).bit_count()
         under_way = offered + sum(map(len, peer.uploads))
-        if offered >= credit or under_way >= max(MAX_TURNS, RUNS_PER_PEER * peer.max_run):
+        max_runs = HUB_RUNS_PER_PEER if self._is_hub else RUNS_PER_PEER
+        if offered >= credit or under_way >= max(MAX_TURNS, max_runs * peer.max_run):
             return 0
         length = min(peer.run_length(now), self.allowance, credit - offered)
         if not peer.is_local:

@@ -21,10 +21,10 @@ from broker.protocol.exchange.messages import (
     PacketMessage,
     unwrap_binary,
 )
-from broker.protocol.exchange.rate import RateLimit, RateLimits
+from broker.protocol.exchange.rate import PACKET_OVERHEAD, RateLimit, RateLimits
 from broker.protocol.files import Transfer
-from broker.protocol.messages import MAX_SEQ
 from broker.protocol.topics.positions import Origin
+from broker.protocol.topics.tracker import MAX_SEQ
 from broker.protocol.wire import EXCHANGE, EXCHANGE_2, CloseCode
 from broker.spoke.component import Acceptor, Component, ConnectedHub
 from broker.spoke.files.patching import can_patch, wants_patch
@@ -124,8 +124,9 @@ class Follower:
         self._topic = topic
         self._target = target
         self._rate = None if rate > MAX_SEQ else math.ceil(rate)
+        net_rate = rate / PACKET_OVERHEAD
         now = self._link.clock.monotonic
-        self._limits = RateLimits(down=RateLimit(rate, now), up=RateLimit(rate, now))
+        self._limits = RateLimits(down=RateLimit(net_rate, now), up=RateLimit(net_rate, now))
         self._uploaded = Counter[str]()
         found = (one for one in runtime.components if isinstance(one, _Dispatcher))
         self._dispatcher = next(found, None) or _Dispatcher(runtime)

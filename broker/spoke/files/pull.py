@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any, Final
 
-from broker.protocol.exchange.rate import RateLimit
+from broker.protocol.exchange.rate import PACKET_OVERHEAD, RateLimit
 from broker.protocol.files import Piece, Transfer
 from broker.protocol.topics.sequence import Repair
 
@@ -13,8 +13,6 @@ __all__ = ["Pull"]
 
 ENVELOPE_BYTES: Final = 400
 """The bytes of a piece's event beside its data and its topic."""
-PACKET_OVERHEAD: Final = 1.05
-"""The bytes on the wire for each byte of an event, with the headers of QUIC, UDP and IP."""
 REQUEST_SECONDS: Final = 0.02
 """One request covers the pieces that the rate allows in this time, and at least one."""
 MAX_REQUEST_BYTES: Final = 256 * 1024
