@@ -518,7 +518,7 @@ class Endpoint:
         """
 
     def set_downloading(self, conn: int, is_downloading: bool) -> None:
-        """Let a hub that this endpoint has dialled send 4 MiB ahead, for a file, or return to the usual 1 MiB."""
+        """Let a hub that this endpoint has dialled send 1.5 MiB ahead, for a file, or return to the usual 1 MiB."""
 
     def acknowledged_bytes(self) -> int:
         """Return the bytes that peers beyond the local network have acknowledged to this process, gossip included."""

@@ -20,11 +20,14 @@ const MIN_WINDOW: usize = 16 * 1024;
 /// More than twice QUIC's initial congestion window. Both double with each round trip, so QUIC's is the tighter one.
 const INITIAL_WINDOW: usize = 32 * 1024;
 
-/// The bytes in flight from a hub to a spoke that downloads a file. They allow 800 Mbit/s at a round trip of 40 ms.
-pub const FILE_WINDOW_BYTES: usize = 4 * 1024 * 1024;
+/// The bytes in flight from a hub to a spoke that downloads a file. They allow 315 Mbit/s at a round trip of 40 ms.
+///
+/// noq ends a connection when a stream has more than 2,048 unread packets, as it can behind a single lost one. These
+/// bytes fill 1,430 of the smallest full packets, which leaves a margin for duplicates and short ones.
+pub const FILE_WINDOW_BYTES: usize = 1536 * 1024;
 
-/// QUIC's own largest send buffer, so that the window never limits a fast link.
-const MAX_WINDOW: usize = FILE_WINDOW_BYTES;
+/// Above QUIC's own send buffer, so that the window never limits a fast link.
+const MAX_WINDOW: usize = 2 * SEND_BUFFER_BYTES;
 
 /// The time that a chunk may take to be acknowledged, in addition to two round trips of the idle path.
 const QUEUE_DELAY: Duration = Duration::from_millis(300);

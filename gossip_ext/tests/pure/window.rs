@@ -183,8 +183,7 @@ fn the_window_narrows_when_the_link_becomes_slow() {
     let mut link = Link::new(FAT, ms(50));
     link.burst(4 * MEGABYTE);
     link.bytes_per_second = SLOW;
-    // The last wide window of 4 MiB takes 131 s.
-    link.offer(20 * MEGABYTE, 200_000, 200);
+    link.offer(10 * MEGABYTE, 100_000, 100);
     assert!(link.offer(0, 1, 20).0 < ms(2_000));
 }
 
