@@ -263,7 +263,10 @@ class Follower:
             self._refused.append(key)
         if share.state in ("refused", "vanished"):
             self._leave(key)
-        if share.state in ("whole", "vanished") or (share.state == "refused" and not share.join.base):
+        is_file_refused = share.state == "refused" and not share.join.base
+        if is_file_refused:  # its sender may have given it up, so only the hub's next list can lead to events
+            self._wanted = [one for one in self._wanted if one.sha256 != share.join.transfer.sha256]
+        if is_file_refused or share.state in ("whole", "vanished"):
             self.interrupt()
         else:
             self.want(self._wanted)
