@@ -16,8 +16,10 @@ from broker.admin import Admin
 from broker.errors import AccessDenied
 from broker.protocol.exchange.machine import Exchange
 from broker.protocol.exchange.messages import Kind, Packet
+from broker.protocol.exchange.peer import Peer
 from broker.protocol.ticket import Ticket
 from broker.runtime.tasks import cancel_and_wait, in_background
+from broker.spoke.files.receiving import receiving
 from tests.cli.processes import Running
 from tests.hub.access.test_reload import NODE, SECRET, access, reload
 from tests.hub.cluster.test_cluster import cluster_invite
@@ -96,6 +98,12 @@ async def fleet(tmp_path):
         yield fleet
 
 
+@pytest.fixture
+def always_paced(monkeypatch):
+    """Keep the hub from serving a whole file in the moment before a receiver has its neighbours."""
+    monkeypatch.setattr(Peer, "is_starved", False)
+
+
 def without(runs, held):
     """Return the runs that are left of an offer when some pieces are taken out."""
     parts = [list(part) for run in runs for is_held, part in groupby(run, held.__contains__) if not is_held]
@@ -136,6 +144,7 @@ async def test_neighbours_carry_the_file_beside_a_subscription_and_a_direct_conn
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [None, "false", "edited"])
+@pytest.mark.usefixtures("always_paced")
 async def test_a_late_receiver_gets_only_right_pieces_from_one_that_has_the_file(tmp_path, monkeypatch, fault, caplog):
     async with a_fleet(tmp_path, topics={"uplink_bytes": 50 * STEP}) as fleet:
         await fleet.send(DATA)
@@ -354,6 +363,7 @@ async def test_runs_wait_for_room_in_a_small_send_queue(tmp_path, max_frame_byte
 @pytest.mark.system
 @pytest.mark.parametrize("commit", peers(since("b7ca666")))
 @pytest.mark.parametrize("is_released_first", [False, True])
+@pytest.mark.usefixtures("always_paced")
 async def test_a_released_receiver_is_a_neighbour(tmp_path, commit, is_released_first):
     data = content(1, 20 * len(DATA))
     path = tmp_path / "released"
@@ -373,3 +383,20 @@ async def test_a_released_receiver_is_a_neighbour(tmp_path, commit, is_released_
         assert fleet.sent() < len(pieces(data))
         assert device.pieces("received" if is_released_first else "sent")
         assert MetricValues(fleet.hub)("file_wrong_pieces_total") == 0
+
+
+@pytest.mark.parametrize("is_given_up", [False, True])
+async def test_the_receipt_of_a_spoke_waits_for_each_of_its_paths(fleet, withheld, is_given_up):
+    withheld.add(10)
+    await fleet.send(DATA)
+    slow = await fleet.add()
+    await until(lambda: slow.done)
+    async with receiving(slow.spoke._runtime, TOPIC, fleet.directory / "second") as second:
+        await second.receive(until_changed=False, timeout=TIMEOUT, progress=None)
+        await slow.spoke.call("hub.topics")  # the hub now has what the spoke has reported
+        assert not (await fleet.sender.receipts(TOPIC, timeout=0)).received
+        if is_given_up:
+            await cancel_and_wait(slow.task)
+        withheld.clear()
+        assert len((await fleet.sender.receipts(TOPIC, timeout=TIMEOUT)).received) == 1
+        assert slow.has(DATA) != is_given_up

@@ -21,6 +21,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from broker.errors import BrokerError, CallError, CallTimeout, FileError
 from broker.protocol.files import FileList, Transfer
@@ -45,6 +46,9 @@ BEHIND_INTERVAL: Final = 1.0
 RESTORED_INTERVAL: Final = 30.0
 """Seconds after which a hub is asked again whether an operator has accepted its loss of events."""
 MAX_PAST_GOALS: Final = 64
+
+_groups = WeakValueDictionary[tuple[SpokeRuntime, str, bool], set["Receiver"]]()
+"""A spoke's open receivers of a topic, with an installer or without. They share the spoke's one receipt."""
 
 
 @asynccontextmanager
@@ -93,6 +97,9 @@ class Receiver:
         """The one of those two that is in use."""
         name = hashlib.sha256(bytes(self._target.given)).hexdigest()[:16]
         self._receipt = FileReceipt(topic, name, has_installer=install is not None)
+        self._group = _groups.setdefault((runtime, topic, install is not None), set())
+        self._is_held_back = False
+        """Whether the receipt was last sent as not installed, only because another path lacked the file."""
         self._goal: Transfer | None = None
         self._past_goals = deque[Origin](maxlen=MAX_PAST_GOALS)
         self._last_goal_at = 0.0
@@ -106,9 +113,11 @@ class Receiver:
 
     async def start(self) -> None:
         await self._target.run(self._fetcher.refresh)
+        self._group.add(self)
 
     async def close(self) -> None:
         try:
+            self._leave_group()
             await self._by_exchange.stop()
             await self._by_events.stop()
         finally:
@@ -329,8 +338,19 @@ class Receiver:
             self._send_receipt()
 
     def _send_receipt(self) -> None:
+        receipt = self._receipt
+        all_agree = all(replace(other._receipt, receiver=receipt.receiver) == receipt for other in self._group)
+        self._is_held_back = receipt.is_installed and not all_agree
+        if self._is_held_back:
+            receipt = replace(receipt, is_installed=False)
         with self._fetcher.subscribed():
-            self._runtime.reporter.report_file(self._receipt)
+            self._runtime.reporter.report_file(receipt)
+
+    def _leave_group(self) -> None:
+        self._group.discard(self)
+        for other in self._group:
+            if other._is_held_back and not self._runtime.is_ending:
+                other._send_receipt()
 
     def _check_stalled(self, files: FileList, awaited: set[str]) -> None:
         """Report why there is nothing to receive, if that is a fault."""
