@@ -19,7 +19,6 @@ from broker.protocol.exchange.messages import Kind, Packet
 from broker.protocol.exchange.peer import Peer
 from broker.protocol.ticket import Ticket
 from broker.runtime.tasks import cancel_and_wait, in_background
-from broker.spoke.files.receiving import receiving
 from tests.cli.processes import Running
 from tests.hub.access.test_reload import NODE, SECRET, access, reload
 from tests.hub.cluster.test_cluster import cluster_invite
@@ -385,16 +384,17 @@ async def test_a_released_receiver_is_a_neighbour(tmp_path, commit, is_released_
         assert MetricValues(fleet.hub)("file_wrong_pieces_total") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_given_up", [False, True])
 async def test_the_receipt_of_a_spoke_waits_for_each_of_its_paths(fleet, withheld, is_given_up):
     withheld.add(10)
     await fleet.send(DATA)
     slow = await fleet.add()
     await until(lambda: slow.done)
-    async with receiving(slow.spoke._runtime, TOPIC, fleet.directory / "second") as second:
-        await second.receive(until_changed=False, timeout=TIMEOUT, progress=None)
-        await slow.spoke.call("hub.topics")  # the hub now has what the spoke has reported
-        assert not (await fleet.sender.receipts(TOPIC, timeout=0)).received
+    by_events = Device(slow.spoke, fleet.directory / "second")
+    async with in_background(by_events.follow()):
+        await until(lambda: by_events.has(DATA))
+        assert not (await fleet.sender.receipts(TOPIC, timeout=0.5)).received
         if is_given_up:
             await cancel_and_wait(slow.task)
         withheld.clear()
