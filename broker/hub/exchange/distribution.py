@@ -93,7 +93,9 @@ class Distribution:
         self._remove_node(member)
 
     def close(self) -> None:
+        """Close the source after the last member has left, and break the reference cycles."""
         self.source.close()
+        del self._exchange, self._mesh
 
     def on_drained(self, member: Member) -> None:
         if member.peer:

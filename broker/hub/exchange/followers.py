@@ -284,7 +284,7 @@ class Followers(Component, StoreListener, Collector):
 
     def stop(self) -> None:
         for distribution in self._distributions.values():
-            distribution.close()
+            distribution.source.close()
         if self._storage.disk:
             self._storage.disk.close()
 
