@@ -121,6 +121,7 @@ class Receiver:
             await self._by_exchange.stop()
             await self._by_events.stop()
         finally:
+            del self._context, self._fetcher, self._by_exchange, self._by_events  # they refer back to this receiver
             await self._target.release()
 
     async def receive(self, *, until_changed: bool, timeout: float | None, progress: Progress | None) -> ReceivedFile:

@@ -85,7 +85,7 @@ class Share:
         self._is_ticking = False
         self._has_left = False
         stats = self._link.stats()
-        self._hub = Peer(self._send_to_hub, "hub", stats.rtt if stats else 0.0)
+        self._hub = Peer(partial(_send_to_hub, owner, join.number), "hub", stats.rtt if stats else 0.0)
         self._link.send_control_frame(join.frame())
 
     def leave(self) -> None:
@@ -98,11 +98,6 @@ class Share:
             self._exchange = None
 
     # The hub.
-
-    def _send_to_hub(self, packet: bytes) -> None:
-        frame = PacketMessage.wrap(self.join.number, packet)
-        self._owner.limits.up.spend(len(frame))
-        self._link.send_control_frame(frame)
 
     def on_packet(self, packet: bytes, wire_bytes: int) -> None:
         self._owner.limits.down.spend(wire_bytes)
@@ -307,3 +302,9 @@ class Share:
             self._tick_after(TICK)
         else:
             self._cache.clear()
+
+
+def _send_to_hub(owner: Owner, number: int, packet: bytes) -> None:
+    frame = PacketMessage.wrap(number, packet)
+    owner.limits.up.spend(len(frame))
+    owner.runtime.link.send_control_frame(frame)
