@@ -32,7 +32,7 @@ __all__ = ["Maker", "Read", "Turn", "choose_maker"]
 MAX_FRAME_SHARE: Final = 1 / 2
 """The largest share of the file's compressed pieces that a single frame may have."""
 MAX_SEGMENTS_SHARE: Final = 2 / 3
-"""The same for segments. It is larger because samples overestimate a program's patch by up to a third."""
+"""The largest share of the compressed pieces for segments. Samples overestimate a patch by up to a third."""
 MAX_SHRINKAGE: Final = 16
 """A file that is this many times smaller than a large base is not worth the wait for its index."""
 HOPELESS_SHARE: Final = 0.9

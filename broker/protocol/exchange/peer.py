@@ -1,4 +1,4 @@
-"""What a node of an exchange knows about the other end of a link."""
+"""The state that a node of an exchange keeps about the other end of a link."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ RUNS_PER_WINDOW: Final = 4
 RUNS_PER_PEER: Final = 16
 """The most runs of full length that are open with a neighbour. They fit into its send queue."""
 HUB_RUNS_PER_PEER: Final = 32
-"""The same for the hub, which reads a run only when the send queue has room."""
+"""The most runs that the hub has open with a receiver. It reads a run only when the send queue has room."""
 
 _Queue = dict[Peer, None]
 

@@ -37,7 +37,7 @@ class Unavailable(FileError):
 
 @dataclass(frozen=True)
 class Context:
-    """What a receiver shares with its fetchers."""
+    """The state and callbacks that a receiver shares with its fetchers."""
 
     runtime: SpokeRuntime
     topic: str
