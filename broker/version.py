@@ -1,10 +1,8 @@
-"""The version of the installed package, as set in pyproject.toml."""
+"""The package's version. A test checks that it is the one in pyproject.toml.
 
-from importlib.metadata import PackageNotFoundError, version
+Every spoke tells it to its hub, and reading it with ``importlib.metadata`` would slow each program's start.
+"""
 
 __all__ = ["VERSION"]
 
-try:
-    VERSION = version("iroh-broker")
-except PackageNotFoundError:  # a source tree on the path, not installed
-    VERSION = "0+unknown"
+VERSION = "0.6.0"

@@ -7,7 +7,7 @@
 The first use of a release on a machine compiles its extension, which can take minutes: mark such a test `system`.
 Tests get a development build. `python -m tests.releases [COMMIT ...]` makes release builds, for benchmarks.
 A release runs with the Python packages of the current environment, not with those it was released with.
-It also reports the installed version as its own.
+Up to 0.5.0, it also reports the installed version as its own.
 """
 
 from __future__ import annotations

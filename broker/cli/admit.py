@@ -24,6 +24,7 @@ from broker.cli.output import LineWriter, note, print_stderr, warn_unanswered
 from broker.cli.running import run
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import ExecutionFailed, UsageError
+from broker.protocol.access.admissions import is_name
 from broker.protocol.access.invites import invite_id, is_invite_id
 from broker.protocol.relay_ticket import without_pin
 from broker.protocol.text import format_count
@@ -34,7 +35,10 @@ __all__ = ["assign", "ban", "forget", "invite", "kick", "unban", "withdraw"]
 
 NodeIdArgument = Annotated[
     str,
-    typer.Argument(metavar="NODE_ID", help="The NodeId (64 hex digits), as `broker ls TICKET spokes --json` shows it."),
+    typer.Argument(
+        metavar="NODE_ID",
+        help="A device's recorded name, or a NodeId (64 hex digits) as `broker ls TICKET spokes --json` shows it.",
+    ),
 ]
 
 
@@ -168,9 +172,12 @@ forget = _node_command("forget", "Remove an offline subscriber from receipts, un
 
 
 def _parse_node_id(node_id: str) -> str:
+    """Return a NodeId in lower case, or a name for the hub to look up."""
+    if is_name(node_id):
+        return node_id
     if not re.fullmatch(r"[0-9a-fA-F]{64}", node_id):
         where = "`broker ls TICKET spokes --json` lists connected ones, `broker receipts TICKET TOPIC --json` others"
-        raise UsageError(f"{node_id[:80]!r} is not a NodeId, which is 64 hex digits\n{where}")
+        raise UsageError(f"{node_id[:80]!r} is neither a recorded name nor a NodeId, which is 64 hex digits\n{where}")
     return node_id.lower()
 
 

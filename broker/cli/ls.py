@@ -82,6 +82,9 @@ FULL_NODE_ID: Columns = {"NodeId": "node_id"}
 HUB_NAME: Columns = {"hub": "hub_name"}
 """The column that names each spoke's hub in a cluster."""
 
+RELEASE: Columns = {"release": "release"}
+"""The last column of the spokes. It follows the hub's, because scripts may count the columns."""
+
 
 @client_command
 def ls(
@@ -119,7 +122,8 @@ async def _list(common: ClientOptions, ticket: str, kinds: tuple[Kind, ...]) -> 
                     listed += rows
             if not common.json:
                 hub = HUB_NAME if any("hub_name" in row for row in listed) else {}
-                await writer.table(kind.capitalize(), {**columns[kind], **hub}, listed)
+                release = RELEASE if kind == "spokes" else {}
+                await writer.table(kind.capitalize(), {**columns[kind], **hub, **release}, listed)
     warn_unanswered(unanswered.values(), "its spokes are missing from the output")
     return 0
 

@@ -3,6 +3,8 @@
 They are ordinary operations that only an administrator's NodeId may call: ``hub.invite``, ``hub.withdraw``,
 ``hub.assign``, ``hub.ban``, ``hub.unban``, ``hub.kick``, ``hub.forget``, ``hub.admissions``, ``hub.dial``,
 ``hub.undial``, ``hub.dials`` and ``hub.purge``.
+
+Their ``node_id`` can also be a recorded name. A name that a spoke only claims selects nobody.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from broker.hub.store.purge import PURGE_INPUT, Progress, Purge, PurgeRequest
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.topics import Topics
-from broker.protocol.access.admissions import check_name
+from broker.protocol.access.admissions import check_name, is_name
 from broker.protocol.access.invites import ID_LENGTH, invite_id, is_invite_id
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, Policy
 from broker.protocol.registration import Kind
@@ -49,7 +51,7 @@ ADMINS_ONLY: Final = (
 KICKED: Final = "kicked by an administrator"
 
 _NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
-_NODE_ID_SCHEMA: Final = {"type": "string", "pattern": "^[0-9a-fA-F]{64}$"}
+_NODE_ID_SCHEMA: Final = {"type": "string", "description": "a NodeId, or a device's recorded name"}
 _NODE_INPUT: Final = {
     "type": "object",
     "properties": {"node_id": _NODE_ID_SCHEMA},
@@ -107,6 +109,17 @@ def add_admin_operations(
         forget: Removes a NodeId's ended subscriptions from the receipts, and returns their number.
         ticket: Returns the hub's ticket with the given invite secret in it.
     """
+
+    def with_node_id(input: Any) -> Any:
+        """Return an operation's input, with a NodeId in place of a recorded name."""
+        given = input.get("node_id") if isinstance(input, dict) else None
+        return input | {"node_id": admission.resolve_name(given)} if is_name(given) else input
+
+    def read_node(input: Any) -> str:
+        return _parse_node_id(with_node_id(input))
+
+    def read_assignment(input: Any) -> dict[str, Any]:
+        return _parse_assignment(with_node_id(input))
 
     def check_uses(is_privileged: bool) -> None:
         """Raise ValidationFailed unless the hubs can count the uses of an invite."""
@@ -211,7 +224,7 @@ def add_admin_operations(
 
     def resolve_target(input: Any) -> Ticket:
         try:
-            return dialling.resolve(*_parse_dial_target(input))
+            return dialling.resolve(*_parse_dial_target(with_node_id(input)))
         except (TicketError, Unreachable, ValidationFailed) as error:
             given = input if isinstance(input, dict) else {}
             # Released hubs ignored `addrs` and `relays`, so a request that works without them is not refused.
@@ -276,13 +289,13 @@ def add_admin_operations(
 
     add("hub.invite", "Create an invite ticket", invite, _INVITE_INPUT, _parse_invite)
     add("hub.withdraw", "Withdraw an unspent invite", withdraw, _WITHDRAW_INPUT, _parse_invite_id)
-    add("hub.assign", "Give a name to a device, and ban its former holder", assign, _ASSIGN_INPUT, _parse_assignment)
-    add("hub.ban", "Disconnect a NodeId and refuse it from now on", ban, _NODE_INPUT, _parse_node_id)
-    add("hub.unban", "Lift the ban of a NodeId", unban, _NODE_INPUT, _parse_node_id)
-    add("hub.kick", "Disconnect a NodeId, which may reconnect", kick, _NODE_INPUT, _parse_node_id)
-    add("hub.forget", "Remove an offline subscriber from receipts", forget_everywhere, _NODE_INPUT, _parse_node_id)
+    add("hub.assign", "Give a name to a device, and ban its former holder", assign, _ASSIGN_INPUT, read_assignment)
+    add("hub.ban", "Disconnect a NodeId and refuse it from now on", ban, _NODE_INPUT, read_node)
+    add("hub.unban", "Lift the ban of a NodeId", unban, _NODE_INPUT, read_node)
+    add("hub.kick", "Disconnect a NodeId, which may reconnect", kick, _NODE_INPUT, read_node)
+    add("hub.forget", "Remove an offline subscriber from receipts", forget_everywhere, _NODE_INPUT, read_node)
     add("hub.dial", "Connect to a listening spoke and stay connected", dial, _DIAL_INPUT, resolve_target)
-    add("hub.undial", "Stop dialling a spoke and disconnect it", undial, _NODE_INPUT, _parse_node_id)
+    add("hub.undial", "Stop dialling a spoke and disconnect it", undial, _NODE_INPUT, read_node)
     add("hub.purge", "Delete the stored events of a topic or pattern", purge, PURGE_INPUT, PurgeRequest.read)
     add("hub.dials", "List the spokes that this hub dials", dials)
     add("hub.admissions", "List admitted NodeIds, banned NodeIds and unspent invites", admissions)
@@ -316,7 +329,9 @@ def _updated(output: Row, *fields: Future[Row] | None) -> Future[Row]:
 def _parse_node_id(input: Any) -> str:
     node_id = input.get("node_id") if isinstance(input, dict) else None
     if not isinstance(node_id, str) or not _NODE_ID.fullmatch(node_id.lower()):
-        raise ValidationFailed("node_id must be 64 hex digits, as `broker ls TICKET spokes --json` shows them")
+        raise ValidationFailed(
+            "node_id must be 64 hex digits, as `broker ls TICKET spokes --json` shows them, or a recorded name"
+        )
     return node_id.lower()
 
 

@@ -65,6 +65,7 @@ from broker.spoke.topics.deferred import DeferredEvents
 from broker.spoke.topics.listeners import TopicListeners
 from broker.spoke.topics.manager import SubscriptionManager
 from broker.spoke.topics.publisher import Publisher
+from broker.version import VERSION
 
 __all__ = ["SpokeRuntime"]
 
@@ -379,6 +380,7 @@ class SpokeRuntime:
                 capabilities=(*CAPABILITIES, *(capability for capability, enabled in chosen.items() if enabled)),
                 gossip=gossip,
                 addrs=() if gossip else addrs,
+                announced_release=VERSION,
             )
         )
         for component in self.components:

@@ -64,6 +64,11 @@ def test_commands_enrol_replace_and_withdraw(start: Start, tmp_path: Path) -> No
     assert new_id in refusal
     assert admin(data, "assign", hub.ticket, "k1", new_id)["replaced"] == old_id
     assert [cli("ls", fleet["ticket"], "--key", key).returncode for key in (old, new)] == [3, 0]
+    assert admin(data, "assign", hub.ticket, "Lima", "k1")["node_id"] == new_id
+    for command in "kick", "forget", "ban", "unban":
+        assert admin(data, command, hub.ticket, "Lima")["node_id"] == new_id
+    unknown = cli("ban", "k1", "--key", data / "admin.key", BROKER_TICKET=hub.ticket)
+    assert (unknown.returncode, "no device has the recorded name 'k1'" in unknown.stderr) == (1, True)
     assert admin(data, "withdraw", hub.ticket, fleet["id"])["uses_left"] == 2
     assert admin(data, "withdraw", single["ticket"])["id"] == single["id"]
     assert "ordinary ticket" in cli("withdraw", hub.ticket, "--key", data / "admin.key").stderr
@@ -131,7 +136,7 @@ def test_a_non_administrator_is_told_who_may_administer(start: Start, tmp_path: 
 
 
 def test_a_malformed_node_id_is_a_usage_error() -> None:
-    done = cli("ban", "hub1abc", "xyz")
+    done = cli("ban", "hub1abc", "x.z")
     assert done.returncode == 2
     assert "64 hex digits" in done.stderr
 

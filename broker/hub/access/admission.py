@@ -161,6 +161,21 @@ class Admission(Component):
         """Return the NodeId that has a recorded name, even if it is offline or banned, or None if nobody has it."""
         return self.state.holder_of(name)
 
+    def resolve_name(self, name: str) -> str:
+        """Return the one NodeId for which a name was recorded, or raise ValidationFailed."""
+        node_ids = self.state.recorded_as(name)
+        if not node_ids:
+            raise ValidationFailed(
+                f"no device has the recorded name {name!r}; `broker ls TICKET admissions` lists those names. If a "
+                "spoke only calls itself so, give its NodeId: the 64 hex digits in `broker ls TICKET spokes --json` "
+                "or `broker receipts TICKET TOPIC --json`"
+            )
+        if len(node_ids) > 1:
+            raise ValidationFailed(
+                f"{name!r} is ambiguous: hubs have recorded it for several devices; give one of {', '.join(node_ids)}"
+            )
+        return node_ids[0]
+
     def permissions_of(self, node_id: str) -> Permissions:
         """Return the permissions of a NodeId. Hubs of the cluster may do everything."""
         if node_id in self._hubs:
@@ -563,14 +578,17 @@ class Admission(Component):
         live = state.usable_invites(self._clock.time())
         invites = {f"{one.expires:020.6f} {number:04}": one for number, one in enumerate(live)}
 
+        def named(row: dict[str, Any]) -> dict[str, Any]:
+            name = state.name_of(row["node_id"])
+            return row | {"name": name} if name else row
+
         def admitted_row(node_id: str) -> dict[str, Any]:
             listed = (self.rules.allow, self.rules.admins, self._extra_admins, self._hub_admins.values())
             by = "config" if any(node_id in one for one in listed) else "invite"
-            row = {"node_id": node_id, "scopes": list(self.policy.scopes_of(node_id)), "by": by}
-            return row | ({"name": name} if (name := state.name_of(node_id)) else {})
+            return named({"node_id": node_id, "scopes": list(self.policy.scopes_of(node_id)), "by": by})
 
         def banned_row(node_id: str) -> dict[str, Any]:
-            return {"node_id": node_id, "by": "config" if node_id in self.rules.deny else "command"}
+            return named({"node_id": node_id, "by": "config" if node_id in self.rules.deny else "command"})
 
         def invite_row(key: str) -> dict[str, Any]:
             one = invites[key]

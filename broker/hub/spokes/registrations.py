@@ -48,6 +48,7 @@ from broker.protocol.topics.publication import ACK_LISTS
 from broker.protocol.wire import EXCHANGE, CloseCode
 from broker.runtime.clock import Clock
 from broker.transport import Transport
+from broker.version import VERSION
 
 __all__ = ["UNNAMED", "Registrations"]
 
@@ -220,6 +221,7 @@ class Registrations(Component):
             addrs=tuple(self._addrs())[:MAX_ADDRS],
             hosts=self._hosts,
             relays=(*home, *map(str, others))[:MAX_RELAYS],
+            announced_release=VERSION,
             **self._swarms.registration(),
         )
         extra = {} if invite is None else {"invite": invite}

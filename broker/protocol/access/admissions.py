@@ -126,6 +126,10 @@ class AdmissionState:
         """Return the NodeId that has a name. If two hubs have given it away, every hub picks the same holder."""
         return max(self._claimants.get(name, ()), key=lambda one: (self.devices[one].version, one), default=None)
 
+    def recorded_as(self, name: str) -> list[str]:
+        """Return the NodeIds for which a name was recorded. There are several if two hubs have given it away."""
+        return sorted(self._claimants.get(name, ()))
+
     def name_of(self, node_id: str) -> str | None:
         """Return the recorded name of a NodeId, or None."""
         name = self.devices.get(node_id, Device()).name

@@ -1,6 +1,7 @@
 // The Access page: lists admitted, invited and banned NodeIds, with forms to invite, kick and ban.
 import { explain, form, h, heading, labelled, moment, nodeIds, searchField, set, short, table } from "./dom.js";
 
+const NODE_ID_LENGTH = 64; // a name is shorter
 const LIFETIMES = [["an hour", 3600], ["a day", 86400], ["a week", 604800]];
 const STATES = { admitted: "admitted", banned: "banned", invites: "invited" };
 const closed = ({ connections, unanswered = [] }) =>
@@ -80,12 +81,13 @@ function inviteForm(hub, refresh) {
 }
 
 function banForm(hub, value, refresh) {
-  const id = h("input.mono", { value, required: true, pattern: "\\s*[0-9a-fA-F]{64}\\s*", spellcheck: false });
+  const id = h("input.mono", { value, required: true, pattern: "\\s*[\\w\\-]{1,64}\\s*", spellcheck: false });
   async function act(verb) {
     const node_id = id.value.trim();
-    if (verb !== "Unban" && !confirm(`${verb} ${short(node_id)}? Its connections will be closed immediately.`)) return [];
+    const shown = node_id.length === NODE_ID_LENGTH ? short(node_id) : node_id;
+    if (verb !== "Unban" && !confirm(`${verb} ${shown}? Its connections will be closed immediately.`)) return [];
     return [h("p.good", DONE[verb](await hub.call(`hub.${verb.toLowerCase()}`, { node_id })))];
   }
   const buttons = h(".bar", h("button", "Kick"), h("button.bad", "Ban"), h("button", "Unban"));
-  return tool("Kick or ban", act, refresh, labelled("NodeId", "or click one in a table", id), buttons);
+  return tool("Kick or ban", act, refresh, labelled("Recorded name or NodeId", "or click one in a table", id), buttons);
 }

@@ -1,5 +1,6 @@
 // The JavaScript client: connects a web page to a hub as a spoke. Manual: docs/programs/browser.md. Protocol: docs/reference/protocol.md.
 
+const RELEASE = "0.6.0";
 const CREDIT = 256; // stream items, or published events of one topic, that may be in flight
 const MAX_UNREAD = 1024; // unread events at which a subscription pauses
 const MAX_BUFFERED_EVENTS = 16384; // events that a subscription buffers; further ones must be repaired later
@@ -971,7 +972,7 @@ class Hub extends EventTarget {
   #registration() {
     const capabilities = ["topic.begin", "topic.pending", "hub.leaving", "hub.storing", ...(this.#options.observer ? ["observer"] : [])];
     if (this.#options.receipts) capabilities.push("reports/1");
-    return { name: this.#options.name, operations: [...this.#operations.values()], capabilities };
+    return { name: this.#options.name, operations: [...this.#operations.values()], capabilities, release: RELEASE };
   }
   async #login({ nonce }, socket, needsStore) {
     const { host } = this.#route, { token, invite } = this.#options;

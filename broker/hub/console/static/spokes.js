@@ -10,6 +10,7 @@ export function spokes(page) {
   const here = table("Spokes", [
     names,
     nodeIds,
+    { title: "Release", value: row => row.release },
     { title: "Path", value: path },
     numbers("Round trip", "rtt_ms", ms => (ms ? `${count(ms)} ms` : "")),
     numbers("Silent", "silent_for", seconds => (seconds ? `${Math.round(seconds)} s` : ""), "warn"),
