@@ -13,10 +13,10 @@ from broker.cli.options import (
     ClientOptions,
     DrainTimeout,
     TicketArgument,
-    client_command,
 )
 from broker.cli.output import LineWriter
 from broker.cli.running import run, stop_signal, wait_for_either
+from broker.cli.scraping import device_command
 from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_pattern
@@ -35,7 +35,7 @@ STATUS_TEXTS = {
 }
 
 
-@client_command
+@device_command
 def bridge(
     ticket: TicketArgument,
     url: Annotated[

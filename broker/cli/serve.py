@@ -41,6 +41,7 @@ from broker.cli.options import (
 )
 from broker.cli.output import LineWriter, note
 from broker.cli.running import INTERRUPTED, run, stop_signal
+from broker.cli.scraping import AllowScrape, Exporters, Scraping
 from broker.cli.spoke_http import HttpOption, http_address
 from broker.discovery.ticket_file import TICKET_VARIABLE, default_ticket
 from broker.errors import BrokerError, ConfigError, ConnectError, TicketError, UsageError
@@ -101,6 +102,8 @@ def serve(
     ] = None,
     name: SpokeName = None,
     http: HttpOption = None,
+    allow_scrape: AllowScrape = False,
+    exporter: Exporters = None,
     key: KeyFile = None,
     listen: Annotated[
         bool, typer.Option("--listen", help="Wait for a hub to connect to this spoke (`broker hub --dial`).")
@@ -170,9 +173,10 @@ def serve(
     """
     start_logging(log_level or "info", log_format or "text")
     ticket, module = _ticket_and_module(first, second, listen)
-    if module is None and not execs and not exec_streams:
+    if module is None and not execs and not exec_streams and not allow_scrape:
         raise UsageError("nothing to offer: give MODULE:APP or --exec NAME=COMMAND")
     http = http_address(http)
+    scraping = Scraping.parse(allow_scrape, exporter)
     secret = load_key(key, ticket)
     app_logging = partial(application_logging, log_level, keep_format=json or log_format is not None)
     with app_logging():
@@ -188,6 +192,7 @@ def serve(
     options = replace(spoke.options, **{key: value for key, value in given.items() if value is not None})
     spoke.configure(name=name, secret=secret, options=options)
     offer_commands(spoke, execs or [], exec_streams or [])
+    scraping.apply(spoke)
     if ticket is not None and not module:  # an app may have an identity of its own
         check_invite_has_key(ticket, key)
     stop_on_hangup()

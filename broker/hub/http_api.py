@@ -81,29 +81,39 @@ class HttpApi:
         try:
             return web.json_response(await self._serve(request))
         except errors.BrokerError as error:
-            status = next(status for kind, status in STATUSES.items() if isinstance(error, kind))
-            status = 503 if error.retryable and status in (404, 502) else status
-            if status == 429:
-                self._metrics.record_limit("http_requests")
-            return web.json_response(_describe(error), status=status, headers=HEADERS.get(status))
+            return self.error_response(error)
         finally:
             self.requests.pop(id(request), None)
 
+    def error_response(self, error: errors.BrokerError) -> web.Response:
+        """Return the response to a failed request, and count it if it has reached a limit."""
+        status = next(status for kind, status in STATUSES.items() if isinstance(error, kind))
+        status = 503 if error.retryable and status in (404, 502) else status
+        if status == 429:
+            self._metrics.record_limit("http_requests")
+        return web.json_response(_describe(error), status=status, headers=HEADERS.get(status))
+
+    async def connection_of(self, node_id: str) -> HttpConnection:
+        """Return the connection of an authenticated token, and open one if it has none."""
+        if node_id not in self._connections:
+            self._connections[node_id] = HttpConnection(self._port.transport, node_id, self._connections.pop)
+        connection = self._connections[node_id]
+        await connection.wait_registered()
+        return connection
+
     async def _serve(self, request: web.Request) -> Any:
-        node_id = self._authenticate(request)
+        node_id = self.authenticate(request)
         action, name = request.match_info["action"], request.match_info["name"]
         options = _read_options(request, PARAMETERS[action])
         with keeping_open(request):
             body = await self._read_body(request, node_id)
-            self._authenticate(request)  # again, because the rules may have changed meanwhile
-            if node_id not in self._connections:
-                self._connections[node_id] = HttpConnection(self._port.transport, node_id, self._connections.pop)
-            await (connection := self._connections[node_id]).wait_registered()
+            self.authenticate(request)  # again, because the rules may have changed meanwhile
+            connection = await self.connection_of(node_id)
             if action == "publish":
                 return await _publish(connection, name, body, options, self._is_ready)
             return await connection.call(name, _parse(body) if body else None, **{"timeout": CALL_TIMEOUT} | options)
 
-    def _authenticate(self, request: web.Request) -> str:
+    def authenticate(self, request: web.Request) -> str:
         """Return the NodeId of a request's token, if the request may be served. Being an open hub is not enough,
         because a proxy in front of one may guard only ``/ws``."""
         if (refusal := self._port.check_request(request)) is not None:

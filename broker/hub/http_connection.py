@@ -85,12 +85,16 @@ class HttpConnection(BaseConnection):
         sequence.waiting.append(asyncio.Future())
         return sequence.waiting[-1]
 
-    def call(self, operation: str, input: Any, timeout: float, to: str | None = None) -> asyncio.Future[Any]:
-        """Start a call. The future gets its output, or the first item of a stream. The hub enforces the timeout."""
+    async def call(self, operation: str, input: Any, timeout: float, to: str | None = None) -> Any:
+        """Return a call's output, or the first item of a stream. The hub enforces the timeout; cancelling aborts."""
         request = {"requestId": (id := secrets.token_hex(8)), "operationId": operation, "input": input, "stream": False}
         request["timeoutMs"] = max(1, round(timeout * 1000))
         self._send("call.requested", request if to is None else {**request, "target": to})
-        return self._calls.setdefault(id, asyncio.Future())
+        try:
+            return await self._calls.setdefault(id, asyncio.Future())
+        finally:
+            if self._calls.pop(id, None) is not None and not self.closing:
+                self._send("call.aborted", {"requestId": id})
 
     def _send(self, type: str, detail: Any, meta: dict[str, Any] | None = None) -> None:
         if self.closing:

@@ -50,6 +50,7 @@ from broker.hub.memory import fit_to_memory
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.hub.relay_watch import RelayWatch
 from broker.hub.reports.roster import ROSTER_FILE, RosterFile
+from broker.hub.scrape.routes import ScrapeRoutes
 from broker.hub.spokes.dial_list import DialList
 from broker.hub.spokes.dialling import Dialler
 from broker.hub.store.confirmed_commit import FILE as CONFIRMED_COMMIT_FILE
@@ -433,7 +434,9 @@ class Hub:
             await self._start_task(watcher, "broker-addresses")
         if config.cluster.secret is not None:
             self._member_list = MemberList(config, ClusterSecret(cluster.secret), self._available_hubs)
-        routes = [self._http_api.route()] if config.web.enabled else []
+        scrapes = ScrapeRoutes(config, self._http_api, router.scrape_targets, router.admission, router.call_messages)
+        metrics.registry.register(scrapes)
+        routes = [self._http_api.route(), *scrapes.routes()] if config.web.enabled else []
         await self._stack.enter_async_context(
             web.serve(
                 not_ready=self._not_ready_reason,

@@ -62,6 +62,7 @@ from broker.hub.reports.roster import RosterFile
 from broker.hub.reports.savings import GossipSavings
 from broker.hub.reports.shared_roster import SharedRoster
 from broker.hub.router import Router
+from broker.hub.scrape.targets import ScrapeTargets
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.spokes.dialling import Dialler
@@ -389,10 +390,15 @@ class HubRouter(Router):
             transport, sessions, calls, topics, subscriptions, log_subscriptions, followers, operations, queries, clock,
             lag_of=lambda peer: lagging.lag_of(peer) + log.count_waiting(peer),
         )  # fmt: skip
+        self.scrape_targets = ScrapeTargets(sessions, calls, admission, topic_store, queries, metrics, clock)
+
+        def forget(node_id: str) -> int:
+            self.scrape_targets.forget(node_id)
+            return receipts.forget(node_id)
+
         add_admin_operations(
             operations, listings, sessions, admission, dialling, cluster, queries, topics, topic_store,
-            groups.log.read_progress, disconnect=self.kick, forget=lambda node_id: receipts.forget(node_id),
-            ticket=ticket,
+            groups.log.read_progress, disconnect=self.kick, forget=forget, ticket=ticket,
         )  # fmt: skip
         self.introductions = Introductions(
             transport, sessions, calls, admission, operations, metrics, scheduler, clock, rng, sign
@@ -468,6 +474,7 @@ class HubRouter(Router):
             self.shortcuts,
             dialling,
             queries,
+            self.scrape_targets,  # after the registrations, which decide what a spoke may offer
             broadcasts,
             self.watch,
         )

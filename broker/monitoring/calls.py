@@ -10,6 +10,7 @@ from prometheus_client.core import Metric
 
 from broker.monitoring.exposition import CounterTable, HistogramTable, TracedHistogram
 from broker.monitoring.labels import LabelTable
+from broker.protocol.wire import SCRAPE_PREFIX
 
 __all__ = ["CallStats"]
 
@@ -45,7 +46,10 @@ class _OperationStats:
 
 
 class CallStats:
-    """Counts and times finished calls by operation. Up to ``limit`` operations have a label, as labels.py decides."""
+    """Counts and times finished calls by operation. Up to ``limit`` operations have a label, as labels.py decides.
+
+    Scrapes are left out. Prometheus has ``up`` for them, and they would distort the shares of failed and slow calls.
+    """
 
     def __init__(self, limit: int, now: Callable[[], float] = time.monotonic) -> None:
         self._labels = LabelTable(limit, lambda label: _OperationStats(), now)
@@ -53,7 +57,8 @@ class CallStats:
 
     def expect(self, operation: str) -> None:
         """Start the series of a registered operation at zero, if a label is free."""
-        self._labels.expect(operation)
+        if not operation.startswith(SCRAPE_PREFIX):
+            self._labels.expect(operation)
 
     def record(self, operation: str, code: str, seconds: float | None, trace: str = "") -> None:
         """Count a finished call.
@@ -66,6 +71,8 @@ class CallStats:
         """
         stats = self._operations.get(operation)
         if stats is None:
+            if operation.startswith(SCRAPE_PREFIX) and code != "ACCESS_DENIED":
+                return
             # If operations that do not exist got labels, any caller could use up the limit.
             exists = code not in ("OPERATION_NOT_FOUND", "ACCESS_DENIED")
             stats = self._labels.use(operation) if exists else self._labels.find(operation)
@@ -77,7 +84,8 @@ class CallStats:
 
     def record_absent(self, operation: str) -> None:
         """Count a call whose target is not connected. `record` counts it too."""
-        self._labels.find(operation).absent += 1
+        if not operation.startswith(SCRAPE_PREFIX):
+            self._labels.find(operation).absent += 1
 
     def absent_family(self) -> Metric:
         """Return the hub's metric of those calls."""

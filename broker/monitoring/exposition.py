@@ -24,6 +24,7 @@ from prometheus_client.samples import Sample
 
 __all__ = [
     "OTHER",
+    "Collected",
     "CounterTable",
     "GaugeTable",
     "Histogram",
@@ -252,7 +253,7 @@ def read_series(family: Metric, name: str, bound: str | None = None) -> Iterable
     return [(tuple(sorted(one.labels.items())), one.value) for one in samples]
 
 
-class _Collected(Collector):
+class Collected(Collector):
     """Wraps metric families that were already collected, because prometheus_client only encodes collectors."""
 
     def __init__(self, families: list[Metric]) -> None:
@@ -270,7 +271,7 @@ def encode(registry: CollectorRegistry, *, openmetrics: bool) -> bytes:
     """Encode all metrics of a registry, in OpenMetrics or in the Prometheus text format."""
     families = list(registry.collect())
     lines = [line for table in families if isinstance(table, FastFamily) for line in table.lines(openmetrics)]
-    small = _Collected([family for family in families if not isinstance(family, FastFamily)])
+    small = Collected([family for family in families if not isinstance(family, FastFamily)])
     rest: bytes
     if openmetrics:
         rest = openmetrics_exposition.generate_latest(small, **NO_ESCAPING)  # type: ignore[no-untyped-call]

@@ -1,7 +1,7 @@
 """The HTTP server of hubs, spokes and relays: ``/metrics``, ``/healthz``, ``/readyz`` and a plain status page.
 
 ``/healthz`` reports that the process is alive. ``/readyz`` reports whether it can take work and, if not, why. All these
-routes are read-only. A hub adds further ones (hub/web.py and hub/http_api.py).
+routes are read-only. A hub adds further ones (hub/web.py, hub/http_api.py and hub/scrape/).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import logging
 import socket
 import traceback
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, closing, contextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, closing, contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -29,7 +29,7 @@ from broker.monitoring.exposition import content_type, encode
 from broker.runtime.container import health_endpoint
 from broker.runtime.descriptors import open_file_limit
 
-__all__ = ["keeping_open", "serve_http"]
+__all__ = ["beyond_limit", "keeping_open", "serve_http"]
 
 log = logging.getLogger("broker.transport")
 
@@ -62,6 +62,7 @@ Above it, blocking the event loop costs more than a thread does. A typical scrap
 HTTP_FLAG_ADVICE: Final = "choose another address with --http HOST:PORT, or disable HTTP with --http off"
 NO_STORE: Final = {"Cache-Control": "no-store"}
 _KEPT_OPEN: Final = web.AppKey("kept_open", set[object])
+_BEYOND_LIMIT: Final = web.AppKey("beyond_limit", set[object])
 
 
 class _RequestErrors(logging.Logger):
@@ -133,14 +134,23 @@ async def serve_http(
         await runner.cleanup()
 
 
-@contextmanager
-def keeping_open(request: web.Request) -> Iterator[None]:
+def keeping_open(request: web.Request) -> AbstractContextManager[None]:
     """Make a request's connection the last to be closed at `MAX_CONNECTIONS`. Use it only for known clients."""
-    request.app[_KEPT_OPEN].add(request.protocol)
+    return _member_of(request.app[_KEPT_OPEN], request.protocol)
+
+
+def beyond_limit(request: web.Request) -> AbstractContextManager[None]:
+    """Keep a request's connection from counting towards `MAX_CONNECTIONS`. The caller must limit such requests."""
+    return _member_of(request.app[_BEYOND_LIMIT], request.protocol)
+
+
+@contextmanager
+def _member_of(connections: set[object], connection: object) -> Iterator[None]:
+    connections.add(connection)
     try:
         yield
     finally:
-        request.app[_KEPT_OPEN].discard(request.protocol)
+        connections.discard(connection)
 
 
 async def _close_unused_connections(runner: web.AppRunner) -> None:
@@ -162,7 +172,7 @@ async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, ad
     loop, limit = asyncio.get_running_loop(), min(MAX_CONNECTIONS, open_file_limit() // 4)
 
     async def serve(connection: socket.socket) -> None:
-        if len(others := requests.connections) >= limit:
+        if len(others := requests.connections) >= limit + len(runner.app[_BEYOND_LIMIT]):
             next((one for one in others if one not in runner.app[_KEPT_OPEN]), others[0]).force_close()
         secure: dict[str, Any] = {}
         if tls is not None:
@@ -216,6 +226,7 @@ def _application(
 
     app = web.Application()
     app[_KEPT_OPEN] = set()
+    app[_BEYOND_LIMIT] = set()
     own = [web.get("/", page), web.get("/healthz", healthz), web.get("/readyz", readyz)]
     if registry is not None:
         own.append(web.get("/metrics", partial(metrics, registry)))

@@ -13,7 +13,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -176,26 +176,37 @@ class Client(Blocking):
     ) -> None:
         self._ticket = ticket
         self._new_spoke = partial(Spoke, name, secret=secret, options=options, middleware=tuple(middleware))
-        self._registries: list[CollectorRegistry | None] = []
+        self._exports: list[dict[str, Any]] = []
+        """The arguments of each `export_metrics`, for the spoke of a forked process."""
         self._key = object()
         self._closed = False
         weakref.finalize(self, _on_discard, self._key).atexit = False
         self._spoke()  # to report a wrong argument here
 
-    def export_metrics(self, registry: CollectorRegistry | None = None) -> None:
+    def export_metrics(
+        self,
+        registry: CollectorRegistry | None = None,
+        *,
+        allow_scrape: bool = False,
+        exporters: Mapping[str, str] | None = None,
+    ) -> None:
         """Add the client's Prometheus metrics to a registry, as `Spoke.export_metrics` does. This does not connect.
 
         Args:
             registry: The registry. None uses the default one, ``prometheus_client.REGISTRY``.
+            allow_scrape: Let Prometheus read the registry through the hub, once the client has connected.
+            exporters: With ``allow_scrape``, the URLs of further metrics to pass on, by a name of your choice.
         Raises:
-            TypeError: ``registry`` is not a ``CollectorRegistry``.
-            ValueError: The registry has another metric with the name of one of the client's.
+            TypeError: ``registry`` is not a ``CollectorRegistry``, ``allow_scrape`` no bool, or ``exporters`` no dict.
+            ValueError: The registry has another metric with the name of one of the client's. Or an exporter is invalid,
+                or is given without ``allow_scrape``.
             Closed: The client is closed.
         """
         with _process.lock:
-            self._spoke().export_metrics(registry)
-            if registry not in self._registries:
-                self._registries.append(registry)
+            self._spoke().export_metrics(registry, allow_scrape=allow_scrape, exporters=exporters)
+            export = {"registry": registry, "allow_scrape": allow_scrape, "exporters": dict(exporters or {})}
+            if export not in self._exports:
+                self._exports.append(export)
 
     def close(self) -> None:
         """Disconnect and end the background thread. Methods that wait in other threads fail; later ones raise Closed.
@@ -226,8 +237,8 @@ class Client(Blocking):
             self._check_open()
             if (spoke := _process.spokes.get(self._key)) is None:
                 spoke = _process.spokes[self._key] = self._new_spoke()
-                for registry in self._registries:
-                    spoke.export_metrics(registry)
+                for export in self._exports:
+                    spoke.export_metrics(**export)
             return spoke
 
     def _loop(self) -> OwnerLoop:

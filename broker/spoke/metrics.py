@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 
 from prometheus_client import REGISTRY, CollectorRegistry
@@ -15,9 +15,11 @@ from prometheus_client.core import Metric
 from broker import _gossip_ext as ext
 from broker.errors import Closed
 from broker.monitoring.spoke import SpokeCollector, SpokeCounts, spoke_families
+from broker.spoke.calls.operations import Offer
 from broker.spoke.component import Component
 from broker.spoke.misuse import WrongTypeError
 from broker.spoke.runtime import SpokeRuntime
+from broker.spoke.scrape import ScrapeServer
 
 __all__ = ["MetricsExporter"]
 
@@ -28,6 +30,7 @@ class MetricsExporter(Component):
     def __init__(self, spoke: SpokeCounts, runtime: SpokeRuntime) -> None:
         self._spoke = spoke
         self._collectors: tuple[SpokeCollector, ...] = ()
+        self._scrapes: ScrapeServer | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop on which the spoke runs, or None if it does not run."""
         self.follow(runtime)
@@ -39,6 +42,8 @@ class MetricsExporter(Component):
         runtime.add_first(self)
         for collector in self._collectors:
             collector.add(self)
+        if self._scrapes is not None:
+            self._scrapes.follow(runtime)
 
     def export_to(self, registry: CollectorRegistry | None) -> None:
         """Add the spoke to a registry, or to the default one for None, unless it is already there."""
@@ -58,6 +63,17 @@ class MetricsExporter(Component):
         else:
             with suppress(Closed):  # the spoke has not started, or its loop has ended
                 self._runtime.owner.schedule(self.on_started)
+
+    def allow_scrape(
+        self, registry: CollectorRegistry | None, exporters: Mapping[str, str], declare: Callable[[Offer], None]
+    ) -> None:
+        """Offer a registry that `export_to` has accepted, and some exporters. ``declare`` adds an operation."""
+        if registry is None:
+            registry = REGISTRY
+        if self._scrapes is None:
+            self._scrapes = ScrapeServer(self._runtime)
+        self._scrapes.add_registry(registry, SpokeCollector.of(registry, self), declare)
+        self._scrapes.add_exporters(exporters, declare)
 
     def on_call_ended(self, operation: str, code: str, seconds: float) -> None:
         """Count a call that the spoke has answered."""

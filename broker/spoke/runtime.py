@@ -33,6 +33,7 @@ from broker.protocol.wire import (
     PENDING,
     PROTOCOL_VERSION,
     REWIND,
+    SCRAPE_PREFIX,
     STARTS,
     STARTS_AT_LAST,
     STORING,
@@ -244,7 +245,8 @@ class SpokeRuntime:
             return "draining"
         if self._health.is_silent:
             return f"the hub has been silent for {self.link.options.idle_timeout:g} s or more"
-        operations = [f"the hub does not allow the operation {id}" for id in sorted(self.answers.denied.copy())]
+        denied = sorted(id for id in self.answers.denied.copy() if not id.startswith(SCRAPE_PREFIX))  # that is no work
+        operations = [f"the hub does not allow the operation {id}" for id in denied]
         if (excess := len(self._offers) - MAX_OPERATIONS) > 0:
             operations.append(f"the limit of {MAX_OPERATIONS} operations is exceeded by {excess}")
         return _summarize([*operations, *self.listeners.refusals()])

@@ -1172,27 +1172,45 @@ class Spoke:
         """
         return "gossip" if self._swarms.carries(topic) else "stream"
 
-    def export_metrics(self, registry: CollectorRegistry | None = None) -> None:
+    def export_metrics(
+        self,
+        registry: CollectorRegistry | None = None,
+        *,
+        allow_scrape: bool = False,
+        exporters: Mapping[str, str] | None = None,
+    ) -> None:
         """Add this spoke's Prometheus metrics to a registry of ``prometheus_client``, which the application serves.
 
-        Call it before or after the start; calling it again has no effect. The registry can be scraped from any thread,
+        Call it before or after the start; repeating a call has no effect. The registry can be scraped from any thread,
         even while the spoke's event loop is blocked. It shows the sum of all spokes that export to it, and keeps the
         counts of closed ones.
 
         Args:
             registry: The registry. None uses the default one, ``prometheus_client.REGISTRY``.
+            allow_scrape: Let Prometheus read the registry through the hub, with only the spoke's main series.
+            exporters: With ``allow_scrape``, the URLs of further metrics to pass on, by a name of your choice, such as
+                ``{"node": "http://127.0.0.1:9100/metrics"}``.
         Raises:
-            TypeError: ``registry`` is not a ``CollectorRegistry``.
+            TypeError: ``registry`` is not a ``CollectorRegistry``, ``allow_scrape`` no bool, or ``exporters`` no dict.
             ValueError: The registry has another metric with the name of one of the spoke's, all of which begin with
-                ``broker_``.
+                ``broker_``. Or an exporter is invalid, or is given without ``allow_scrape``.
         """
+        from broker.spoke.exporters import check_exporters
         from broker.spoke.metrics import MetricsExporter
+
+        if not isinstance(allow_scrape, bool):  # "false" from the environment must not opt in
+            raise WrongTypeError(f"allow_scrape must be True or False, not {allow_scrape!r:.80}")
+        if exporters and not allow_scrape:
+            raise ValueError("exporters needs allow_scrape=True")
+        check_exporters(exporters or {})
 
         def export() -> None:
             if self._exporter is None:
                 self._exporter = MetricsExporter(self, self._runtime)
                 self._update_call_observers()
             self._exporter.export_to(registry)
+            if allow_scrape:
+                self._exporter.allow_scrape(registry, exporters or {}, self._add)
 
         self._owner.call(export)
 

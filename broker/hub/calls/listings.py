@@ -257,6 +257,7 @@ class Listings:
             "slow": session.times_queue_full,
             "lagging": self._lag_of(session.peer),
             "operations": len(session.registration.operations),
+            "release": session.registration.release,
         }
 
     def _topic_rows(self, after: str) -> Iterator[tuple[str, Row]]:

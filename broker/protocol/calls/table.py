@@ -217,6 +217,10 @@ class CallTable:
         spoke = self._peers.get(peer)
         return tuple(spoke.operations.values()) if spoke else ()
 
+    def connections_of(self, node_id: str) -> tuple[CallPeer, ...]:
+        """Return a spoke's connections to all hubs of the cluster."""
+        return self._targets.connections_of(node_id)
+
     def is_subscription(self, peer: Peer, operation: str) -> bool:
         """Return whether an operation that this peer provides is a streaming one."""
         return self._peers[peer].operations[operation].kind == "subscription"

@@ -56,6 +56,9 @@ class Targets:
                 if len(known) == 1:
                     del self._by_key[key]
 
+    def connections_of(self, node_id: str) -> tuple[CallPeer, ...]:
+        return self._by_key.get(node_id, ())
+
     def find(self, caller: Peer, request: dict[str, Any], *, knows_all_hubs: bool) -> CallPeer:
         """Return the connection that gets a ``call.requested`` with a ``target``, or raise CallRefused."""
         operation, target = request["operationId"], _parse_target(request)

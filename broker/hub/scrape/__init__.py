@@ -1,0 +1,1 @@
+"""Lets Prometheus scrape devices through the hub: targets.py remembers them, and routes.py answers the requests."""
