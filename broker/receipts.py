@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final, Literal
 
 from broker.errors import CallTimeout, ExecutionFailed, HubAway, OperationNotFound, ValidationFailed
-from broker.protocol.files import Newest
+from broker.protocol.files import FileVersion, Newest
+from broker.protocol.reports.files import Step
 from broker.protocol.reports.message import RECEIPTS
 from broker.protocol.schema import validator
 from broker.protocol.topics.patterns import check_topic
 
-__all__ = ["QUERY_TIMEOUT", "Receipt", "Receipts", "Status", "poll_receipts"]
+__all__ = ["QUERY_TIMEOUT", "Receipt", "Receipts", "Status", "poll_receipts", "receipt_to_json"]
 
 FIRST_POLL, SLOWEST_POLL = 0.02, 0.5
 """The first and the longest interval between queries while waiting for receipts, in seconds."""
@@ -45,6 +46,22 @@ class Receipt:
     """
     offline_for: float | None
     """Seconds since the subscription ended or the hub found the subscriber silent; otherwise None."""
+    step: Step | None = field(default=None, compare=False)
+    """How far a receiver is with this file: ``waiting``, ``downloading``, ``installing``, ``rebooting``, ``installed``,
+    ``failed``, or ``copied`` to a path that lacks its installer. Like the next fields, it is None if unknown."""
+    downloaded: float | None = field(default=None, compare=False)
+    """The share of this file that has arrived, from 0 to 1."""
+    installed: FileVersion | None = field(default=None, compare=False)
+    """The version that the receiver has last confirmed."""
+    error: str | None = field(default=None, compare=False)
+    """One line on why this file is not installed. Only administrators get a device's own text."""
+
+
+def receipt_to_json(receipt: Receipt, *, is_file: bool = False) -> dict[str, Any]:
+    """Return a receipt as a JSON object. That of an event lacks the fields which only files have."""
+    if is_file:
+        return asdict(receipt)
+    return {name: getattr(receipt, name) for name in ("node_id", "name", "status", "offline_for")}
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,8 +75,8 @@ class Receipts:
     unanswered: tuple[str, ...] = ()
     """The names of the cluster's hubs that did not answer, and whose subscribers the list therefore lacks."""
     left_out: Mapping[str, int] = field(default_factory=dict, compare=False)
-    """The number of subscribers that are not listed, by reason: ``offline`` for ``max_offline`` or longer, or
-    ``closed`` normally without a key."""
+    """The number of subscribers that are not listed, by reason: ``offline`` for ``max_offline`` or longer,
+    ``closed`` normally without a key, or an ``observer`` that only looked."""
     newest: Newest | None = None
     """The file or event that the receipts are for, if the caller named none. None also if the topic has none."""
 
@@ -138,13 +155,19 @@ def _hub_may_answer_later(output: Mapping[str, Any]) -> bool:
     return any(hub["reason"] != "unsupported" for hub in output.get("unanswered", ()))
 
 
+def _read_receipt(row: Mapping[str, Any]) -> Receipt:
+    installed = row.get("installed") and validator(FileVersion).validate_python(row["installed"])
+    details = row.get("step"), row.get("downloaded"), installed, row.get("error")
+    return Receipt(row["node_id"], row["name"], row["status"], row["offline_for"], *details)
+
+
 async def _all_pages(ask: Ask, query: dict[str, Any]) -> tuple[Receipts, bool]:
     """Return the receipts, and whether they lack a hub that may answer a later query."""
     subscribers: list[Receipt] = []
     after, partial, unanswered, may_answer = "", None, set[str](), False
     while True:
         page = await ask({**query, "after": after})
-        subscribers += (Receipt(row["node_id"], row["name"], row["status"], row["offline_for"]) for row in page["rows"])
+        subscribers += map(_read_receipt, page["rows"])
         partial = partial or page["partial"]
         unanswered.update(hub["name"] for hub in page.get("unanswered", ()))
         may_answer |= _hub_may_answer_later(page)

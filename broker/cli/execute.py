@@ -14,6 +14,7 @@ import os
 import shlex
 import shutil
 import signal
+import threading
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager
@@ -27,6 +28,7 @@ from broker import Call, Spoke
 from broker.errors import ExecutionFailed, UsageError
 from broker.protocol.values import loads
 from broker.runtime.tasks import cancel_and_wait
+from broker.spoke.files.failure import CommandFailed
 
 __all__ = ["Command", "offer_commands"]
 
@@ -37,6 +39,8 @@ STDERR_TAIL_BYTES: Final = 2_000
 """Bytes from the end of a failed command's stderr that go into the error, because programs print the cause last."""
 READ_BYTES: Final = 65_536
 KILL_SECONDS: Final = 2.0
+LAST_OUTPUT_SECONDS: Final = 1.0
+"""Seconds to wait for the end of an installer's stderr after its exit. A daemon may keep it open."""
 STDERR: Final = 2
 
 
@@ -105,6 +109,21 @@ class Command:
         async with self._process(input, pass_through=True, env={**os.environ, **variables}) as (process, stderr):
             self._check_status(await process.wait(), await stderr)
 
+    async def install(self, input: Any, variables: Mapping[str, str]) -> None:
+        """Run the command like `run`, but do not wait for what it leaves behind. Raises CommandFailed."""
+        relay = _StderrRelay()
+        with relay.pipe() as stderr:
+            process = await self._start(None, {**os.environ, **variables}, stderr)
+        try:
+            with _killed_with_this_process(process.pid):
+                await _feed(process, orjson.dumps(input))
+                status = await process.wait()
+                await asyncio.to_thread(relay.ended.wait, LAST_OUTPUT_SECONDS)
+        finally:
+            await asyncio.shield(_kill(process))
+        if status:
+            raise CommandFailed(status, self.argv, stderr=relay.tail)
+
     @asynccontextmanager
     async def _process(
         self, input: Any, *, pass_through: bool = False, env: Mapping[str, str] | None = None
@@ -121,10 +140,10 @@ class Command:
             # Kill the group after a success too, or background children would outlive the call.
             await asyncio.shield(_kill(process, feeding, stderr))
 
-    async def _start(self, stdout: int | None, env: Mapping[str, str] | None) -> Process:
+    async def _start(self, stdout: int | None, env: Mapping[str, str] | None, stderr: int = PIPE) -> Process:
         starting = asyncio.create_task(
             asyncio.create_subprocess_exec(
-                *self.argv, stdin=PIPE, stdout=stdout, stderr=PIPE, env=env, start_new_session=True
+                *self.argv, stdin=PIPE, stdout=stdout, stderr=stderr, env=env, start_new_session=True
             )
         )
         try:
@@ -163,6 +182,31 @@ class Command:
             raise ExecutionFailed(
                 f"{self.operation}: {self.program} did not print JSON ({error}); it begins {start!r}"
             ) from None
+
+
+class _StderrRelay:
+    """Copies a pipe to our stderr for as long as any process holds it, and keeps the end of what has come."""
+
+    def __init__(self) -> None:
+        self.tail = b""
+        self.ended = threading.Event()
+
+    @contextlib.contextmanager
+    def pipe(self) -> Iterator[int]:
+        """Yield the descriptor to give to a process that starts within the block."""
+        reader, writer = os.pipe()
+        try:
+            threading.Thread(target=self._copy, args=(reader,), name="broker-stderr", daemon=True).start()
+            yield writer
+        finally:
+            os.close(writer)
+
+    def _copy(self, reader: int) -> None:
+        while chunk := os.read(reader, READ_BYTES):
+            self.tail = (self.tail + chunk)[-STDERR_TAIL_BYTES:]
+            _write_stderr(chunk)
+        os.close(reader)
+        self.ended.set()
 
 
 def offer_commands(spoke: Spoke, once: list[str], streams: list[str]) -> None:

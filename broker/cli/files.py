@@ -17,6 +17,7 @@ from broker.cli.pub_receipts import MaxOffline, ReceiptWait
 from broker.cli.running import INTERRUPTED, run, until_stopped
 from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import UsageError
+from broker.protocol.files import check_label
 from broker.protocol.topics.patterns import check_topic
 from broker.spoke import ReceivedFile, Spoke
 from broker.spoke.files.limit_rate import read_limit_rate
@@ -44,10 +45,14 @@ def send(
         ),
     ] = None,
     max_offline: MaxOffline = None,
+    label: Annotated[
+        str | None, typer.Option(metavar="TEXT", help="A name for this version, such as 2.4.1, which receipts show.")
+    ] = None,
     *,
     common: ClientOptions,
 ) -> int:
     """Send a file to everybody who runs `broker receive` on a topic, now or later."""
+    check_label(label)
     wait = ReceiptWait.from_options(topic, receipts, max_offline)
 
     async def main() -> int:
@@ -56,18 +61,19 @@ def send(
             started = time.monotonic()
             try:
                 with bar.shown():
-                    sent = await spoke.send_file(topic, file, progress=bar.update)
+                    sent = await spoke.send_file(topic, file, label=label, progress=bar.update)
             except BaseException:
                 await spoke.close(0)  # the queued pieces are of no use
                 raise
             if common.plain(writer):
-                await writer.json({"event": "sent", "size": sent.size, "sha256": sent.sha256, "author": spoke.node_id})
+                row = {"event": "sent", "size": sent.size, "sha256": sent.sha256, "author": spoke.node_id}
+                await writer.json(row | ({"label": label} if label else {}))
             else:
                 await writer.text(
                     f"{sent.size:,} bytes on {topic}, acknowledged by the hub in {time.monotonic() - started:.1f} s: "
-                    f"SHA-256 {sent.sha256}"
+                    f"SHA-256 {sent.sha256}" + (f", label {label}" if label else "")
                 )
-            return 0 if wait is None else await wait.confirm(common, spoke, sent.first, sent.last)
+            return 0 if wait is None else await wait.confirm(common, spoke, sent.first, sent.last, is_file=True)
 
     return run(main())
 
@@ -88,7 +94,8 @@ def receive(
         typer.Option(
             "--exec",
             metavar="COMMAND",
-            help="Install the file with COMMAND, at each start and after each send. The receipt waits for status 0.",
+            help="Install the file with COMMAND, at each start and after each send. The receipt waits for status 0. "
+            "Status 75 announces a reboot.",
         ),
     ] = None,
     limit_rate: Annotated[
@@ -112,7 +119,7 @@ def receive(
 
     async def install(file: ReceivedFile) -> None:
         assert command is not None
-        await command.run(file._asdict(), variables | {"BROKER_FILE_SHA256": file.sha256})
+        await command.install(file._asdict(), variables | {"BROKER_FILE_SHA256": file.sha256})
 
     async def main() -> int:
         connection = common.connect(ticket, "broker receive", insist=follow)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
+import time
 from collections import Counter
-from dataclasses import asdict, dataclass
-from typing import Annotated, Final
+from dataclasses import dataclass
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -15,6 +16,7 @@ from broker.cli.output import Columns, LineWriter
 from broker.cli.running import run
 from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_topic
+from broker.receipts import receipt_to_json
 from broker.spoke import Receipts
 
 __all__ = ["MaxOffline", "ReceiptWait", "receipts"]
@@ -32,7 +34,11 @@ PARTIAL: Final = {
     "restarted": "the hub has just restarted without a complete list, so subscribers may still be reconnecting",
     "forgotten": "a hub has forgotten offline subscribers that may have had this topic; try a shorter --max-offline",
 }
-LEFT_OUT: Final = {"offline": "offline for longer than --max-offline", "closed": "without a key that closed normally"}
+LEFT_OUT: Final = {
+    "offline": "offline for longer than --max-offline",
+    "closed": "without a key that closed normally",
+    "observer": "that only looked",
+}
 
 
 @client_command
@@ -52,15 +58,19 @@ def receipts(
     async def main() -> int:
         async with common.connect(ticket, "broker receipts") as spoke:
             found = await spoke.receipts(topic, timeout=wait, max_offline=max_offline)
+        is_file = bool(found.newest and found.newest.sha256)
         if common.plain(writer := LineWriter()):
-            await _print_receipts(writer, found, plain=True, newest=found.newest, received=found.received)
+            received = [receipt_to_json(one, is_file=is_file) for one in found.received]
+            await _print_receipts(writer, found, plain=True, is_file=is_file, newest=found.newest, received=received)
         elif (one := found.newest) is None:
             lacks = "may have a newer file or event at another hub" if found.partial else "has no whole file or event"
             await writer.text(f"{topic} {lacks}")
         else:
             what = f"{one.size:,} bytes, SHA-256 {one.sha256}" if one.sha256 else f"event {one.last}"
-            await writer.text(f"{topic}: {what}, from {one.author[:10]}")
-            await _print_receipts(writer, found, plain=False)
+            sent = f", sent {_format_time(one.sent_at)}" if one.sent_at else ""
+            label = f", label {one.label}" if one.label else ""
+            await writer.text(f"{topic}: {what}, from {one.author[:10]}{sent}{label}")
+            await _print_receipts(writer, found, plain=False, is_file=is_file)
         return 0 if found.complete else 1
 
     return run(main())
@@ -89,18 +99,22 @@ class ReceiptWait:
         check_topic(self.topic)
         await spoke.receipts(self.topic, Published("0" * 16, 1), max_offline=0)
 
-    async def confirm(self, common: ClientOptions, spoke: Spoke, first: Published, last: Published) -> int:
+    async def confirm(
+        self, common: ClientOptions, spoke: Spoke, first: Published, last: Published, *, is_file: bool = False
+    ) -> int:
         """Wait until the subscribers confirm these events, print their receipts, and return the exit status."""
         receipts = await spoke.receipts(self.topic, first, last, timeout=self.timeout, max_offline=self.max_offline)
         writer = LineWriter()
-        await _print_receipts(writer, receipts, plain=common.plain(writer))
+        await _print_receipts(writer, receipts, plain=common.plain(writer), is_file=is_file)
         return 0 if receipts.complete else 1
 
 
-async def _print_receipts(writer: LineWriter, receipts: Receipts, *, plain: bool, **fields: object) -> None:
+async def _print_receipts(
+    writer: LineWriter, receipts: Receipts, *, plain: bool, is_file: bool, **fields: object
+) -> None:
     """Print how many subscribers confirmed the published events, and which did not: as one JSON line if ``plain``, else
     as text and a table."""
-    missing = [asdict(one) for one in receipts.missing]
+    missing = [receipt_to_json(one, is_file=is_file) for one in receipts.missing]
     if plain:
         counts = Counter(one.status for one in receipts.subscribers)
         summary = {"complete": receipts.complete, "partial": receipts.partial, "counts": counts, "missing": missing}
@@ -123,4 +137,26 @@ async def _print_receipts(writer: LineWriter, receipts: Receipts, *, plain: bool
             "status": "status",
             "offline s": lambda row: None if row["offline_for"] is None else round(row["offline_for"]),
         }
+        if is_file:
+            columns = {**columns, "step": _format_step, "installed": _format_installed}
         await writer.table("Missing", columns, missing)
+    if errors := [row for row in missing if row.get("error")]:
+        await writer.table("Errors", {"name": "name", "error": "error"}, errors)
+    if any(one.step == "failed" and one.error is None for one in receipts.missing):
+        await writer.text("only administrators see why a device has failed: give an administrator's --key")
+
+
+def _format_step(row: dict[str, Any]) -> str:
+    has_share = row["step"] == "downloading" and row["downloaded"] is not None
+    return f"downloading {row['downloaded']:.0%}" if has_share else row["step"] or ""
+
+
+def _format_installed(row: dict[str, Any]) -> str:
+    if (version := row["installed"]) is None:
+        return ""
+    sent = version["sent_at"] and _format_time(version["sent_at"])
+    return ", ".join(filter(None, [version["label"], sent, version["sha256"][:10]]))
+
+
+def _format_time(unix_time: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(unix_time))

@@ -202,6 +202,9 @@ def sub(
             help="With --postpone-status: the delay before the event is redelivered. \\[default: 10s]",
         ),
     ] = None,
+    observer: Annotated[
+        bool, typer.Option("--observer", help="Only look: receipts and coverage do not wait for this subscriber.")
+    ] = False,
     http: HttpOption = None,
     *,
     common: ClientOptions,
@@ -224,6 +227,8 @@ def sub(
     address = http_address(http)
     if group is None and (in_order or exec is not None):
         raise UsageError("--in-order and --exec need a consumer group: add --group NAME")
+    if observer and group is not None:
+        raise UsageError("--observer only looks, and a member of a --group consumes events: give one of the two")
     if concurrency > 1 and (in_order or exec is None):
         raise UsageError("--concurrency needs --exec, and cannot be combined with --in-order")
     if group is not None and (isinstance(start, int) or policy != "block" or carrier not in ("auto", "stream")):
@@ -239,14 +244,20 @@ def sub(
     command = None if exec is None else Command.from_command_line(str(group), exec, "--exec")
 
     async def main() -> int:
+        connection: Any = common.connect(ticket, "broker sub")
+        connection._is_observer = observer
         async with (
-            common.connect(ticket, "broker sub") as spoke,
+            connection as spoke,
             optional_spoke_http(address, spoke),
             spoke.subscribe(*topics, since=start, policy=policy, max_block=max_block, carrier=carrier) as events,
         ):
             log.info("subscribed to %s", ", ".join(topics))
             try:
-                return await _EventPrinter(common, events, count, seconds, carrier).run(check)
+                status = await _EventPrinter(common, events, count, seconds, carrier).run(check)
+                has_reached_limit = status != INTERRUPTED and (count is not None or seconds is not None)
+                if has_reached_limit and common.spoke_name is None:
+                    spoke._runtime.reporter.report_look()
+                return status
             except* BrokenPipeError as error:  # as in `broker sub | head`, which the hub must not take for a crash
                 reader_gone = error
         raise reader_gone

@@ -223,6 +223,10 @@ class FileSearch:
         has_file = file is not None and (file.author, file.epoch) == key[1:]
         return has_file or (sequence is not None and sequence.newest_index == state.ring.next_index - 1)
 
+    def has_published(self, peer: int, topic: str) -> bool:
+        """Return whether a connection has published to a topic."""
+        return topic in self._topics and peer in self._topics[topic].publishers.values()
+
     def refresh(self, state: TopicState) -> bool:
         """Search a topic again if it may have a new file. Return False until its first search has ended."""
         if state.file_search.end == state.ring.next_index or not _may_have_files(state):
@@ -335,7 +339,7 @@ class FileSearch:
             # Devices keep a file that the hub has deleted.
             file = state.file_search.file if state.replaced < 0 else None
             if one := by_state.get("finished"):
-                file = Newest(one.author, one.epoch, one.first, one.last, one.size, one.sha256)
+                file = Newest(*one.send, one.size, one.sha256, one.label, one.version.sent_at)
             has_files = bool(by_state) or (expects_files and not state.has_last(self._store.now()))
             state.file_search = Searched(end, has_files, file, "sending" in by_state, state.file_search.ordinary_end)
             if has_files:
@@ -442,7 +446,7 @@ def _read_contents(read: _Read, transfer: Transfer, indexes: Sequence[int]) -> l
         found = read(transfer.origin(transfer.first + index))
         piece = Piece.of(found.detail) if found else None
         right = transfer.sha256, transfer.size, transfer.step, index * transfer.step
-        if piece is None or piece != Piece(*right, piece.data):
+        if piece is None or (piece.sha256, piece.size, piece.step, piece.offset) != right:
             return None
         pieces.append(piece)
     contents = []

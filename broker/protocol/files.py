@@ -12,24 +12,29 @@ from binascii import a2b_base64
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
-from typing import Any, Final, Literal, NamedTuple
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
-from broker.errors import FrameError
-from broker.protocol.messages import Flag, Id, Name, Number, Schema, Seq
+from broker.errors import FrameError, UsageError
+from broker.protocol.messages import LENIENT, Flag, Id, Name, Number, Schema, Seq
 from broker.protocol.record import Record
+from broker.protocol.schema import AfterValidator, Field
+from broker.protocol.text import escape_unprintable
 from broker.protocol.topics.positions import Origin
 
 __all__ = [
     "MAX_SENDING",
     "STALL_TIMEOUT",
     "FileList",
+    "FileVersion",
     "Found",
     "Newest",
     "Piece",
     "Searched",
+    "Send",
     "Transfer",
+    "check_label",
     "find_transfers",
 ]
 
@@ -39,6 +44,36 @@ MAX_SENDING: Final = 3
 """The most unfinished transfers of a topic that the hub lists, and that a receiver follows at the same time."""
 MAX_READS: Final = 64
 """The most events that one search reads. It needs one for each unfinished transfer and each other event."""
+MAX_LABEL_CHARS: Final = 64
+MAX_TIME: Final = 1e11
+"""A Unix time in the year 5138, up to which every reader can format a date."""
+
+
+def check_label(label: object) -> None:
+    """Raise UsageError unless this is a valid label of a file, or None."""
+    if label is not None and _valid_label(label) is None:
+        raise UsageError(f"a label must be one line of 1 to {MAX_LABEL_CHARS} printable characters, not {label!r:.80}")
+
+
+def _valid_label(label: object) -> str | None:
+    if isinstance(label, str) and 0 < len(label) <= MAX_LABEL_CHARS and escape_unprintable(label) == label:
+        return label
+    return None
+
+
+_Label = Annotated[str | None, AfterValidator(_valid_label), LENIENT]
+_Time = Annotated[Annotated[float, Field(ge=0, le=MAX_TIME, allow_inf_nan=False)] | None, LENIENT]
+Send = tuple[Name, Name, Number, Number]
+"""The author, the epoch, and the first and last sequence number, which identify one send of a file."""
+
+
+@dataclass(frozen=True, slots=True)
+class FileVersion:
+    """A version of a topic's file: its hash, its sender's label if any, and the Unix time of the send if known."""
+
+    sha256: Id
+    label: _Label = None
+    sent_at: _Time = None
 
 
 class Piece(Schema):
@@ -50,6 +85,9 @@ class Piece(Schema):
     step: Seq
     offset: Number
     data: str
+    label: _Label = None
+    sent_at: _Time = None
+    """Like ``label``, only in the last piece, which is the one that a search reads."""
 
     @classmethod
     def of(cls, detail: Any) -> Piece | None:
@@ -87,6 +125,17 @@ class Transfer(Record):
     state: Literal["finished", "sending", "stalled"]
     at: float = 0.0
     """The Unix time at which its newest piece arrived."""
+    label: _Label = None
+    sent_at: _Time = None
+
+    @property
+    def version(self) -> FileVersion:
+        """The file's version. For a sender of 0.5.0 or earlier, its time is that of the arrival."""
+        return FileVersion(self.sha256, self.label, self.sent_at or self.at or None)
+
+    @property
+    def send(self) -> Send:
+        return self.author, self.epoch, self.first, self.last
 
     def seq_at(self, offset: int) -> int:
         """Return the sequence number of the piece with the byte at ``offset``; beyond the end, that of the last."""
@@ -108,7 +157,7 @@ class Transfer(Record):
 class Newest:
     """A topic's newest file or event: the events ``first`` to ``last`` of one publisher and epoch.
 
-    ``size`` and ``sha256`` are None unless it is a file.
+    ``size`` and the fields of `FileVersion` are None unless it is a file.
     """
 
     author: str
@@ -117,6 +166,17 @@ class Newest:
     last: int
     size: int | None = None
     sha256: str | None = None
+    label: _Label = field(default=None, compare=False)
+    sent_at: _Time = field(default=None, compare=False)
+
+    @property
+    def version(self) -> FileVersion | None:
+        """The file's version, or None for an event."""
+        return FileVersion(self.sha256, self.label, self.sent_at) if self.sha256 else None
+
+    @property
+    def _send(self) -> Send:
+        return self.author, self.epoch, self.first, self.last
 
 
 @dataclass(slots=True)
@@ -203,7 +263,8 @@ def find_transfers(
         first = origin.seq - (0 if piece is None else piece.offset // piece.step)
         if piece is not None and first > 0:
             state: Any = "finished" if piece.is_last else "sending" if found.age < STALL_TIMEOUT else "stalled"
-            transfer = Transfer(piece.sha256, piece.size, piece.step, *origin[:2], first, found.oldest, state, found.at)
+            content = piece.sha256, piece.size, piece.step
+            transfer = Transfer(*content, *origin[:2], first, found.oldest, state, found.at, piece.label, piece.sent_at)
             if piece.is_last:
                 start = read(transfer.origin(first))
                 if not finished or (start and _is_overtaken(finished[0], start, found, read)):

@@ -1,7 +1,7 @@
 """The client library. A spoke connects to a hub, offers and calls operations, and publishes and subscribes
 to topics."""
 
-from broker.protocol.files import Newest
+from broker.protocol.files import FileVersion, Newest
 from broker.spoke.blocking.subscription import BlockingSubscription
 from broker.spoke.calls.client import Answer, Missing, RollCall
 from broker.spoke.calls.operations import Call
@@ -22,6 +22,7 @@ __all__ = [
     "BlockingSubscription",
     "Call",
     "Client",
+    "FileVersion",
     "GroupSubscription",
     "Missing",
     "NamedSubscription",

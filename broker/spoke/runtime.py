@@ -17,7 +17,7 @@ from broker.protocol.groups.messages import Presence
 from broker.protocol.messages import AccessMessage, HubError, ReplayMessage
 from broker.protocol.registration import MAX_ADDRS, MAX_OPERATIONS, MAX_RELAYS, GossipAddress, Registration, to_detail
 from broker.protocol.reports.files import FILE_RECEIPTS
-from broker.protocol.reports.message import KEYLESS, REPORTS
+from broker.protocol.reports.message import KEYLESS, OBSERVER, REPORTS
 from broker.protocol.text import format_count
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.publication import ACK_LISTS
@@ -214,6 +214,8 @@ class SpokeRuntime:
         self._draining = False
         self.offers_again = False
         """Whether the spoke offers its operations although it has drained; see `prepare_to_close`."""
+        self.is_observer = False
+        """Whether the spoke asks to be left out of receipts."""
         self.has_lifespan = False
         """Whether the spoke's lifespan has been entered for this run."""
         self.closing = 0
@@ -367,7 +369,7 @@ class SpokeRuntime:
         link, options = self.link, self.link.options
         offers = list(self._offers.values()) if offering and (self.offers_again or not self._draining) else []
         chosen = dict.fromkeys(GOSSIP_CAPABILITIES, options.gossip)
-        chosen |= {DIRECT: options.introduced, KEYLESS: self._is_keyless()}
+        chosen |= {DIRECT: options.introduced, KEYLESS: self._is_keyless(), OBSERVER: self.is_observer}
         gossip, endpoint = None, link.endpoint
         chosen[COMPRESSED_STREAMS] = endpoint is not None
         addrs = () if endpoint is None else tuple(endpoint.addrs())[:MAX_ADDRS]

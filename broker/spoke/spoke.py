@@ -1008,7 +1008,9 @@ class Spoke:
             only_datagrams=carrier == "datagram",
         )
 
-    async def send_file(self, topic: str, path: StrPath, *, progress: Progress | None = None) -> SentFile:
+    async def send_file(
+        self, topic: str, path: StrPath, *, label: str | None = None, progress: Progress | None = None
+    ) -> SentFile:
         """Publish a file as a series of events, and wait until the hub has acknowledged them.
 
         To learn who has it, call ``receipts(topic, sent.first, sent.last)`` with the result.
@@ -1016,12 +1018,13 @@ class Spoke:
         Args:
             topic: Topic name. Publish nothing else to it.
             path: The file. It must not change until this method returns.
+            label: A name for this version, of up to 64 characters, which receipts show.
             progress: Called on the spoke's event loop with the acknowledged bytes and the file's size.
         Returns:
             The file's size and hash, and its first and last event.
         Raises:
             FileError: The file is larger than the topic retains, or has changed, or another sender's has replaced it.
-            UsageError: The topic is invalid, or the file cannot be read.
+            UsageError: The topic or the label is invalid, or the file cannot be read.
             AccessDenied: This spoke may not publish to the topic.
             CallTimeout: The transfer has made no progress for 60 s.
             OperationNotFound: The hub is too old to support files.
@@ -1030,7 +1033,8 @@ class Spoke:
 
         self._check_open()
         check_topic(topic)
-        return await self._owner.run(partial(Sender(self._runtime, self.publish, topic, Path(path)).send, progress))
+        sender = Sender(self._runtime, self.publish, topic, Path(path), label)
+        return await self._owner.run(partial(sender.send, progress))
 
     async def receive_file(
         self,
@@ -1621,6 +1625,7 @@ class _Connection(AsyncContextDecorator):
     ) -> None:
         self._create, self._ticket, self._timeout, self._leave_timeout = create, ticket, timeout, leave_timeout
         self._spokes: list[Spoke] = []
+        self._is_observer = False
         self._insists = False
         """Whether to give out the spoke unconnected, so that it keeps trying like that of ``broker serve``."""
 
@@ -1640,6 +1645,7 @@ class _Connection(AsyncContextDecorator):
 
     async def _open(self) -> Spoke:
         spoke, ticket, timeout = self._create(), default_ticket(self._ticket), self._timeout
+        spoke._runtime.is_observer = self._is_observer
         try:
             if self._insists:
                 await spoke._start_when_written(ticket)

@@ -78,3 +78,20 @@ def test_a_rate_limit_holds_a_download_back_and_a_bad_one_is_refused(hub, tmp_pa
     refused = cli(*receive, "fast")
     assert refused.returncode == 2
     assert "--limit-rate must be" in refused.stderr
+
+
+def test_an_installer_with_a_daemon_ends_and_its_last_line_is_shown_as_text(start, tmp_path):
+    ticket = start("hub", "--open", "--data", tmp_path / "data", "--http", "off", "--json").row()["ticket"]
+    (tmp_path / "install.sh").write_text(
+        "setsid sleep 100 > /dev/null & echo $! > daemon\n"
+        r"echo flashing; printf 'checking\n[red]bad\033[2J\n\n' >&2; exit 7"
+    )
+    cli("send", ticket, "model", __file__, "--label", "[b]2.4")
+    try:
+        done = cli("receive", ticket, "model", "copy", "--exec", "sh install.sh", cwd=tmp_path)
+    finally:
+        os.kill(int((tmp_path / "daemon").read_text()), signal.SIGKILL)
+    assert (done.returncode, "flashing" in done.stdout, "checking" in done.stderr) == (1, True, True)
+    status, shown = on_terminal("receipts", ticket, "model", "--key", tmp_path / "data/admin.key", env=environment())
+    assert status == 1
+    assert all(text in shown for text in ("[b]2.4", "failed", r"sh ended with status 7: [red]bad\x1b[2J")), shown

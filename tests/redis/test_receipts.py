@@ -13,6 +13,8 @@ from broker import connect
 from broker.hub.reports import shared_roster
 from broker.protocol.reports.departures import FORGOTTEN, Departures
 from broker.protocol.ticket import Ticket
+from broker.spoke.files import failure
+from tests.hub.reports.test_steps import boot, reaches
 from tests.redis.test_membership import SECRET, ask, at, hubs, linked, others  # noqa: F401 - hubs is a fixture
 from tests.rig import TIMEOUT, take, until
 from tests.spoke.test_follow_file import TOPIC, booted, status, until_status
@@ -200,3 +202,15 @@ async def test_a_withdrawn_file_receipt_stays_withdrawn_after_a_takeover(hubs, t
         await hubs.stop(both[leaving])
         await until(lambda: not stored(heir, both[leaving]))
         assert await status(operator) == "offline"
+
+
+async def test_the_step_and_the_installed_version_outlast_their_hub(hubs, tmp_path, monkeypatch):
+    monkeypatch.setattr(failure, "SHUTDOWN_SECONDS", 0)
+    a, b = await hubs.cluster(2)
+    async with at(a) as operator:
+        for label in ("good", "bad"):
+            await operator.send_file(TOPIC, __file__, label=label)
+            await boot(b, tmp_path / "copy", operator, succeeds=label == "good")
+        await b.close()
+        failed = await reaches(operator, "failed")
+        assert (failed.status, failed.installed.label, failed.error) == ("offline", "good", None)

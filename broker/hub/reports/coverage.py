@@ -29,6 +29,7 @@ from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
 from broker.monitoring.exposition import GaugeTable, Rows
 from broker.protocol.reports.coverage import MAX_TOPICS, STALL_SECONDS, Broadcast
+from broker.protocol.reports.files import STEPS
 from broker.protocol.reports.receipts import PRECEDENCE
 from broker.protocol.wire import HUB_TOPIC_PREFIXES
 from broker.runtime.clock import Clock
@@ -215,6 +216,12 @@ class Coverage(Component, Collector):
             "key).",
             ("topic", "state"),
             [((topic, state), count) for topic, one in topics.items() for state, count in one.states.items()],
+        )
+        yield GaugeTable(
+            "broker_coverage_steps",
+            f"Receivers of a broadcast topic's newest file, also offline ones, by their step: {', '.join(STEPS)}.",
+            ("topic", "step"),
+            [((topic, step), one.step_counts[step]) for topic, one in topics.items() if one.file for step in STEPS],
         )
         yield GaugeTable(
             "broker_coverage_missing_seconds",

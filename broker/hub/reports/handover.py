@@ -2,7 +2,8 @@
 
 The successor is the same NodeId at a hub that has heard it later, or a program without a key that has restarted under
 its name. Each hub fetches the offline subscribers of the others (the query ``offline``), and takes those for which it
-has a successor (``take``). Their hub then stops counting them, and answers with their standings.
+has a successor (``take``). Their hub then stops counting them, and answers with their standings. The query
+``installed`` brings their versions of files, which a device does not remember after a restart.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from broker.hub.cluster_queries import UNLIMITED, Answers, ClusterQueries, Keyed
 from broker.hub.reports.receipts import ReceiptService
 from broker.protocol.reports.coverage import Listing, Standing
 from broker.protocol.reports.departures import Visit
+from broker.protocol.reports.files import Installed
 from broker.protocol.schema import validator
 from broker.protocol.topics.patterns import matches
 from broker.runtime.clock import Clock
@@ -52,6 +54,7 @@ class Handover:
         """The patterns of the other hubs' subscribers."""
         queries.serve("offline", self._list_offline)
         queries.serve("take", self._give)
+        queries.serve("installed", self._list_installed)
 
     def tick(self, now: float) -> None:
         """Search for successors, if that is due."""
@@ -103,8 +106,26 @@ class Handover:
         """Take subscribers from a hub or, with None, from any at which they have closed normally."""
         nodes = sorted(heirs)
         for start in range(0, len(nodes), MAX_TAKEN):
-            request = {"hub": hub, "nodes": nodes[start : start + MAX_TAKEN]}
+            batch = nodes[start : start + MAX_TAKEN]
+            request = {"hub": hub, "nodes": batch}
             self._queries.ask("take", request, partial(self._on_given, heirs), **_ALL_ROWS)
+            if receivers := [one for one in batch if self._receipts.file_receipts(one)]:
+                self._queries.ask("installed", {"nodes": receivers}, self._on_installed, **_ALL_ROWS)
+
+    def _list_installed(self, input: Any, after: str) -> tuple[Row, KeyedRows]:
+        rows = {
+            f"{node_id} {receipt.topic}": vars(receipt.installed)
+            for node_id in input["nodes"]
+            for receipt in self._receipts.file_receipts(node_id)
+            if receipt.installed
+        }
+        return {}, [(key, rows[key]) for key in sorted(rows) if key > after]
+
+    def _on_installed(self, answers: Answers) -> None:
+        for answer in answers.by_hub.values():
+            for key, row in answer.rows:
+                node_id, _, topic = key.partition(" ")
+                self._receipts.adopt_installed(node_id, topic, validator(Installed).validate_python(row))
 
     def _has_seen_later(self, node_id: str, other: Listing, hub: str) -> bool:
         """Return whether this hub has heard a subscriber later than another. Their NodeIds decide between copies."""

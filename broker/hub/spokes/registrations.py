@@ -39,8 +39,8 @@ from broker.protocol.registration import (
     parse,
     to_detail,
 )
-from broker.protocol.reports.files import FILE_RECEIPTS
-from broker.protocol.reports.message import COVERAGE, REPORTS
+from broker.protocol.reports.files import FILE_PROGRESS, FILE_RECEIPTS
+from broker.protocol.reports.message import COVERAGE, LOOKED, REPORTS
 from broker.protocol.shortcuts import SHORTCUT
 from broker.protocol.ticket import is_host
 from broker.protocol.topics.patterns import MAX_BLOCK_SECONDS
@@ -75,6 +75,8 @@ CAPABILITIES = (
     wire.REMOVED,
     REPORTS,
     FILE_RECEIPTS,
+    FILE_PROGRESS,
+    LOOKED,
     EXCHANGE,
     wire.EXCHANGE_2,
     wire.COMPRESSED_UPLOADS,

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Final, NamedTuple
 
-from broker.protocol.files import Newest
+from broker.protocol.files import FileVersion, Newest
 from broker.protocol.reports.departures import Visit
 from broker.protocol.reports.message import SequenceReport
 from broker.protocol.reports.positions import PositionTable
@@ -100,6 +100,8 @@ class Broadcast:
     members: dict[str, Listing] = field(default_factory=dict)
     counts: Counter[str] = field(default_factory=Counter)
     statuses: dict[str, str] = field(default_factory=dict)
+    steps: dict[str, str] = field(default_factory=dict)
+    step_counts: Counter[str] = field(default_factory=Counter)
     missing: dict[str, float] = field(default_factory=dict)
     gone: dict[str, float] = field(default_factory=dict)
     shut_down: dict[str, float] = field(default_factory=dict)
@@ -118,6 +120,19 @@ class Broadcast:
         """The number of subscribers in each state."""
         stalled = self.counts["behind"] - len(self.advancing)
         return {"gone": len(self.gone), "stalled": stalled, "shut_down": len(self.shut_down)}
+
+    @property
+    def file(self) -> FileVersion | None:
+        """The version of the target, if that is a file."""
+        return self.target.events.version if self.target else None
+
+    def set_step(self, node_id: str, step: str | None) -> None:
+        """Count a receiver by its step or, with None, stop counting it."""
+        if before := self.steps.pop(node_id, None):
+            self.step_counts[before] -= 1
+        if step:
+            self.steps[node_id] = step
+            self.step_counts[step] += 1
 
     def note_progress(self, nodes: Iterable[str], now: float, patience: Callable[[str], float]) -> None:
         """Take note that these subscribers are catching up, and let those stall that have stopped."""
@@ -279,6 +294,12 @@ class CoverageTable:
         """Return whether a subscriber's standing says that it has a topic's newest file or event."""
         return self.standings.get(node_id, {}).get(topic) == _received(events)
 
+    def _step(self, node_id: str, topic: str, events: Newest, status: str) -> str | None:
+        """Return a subscriber's step, if it receives files and the events are one."""
+        if events.sha256 and (state := self._positions.file_state(node_id, topic)):
+            return state.describe(events._send, None, is_received=status == "received").step
+        return None
+
     def release(self, node_id: str) -> dict[str, Standing]:
         """Stop counting a subscriber, and return its standings."""
         standings = self.standings.pop(node_id, {})
@@ -308,6 +329,7 @@ class CoverageTable:
         for node_id in stale:
             if (listing := broadcast.members.get(node_id)) is None:
                 broadcast.set_standing(node_id, None)
+                broadcast.set_step(node_id, None)
                 continue
             standings = self.standings.setdefault(node_id, {})
             position, before = self._positions.get(node_id, key), standings.get(topic)
@@ -323,6 +345,7 @@ class CoverageTable:
             else:
                 standing = _standing(before, outcome, listing, target)
             broadcast.set_standing(node_id, standing, self._losses[node_id][-1] if node_id in self._flapping else None)
+            broadcast.set_step(node_id, self._step(node_id, topic, target.events, standing.status))
             if standing is not before:
                 standings[topic] = standing
                 changed.append(node_id)

@@ -182,6 +182,11 @@ class Departures:
             self._remove(node_id, pattern)
         return len(patterns)
 
+    def forget_pattern(self, node_id: str, pattern: str) -> None:
+        """Remove one ended subscription, if it is known."""
+        if pattern in self._by_node.get(node_id, ()):
+            self._remove(node_id, pattern)
+
     def clear_visits(self, node_id: str) -> None:
         """Stop expecting a NodeId to return. Receipts still list it."""
         known = self._by_node.get(node_id, {})

@@ -13,6 +13,7 @@ from typing import Final, Literal, NamedTuple
 
 from broker.protocol.reports.files import FileReceipt
 from broker.protocol.reports.message import MAX_LOST_RANGES, SequenceKey, SequenceReport
+from broker.protocol.reports.steps import FileState
 from broker.protocol.topics.tracker import Range, add_range
 
 __all__ = ["MAX_AGE", "MAX_POSITIONS", "Outcome", "PositionTable", "Received", "ReportedPosition"]
@@ -87,7 +88,7 @@ class PositionTable:
     ) -> None:
         self._capacity, self._size, self._is_newest = capacity, 0, is_newest
         self._subscribers: OrderedDict[str, _Subscriber] = OrderedDict()
-        self._files: OrderedDict[str, dict[str, FileReceipt]] = OrderedDict()
+        self._files: OrderedDict[str, dict[str, FileState]] = OrderedDict()
         """The latest file receipts, by NodeId and topic. They overrule the positions."""
 
     def __len__(self) -> int:
@@ -106,12 +107,16 @@ class PositionTable:
         return ReportedPosition(1, 0, tuple(received[-MAX_LOST_RANGES - 1 :]))  # a file may always still arrive
 
     def file(self, node_id: str, topic: str) -> FileReceipt | None:
+        return state.receipt if (state := self.file_state(node_id, topic)) else None
+
+    def file_state(self, node_id: str, topic: str) -> FileState | None:
         return self._files[node_id].get(topic) if node_id in self._files else None
 
     def files(self, only: Iterable[str] | None) -> dict[str, tuple[FileReceipt, ...]]:
         """Return a copy of the file receipts by NodeId, of all subscribers or of ``only`` these."""
         held = self._files
-        return {one: tuple(held[one].values()) for one in (held if only is None else only) if one in held}
+        nodes = held if only is None else (one for one in only if one in held)
+        return {one: tuple(state.receipt for state in held[one].values()) for one in nodes}
 
     def forget_file(self, node_id: str, topic: str) -> None:
         del self._files[node_id][topic]
@@ -123,12 +128,14 @@ class PositionTable:
         """Store a file receipt if it replaces the known one, and return the number of records evicted."""
         known, evicted = self.file(node_id, receipt.topic), 0
         if known is not None and not receipt.replaces(known):
+            if receipt.last:
+                self._files[node_id][receipt.topic].copy = receipt
             return 0
         if known is not None and known.last and (position := self.get(node_id, known.key)):
             evicted += self._set(node_id, known.key, position, now)  # for the receipts of earlier files
         files = self._files[node_id] = self._files.pop(node_id, {})
         files.pop(receipt.topic, None)
-        files[receipt.topic] = receipt
+        files[receipt.topic] = FileState(receipt.inherit(known.installed) if known else receipt)
         for table, limit in (files, MAX_FILE_TOPICS), (self._files, MAX_FILE_RECEIVERS):
             if len(table) > limit:
                 del table[next(iter(table))]

@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
 from broker.protocol.reports.departures import FORGOTTEN, is_unnamed
+from broker.protocol.reports.steps import FileDetails, merge_details
 
 __all__ = ["merge_receipts", "select_receipts"]
 
@@ -21,6 +22,7 @@ PRECEDENCE: Final = ("received", "missed", "behind", "unreported", "offline", "l
 def merge_receipts(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Return one row for the rows that hubs list for the same NodeId. Its other fields come from the hub that has seen
     the subscriber last."""
+    rows = [row for row in rows if "is_look" not in row] or rows
     latest = min(rows, key=lambda row: -1 if row["offline_for"] is None else row["offline_for"])
     # The newest file receipt overrules the other hubs, unless the subscriber now uses a release without them.
     rank = max(row.get("rank", 0) for row in rows) if "rank" in latest else 0
@@ -30,14 +32,18 @@ def merge_receipts(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     status = min(statuses, key=PRECEDENCE.index)
     if statuses == {"offline", "late"}:
         status = "missed"  # it is new only to the second hub, and may have been offline when the event was published
-    return {**latest, "status": status}
+    merged = {**latest, "status": status}
+    # If the latest hub is too old to give details, those of the others may be out of date.
+    if "file" in latest and len(rows) > 1:
+        merged["file"] = merge_details(rows, status)
+    return merged
 
 
 def select_receipts(rows: Collection[dict[str, Any]], max_offline: float) -> tuple[dict[str, Any], Counter[str]]:
     """Return the rows to list by NodeId, and the number of the others by reason.
 
-    This removes the fields that only hubs exchange: ``rank``, ``connected_for``, and ``is_gone``, which marks a
-    subscriber without a key that closed normally before the events.
+    This removes the fields that only hubs exchange: ``rank``, ``connected_for``, ``is_look``, and ``is_gone``, which
+    marks a subscriber without a key that closed normally before the events. It expands ``file`` into its fields.
     """
     listed, left_out, youngest = dict[str, Any](), Counter[str](), dict[str, float]()
     for row in rows:
@@ -46,7 +52,12 @@ def select_receipts(rows: Collection[dict[str, Any]], max_offline: float) -> tup
         node_id, name, offline_for = row["node_id"], row["name"], row["offline_for"]
         row.pop("rank", None)
         is_gone = row.pop("is_gone", False) and row["status"] == "offline"
-        if is_gone and (is_unnamed(node_id, name) or youngest[name] <= offline_for):
+        if "file" in row:
+            row |= FileDetails(*row.pop("file")).to_row()
+        if "is_look" in row:
+            if offline_for <= max_offline:
+                left_out["observer"] += 1
+        elif is_gone and (is_unnamed(node_id, name) or youngest[name] <= offline_for):
             left_out["closed"] += 1
         elif offline_for is None or offline_for < max_offline:
             listed[node_id] = row

@@ -395,12 +395,15 @@ class Blocking(ABC):
         self._run(start, None)
         return started.pop()
 
-    def send_file(self, topic: str, path: StrPath, *, progress: Progress | None = None) -> SentFile:
+    def send_file(
+        self, topic: str, path: StrPath, *, label: str | None = None, progress: Progress | None = None
+    ) -> SentFile:
         """Publish a file, and wait until the hub has acknowledged it.
 
         Args:
             topic: Topic name. Publish nothing else to it.
             path: The file. It must not change until this method returns.
+            label: A name for this version, of up to 64 characters, which receipts show.
             progress: Called in the spoke's thread with the acknowledged bytes and the file's size.
         Returns:
             The file's size and hash, and its first and last event for :meth:`receipts`.
@@ -408,7 +411,7 @@ class Blocking(ABC):
             Unreachable: There was no connection within 10 s. Nothing was sent.
             BrokerError: The transfer failed, as for `Spoke.send_file`.
         """
-        return self._run(lambda spoke, _: spoke.send_file(topic, path, progress=progress), None)
+        return self._run(lambda spoke, _: spoke.send_file(topic, path, label=label, progress=progress), None)
 
     def receive_file(
         self,

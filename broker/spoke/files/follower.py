@@ -8,6 +8,7 @@ import math
 from collections import Counter, deque
 from collections.abc import Container, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -210,6 +211,11 @@ class Follower:
         if done and progress:
             progress(*done)
 
+    def count_bytes(self, transfer: Transfer) -> int:
+        """Return how much of a file has arrived, by exchange or as events."""
+        arrived = (one.arrived for one in self._shares.values() if one.join.transfer.sha256 == transfer.sha256)
+        return max([self._target.parts.get(transfer.sha256, 0), *arrived])
+
     def keep(self, hashes: Container[str]) -> None:
         """Leave the exchanges of all other files."""
         self._wanted = [one for one in self._wanted if one.sha256 in hashes]
@@ -229,7 +235,8 @@ class Follower:
                 self._leave(key)
         owner = Owner(self._runtime, self._target, self._uploaded, self._limits, self._on_state, self._on_progress)
         for key in wanted.keys() - self._shares.keys() - set(self._refused):
-            number, one = next(self._dispatcher.numbers), wanted[key]
+            number = next(self._dispatcher.numbers)
+            one = replace(wanted[key], label=None, sent_at=None)  # as from 0.5.0, so that both join the same exchange
             join = JoinMessage(
                 number, self._topic, one, key[1], uploads, self._target.has(one), self._version, self._rate
             )

@@ -11,29 +11,29 @@ A fetcher (fetcher.py) brings the pieces: from an exchange or, where that is not
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import inspect
 import logging
 import math
 from collections import deque
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
-from dataclasses import replace
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any, Final
-from weakref import WeakValueDictionary
+from subprocess import CalledProcessError
+from typing import Final
 
-from broker.errors import BrokerError, CallError, CallTimeout, FileError
+from broker.errors import BrokerError, CallError, CallTimeout, FileError, UsageError
 from broker.protocol.files import FileList, Transfer
-from broker.protocol.reports.files import FileReceipt
 from broker.protocol.topics.positions import Origin
 from broker.runtime.tasks import in_background
 from broker.spoke.files.events import EventFetcher
+from broker.spoke.files.failure import CommandFailed, Failure
 from broker.spoke.files.fetcher import Context, ExchangeFetcher, Fetcher, Unavailable
 from broker.spoke.files.follower import Follower
 from broker.spoke.files.paced import PacedFetcher
 from broker.spoke.files.results import Installer, Progress, ReceivedFile
+from broker.spoke.files.search import list_files
 from broker.spoke.files.stalled import StalledPart
+from broker.spoke.files.status import StatusReporter
 from broker.spoke.files.target import Target
 from broker.spoke.runtime import SpokeRuntime
 
@@ -46,9 +46,8 @@ BEHIND_INTERVAL: Final = 1.0
 RESTORED_INTERVAL: Final = 30.0
 """Seconds after which a hub is asked again whether an operator has accepted its loss of events."""
 MAX_PAST_GOALS: Final = 64
-
-_groups = WeakValueDictionary[tuple[SpokeRuntime, str, bool], set["Receiver"]]()
-"""A spoke's open receivers of a topic, with an installer or without. They share the spoke's one receipt."""
+LAST_QUERY_TIMEOUT: Final = 5.0
+"""Seconds for which a failing receiver waits to learn from the hub which send it has failed to get."""
 
 
 @asynccontextmanager
@@ -87,74 +86,93 @@ class Receiver:
         self._installer = install
         self._target = Target(path)
         self._stalled = StalledPart(self._target)
-        self._context = Context(
-            runtime, topic, path, self._target, self._stalled, lambda: self._goal, self._send_receipt, self._log_once
-        )
         self._follower = Follower(runtime, topic, self._target, rate)
+        self._status = StatusReporter(
+            runtime,
+            topic,
+            self._target,
+            self._follower.count_bytes,
+            self._subscribed,
+            has_installer=install is not None,
+        )
+        self._context = Context(
+            runtime, topic, path, self._target, self._stalled, lambda: self._goal, self._status.send, self._log_once
+        )
         self._by_exchange = ExchangeFetcher(self._context, self._follower)
         self._by_events = EventFetcher(self._context) if rate == math.inf else PacedFetcher(self._context, rate)
         self._fetcher: Fetcher = self._by_exchange
         """The one of those two that is in use."""
-        name = hashlib.sha256(bytes(self._target.given)).hexdigest()[:16]
-        self._receipt = FileReceipt(topic, name, has_installer=install is not None)
-        self._group = _groups.setdefault((runtime, topic, install is not None), set())
-        self._is_held_back = False
-        """Whether the receipt was last sent as not installed, only because another path lacked the file."""
+        self._files: FileList | None = None
+        """The hub's last answer."""
+        self._is_following = False
         self._goal: Transfer | None = None
         self._past_goals = deque[Origin](maxlen=MAX_PAST_GOALS)
         self._last_goal_at = 0.0
         self._attempted: Origin | None = None
         """The transfer for which the installer has run last."""
-        self.has_failed = False
-        """Whether that run has failed."""
+        self._failure: Failure | None = None
+        """How that run has failed, if it has."""
         self._replaced: ReceivedFile | None = None
         """The file with which the current call of `receive` has replaced the path."""
         self._logged = ""
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the installer's last run has failed."""
+        return self._failure is not None
+
     async def start(self) -> None:
         await self._target.run(self._fetcher.refresh)
-        self._group.add(self)
+        self._status.start()
 
     async def close(self) -> None:
         try:
-            self._leave_group()
+            self._status.close()
             await self._by_exchange.stop()
             await self._by_events.stop()
         finally:
-            del self._context, self._fetcher, self._by_exchange, self._by_events  # they refer back to this receiver
+            # These refer back to this receiver.
+            del self._context, self._status, self._fetcher, self._by_exchange, self._by_events
             await self._target.release()
 
     async def receive(self, *, until_changed: bool, timeout: float | None, progress: Progress | None) -> ReceivedFile:
         """Return when the path has the newest file or, with ``until_changed``, when it has been replaced."""
         self._replaced = None
+        self._is_following = until_changed
         limit = asyncio.timeout(timeout)
         try:
             async with limit:
                 return await self._receive(until_changed, progress)
+        except (FileError, UsageError) as error:
+            await self._report_error(str(error), limit.when())
+            raise
         except TimeoutError:
             if not limit.expired():
                 raise
-            if self._replaced and self._receipt.is_installed:  # it was only waiting for an overlapping transfer
+            if self._replaced and self._status.receipt.is_installed:  # it was only waiting for an overlapping transfer
                 return self._replaced
-            if self._installer and self._goal and self._attempted != _origin(self._goal):
-                self._report(self._goal, is_installed=False)
             kept = "; what has arrived is kept for the next attempt" if self._target.parts else ""
-            raise CallTimeout(
-                f"no file of {self._topic} was installed at {self._path} in {timeout:g} s{kept}"
-            ) from None
+            message = f"no file of {self._topic} was installed at {self._path} in {timeout:g} s{kept}"
+            self._status.on_unavailable(message)
+            if self._installer and self._goal and self._attempted != _origin(self._goal):
+                self._status.on_failed(self._goal, message)
+            raise CallTimeout(message) from None
 
     async def _receive(self, until_changed: bool, progress: Progress | None) -> ReceivedFile:
         # A transfer that ran beside the newest file will replace it. One that began later need not be waited for.
         awaited = set[str]()
         while True:
-            files = await self._ask()
+            files = self._files = await self._ask()
             if files.is_behind:
                 await self._wait_for_hub(files, progress)
                 continue
             sending = {one.sha256 for one in files.with_state("sending")}
             if self._replaced is None:
                 awaited |= sending
-            is_kept = self._keeps_own_file(files)
+            why_kept = self._why_own_file_is_kept(files)
+            is_kept = why_kept is not None
+            if why_kept and files.newest:
+                self._status.on_failed(files.newest, why_kept)
             must_ask = await self._advance(files, None if is_kept else files.newest, progress)
             if until_changed and self._replaced:
                 return self._replaced
@@ -168,10 +186,14 @@ class Receiver:
                 if is_final and files.newest is not None:
                     return await self._result(files.newest, is_kept=is_kept)
                 await self._fetcher.want(wanted, files)
+                if files.newest is not None and files.newest in wanted:
+                    self._status.on_downloading(files.newest)
             except Unavailable as error:
                 if not until_changed:
                     raise FileError(str(error)) from None
-                self._log_once(logging.ERROR, str(error).replace("\n", ". "))
+                message = str(error).replace("\n", ". ")
+                self._log_once(logging.ERROR, message)
+                self._status.on_unavailable(message)
                 wanted = []
                 awaited.clear()
             if not wanted and not until_changed:
@@ -216,7 +238,9 @@ class Receiver:
         return files.with_state("sending") or lacking
 
     def _wanted_during_install(self, files: FileList) -> list[Transfer]:
-        newest = [] if self._keeps_own_file(files) else files.with_state("finished")
+        newest = [] if self._why_own_file_is_kept(files) else files.with_state("finished")
+        if newest and not self._has(newest[0]):
+            self._status.watch(newest[0])
         return [*newest, *files.with_state("sending")]
 
     def _has(self, transfer: Transfer) -> bool:
@@ -233,12 +257,12 @@ class Receiver:
         # The losses come last, because counting them visits every sequence of a subscription.
         return self._is_whole(transfer) or not self._fetcher.has_lost_pieces()
 
-    def _keeps_own_file(self, files: FileList) -> bool:
-        """Return whether the device's file may be newer than the hub's, and if so log why."""
+    def _why_own_file_is_kept(self, files: FileList) -> str | None:
+        """Log and return why the device's file may be newer than the hub's, if it may."""
         newest = files.newest
         has_own_file = self._target.sha256 or self._attempted
         if newest is None or not has_own_file or self._has(newest):
-            return False
+            return None
         if files.is_restored or self._last_goal_at < files.lost_at:
             self._past_goals.clear()  # an operator decides, or has decided
         if files.is_restored:
@@ -246,15 +270,16 @@ class Receiver:
         elif _origin(newest) in list(self._past_goals)[:-1]:
             why = "this hub has only an older one"
         else:
-            return False
-        self._log_once(logging.WARNING, f"{self._path} keeps its file: {why}; send the right file to {self._topic}")
-        return True
+            return None
+        message = f"{self._path} keeps its file: {why}; send the right file to {self._topic}"
+        self._log_once(logging.WARNING, message)
+        return message
 
     async def _advance(self, files: FileList, newest: Transfer | None, progress: Progress | None) -> bool:
         """Choose the goal, and install it if its part is whole. Return whether ``files`` is out of date after that."""
         await self._drop_unlisted(files)
         if files.newest is not None and not self._has(files.newest):
-            self._report(files.newest, is_installed=False)
+            self._status.on_lacking(files.newest)
         if newest is None:
             self._goal = None
             return False
@@ -270,7 +295,7 @@ class Receiver:
         must_install = self._installer is not None and self._attempted != _origin(goal)
         if must_install:
             await self._install(goal, file)
-        self._report(goal, is_installed=not self.has_failed)
+        self._status.on_finished(goal, self._failure)
         return must_install or goal is not newest
 
     async def _drop_unlisted(self, files: FileList) -> None:
@@ -310,48 +335,50 @@ class Receiver:
 
     async def _install(self, goal: Transfer, file: ReceivedFile) -> None:
         """Run the installer. Meanwhile the next file goes into its part."""
-        if file.changed or self._attempted:  # the repeat at each start must not withdraw the receipt
-            self._report(goal, is_installed=False, is_installing=True)
+        self._status.on_installing(goal, is_repeat=not (file.changed or self._attempted))
         async with in_background(self._call_installer(file)) as installing:
             await self._fetcher.fetch_during(installing, self._wanted_during_install)
-            self.has_failed = not installing.result()
+            self._failure = installing.result()
         self._attempted = _origin(goal)
 
-    async def _call_installer(self, file: ReceivedFile) -> bool:
+    async def _call_installer(self, file: ReceivedFile) -> Failure | None:
         assert self._installer is not None
         try:
             if inspect.isawaitable(result := await asyncio.to_thread(self._installer, file)):
                 await result
         except (Exception, SystemExit) as error:
-            log.error("%s was not installed: %s", self._path, error, exc_info=not isinstance(error, CallError))
-            return False
-        return True
+            failure = Failure.of(error, self._runtime.link.clock.monotonic(), is_following=self._is_following)
+            self._log_failure(error, failure)
+            return failure
+        return None
 
     # Reporting.
 
-    def _report(self, one: Transfer, *, is_installed: bool, is_installing: bool = False) -> None:
-        events: dict[str, Any] = {"author": one.author, "epoch": one.epoch, "first": one.first}
-        receipt = replace(
-            self._receipt, **events, last=one.last, is_installed=is_installed, is_installing=is_installing
-        )
-        if receipt != self._receipt:
-            self._receipt = receipt
-            self._send_receipt()
+    def _subscribed(self) -> AbstractContextManager[None]:
+        return self._fetcher.subscribed()
 
-    def _send_receipt(self) -> None:
-        receipt = self._receipt
-        all_agree = all(replace(other._receipt, receiver=receipt.receiver) == receipt for other in self._group)
-        self._is_held_back = receipt.is_installed and not all_agree
-        if self._is_held_back:
-            receipt = replace(receipt, is_installed=False)
-        with self._fetcher.subscribed():
-            self._runtime.reporter.report_file(receipt)
+    async def _report_error(self, message: str, deadline: float | None) -> None:
+        """Tell the hub why this receiver ends. A piece can fail to be written before the hub has named its send."""
+        files = self._files
+        latest = asyncio.get_running_loop().time() + LAST_QUERY_TIMEOUT
+        with suppress(BrokerError, TimeoutError):
+            async with asyncio.timeout_at(min(latest, deadline or latest)):
+                files = await list_files(self._runtime, self._topic, patience=0)
+        sends = [*files.with_state("sending"), *files.with_state("finished")] if files else []
+        message = message.replace("\n", ". ")
+        if lacking := [one for one in sends if not self._has(one)]:
+            self._status.on_failed(lacking[0], message)
+        else:
+            self._status.on_unavailable(message)
 
-    def _leave_group(self) -> None:
-        self._group.discard(self)
-        for other in self._group:
-            if other._is_held_back and not self._runtime.is_ending:
-                other._send_receipt()
+    def _log_failure(self, error: BaseException, failure: Failure) -> None:
+        if failure.is_reboot:
+            log.warning("%s was not installed yet, and a reboot is expected: %s", self._path, failure.text)
+        elif isinstance(error, CommandFailed):
+            log.error("%s was not installed: %s: %s", self._path, self._topic, failure.text)
+        else:
+            cause = failure.text if isinstance(error, CalledProcessError) and error.stderr else error
+            log.error("%s was not installed: %s", self._path, cause, exc_info=not isinstance(error, CallError))
 
     def _check_stalled(self, files: FileList, awaited: set[str]) -> None:
         """Report why there is nothing to receive, if that is a fault."""

@@ -9,13 +9,14 @@ import os
 import stat
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from io import BufferedReader
 from pathlib import Path
 from typing import Final
 from weakref import WeakValueDictionary
 
 from broker.errors import FileError, UsageError
-from broker.protocol.files import FileList, Piece
+from broker.protocol.files import FileList, Piece, check_label
 from broker.protocol.timeouts import ProgressTimeout
 from broker.runtime.files import describe_error
 from broker.spoke.files.results import Progress, SentFile
@@ -42,7 +43,16 @@ _locks = WeakValueDictionary[tuple[SpokeRuntime, str], asyncio.Lock]()
 class Sender:
     """Sends one file to a topic. ``publish`` is the spoke's own method, so that its middleware applies."""
 
-    def __init__(self, runtime: SpokeRuntime, publish: Callable[..., Awaitable[Published]], topic: str, path: Path):
+    def __init__(
+        self,
+        runtime: SpokeRuntime,
+        publish: Callable[..., Awaitable[Published]],
+        topic: str,
+        path: Path,
+        label: str | None,
+    ) -> None:
+        check_label(label)
+        self._label = label
         self._runtime = runtime
         self._publish = publish
         self._topic = topic
@@ -86,7 +96,7 @@ class Sender:
 
     def _check_fits(self, files: FileList) -> None:
         events = max(1, -(-self._size // self._step))
-        size = self._size * 4 // 3 + events * (OVERHEAD + len(self._topic))
+        size = self._size * 4 // 3 + events * (OVERHEAD + len(self._topic)) + len((self._label or "").encode())
         if size > files.max_bytes or 0 < files.max_events < events:
             raise FileError(
                 f"{self._path} was not sent: it needs {size} bytes in {events} events, more than the topic retains\n"
@@ -120,6 +130,8 @@ class Sender:
         return (await asyncio.to_thread(hashlib.file_digest, file, "sha256")).hexdigest()
 
     async def _send_piece(self, piece: Piece) -> None:
+        if piece.is_last:
+            piece = replace(piece, label=self._label, sent_at=round(self._runtime.link.clock.time(), 3))
         # The last piece is not queued behind others, or a cancelled transfer could still finish.
         confirm = piece.offset + 2 * piece.step >= piece.size
         # By stream even in a swarm: this uplink then carries the piece once, and compressed.

@@ -65,6 +65,8 @@ class Share:
 
     def __init__(self, owner: Owner, join: JoinMessage) -> None:
         self.join = join
+        self.arrived = 0
+        """The bytes of the file that have arrived, or the same share of them for a patch."""
         self.state: State = "whole" if join.is_whole else "waiting"
         self.name: list[str] = []
         """The topic and the hash by which neighbours ask for the exchange, once the hub has answered."""
@@ -189,6 +191,7 @@ class Share:
         base = self.join.base
         if pieces := exchange.have.bit_count() - len(self._writes):
             done = file.size * pieces // exchange.count if base else min(pieces * file.step, file.size)
+            self.arrived = done
             self._owner.on_progress(done, file.size)
         if assembly.is_whole and base:
             await self._apply_patch(assembly, base)

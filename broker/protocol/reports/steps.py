@@ -1,0 +1,83 @@
+"""Derives the step, share, installed version and error in a file's receipt from what its receiver has said.
+
+docs/decisions/0065-the-steps-of-a-rollout.md gives the reasons.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from broker.protocol.files import FileVersion, Send
+from broker.protocol.reports.files import FileProgress, FileReceipt, Installed, Step
+
+__all__ = ["FileDetails", "FileState", "merge_details"]
+
+COPIED: Final = (
+    "the file is at a path without an installer, and this key's receipt waits for one at another path. "
+    "If that receiver is gone for good, add --exec true, or stop the device and run `broker forget`"
+)
+
+
+class FileDetails(NamedTuple):
+    """The fields that a receipt of a file adds to its status. Hubs exchange them as a list."""
+
+    step: Step | None
+    downloaded: float | None = None
+    error: str | None = None
+    installed: FileVersion | None = None
+    installed_at: float = 0.0
+
+    def to_row(self) -> dict[str, Any]:
+        error = COPIED if self.step == "copied" else self.error
+        return {"step": self.step, "downloaded": self.downloaded, "installed": self.installed, "error": error}
+
+
+@dataclass(slots=True)
+class FileState:
+    """A hub's knowledge of one NodeId's receiver of one topic. Only the receipt is saved."""
+
+    receipt: FileReceipt
+    progress: FileProgress | None = None
+    copy: FileReceipt | None = None
+    """A later receipt that does not count, because its path has no installer."""
+
+    def describe(
+        self, send: Send, version: FileVersion | None, *, is_received: bool, with_errors: bool = False
+    ) -> FileDetails:
+        """Return the details for one send. Its ``version`` completes a receipt that names none."""
+        receipt = self.receipt
+        installed = receipt.installed or Installed()
+        if receipt.is_installed and receipt.is_about(send) and version:
+            installed = Installed(version, send, receipt.at)
+        work = FileDetails("installed", 1.0) if is_received else self._work(send)
+        is_copied = self.copy is not None and self.copy.is_installed and self.copy.is_about(send)
+        if is_copied and work.step in ("waiting", "downloading", None):
+            work = FileDetails("copied", 1.0)
+        error = work.error if with_errors else None
+        return FileDetails(work.step, work.downloaded, error, installed.version, installed.at)
+
+    def _work(self, send: Send) -> FileDetails:
+        progress = self.progress
+        if progress is not None and progress.is_about(send):
+            return FileDetails("installing" if progress.is_installing else "downloading", progress.percent / 100)
+        receipt = self.receipt
+        if not receipt.is_about(send) or receipt.is_installed or receipt.step == "installed":
+            return FileDetails("waiting")
+        if receipt.step is None and receipt.is_installing:
+            return FileDetails("installing", 1.0)
+        return FileDetails(receipt.step, 1.0 if receipt.is_downloaded else None, receipt.error)
+
+
+def merge_details(rows: Sequence[Mapping[str, Any]], status: str) -> FileDetails:
+    """Return the details of a device with this merged status, from the ``file`` in the rows of several hubs."""
+    oldest_first = sorted(rows, key=lambda row: (row["offline_for"] is None, row.get("rank", 0)))
+    found = [FileDetails(*row["file"]) for row in oldest_first if "file" in row]
+    latest = max(found, key=lambda one: one.installed_at)
+    if status == "received":
+        return FileDetails("installed", 1.0, None, latest.installed)
+    working = [one for one in found if one.step not in ("waiting", "installed")]
+    work = working[-1] if working else FileDetails("waiting")
+    is_withdrawn = latest.step == "installed"
+    return work._replace(installed=None if is_withdrawn else latest.installed)

@@ -1,0 +1,216 @@
+"""Tells the hub how far a receiver is: its receipt at each step and, sparingly, the progress in between."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from typing import Final
+from weakref import WeakValueDictionary
+
+from broker.protocol.files import FileVersion, Transfer
+from broker.protocol.reports.files import FILE_PROGRESS, FileProgress, FileReceipt, Installed, Step, error_line
+from broker.runtime.clock import Alarm
+from broker.spoke.files.failure import Failure
+from broker.spoke.files.target import Target
+from broker.spoke.runtime import SpokeRuntime
+
+__all__ = ["StatusReporter"]
+
+PROGRESS_INTERVAL: Final = 3.0
+"""Seconds between two looks at a download."""
+PROGRESS_PERCENT: Final = 5
+"""The gain that is reported at the next look."""
+SLOW_PROGRESS_INTERVAL: Final = 30.0
+"""Seconds after which a gain of one percent is enough."""
+
+_groups = WeakValueDictionary[tuple[SpokeRuntime, str, bool], set["StatusReporter"]]()
+"""A spoke's open receivers of a topic, with an installer or without. They share the spoke's one receipt."""
+
+
+class StatusReporter:
+    """Owns one receiver's receipt.
+
+    Args:
+        count_bytes: Returns how much of a file has arrived.
+        subscribed: Returns a context in which the hub accepts a receipt.
+    """
+
+    def __init__(
+        self,
+        runtime: SpokeRuntime,
+        topic: str,
+        target: Target,
+        count_bytes: Callable[[Transfer], int],
+        subscribed: Callable[[], AbstractContextManager[None]],
+        *,
+        has_installer: bool,
+    ) -> None:
+        self._runtime = runtime
+        self._clock = runtime.link.clock
+        self._target = target
+        self._count_bytes = count_bytes
+        self._subscribed = subscribed
+        name = hashlib.sha256(bytes(target.given)).hexdigest()[:16]
+        self.receipt = FileReceipt(topic, name, has_installer)
+        self._group = _groups.setdefault((runtime, topic, has_installer), set())
+        self._is_held_back = False
+        """Whether the receipt was last sent as not installed, only because another path lacked the file."""
+        self._alarm = Alarm(self._clock, self._on_due)
+        self._undecided: tuple[Transfer, Failure] | None = None
+        """An installer's failure that may yet turn out to be a reboot."""
+        self._download: Transfer | None = None
+        self._progress: FileProgress | None = None
+        self._progress_at = 0.0
+
+    def start(self) -> None:
+        self._group.add(self)
+
+    def close(self) -> None:
+        try:
+            if self._undecided is not None and self.receipt.step != "rebooting":
+                transfer, failure = self._undecided
+                self._report(transfer, "rebooting", failure.text, is_downloaded=True, is_guess=True)
+        finally:
+            self._alarm.cancel()
+            del self._alarm  # it refers back to this object
+            self._group.discard(self)
+        for other in self._group:
+            if other._is_held_back and not self._runtime.is_ending:
+                other.send()
+
+    # Steps.
+
+    def on_lacking(self, transfer: Transfer) -> None:
+        """Withdraw the receipt for a file that has yet to be fetched. The reason why it cannot be fetched stays."""
+        if not (self.receipt.send == transfer.send and self.receipt.step == "failed"):
+            self.on_downloading(transfer)
+
+    def on_downloading(self, transfer: Transfer) -> None:
+        self._report(transfer, "downloading")
+        self.watch(transfer)
+
+    def on_installing(self, transfer: Transfer, *, is_repeat: bool) -> None:
+        """Report that the installer runs. Its repeat at each start must not withdraw the receipt."""
+        if is_repeat:
+            self._download = None
+            self._report_progress(transfer, 100, is_installing=True)
+        else:
+            self._report(transfer, "installing", is_downloaded=True)
+
+    def on_finished(self, transfer: Transfer, failure: Failure | None) -> None:
+        """Report that the path has a file, and how any installer has ended."""
+        if failure is None:
+            self._report(transfer, "installed", is_downloaded=True)
+        elif self._clock.monotonic() >= failure.final_at:
+            self._report(transfer, "failed", failure.text, is_downloaded=True)
+        else:
+            step: Step = "rebooting" if failure.is_reboot else "installing"
+            self._report(transfer, step, is_downloaded=True, is_guess=not failure.is_reboot)
+            self._undecided = transfer, failure
+            self._alarm.set(failure.final_at)
+
+    def on_failed(self, transfer: Transfer, text: str) -> None:
+        """Report a failure that is not the installer's."""
+        self._report(transfer, "failed", text, is_downloaded=self._target.has(transfer))
+
+    def on_unavailable(self, text: str) -> None:
+        """Report that the current download, if there is one, cannot go on."""
+        if self._download is not None and self._download.send == self.receipt.send:
+            self.on_failed(self._download, text)
+
+    # The receipt.
+
+    def _report(
+        self,
+        transfer: Transfer,
+        step: Step,
+        error: str | None = None,
+        *,
+        is_downloaded: bool = False,
+        is_guess: bool = False,
+    ) -> None:
+        """Send a changed receipt. A step that ``is_guess`` must not delay an alert."""
+        before = self.receipt
+        self.receipt = FileReceipt(
+            before.topic,
+            before.receiver,
+            before.has_installer,
+            *transfer.send,
+            is_installed=step == "installed",
+            is_installing=step in ("installing", "rebooting") and not is_guess,
+            step=step,
+            is_downloaded=is_downloaded,
+            error=error and error_line(error),
+            installed=Installed(transfer.version, transfer.send) if step == "installed" else self._installed(),
+        )
+        self._undecided = None
+        if self.receipt != before:
+            self._download = self._progress = None
+            self.send()
+
+    def _installed(self) -> Installed | None:
+        """Return the version that the installer has last accepted or, without one, that of the path."""
+        known = self.receipt.installed
+        sha256 = self._target.sha256
+        if self.receipt.has_installer or (known and known.version and known.version.sha256 == sha256):
+            return known
+        return Installed(FileVersion(sha256) if sha256 else None)
+
+    def send(self) -> None:
+        """Send the receipt and any progress, as each new connection and subscription needs."""
+        receipt = self._shared_receipt()
+        self._is_held_back = self.receipt.is_installed and not receipt.is_installed
+        with self._subscribed():
+            self._runtime.reporter.report_file(receipt)
+        self._send_progress()
+
+    def _shared_receipt(self) -> FileReceipt:
+        """Return the receipt for all paths of the group. Once this one has the file, another's step is shown."""
+        own = self.receipt
+        receipts = [one.receipt for one in self._group]
+        if any(one.installed != own.installed for one in receipts):
+            own = replace(own, installed=None)
+        lacking = [one for one in receipts if not (one.is_installed and one.send == own.send)]
+        if not (own.is_installed and lacking):
+            return own
+        working = [one for one in lacking if one.send == own.send]
+        idle = replace(own, step="waiting", is_downloaded=False)
+        shown = max(working, key=lambda one: one.step == "failed", default=idle)
+        return replace(shown, receiver=own.receiver, is_installed=False, installed=None)
+
+    # Progress.
+
+    def watch(self, transfer: Transfer) -> None:
+        """Report the progress of a download, until the next step."""
+        self._download = transfer
+        self._alarm.set(self._clock.monotonic() + PROGRESS_INTERVAL)
+
+    def _on_due(self) -> None:
+        if self._undecided is not None:
+            self.on_finished(*self._undecided)
+        if (transfer := self._download) is not None:
+            percent = min(100, 100 * self._count_bytes(transfer) // max(transfer.size, 1))
+            if self._is_news(transfer, percent):
+                self._report_progress(transfer, percent)
+            self.watch(transfer)
+
+    def _is_news(self, transfer: Transfer, percent: int) -> bool:
+        if self._progress is None or self._progress.send != transfer.send:
+            return percent > 0
+        is_old = self._clock.monotonic() - self._progress_at >= SLOW_PROGRESS_INTERVAL
+        return abs(percent - self._progress.percent) >= (1 if is_old else PROGRESS_PERCENT)
+
+    def _report_progress(self, transfer: Transfer, percent: int, *, is_installing: bool = False) -> None:
+        own = self.receipt
+        self._progress = FileProgress(
+            own.topic, own.receiver, own.has_installer, *transfer.send, percent, is_installing
+        )
+        self._progress_at = self._clock.monotonic()
+        self._send_progress()
+
+    def _send_progress(self) -> None:
+        link = self._runtime.link
+        if self._progress is not None and link.up and FILE_PROGRESS in link.hub_capabilities:
+            link.send_control_frame(self._progress.frame())

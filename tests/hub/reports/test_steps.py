@@ -1,0 +1,280 @@
+"""The step, share, installed version and error in the receipts of files."""
+
+import asyncio
+import shutil
+import subprocess
+import sys
+import time
+from contextlib import asynccontextmanager
+
+import pytest
+
+from broker import _gossip_ext as ext
+from broker import connect, keys
+from broker.errors import FileError, UsageError
+from broker.runtime.tasks import in_background
+from broker.spoke.files import failure, status
+from tests.cli.processes import Running
+from tests.hub.cluster.test_cluster import cluster_invite
+from tests.hub.reports.rig import counts, devices, series  # noqa: F401
+from tests.releases import environment, peers
+from tests.rig import FAST, TIMEOUT, a_hub, until
+from tests.spoke.test_files import TOPIC, a_rig, content, pieces, publish, use_events
+from tests.spoke.test_follow_file import KEY, booted
+
+pytestmark = pytest.mark.usefixtures("devices")
+
+ADMIN = ext.generate_secret()
+ADMINS = {"admission": {"admins": [keys.node_id(ADMIN)]}}
+NO_LUCK = "ExecutionFailed: no luck"
+
+
+@pytest.fixture(autouse=True)
+def quick_reports(monkeypatch):
+    monkeypatch.setattr(failure, "SHUTDOWN_SECONDS", 0.02)
+    monkeypatch.setattr(status, "PROGRESS_INTERVAL", 0.02)
+
+
+@asynccontextmanager
+async def administered(directory, **config):
+    async with a_rig(directory, **ADMINS, **config) as rig, connect(rig.hub.ticket, secret=ADMIN) as rig.admin:
+        yield rig
+
+
+async def reaches(spoke, step, name="lima", where=lambda _: True):
+    """Return a device's receipt once it has this step."""
+    deadline = time.monotonic() + 3 * TIMEOUT
+    while True:
+        receipts = await spoke.receipts(TOPIC)
+        for one in receipts.subscribers:
+            if (one.name, one.step) == (name, step) and where(one):
+                return one
+        assert time.monotonic() < deadline, receipts
+        await asyncio.sleep(0.01)
+
+
+async def boot(hub, path, asker, *, succeeds):
+    """Run the device until its installer has ended, and return its receipt."""
+    async with booted(hub, path) as installer:
+        await installer.started.get()
+        installer.finish(succeeds=succeeds)
+        return await reaches(asker, "installed" if succeeds else "failed")
+
+
+def steps(hub):
+    return {one.labels["step"]: one.value for one in series("steps", hub) if one.value}
+
+
+async def test_a_failure_and_a_rollback(tmp_path):
+    async with (
+        administered(tmp_path) as rig,
+        in_background(rig.other.follow_file(TOPIC, tmp_path / "other")),
+        booted(rig.hub, rig.path) as installer,
+    ):
+        began = time.time()
+        sent = await rig.send(content(1), label="one")
+        running = await reaches(rig.admin, "installing")
+        assert (running.downloaded, running.installed) == (1, None)
+        installer.finish()
+        first = (await reaches(rig.admin, "installed")).installed
+        assert (first.sha256, first.label) == (sent.sha256, "one")
+        assert began - 1 < first.sent_at < time.time() + 1
+
+        await rig.send(content(2), label="two")
+        installer.finish(succeeds=False)
+        failed = await reaches(rig.admin, "failed")
+        assert (failed.status, failed.installed, failed.error) == ("behind", first, NO_LUCK)
+        await until(lambda: steps(rig.hub) == {"installed": 1, "failed": 1})
+
+        await rig.send(content(1), label="one again")
+        assert (await reaches(rig.admin, "installing")).error is None
+        installer.finish()
+        assert (await reaches(rig.admin, "installed")).installed.label == "one again"
+        await until(lambda: steps(rig.hub) == {"installed": 2})
+
+
+async def test_the_version_outlasts_restarts_and_retention_and_the_error_only_its_send(tmp_path):
+    config = {"data": tmp_path / "data", "topics": {"retention": {TOPIC: {"events": 6}}}}
+    async with administered(tmp_path, **config) as rig:
+        await rig.send(content(1), label="one")
+        first = (await boot(rig.hub, rig.path, rig.admin, succeeds=True)).installed
+        await rig.send(content(2))
+        await boot(rig.hub, rig.path, rig.admin, succeeds=False)
+    async with administered(tmp_path, **config) as rig:
+        failed = await reaches(rig.admin, "failed")
+        assert (failed.status, failed.installed, failed.error) == ("offline", first, NO_LUCK)
+        await rig.send(content(3))
+        waiting = await reaches(rig.admin, "waiting")
+        assert (waiting.installed, waiting.error) == (first, None)
+        await boot(rig.hub, rig.path, rig.admin, succeeds=True)
+        fallen_back = await boot(rig.hub, rig.path, rig.admin, succeeds=False)
+        assert fallen_back.installed is None
+
+
+async def test_in_a_cluster_the_version_follows_the_device_and_only_administrators_see_the_error(tmp_path):
+    async with administered(tmp_path) as rig, a_hub(join=cluster_invite(rig.hub), **ADMINS) as far:
+        for seed, hub in enumerate([rig.hub, far]):
+            await rig.send(content(seed), label=f"v{seed}")
+            await boot(hub, rig.path, rig.admin, succeeds=True)
+        for seed, hub in enumerate([rig.hub, far], 2):
+            sent = await rig.send(content(seed))
+            failed = await boot(hub, rig.path, rig.admin, succeeds=False)
+            assert (failed.installed.label, failed.error) == ("v1", NO_LUCK)
+            query = {"topic": TOPIC, "epoch": sent.last.epoch, "seq": sent.last.seq, "details": True, "errors": True}
+            output = await rig.sender.call("hub.receipts", query)
+            assert output["rows"][0]["step"] == "failed"
+            assert "luck" not in str(output)
+
+
+async def test_a_hub_learns_the_version_of_a_device_that_has_moved_to_it(tmp_path):
+    async with administered(tmp_path) as rig, a_hub(join=cluster_invite(rig.hub)) as far:
+        await rig.send(content(1), label="one")
+        await boot(far, rig.path, rig.admin, succeeds=True)
+        await rig.send(content(2))
+        async with booted(rig.hub, rig.path):
+            await until(lambda: any(one.installed for one in rig.hub.router.receipts.file_receipts(keys.node_id(KEY))))
+
+
+@pytest.mark.parametrize("by_events", [False, True])
+async def test_progress_is_shown_and_not_saved(tmp_path, monkeypatch, by_events):
+    if by_events:
+        use_events(monkeypatch)
+    async with administered(tmp_path, data=tmp_path / "data") as rig:
+        await rig.send(content(1, 2_000_000))
+        async with in_background(rig.device.follow_file(TOPIC, rig.path, limit_rate="500kB")):
+            early = await reaches(rig.sender, "downloading", "device", lambda one: one.downloaded > 0)
+            saves = []
+            monkeypatch.setattr(rig.hub.router.receipts, "schedule_save", saves.append)
+            await reaches(rig.sender, "downloading", "device", lambda one: early.downloaded < one.downloaded < 1)
+            assert by_events or not saves  # as events, a limited receiver also changes its subscription
+
+
+@pytest.mark.parametrize("by_events", [False, True])
+async def test_a_full_disk_has_its_line(tmp_path, monkeypatch, by_events):
+    if by_events:
+        use_events(monkeypatch)
+    async with administered(tmp_path) as rig:
+        await rig.send(content(1), label="one")
+        following = asyncio.create_task(rig.device.follow_file(TOPIC, rig.path))
+        await reaches(rig.admin, "installed", "device")
+        usage = shutil.disk_usage(tmp_path)._replace(free=9)
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+        *most, last = pieces(content(2))
+        await publish(rig.sender, most)
+        with pytest.raises(FileError):
+            await following
+        await rig.device.close()
+        await publish(rig.sender, [last])
+        failed = await reaches(rig.admin, "failed", "device")
+        assert "the disk has 9 free" in failed.error
+        assert failed.installed.label == "one"
+
+
+async def test_a_file_that_is_not_retained_has_its_line(tmp_path):
+    async with administered(tmp_path, topics={"ring_events": 10}) as rig:
+        await publish(rig.sender, pieces(content(1)))
+        async with booted(rig.hub, rig.path):
+            assert "no longer has a whole file" in (await reaches(rig.admin, "failed")).error
+
+
+async def test_a_reboot_is_no_failure_unless_it_does_not_happen(tmp_path, monkeypatch):
+    monkeypatch.setattr(failure, "SHUTDOWN_SECONDS", 1_000)
+    async with administered(tmp_path) as rig:
+        await rig.send(content(1))
+        async with in_background(rig.device.follow_file(TOPIC, rig.path, lambda _: sys.exit(75))):
+            assert (await reaches(rig.admin, "rebooting", "device")).status == "behind"
+        monkeypatch.setattr(failure, "REBOOT_SECONDS", 0.02)
+        command = "sh", "-c", "exit 75"
+        async with in_background(rig.device.follow_file(TOPIC, rig.path, lambda _: subprocess.check_call(command))):
+            assert (await reaches(rig.admin, "failed", "device")).error == "sh ended with status 75"
+
+        async with booted(rig.hub, rig.path) as installer:  # this one does not announce its reboot
+            installer.finish(succeeds=False)
+            await until(lambda: any(one.step for one in rig.hub.router.receipts.file_receipts(keys.node_id(KEY))))
+        await reaches(rig.admin, "rebooting")
+        async with booted(rig.hub, rig.path):
+            assert (await reaches(rig.admin, "installing")).error is None
+
+
+async def test_an_error_is_one_short_printable_line_and_another_path_does_not_hide_it(tmp_path):
+    def install(_):
+        raise ValueError("a\r\nb \x1b[2J \udc80" + "x" * 2_000_000)
+
+    async with administered(tmp_path) as rig, in_background(rig.device.follow_file(TOPIC, rig.path, install)):
+        await rig.send(content(1))
+        error = (await reaches(rig.admin, "failed", "device")).error
+        assert error == r"ValueError: a b \x1b[2J \udc80".ljust(299, "x") + "…"
+        installed = []
+        async with in_background(rig.device.follow_file(TOPIC, tmp_path / "second", installed.append)):
+            await until(lambda: installed)
+            assert (await reaches(rig.admin, "failed", "device")).error == error
+
+
+async def test_a_copy_without_the_installer_stays_behind_and_names_the_remedy(tmp_path):
+    async with administered(tmp_path) as rig:
+        await rig.send(content(1))
+        await boot(rig.hub, rig.path, rig.admin, succeeds=True)
+        await rig.send(content(2))
+        async with connect(rig.hub.ticket, name="lima", secret=KEY, options=FAST) as moved:
+            await moved.receive_file(TOPIC, tmp_path / "moved")
+            copied = await reaches(rig.sender, "copied")
+            assert copied.status == "behind"
+            assert "--exec true" in copied.error
+        await boot(rig.hub, tmp_path / "moved", rig.admin, succeeds=True)
+
+
+async def test_a_bad_label_is_refused_by_the_sender_and_ignored_by_others(tmp_path):
+    async with a_rig(tmp_path) as rig:
+        for label in ("", "x" * 65, "a\nb", 2):
+            with pytest.raises(UsageError, match="a label must be"):
+                await rig.send(b"file", label=label)
+        await publish(rig.sender, [one | {"label": "\x1b[2J", "sent_at": 1e300} for one in pieces(b"file")])
+        await rig.receive()
+        version = (await reaches(rig.sender, "installed", "device")).installed
+        assert version.label is None
+        assert version.sent_at < time.time() + 1
+
+
+async def test_a_sender_does_not_wait_for_itself_unless_it_follows(tmp_path):
+    async with (
+        a_rig(tmp_path) as rig,
+        in_background(rig.device.follow_file(TOPIC, rig.path)),
+        in_background(rig.other.follow_file(TOPIC, tmp_path / "other")),
+    ):
+        await rig.send(content(1))
+        await rig.sender.receive_file(TOPIC, tmp_path / "current")
+        await until(lambda: counts(rig.hub, topic=TOPIC) == {"received": 3})
+        await rig.send(content(2))
+        await until(lambda: counts(rig.hub, topic=TOPIC) == {"received": 2})
+        await rig.sender.close()
+        await rig.send(content(3), rig.other)
+        receipts = await rig.other.receipts(TOPIC, timeout=TIMEOUT)
+        assert receipts.complete
+        assert {one.name for one in receipts.received} == {"device", "other"}
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("commit", peers(["b7ca666"]))
+async def test_0_5_0_receives_a_labelled_file_gets_no_error_and_opens_the_saved_state(tmp_path, commit):
+    def old(*args):
+        return Running(*args, errors=tmp_path / f"{args[0]}.log", **environment(commit))
+
+    async def ask_old_hub(*flags):
+        with old("hub", "--open", "--http", "off", "--json", *flags) as hub:
+            async with connect((await asyncio.to_thread(hub.row))["ticket"]) as spoke:
+                await spoke.receive_file(TOPIC, tmp_path / "copy", timeout=TIMEOUT)
+                await reaches(spoke, None, "old", lambda one: one.status == "received")
+                return await spoke.call("hub.receipts", query)
+
+    async with administered(tmp_path, data=tmp_path / "data") as rig:
+        sent = await rig.send(content(1), label="one")
+        query = {"topic": TOPIC, "author": rig.sender.node_id, "epoch": sent.last.epoch, "seq": sent.last.seq}
+        await boot(rig.hub, rig.path, rig.admin, succeeds=False)
+        with old("receive", rig.hub.ticket, TOPIC, tmp_path / "old", "--spoke-name", "old"):
+            assert (await reaches(rig.admin, "installed", "old")).installed.label == "one"
+        with old("receipts", rig.hub.ticket, TOPIC) as command:
+            assert (await asyncio.to_thread(command.row))["counts"] == {"received": 1, "offline": 1}
+        output = str(await ask_old_hub("--join", cluster_invite(rig.hub)))
+        assert "lima" in output
+        assert "luck" not in output
+    assert "lima" in str(await ask_old_hub("--data", tmp_path / "data"))
