@@ -15,6 +15,7 @@ from broker.cli.options import ClientOptions, TicketArgument, client_command
 from broker.cli.output import LineWriter
 from broker.cli.pub_receipts import MaxOffline, ReceiptWait
 from broker.cli.running import INTERRUPTED, run, until_stopped
+from broker.cli.scraping import device_command
 from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import UsageError
 from broker.protocol.files import check_label
@@ -78,7 +79,7 @@ def send(
     return run(main())
 
 
-@client_command
+@device_command
 def receive(
     ticket: TicketArgument,
     topic: Topic,

@@ -19,7 +19,6 @@ from broker.cli.options import (
     DrainTimeout,
     HeaderOption,
     TicketArgument,
-    client_command,
     keep_default,
     parse_headers,
     read_json,
@@ -37,7 +36,7 @@ DATAGRAMS_PER_YIELD = 64
 ACK_TIMEOUT = ProgressTimeout(60.0)
 
 
-@client_command
+@device_command
 def pub(
     ticket: TicketArgument,
     topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The topic to publish to.")],

@@ -25,10 +25,10 @@ from broker.cli.execute import Command
 from broker.cli.options import (
     ClientOptions,
     TicketArgument,
-    client_command,
 )
 from broker.cli.output import Columns, LineWriter, dumps, note, table
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
+from broker.cli.scraping import device_command
 from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import ExecutionFailed, Postpone, Reject, Retry, UsageError
 from broker.protocol.groups.policy import MAX_DELAY, GroupPolicy
@@ -60,7 +60,7 @@ POSTPONE_AFTER = 10.0
 """The default of ``--postpone-after``, in seconds."""
 
 
-@client_command
+@device_command
 def sub(
     ticket: TicketArgument,
     topics: Annotated[

@@ -211,6 +211,6 @@ async def test_the_step_and_the_installed_version_outlast_their_hub(hubs, tmp_pa
         for label in ("good", "bad"):
             await operator.send_file(TOPIC, __file__, label=label)
             await boot(b, tmp_path / "copy", operator, succeeds=label == "good")
-        await b.close()
+        await hubs.stop(b)
         failed = await reaches(operator, "failed")
         assert (failed.status, failed.installed.label, failed.error) == ("offline", "good", None)
