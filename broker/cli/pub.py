@@ -25,6 +25,7 @@ from broker.cli.options import (
 )
 from broker.cli.pub_receipts import MaxOffline, ReceiptWait
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
+from broker.cli.scraping import device_command
 from broker.errors import CallTimeout, ConnectionLost, EventTooLarge, UsageError
 from broker.protocol.timeouts import ProgressTimeout
 from broker.protocol.topics.retention import event_options
