@@ -21,6 +21,7 @@ from broker import run
 SYSTEMS: dict[str, tuple[str, Callable[..., None]]] = {
     "many": ("many.roles", run),
     "old": ("old.clients", run),
+    "scrape": ("scrape", run),
     "soak": ("soak.roles", asyncio.run),
 }
 """The module of each system, and the function that runs its event loop."""

@@ -21,7 +21,6 @@ KEPT: Final = (
     "broker_loop_lag_seconds",
     "broker_memory_limit_bytes",
     CALLS,
-    "broker_spoke_calls_running",
     "broker_spoke_connected",
     "broker_spoke_events_dropped",
     "broker_spoke_events_lost",

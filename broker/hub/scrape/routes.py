@@ -33,7 +33,7 @@ from broker.runtime.descriptors import open_file_limit
 
 __all__ = ["ScrapeRoutes"]
 
-MAX_WAITING: Final = 800
+MAX_WAITING_SCRAPES: Final = 800
 """The most scrapes that wait for devices. A further one ends the oldest, whose device is least likely to answer."""
 MAX_SENDING_BYTES: Final = 64 * 1_048_576
 """The most bytes of responses that their clients have yet to read."""
@@ -190,7 +190,7 @@ def _max_waiting(config: HubConfig) -> int:
     """Return the number of scrapes that leaves a token room for other calls, and the hub most of its open files."""
     calls = min(config.limits.calls_in_flight_per_peer, config.limits.calls_in_flight_per_node)
     spare_calls = min(MAX_HTTP_REQUESTS, calls // 2)
-    return min(MAX_WAITING, calls - spare_calls, open_file_limit() // 4)
+    return min(MAX_WAITING_SCRAPES, calls - spare_calls, open_file_limit() // 4)
 
 
 def _entry(host: str, device: Device, source: str) -> dict[str, Any]:
