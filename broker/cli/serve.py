@@ -173,10 +173,10 @@ def serve(
     """
     start_logging(log_level or "info", log_format or "text")
     ticket, module = _ticket_and_module(first, second, listen)
+    scraping = Scraping.parse(allow_scrape, exporter)
     if module is None and not execs and not exec_streams and not allow_scrape:
         raise UsageError("nothing to offer: give MODULE:APP or --exec NAME=COMMAND")
     http = http_address(http)
-    scraping = Scraping.parse(allow_scrape, exporter)
     secret = load_key(key, ticket)
     app_logging = partial(application_logging, log_level, keep_format=json or log_format is not None)
     with app_logging():

@@ -9,7 +9,6 @@ import asyncio
 from base64 import b64decode
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import asdict
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -30,7 +29,7 @@ from broker.protocol.topics.retention import MAX_KEY_CHARS, MAX_TTL
 from broker.protocol.units import DURATION_FORMS, parse_duration
 from broker.protocol.values import loads
 from broker.protocol.wire import CloseCode
-from broker.receipts import QUERY_TIMEOUT, poll_receipts
+from broker.receipts import QUERY_TIMEOUT, poll_receipts, receipt_to_json
 
 __all__ = ["HttpApi"]
 
@@ -185,7 +184,7 @@ async def _publish(
         return event | {"receipts": {"complete": False, "error": _describe(error)}}
     summary = {"complete": receipts.complete, "partial": receipts.partial, "received": len(receipts.received)}
     return event | {
-        "receipts": {**summary, "left_out": receipts.left_out, "missing": list(map(asdict, receipts.missing))}
+        "receipts": {**summary, "left_out": receipts.left_out, "missing": list(map(receipt_to_json, receipts.missing))}
     }
 
 

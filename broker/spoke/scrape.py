@@ -12,7 +12,7 @@ from typing import Any, Final
 from prometheus_client import CollectorRegistry
 
 from broker.errors import ExecutionFailed
-from broker.monitoring.device import device_text
+from broker.monitoring.device_series import device_text
 from broker.monitoring.spoke import SpokeCollector
 from broker.protocol.registration import Operation
 from broker.protocol.scrape import OWN, pack

@@ -76,6 +76,11 @@ async def device(ticket, name="kiosk", registry=None, **exporters):
         yield app
 
 
+def id_of(name):
+    """Return the NodeId that `device` gives to a name."""
+    return ext.node_id(name.encode().ljust(32))
+
+
 async def fleet_invite(hub):
     return (await administer(hub, "invite", uses=10))["ticket"]
 
@@ -176,8 +181,8 @@ async def test_a_claimed_name_is_no_target():
 async def test_a_device_that_is_off_stays_a_target_until_it_is_forgotten_or_banned(tmp_path, caplog):
     async with a_hub(**CONFIG, data=tmp_path) as hub:
         invite = await fleet_invite(hub)
-        async with device(invite, "a") as a, device(invite, "b") as b:
-            await administer(hub, "forget", node_id=a.node_id)
+        async with device(invite, "a") as a, device(invite, "b"):
+            await administer(hub, "forget", node_id=id_of("a"))
     async with a_hub(**CONFIG, data=tmp_path) as hub:
         assert await listed(hub) == ["a", "b"]
         caplog.clear()
@@ -185,8 +190,8 @@ async def test_a_device_that_is_off_stays_a_target_until_it_is_forgotten_or_bann
             assert "a is offline" in (await until_status(hub, "a", 503)).text
         values = MetricValues(hub)
         assert (values("scrapes_total", result="offline"), values("calls_total"), caplog.text) == (1, 0, "")
-        await administer(hub, "forget", node_id=a.node_id)
-        await administer(hub, "ban", node_id=b.node_id)
+        await administer(hub, "forget", node_id=id_of("a"))
+        await administer(hub, "ban", node_id=id_of("b"))
         assert await listed(hub) == []
     async with a_hub(**CONFIG, data=tmp_path) as hub:
         assert await listed(hub) == []
@@ -212,16 +217,16 @@ async def test_the_targets_are_limited_and_those_without_a_key_expire(monkeypatc
 @pytest.mark.slow
 async def test_hubs_without_redis_share_their_targets():
     async with a_hub(**CONFIG) as first:
-        async with device(first.ticket, "early") as early:
+        async with device(first.ticket, "early"):
             pass
         async with a_hub(**CONFIG, join=invite_ticket(first, "realm").encode()) as second:
-            await until_listed(second, early.node_id)
-            await administer(first, "forget", node_id=early.node_id)
+            await until_listed(second, id_of("early"))
+            await administer(first, "forget", node_id=id_of("early"))
             assert await listed(second) == []
-            async with device(second.ticket) as late:
-                await until_status(first, late.node_id, 200)
-        assert await listed(first) == [late.node_id]
-        await until_status(first, late.node_id, 503)
+            async with device(second.ticket):
+                await until_status(first, id_of("kiosk"), 200)
+        assert await listed(first) == [id_of("kiosk")]
+        await until_status(first, id_of("kiosk"), 503)
 
 
 @pytest.mark.parametrize(

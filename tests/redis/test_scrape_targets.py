@@ -4,7 +4,7 @@
 import pytest
 
 from broker.protocol.ticket import Ticket
-from tests.hub.test_device_scrapes import NODE_ID, device, listed, until_listed, until_status
+from tests.hub.test_device_scrapes import NODE_ID, device, id_of, listed, until_listed, until_status
 from tests.redis.test_membership import ask, hubs, linked  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
@@ -15,7 +15,7 @@ CONFIG = {"http": "127.0.0.1:0", "admission": {"allow": [NODE_ID]}}
 async def test_a_device_is_a_target_at_every_hub_until_it_is_forgotten(hubs):
     first, second = await hubs.cluster(2, **CONFIG)
     invite = await ask(first, "hub.invite", {"uses": 1})
-    async with device(Ticket(first.node_id, Ticket.decode(first.ticket).addrs, secret=invite["secret"])) as app:
+    async with device(Ticket(first.node_id, Ticket.decode(first.ticket).addrs, secret=invite["secret"])):
         await until_listed(second, "kiosk")
         await until_status(second, "kiosk", 200)
     await hubs.stop(first)
@@ -23,5 +23,5 @@ async def test_a_device_is_a_target_at_every_hub_until_it_is_forgotten(hubs):
     await linked(second, third)
     assert await listed(third) == ["kiosk"]
     await until_status(third, "kiosk", 503)
-    await ask(second, "hub.forget", {"node_id": app.node_id})
+    await ask(second, "hub.forget", {"node_id": id_of("kiosk")})
     await until_listed(third)
