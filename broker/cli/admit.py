@@ -168,7 +168,7 @@ def _node_command(verb: str, text: str) -> Callable[..., int]:
 ban = _node_command("ban", "Close a NodeId's connections and refuse it from now on.")
 unban = _node_command("unban", "Lift a ban. The NodeId is admitted again if it was before, or if the hub is open.")
 kick = _node_command("kick", "Close a NodeId's connections. It may reconnect immediately.")
-forget = _node_command("forget", "Remove an offline subscriber from receipts, until it subscribes again.")
+forget = _node_command("forget", "Remove an offline device from receipts and Prometheus's targets, until it returns.")
 
 
 def _parse_node_id(node_id: str) -> str:
@@ -201,7 +201,8 @@ def _describe(verb: str, answer: dict[str, Any]) -> str:
             replaced = f"; it replaces {answer['replaced']}, which is banned" if answer["replaced"] else ""
             return f"this NodeId is {answer['name']}{duration}{replaced}"
         case "forget":
-            return f"removed {format_count(answer['subscriptions'], 'ended subscription')} from the receipts"
+            removed = format_count(answer["subscriptions"], "ended subscription")
+            return f"removed {removed} from the receipts; if it is offline, Prometheus no longer scrapes it"
         case "kick":
             return f"{ended}; it may reconnect"
         case "ban":

@@ -211,10 +211,13 @@ class ClientOptions:
             metered=metered,
         )
 
-    def connect(self, ticket: str, name: str, *, insist: bool = False) -> AbstractAsyncContextManager[Spoke]:
+    def connect(
+        self, ticket: str, name: str, *, insist: bool = False, observer: bool = False
+    ) -> AbstractAsyncContextManager[Spoke]:
         """Return a context manager that connects a spoke, by default called ``name``, to the ticket's hub.
 
         With ``insist`` the spoke keeps trying in the background, unless the user has given ``--connect-timeout``.
+        An ``observer`` is left out of receipts.
         """
         log.info("connecting")
         connection = connect(
@@ -226,6 +229,7 @@ class ClientOptions:
             options=SpokeOptions(relays=self.relays, relay_ca=self.relay_ca, gossip=self.gossip, metered=self.metered),
         )
         connection._insists = insist and self.connect_timeout is CONNECT_TIMEOUT
+        connection._is_observer = observer
         return connection
 
     def plain(self, writer: LineWriter) -> bool:
