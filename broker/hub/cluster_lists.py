@@ -103,9 +103,9 @@ def _combine_topic(rows: list[HubRow]) -> Row:
 
 
 def _combine_broadcast(rows: list[HubRow]) -> Row:
-    """Add up a broadcast's subscribers by status and state. Only one hub counts each."""
+    """Add up a broadcast's subscribers by status, state and step. Only one hub counts each."""
     return rows[0].row | {
-        key: sum((Counter(one.row.get(key)) for one in rows), Counter[str]()) for key in ("counts", "states")
+        key: sum((Counter(one.row.get(key)) for one in rows), Counter[str]()) for key in ("counts", "states", "steps")
     }
 
 

@@ -432,8 +432,9 @@ class HubRouter(Router):
         health = Health(metrics.registry.collect, not_ready)
         broadcasts = Broadcasts(sessions, self.coverage, swarms, admission, clock, rng)
         self.watch = ConsoleWatch(
-            config.name or "hub", sessions, topics, listings, operations, queries, health, broadcasts, scheduler, clock
-        )
+            config.name or "hub", sessions, topics, listings, operations, queries, health, broadcasts, files,
+            scheduler, clock,
+        )  # fmt: skip
 
         components = (
             admission,

@@ -20,7 +20,7 @@ from tests.rig import MetricValues, a_hub, a_peer, serving, spokes, until
 
 pytestmark = IN_A_BROWSER
 
-PAGES = ["Now", "Spokes", "Topics", "Operations", "Tail", "Access"]
+PAGES = ["Now", "Spokes", "Topics", "Operations", "Tail", "Access", "Rollouts"]
 HTML = """"'><img src=x onerror=alert(1)><i>&amp;"""
 
 

@@ -1,12 +1,14 @@
 """The rows from which the console draws a broadcast: each subscriber's status, site and assigned link.
 
-The statuses are those of the coverage metrics (reports/coverage.py). watch.py streams the rows.
+The statuses are those of the coverage metrics (reports/coverage.py). watch.py streams the rows. All watchers
+share them, so they have no device's error.
 """
 
 from __future__ import annotations
 
 from functools import cached_property
 from hashlib import blake2b
+from itertools import chain
 from random import Random
 from typing import Any
 
@@ -21,6 +23,7 @@ from broker.hub.reports.coverage import Coverage
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.liveness import Liveness
+from broker.protocol.reports.coverage import Broadcast
 from broker.protocol.reports.departures import MAX_DEPARTURES
 from broker.protocol.topics.patterns import check_topic
 from broker.runtime.clock import Clock
@@ -78,14 +81,20 @@ class Broadcasts(Component):
         return {key: row for key, row in rows.items() if permissions.may("publish", orjson.loads(row)["topic"])}
 
     def summaries(self) -> KeyedRows:
-        """Return a row for each broadcast topic, with the number of subscribers that have each status and state."""
-        topics = sorted(self._coverage.topics().items())
-        return [(topic, {"topic": topic, "counts": +one.counts, "states": one.states}) for topic, one in topics]
+        """Return a row for each broadcast topic, with the number of subscribers in each status, state and step."""
+        return [
+            (topic, {"topic": topic, "counts": +one.counts, "states": one.states, "steps": +one.step_counts})
+            for topic, one in sorted(self._coverage.topics().items())
+        ]
 
     def missing(self) -> KeyedRows:
         """Return a row for each subscriber that the metrics name as missing, gone or shut down."""
-        named = (one for some in self._coverage.named() for one in some)
-        return sorted({f"{one.node_id[:16]} {one.topic}": one._asdict() for one in named}.items())
+        topics = self._coverage.topics()
+        rows = dict[str, Row]()
+        for one in chain(*self._coverage.named()):
+            step = topics[one.topic].steps.get(one.node_id)
+            rows[f"{one.node_id[:16]} {one.topic}"] = one._asdict() | {"step": step}
+        return sorted(rows.items())
 
     def spokes(self, topic: str) -> KeyedRows:
         """Return a row for each subscriber of a topic, and for each other member of its swarm.
@@ -93,6 +102,7 @@ class Broadcasts(Component):
         Missing subscribers have the first keys, so that a truncated list keeps them.
         """
         subscribers, now = self._coverage.subscribers(topic), self._clock.time()
+        steps = self._coverage.topics().get(topic, Broadcast()).steps
         swarm = self._swarms.by_topic.get(topic)
         places = swarm.overlay.places if swarm else {}
         state, rows = self._swarms.topics.by_name.get(topic), dict[str, Row]()
@@ -112,6 +122,7 @@ class Broadcasts(Component):
                 "node_id": node_id,
                 "name": receipt["name"],
                 "status": receipt["status"],
+                "step": steps.get(node_id),
                 "since": since,
                 "carrier": carrier,
                 "parent": place and place.parent and place.parent.id,

@@ -28,7 +28,9 @@ from broker.hub.cluster_lists import ClusterList, Merged
 from broker.hub.cluster_queries import ClusterQueries, KeyedRows, Row
 from broker.hub.component import AccessChange, Component, Scheduler
 from broker.hub.console.broadcasts import Broadcasts
+from broker.hub.console.file_topics import list_file_topics
 from broker.hub.console.health import READING_INTERVAL, Health
+from broker.hub.files import FileSearch
 from broker.hub.metrics.metrics import close_label
 from broker.hub.session import Session
 from broker.hub.sessions import MAX_ERROR_CHARS, Sessions
@@ -101,6 +103,7 @@ class ConsoleWatch(Component):
         queries: ClusterQueries,
         health: Health,
         broadcasts: Broadcasts,
+        files: FileSearch,
         scheduler: Scheduler,
         clock: Clock,
     ) -> None:
@@ -119,6 +122,7 @@ class ConsoleWatch(Component):
             "broadcasts": broadcasts.summaries,
             "broadcast": broadcasts.spokes,
             "missing": broadcasts.missing,
+            "files": partial(list_file_topics, topics, files),
         }
         self._watchers: list[Watcher] = []
         self._queries = queries
@@ -249,7 +253,7 @@ class ConsoleWatch(Component):
 
     def _queue_changes(self, watcher: Watcher, snapshot: Snapshot | None) -> None:
         if not watcher.items and snapshot is not None and snapshot is not watcher.sent:
-            if watcher.list[0] in ("broadcasts", "missing"):
+            if watcher.list[0] in ("broadcasts", "missing", "files"):
                 snapshot = snapshot._replace(rows=self._broadcasts.visible(watcher.node_id, snapshot.rows))
             max_bytes = min(MAX_ITEM_BYTES, self._sessions.max_frame_bytes // 2)
             watcher.items += _diff_items(watcher.sent, snapshot, max_bytes)

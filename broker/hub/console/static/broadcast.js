@@ -1,5 +1,5 @@
 // The drawing of a broadcast: hubs, sites, the links that the hubs have assigned, and who lacks the newest event.
-import { count, explain, h, moment, rows, set } from "./dom.js";
+import { count, explain, h, link, moment, rows, set } from "./dom.js";
 import { STATUSES, statusTable } from "./event.js";
 import { layout } from "./layout.js";
 
@@ -15,6 +15,7 @@ const LINKS = { stream: "by stream", standby: "standby link", gossip: "gossip li
 const lacks = one => one.status in SHAPES;
 const total = (...statuses) => ({ counts }) => statuses.reduce((sum, status) => sum + (counts[status] ?? 0), 0);
 const received = total("received"), missing = total(...Object.keys(SHAPES)), unknown = total("unreported"), everybody = total(...Object.keys(STATUSES));
+export const hasFile = row => Object.keys(row?.steps ?? {}).length > 0;
 export const score = row => `${count(received(row))} of ${count(received(row) + missing(row))}`; // as on the Overview dashboard
 
 function svg(tag, attributes, ...children) {
@@ -36,6 +37,7 @@ export function broadcast({ hub, signal, watch }, search) {
   let topics = new Map(), known = {}, connected = new Map(), members, topic, isChosen, following, drawn, arrange = layout();
   const choice = h("select", { ariaLabel: "Broadcast", onchange: () => ((isChosen = true), follow(choice.value)) });
   const headline = h("h2", { role: "status" }), note = h("p.warn"), legend = h(".bar.legend"), picture = drawing(search);
+  const rollout = h("a", { hidden: true }, "See the rollout →");
   const lacking = statusTable("Missing", { title: "Since", value: row => row.since, text: moment }, { search });
   const options = rows(choice, (element = h("option")) => ({ element, fill: ([value, text]) => set(Object.assign(element, { value }), text) }));
   const fail = error => set(note, explain(error));
@@ -70,6 +72,7 @@ export function broadcast({ hub, signal, watch }, search) {
     const scope = `${summary && unknown(summary) ? `, and ${count(unknown(summary))} may` : ""}${absent && ", at the hubs that answered"}`;
     set(headline, summary ? `${topic}: ${score(summary)} have it${scope}` : `${count(spokes.size)} connected${hint}`, summary && missing(summary) ? "bad" : "");
     set(note, [absent && `These hubs did not answer, so their spokes are left out: ${absent}.`, list.cut && `Only ${count(spokes.size)} spokes are drawn.`].filter(Boolean).join(" "));
+    Object.assign(rollout, { href: link("rollouts", topic), hidden: !hasFile(summary) });
     if (drawn === (drawn = JSON.stringify([topic, search.value, picture.clientWidth, ...hubs, ...spokes]))) return;
     legend.replaceChildren(...picture.show(hubs, spokes, hub.hubId, arrange));
     lacking.show([...spokes].filter(([, one]) => lacks(one)));
@@ -81,7 +84,7 @@ export function broadcast({ hub, signal, watch }, search) {
   search.addEventListener("input", draw);
   addEventListener("resize", draw, { signal });
   choice.hidden = lacking.hidden = true;
-  return Object.assign(h(".stack.broadcast", h(".card", h(".bar", headline, choice), note, picture, legend), lacking), {
+  return Object.assign(h(".stack.broadcast", h(".card", h(".bar", headline, rollout, choice), note, picture, legend), lacking), {
     show: all => ((connected = all), topic || draw()),
   });
 }

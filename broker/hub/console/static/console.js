@@ -7,11 +7,12 @@ import { parseMessage } from "./json.js";
 import { consoleKeyPair } from "./key.js";
 import { now } from "./now.js";
 import { operations } from "./operations.js";
+import { rollouts } from "./rollouts.js";
 import { spokes } from "./spokes.js";
 import { tail } from "./tail.js";
 import { topics } from "./topics.js";
 
-const PAGES = new Map(Object.entries({ now, spokes, topics, operations, tail, access }));
+const PAGES = new Map(Object.entries({ now, spokes, topics, operations, tail, access, rollouts }));
 const SUBPAGES = new Map([["group", { page: group, under: "topics" }]]); // these have no link in the header
 const NOT_ADMITTED = 4032;
 const $ = selector => document.querySelector(selector), main = $("main");

@@ -30,10 +30,11 @@ const scaled = units => n => {
 export const bytes = scaled([[1, "B"], [2 ** 10, "KiB"], [2 ** 20, "MiB"], [2 ** 30, "GiB"]]);
 export const duration = scaled([[0.001, "ms"], [1, "s"], [60, "min"], [3600, "h"], [86400, "d"]]);
 
-/** Format Unix seconds as a local time, with the date unless it is today. */
+/** Format Unix seconds as a local time, with the date unless it is today, and the year unless it is this one. */
 export function moment(seconds) {
   const date = new Date(seconds * 1000), day = date.toDateString();
-  return (day === new Date().toDateString() ? "" : day.slice(4, 11)) + date.toTimeString().slice(0, 8);
+  const year = date.getFullYear() === new Date().getFullYear() ? "" : `${date.getFullYear()} `;
+  return (day === new Date().toDateString() ? "" : day.slice(4, 11)) + year + date.toTimeString().slice(0, 8);
 }
 
 /** Return a function that renders [key, value] pairs in `parent`, reusing elements by key. `make()` returns `{element, fill}`. */
@@ -121,9 +122,9 @@ function tableRow(columns) {
   const fill = row => columns.forEach(({ value, text = String, tone, href, kind = "" }, at) => {
     const shown = value(row), target = href ? cells[at].firstChild : cells[at];
     set(target, shown == null ? "" : text(shown), `${kind} ${tone?.(row) ?? ""}`);
-    if (typeof shown !== "string" || target.title === shown) return;
-    target.title = shown;
-    if (href) target.href = href(row);
+    const title = typeof shown === "string" ? shown : "";
+    if (target.title !== title) target.title = title;
+    if (href && title && target.getAttribute("href") !== href(row)) target.href = href(row);
   });
   return { element: h(".row", { role: "row" }, cells), fill };
 }

@@ -9,7 +9,17 @@ export const STATUSES = { // in the order of the table
   late: ["dim", "subscribed after it was published"],
   received: ["good", "has it"],
 };
-const PARTIAL = {
+export const STEPS = { // of a device that receives a file, in the order of the table
+  failed: ["bad", "failed to receive or install the file"],
+  copied: ["warn", "has the file, but its installer has not confirmed it"],
+  waiting: ["dim", "has reported nothing of this file"],
+  downloading: ["accent", "has begun to download the file"],
+  installing: ["accent", "has begun to install the file"],
+  rebooting: ["accent", "has begun to reboot"],
+  installed: ["good", "has installed the file"],
+};
+export const steps = { title: "Step", value: row => row.step, tone: row => STEPS[row.step]?.[0], width: 1.1 };
+export const PARTIAL = {
   restarted: "The hub has just restarted, so subscribers may be missing from this list.",
   forgotten: "The hub has forgotten offline subscribers, so some may be missing from this list.",
 };
@@ -33,7 +43,7 @@ export const statusTable = (ariaLabel, last, options) => table(ariaLabel, [
   { title: "Subscriber", value: row => row.name, width: 2 },
   nodeIds,
   { title: "Status", value: row => row.status, tone: row => STATUSES[row.status]?.[0] },
-  { title: "Meaning", value: row => STATUSES[row.status]?.[1], width: 3 },
+  { title: "Meaning", value: row => (STEPS[row.step] ?? STATUSES[row.status])?.[1], width: 3 },
   last,
 ], { ...options, rank: row => -Object.keys(STATUSES).indexOf(row.status) });
 

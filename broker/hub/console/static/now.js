@@ -1,6 +1,7 @@
 // The Now page: alerts with advice, missing devices, figures of the last ten minutes, and recent disconnects.
-import { score } from "./broadcast.js";
+import { hasFile, score } from "./broadcast.js";
 import { bytes, count, duration, prepareCanvas, explain, h, heading, link, moment, nodeIds, rows, set, table } from "./dom.js";
+import { steps } from "./event.js";
 import { departures } from "./spokes.js";
 
 const MAX_TOPICS = 3; // one dead device can lack every broadcast
@@ -9,7 +10,8 @@ const FIGURES = [
   ["calls", "Calls /s", count], ["lag", "Loop lag", duration], ["memory", "Memory", bytes],
 ];
 
-const failed = ({ counts: { offline = 0, missed = 0 }, states: { gone = 0, stalled = 0 } }) => offline + missed + gone + stalled;
+const unreached = ({ counts: { offline = 0, missed = 0 }, states: { gone = 0, stalled = 0 } }) => offline + missed + gone + stalled;
+const failed = row => Math.max(unreached(row), row.steps?.failed ?? 0);
 
 export function now({ watch }) {
   const banner = h(".card.alert.dim", "Loading…"), list = h(".stack"), fill = rows(list, alert);
@@ -41,9 +43,15 @@ export function now({ watch }) {
 }
 
 function coverage() {
-  const title = h("h2"), element = h("section.card.alert.warn", h(".bar", title, h("a", { href: "#spokes" }, "See the drawing →")));
+  const rollout = h("a", "See the rollout →");
+  const title = h("h2"), element = h("section.card.alert.warn", h(".bar", title, rollout, h("a", { href: "#spokes" }, "See the drawing →")));
   const others = ({ gone, shut_down }) => [gone && `${count(gone)} gone since`, shut_down && `${count(shut_down)} shut down`];
-  return { element, fill: row => set(title, [`${row.topic}: ${score(row)} have it`, ...others(row.states)].filter(Boolean).join(", ")) };
+  function fill(row) {
+    const failures = row.steps?.failed && `${count(row.steps.failed)} failed`;
+    set(title, [`${row.topic}: ${score(row)} have it`, failures, ...others(row.states)].filter(Boolean).join(", "));
+    Object.assign(rollout, { href: link("rollouts", row.topic), hidden: !hasFile(row) });
+  }
+  return { element, fill };
 }
 
 /** Build a table that names each device once, newest first, with the topic that it has lacked longest. */
@@ -52,6 +60,7 @@ function devices(title, belongs) {
     { title: "Device", value: row => row.name, href: row => link("spokes", row.name), width: 2 },
     nodeIds,
     { title: "Status", value: row => row.status.replace("_", " ") },
+    { ...steps, href: row => link("rollouts", row.topic) },
     { title: "Topic", value: row => row.topic, width: 2 },
     { title: "Since", value: row => row.since, text: moment },
   ], { rank: row => row.since });
