@@ -41,7 +41,13 @@ READ_BYTES: Final = 65_536
 KILL_SECONDS: Final = 2.0
 LAST_OUTPUT_SECONDS: Final = 1.0
 """Seconds to wait for the end of an installer's stderr after its exit. A daemon may keep it open."""
+BACKGROUND_SECONDS: Final = 10.0
+"""Seconds for which an installer's outcome waits for the background jobs in its process group."""
+BACKGROUND_POLL_SECONDS: Final = 0.2
 STDERR: Final = 2
+
+_supervisors: set[asyncio.Task[None]] = set()
+"""The tasks of `_supervise`, which may outlive their callers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,17 +116,21 @@ class Command:
             self._check_status(await process.wait(), await stderr)
 
     async def install(self, input: Any, variables: Mapping[str, str]) -> None:
-        """Run the command like `run`, but do not wait for what it leaves behind. Raises CommandFailed."""
+        """Run the command like `run`, but wait only briefly for what it leaves behind. Raises CommandFailed."""
         relay = _StderrRelay()
         with relay.pipe() as stderr:
             process = await self._start(None, {**os.environ, **variables}, stderr)
+        supervisor = asyncio.create_task(_supervise(process, relay))
+        _supervisors.add(supervisor)
+        supervisor.add_done_callback(_supervisors.discard)
         try:
-            with _killed_with_this_process(process.pid):
-                await _feed(process, orjson.dumps(input))
-                status = await process.wait()
-                await asyncio.to_thread(relay.ended.wait, LAST_OUTPUT_SECONDS)
-        finally:
-            await asyncio.shield(_kill(process))
+            await _feed(process, orjson.dumps(input))
+            status = await process.wait()
+            await asyncio.wait([supervisor], timeout=BACKGROUND_SECONDS)
+            await asyncio.to_thread(relay.ended.wait, LAST_OUTPUT_SECONDS)
+        except BaseException:
+            await cancel_and_wait(supervisor)
+            raise
         if status:
             raise CommandFailed(status, self.argv, stderr=relay.tail)
 
@@ -207,6 +217,21 @@ class _StderrRelay:
             _write_stderr(chunk)
         os.close(reader)
         self.ended.set()
+
+
+async def _supervise(process: Process, relay: _StderrRelay) -> None:
+    """Kill an installer's process group once it has exited and its stderr is closed.
+
+    So a job such as ``(sleep 30; reboot) &`` runs to its end.
+    """
+    try:
+        with _killed_with_this_process(process.pid), contextlib.suppress(ProcessLookupError, PermissionError):
+            await process.wait()
+            while not relay.ended.is_set():
+                os.killpg(process.pid, 0)  # raises when the group is empty
+                await asyncio.sleep(BACKGROUND_POLL_SECONDS)
+    finally:
+        await asyncio.shield(_kill(process))
 
 
 def offer_commands(spoke: Spoke, once: list[str], streams: list[str]) -> None:

@@ -244,10 +244,8 @@ def sub(
     command = None if exec is None else Command.from_command_line(str(group), exec, "--exec")
 
     async def main() -> int:
-        connection: Any = common.connect(ticket, "broker sub")
-        connection._is_observer = observer
         async with (
-            connection as spoke,
+            common.connect(ticket, "broker sub", observer=observer) as spoke,
             optional_spoke_http(address, spoke),
             spoke.subscribe(*topics, since=start, policy=policy, max_block=max_block, carrier=carrier) as events,
         ):

@@ -7,8 +7,10 @@ import signal
 
 import pytest
 
-from tests.cli.processes import TIMEOUT, cli, environment, eventually, rows
+from broker.cli import execute
+from tests.cli.processes import TIMEOUT, broker, cli, environment, eventually, rows
 from tests.cli.test_demo import on_terminal
+from tests.rig import until
 
 pytestmark = pytest.mark.slow
 
@@ -88,10 +90,20 @@ def test_an_installer_with_a_daemon_ends_and_its_last_line_is_shown_as_text(star
     )
     cli("send", ticket, "model", __file__, "--label", "[b]2.4")
     try:
-        done = cli("receive", ticket, "model", "copy", "--exec", "sh install.sh", cwd=tmp_path)
+        done = broker("receive", ticket, "model", "copy", "--exec", "sh install.sh", cwd=tmp_path)
     finally:
         os.kill(int((tmp_path / "daemon").read_text()), signal.SIGKILL)
-    assert (done.returncode, "flashing" in done.stdout, "checking" in done.stderr) == (1, True, True)
+    assert (done.returncode, "flashing" in done.stdout, "checking" in done.stderr) == (1, True, True), done
     status, shown = on_terminal("receipts", ticket, "model", "--key", tmp_path / "data/admin.key", env=environment())
     assert status == 1
     assert all(text in shown for text in ("[b]2.4", "failed", r"sh ended with status 7: [red]bad\x1b[2J")), shown
+
+
+async def test_an_installers_background_job_neither_holds_it_up_nor_is_cut_short(tmp_path, monkeypatch):
+    monkeypatch.setattr(execute, "BACKGROUND_SECONDS", 0)
+    monkeypatch.setattr(execute, "LAST_OUTPUT_SECONDS", 0)
+    monkeypatch.chdir(tmp_path)
+    script = "(until [ -e go ]; do sleep 0.05; done; echo late >&2; touch finished) &"
+    await execute.Command("model", ("sh", "-c", script)).install({}, {})
+    (tmp_path / "go").touch()
+    await until((tmp_path / "finished").exists)

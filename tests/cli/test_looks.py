@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+from broker import _gossip_ext as ext
 from broker import connect, keys
 from tests.hub.cluster.test_cluster import cluster_invite
 from tests.rig import TIMEOUT, a_hub
@@ -20,7 +21,7 @@ async def test_only_a_look_is_left_out(start, tmp_path):
         "named": ("--count", 1, "--spoke-name", "kiosk"),
         "device": ("--count", 1),
     }
-    ids = {name: keys.node_id(keys.load_or_create(tmp_path / name)) for name in flags}
+    ids = {name: ext.node_id(keys.load_or_create(tmp_path / name)) for name in flags}
     admins = [ids[name] for name in ("count", "stopped", "named")]
 
     async def look(name, *flags):

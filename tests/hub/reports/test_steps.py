@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from broker import _gossip_ext as ext
-from broker import connect, keys
+from broker import connect
 from broker.errors import FileError, UsageError
 from broker.runtime.tasks import in_background
 from broker.spoke.files import failure, status
@@ -25,7 +25,7 @@ from tests.spoke.test_follow_file import KEY, booted
 pytestmark = pytest.mark.usefixtures("devices")
 
 ADMIN = ext.generate_secret()
-ADMINS = {"admission": {"admins": [keys.node_id(ADMIN)]}}
+ADMINS = {"admission": {"admins": [ext.node_id(ADMIN)]}}
 NO_LUCK = "ExecutionFailed: no luck"
 
 
@@ -131,8 +131,9 @@ async def test_a_hub_learns_the_version_of_a_device_that_has_moved_to_it(tmp_pat
         await rig.send(content(1), label="one")
         await boot(far, rig.path, rig.admin, succeeds=True)
         await rig.send(content(2))
-        async with booted(rig.hub, rig.path):
-            await until(lambda: any(one.installed for one in rig.hub.router.receipts.file_receipts(keys.node_id(KEY))))
+        async with booted(rig.hub, rig.path) as installer:
+            await installer.started.get()
+            await until(lambda: any(one.installed for one in rig.hub.router.receipts.file_receipts(ext.node_id(KEY))))
 
 
 @pytest.mark.parametrize("by_events", [False, True])
@@ -171,7 +172,7 @@ async def test_a_full_disk_has_its_line(tmp_path, monkeypatch, by_events):
 
 
 async def test_a_file_that_is_not_retained_has_its_line(tmp_path):
-    async with administered(tmp_path, topics={"ring_events": 10}) as rig:
+    async with administered(tmp_path, topics={"ring_events": 16}) as rig:
         await publish(rig.sender, pieces(content(1)))
         async with booted(rig.hub, rig.path):
             assert "no longer has a whole file" in (await reaches(rig.admin, "failed")).error
@@ -190,9 +191,10 @@ async def test_a_reboot_is_no_failure_unless_it_does_not_happen(tmp_path, monkey
 
         async with booted(rig.hub, rig.path) as installer:  # this one does not announce its reboot
             installer.finish(succeeds=False)
-            await until(lambda: any(one.step for one in rig.hub.router.receipts.file_receipts(keys.node_id(KEY))))
+            await until(lambda: any(one.step for one in rig.hub.router.receipts.file_receipts(ext.node_id(KEY))))
         await reaches(rig.admin, "rebooting")
-        async with booted(rig.hub, rig.path):
+        async with booted(rig.hub, rig.path) as installer:
+            await installer.started.get()
             assert (await reaches(rig.admin, "installing")).error is None
 
 
@@ -254,6 +256,7 @@ async def test_a_sender_does_not_wait_for_itself_unless_it_follows(tmp_path):
 
 
 @pytest.mark.system
+@pytest.mark.extended
 @pytest.mark.parametrize("commit", peers(["b7ca666"]))
 async def test_0_5_0_receives_a_labelled_file_gets_no_error_and_opens_the_saved_state(tmp_path, commit):
     def old(*args):
