@@ -117,10 +117,8 @@ class HttpApi:
         because a proxy in front of one may guard only ``/ws``."""
         if (refusal := self._port.check_request(request)) is not None:
             self._refuse(LimitReached if refusal.reason == "limit" else errors.Refused, refusal)
-        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
         try:
-            token = b64decode(token).decode().partition(":")[2] if scheme.lower() == "basic" else token
-            node_id = ext.node_id(secret_of(token if scheme.lower() in ("basic", "bearer") else None))
+            node_id = ext.node_id(secret_of(_read_token(request)))
         except ValueError:
             self._refuse(_NoToken, Refusal("not_admitted", NO_TOKEN, "it has no well-formed token"))
         if not self._is_ready():  # a starting hub has yet to learn whom its cluster has admitted or banned
@@ -186,6 +184,18 @@ async def _publish(
     return event | {
         "receipts": {**summary, "left_out": receipts.left_out, "missing": list(map(receipt_to_json, receipts.missing))}
     }
+
+
+def _read_token(request: web.Request) -> str:
+    """Return the token in a request's ``Authorization`` header. Raise ValueError if that is malformed."""
+    header = request.headers.get("Authorization", "")
+    scheme, _, credentials = header.partition(" ")
+    if scheme.lower() == "basic":
+        return b64decode(credentials).decode().partition(":")[2]
+    if scheme.lower() == "bearer":
+        return credentials
+    # The http_sd of Prometheus 2.42 sends no scheme, unless its config spells out the default one.
+    return header
 
 
 def _read_options(request: web.Request, names: tuple[str, ...]) -> dict[str, Any]:

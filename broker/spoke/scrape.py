@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Container, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -83,7 +83,7 @@ class ScrapeServer(Component):
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         self._check_hub(hub.registration.capabilities)
 
-    def _check_hub(self, capabilities: Collection[str]) -> None:
+    def _check_hub(self, capabilities: Container[str]) -> None:
         if SCRAPE not in capabilities and not self._has_warned_of_hub:
             self._has_warned_of_hub = True
             log.warning(NOT_SCRAPED, "its hub has no /scrape; upgrade the hub to 0.6.0 or later")
