@@ -49,7 +49,7 @@ PYTEST := PYTHONHASHSEED=0 .venv/bin/python -m pytest
 DEFAULT_TESTS := not system and not soak and not large and not wasm
 
 # Debian packages that the tests marked `system` and the benchmarks start or call.
-SYSTEM_PACKAGES := chromium curl e2fsprogs esbuild faketime iproute2 mosquitto mosquitto-clients nats-server nftables nginx node-typescript node-ws nodejs openssl prometheus prometheus-alertmanager redis-sentinel redis-server rsync systemd
+SYSTEM_PACKAGES := chromium curl e2fsprogs esbuild faketime iproute2 mosquitto mosquitto-clients nats-server nftables nginx node-typescript node-ws nodejs openssl prometheus prometheus-alertmanager prometheus-node-exporter redis-sentinel redis-server rsync systemd
 
 # --- Set-up: stamps, each rebuilt only when what it depends on has changed -----------------------------------------
 

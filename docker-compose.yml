@@ -1,5 +1,5 @@
 # The testbed: a cluster of two hubs on Redis, nodes that publish, call and work through a queue, an observer that
-# checks that every event arrives, Prometheus and Grafana. docs/uses/testbed.md is its manual.
+# checks that every event arrives, a device in a network of its own, Prometheus and Grafana. docs/uses/testbed.md is its manual.
 #
 #   docker compose up --build
 #   Grafana http://127.0.0.1:3000   Console http://127.0.0.1:9464   Prometheus http://127.0.0.1:9090
@@ -68,7 +68,7 @@ x-hub: &hub
     HUB_TOML: |
       [web]  # a browser on the host arrives from Docker's gateway, without TLS
       proxies = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"]
-      origins = ["http://127.0.0.1:${HUB_PORT:-9464}", "http://localhost:${HUB_PORT:-9464}"]
+      origins = ["http://127.0.0.1:${HUB_PORT:-9464}", "http://localhost:${HUB_PORT:-9464}", "http://remote-gateway:8080"]
       [topics.carriers]
       "lab.broadcast" = "${BROADCAST_CARRIER:-gossip}"
       [store]
@@ -127,6 +127,38 @@ x-cluster: &cluster
   profiles: [cluster]
   user: broker
   networks: [lab]
+
+# A reverse proxy on port 8080, for the hubs of cluster-hub or of the service that its command names.
+x-proxy: &proxy
+  <<: *bare
+  image: ${NGINX_IMAGE:-nginx:1.26-bookworm}
+  user: nobody
+  stop_signal: SIGTERM  # the image's own signal waits for every WebSocket to close
+  environment:
+    NGINX_CONF: |
+      daemon off;
+      pid /tmp/nginx.pid;
+      error_log stderr warn;
+      events { worker_connections 4096; }
+      http {
+        access_log off;
+        client_body_temp_path /tmp/body; proxy_temp_path /tmp/proxy;
+        fastcgi_temp_path /tmp/fastcgi; uwsgi_temp_path /tmp/uwsgi; scgi_temp_path /tmp/scgi;
+        resolver 127.0.0.11 valid=1s ipv6=off;  # Docker's DNS, which returns every container of a service
+        server {
+          listen 8080;
+          location / {
+            set $$hubs cluster-hub;  # without a variable, nginx would resolve the name only at its start
+            proxy_pass http://$$hubs:9464;
+            proxy_connect_timeout 2s;
+            proxy_http_version 1.1;
+            proxy_set_header Upgrade $$http_upgrade;
+            proxy_set_header Connection $$http_connection;
+            proxy_set_header X-Forwarded-For $$remote_addr;
+          }
+        }
+      }
+  entrypoint: [bash, -ec, 'echo "$${NGINX_CONF/cluster-hub/$${1:-cluster-hub}}" > /tmp/nginx.conf; exec nginx -e stderr -c /tmp/nginx.conf', nginx]
 
 x-rollout: &rollout
   <<: *cluster
@@ -207,6 +239,41 @@ services:
     environment: {<<: *spoke-line, NODE_KEYS: observer}
     command: [lab, observer, "@/tickets/hub1", "lab.>", --http, "0.0.0.0:9464"]
 
+  # A device that Prometheus cannot reach, and scrapes through hub1. The gateway is the only way out of its network.
+  remote-device:
+    <<: *broker
+    command: [sub, "ws://remote-gateway:8080/ws", remote.config, --key, /data/device.key, --allow-scrape, --http, "0.0.0.0:9464"]
+    healthcheck: {disable: true}
+    tmpfs: [/tmp, /tickets]
+    volumes: ["remote-device:/data:ro"]
+    networks: [remote]
+    depends_on: {remote-enrol: {condition: service_completed_successfully}, remote-gateway: {condition: service_started}}
+
+  remote-gateway:
+    <<: *proxy
+    command: [hub1]
+    networks: [lab, remote]
+    depends_on: {hub1: {condition: service_healthy}}
+
+  # Admits Prometheus's token and names the device, once. It succeeds even if an override file makes hub1 refuse that.
+  remote-enrol:
+    <<: *broker
+    restart: "no"
+    healthcheck: {disable: true}
+    environment: {BROKER_TICKET: "@/tickets/hub1", BROKER_KEY: /hub/admin.key}
+    entrypoint: [bash, -ec]
+    command:
+      - |
+        trap 'exit 0' EXIT
+        test -s /invites/token && exit
+        test -s /data/device.key || broker key new /data/device.key
+        (umask 077; broker key token > /tmp/token)
+        for key in /data/device.key /tmp/token; do broker ls "$$(broker invite)" topics --key $$key > /dev/null; done
+        broker assign kiosk-1 "$$(broker key show /data/device.key)"
+        head -n 1 /tmp/token > /invites/token
+    volumes: ["hub1:/hub:ro", "tickets:/tickets:ro", "remote-device:/data", "remote-token:/invites"]
+    depends_on: {hub1: {condition: service_healthy}}
+
   # Copies grafana/ into volumes and makes it readable, because Prometheus and Grafana are other users.
   config:
     <<: *bare
@@ -230,7 +297,7 @@ services:
     # With these, Docker answers for services that do not run, and does not ask the host's resolver, which may fail.
     dns_opt: ["ndots:1"]
     dns_search: .
-    volumes: ["prometheus-config:/etc/prometheus:ro", "prometheus:/prometheus", "targets:/targets:ro"]
+    volumes: ["prometheus-config:/etc/prometheus:ro", "prometheus:/prometheus", "targets:/targets:ro", "remote-token:/token:ro"]
     ports: ["127.0.0.1:${PROMETHEUS_PORT:-9090}:9090"]
     networks: [lab, public, home, away]
     depends_on: &configured {config: {condition: service_completed_successfully}}
@@ -383,36 +450,8 @@ services:
       replicas: ${CLUSTER_HUBS:-3}
 
   cluster-proxy:
-    <<: *bare
+    <<: *proxy
     profiles: [cluster]
-    image: ${NGINX_IMAGE:-nginx:1.26-bookworm}
-    user: nobody
-    stop_signal: SIGTERM  # the image's own signal waits for every WebSocket to close
-    environment:
-      NGINX_CONF: |
-        daemon off;
-        pid /tmp/nginx.pid;
-        error_log stderr warn;
-        events { worker_connections 4096; }
-        http {
-          access_log off;
-          client_body_temp_path /tmp/body; proxy_temp_path /tmp/proxy;
-          fastcgi_temp_path /tmp/fastcgi; uwsgi_temp_path /tmp/uwsgi; scgi_temp_path /tmp/scgi;
-          resolver 127.0.0.11 valid=1s ipv6=off;  # Docker's DNS, which returns every container of a service
-          server {
-            listen 8080;
-            location / {
-              set $$hubs cluster-hub;  # without a variable, nginx would resolve the name only at its start
-              proxy_pass http://$$hubs:9464;
-              proxy_connect_timeout 2s;
-              proxy_http_version 1.1;
-              proxy_set_header Upgrade $$http_upgrade;
-              proxy_set_header Connection $$http_connection;
-              proxy_set_header X-Forwarded-For $$remote_addr;
-            }
-          }
-        }
-    entrypoint: [bash, -ec, 'echo "$$NGINX_CONF" > /tmp/nginx.conf; exec nginx -e stderr -c /tmp/nginx.conf']
     ports: ["127.0.0.1:${CLUSTER_PORT:-8080}:8080"]
     networks: [lab]
     depends_on: [cluster-hub]
@@ -497,6 +536,7 @@ networks:
   public:
   home:
   away:
+  remote: {internal: true}
 
 volumes:
   redis:
@@ -505,6 +545,8 @@ volumes:
   nodes:
   tickets:
   invites:
+  remote-device:
+  remote-token:
   targets:
   chaos-reports:
   lines:

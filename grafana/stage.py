@@ -15,9 +15,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from broker.lab.process_lab import ProcessLab
+from broker.lab.process_lab import BROKER_COMMAND, LabProcess, ProcessLab
+from broker.monitoring.job import render_job
 
-__all__ = ["Prometheus", "run_prometheus", "stage"]
+__all__ = ["Prometheus", "new_token", "run_prometheus", "stage"]
 
 RULES: Final = Path(__file__).with_name("prometheus")
 SPOKES: Final = 10
@@ -26,6 +27,8 @@ EVENTS, CALLS = 20.0, 5.0
 BROADCAST, JOBS = "lab.broadcast", "jobs.resize"
 WORKERS: Final = 3
 """The first spoke broadcasts to all others by gossip. The second queues jobs for a consumer group of this many."""
+KIOSKS: Final = 4
+"""The devices that receive a file and are scraped through a hub. The first cannot install it, and the last dies."""
 TIMEOUT: Final = 60.0
 SCRAPE_INTERVAL: Final = "1s"
 WARM_UP_SECONDS: Final = 35.0
@@ -86,22 +89,26 @@ def stage(directory: Path, seconds: float) -> Iterator[tuple[Prometheus, float, 
             raise SystemExit(f"{program} is not installed; run `make system-packages` as root")
     with _run_lab(directory) as lab:
         members = lab.with_role("hub", "spoke", "observer", "relay")
-        targets = [(one.http, {"job": one.role, "instance": one.name}) for one in members]
-        with run_prometheus(directory / "pictures", targets, [RULES / "rules.yml", RULES / "alerts.yml"]) as prometheus:
+        targets = [(one.http, {"job": one.role, "instance": one.name}) for one in members if one.http]
+        rules = [RULES / "rules.yml", RULES / "alerts.yml"]
+        job = render_job(f"http://{lab.members['hub2'].http}", directory / "token", interval=2)
+        with run_prometheus(directory / "pictures", targets, rules, job) as prometheus:
             prometheus.wait_until("sum(broker_spokes_connected)", SPOKES + 1)
             time.sleep(WARM_UP_SECONDS)
             began = time.time()
+            _administer(lab, "send", "firmware", __file__)
             time.sleep(seconds / 3)
             lab.send("spoke3", signal.SIGSTOP)
             time.sleep(seconds / 3)
             lab.send("spoke3", signal.SIGCONT)
             lab.stop("hub1", signal.SIGKILL)
-            prometheus.wait_until("sum(1 - up)", 1)
+            prometheus.wait_until('sum(1 - up{job="hub"})', 1)
             lab.start("hub1")
             prometheus.wait_until("count(broker_connects_total)", 2)
             time.sleep(seconds / 12)
             for number in (SPOKES - 1, SPOKES):
                 lab.stop(f"spoke{number}", signal.SIGKILL)
+            lab.stop(f"kiosk-{KIOSKS}", signal.SIGKILL)
             time.sleep(seconds / 4)
             yield prometheus, began, time.time()
 
@@ -113,7 +120,10 @@ def _run_lab(directory: Path) -> Iterator[ProcessLab]:
     lab.create()
     port = _free_port()
     config = directory / "hub.toml"
-    config.write_text(f'store.engine = "redis://127.0.0.1:{port}"\ntopics.carriers."{BROADCAST}" = "gossip"\n')
+    config.write_text(
+        f'store.engine = "redis://127.0.0.1:{port}"\ntopics.carriers."{BROADCAST}" = "gossip"\n'
+        f'admission.allow = ["{new_token(directory / "token")}"]\n'
+    )
     redis = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", str(directory)]
     with _running([*redis, "--appendonly", "yes", "--appendfsync", "always"]):
         try:
@@ -123,6 +133,7 @@ def _run_lab(directory: Path) -> Iterator[ProcessLab]:
             lab.start("hub1")
             lab.add_hub("hub2", "--join", f"@{lab.invite('hub2')}", *flags)
             _add_nodes(lab)
+            _add_kiosks(lab)
             for name in lab.members:
                 if not lab.is_running(name):
                     lab.start(name)
@@ -142,9 +153,33 @@ def _add_nodes(lab: ProcessLab) -> None:
     lab.add_observer("observer", "hub1")
 
 
+def _add_kiosks(lab: ProcessLab) -> None:
+    invite = _administer(lab, "invite", "--uses", str(KIOSKS))
+    for number in range(1, KIOSKS + 1):
+        name = f"kiosk-{number}"
+        command = ["receive", invite, "firmware", str(lab.data(name)), "--follow", "--allow-scrape"]
+        command += ["--exec", "false" if number == 1 else "true", "--spoke-name", name]
+        command += ["--key", str(lab.data(f"{name}.key")), *lab.relay_ca_flags]
+        lab.add(LabProcess(name, "spoke", "", command))
+
+
+def _administer(lab: ProcessLab, command: str, *arguments: str) -> str:
+    """Run a command as the administrator of hub1, and return its output."""
+    flags = "--key", str(lab.data("hub1") / "admin.key"), *lab.relay_ca_flags
+    line = [*BROKER_COMMAND, command, f"@{lab.ticket('hub1')}", *arguments, *flags]
+    return subprocess.check_output(line, text=True, timeout=TIMEOUT).strip()
+
+
+def new_token(file: Path) -> str:
+    """Write a new token to a file from which Prometheus can read it, and return its NodeId."""
+    token, node_id = subprocess.check_output([*BROKER_COMMAND, "key", "token"], text=True, timeout=TIMEOUT).split()
+    file.write_text(token)
+    return node_id
+
+
 @contextmanager
 def run_prometheus(
-    folder: Path, targets: Iterable[tuple[str, dict[str, str]]], rules: Iterable[Path] = ()
+    folder: Path, targets: Iterable[tuple[str, dict[str, str]]], rules: Iterable[Path] = (), jobs: str = ""
 ) -> Iterator[Prometheus]:
     """Run a Prometheus server on a free port of loopback, with its data in ``folder``/data.
 
@@ -152,15 +187,17 @@ def run_prometheus(
         folder: The directory for its files.
         targets: The address and the labels of each target, which is scraped every second.
         rules: The rule files to load.
+        jobs: Further entries of ``scrape_configs``, as YAML that is indented by two spaces.
     """
     folder.mkdir(exist_ok=True)
     static = [{"targets": [address], "labels": labels} for address, labels in targets]
     config = {
         "global": dict.fromkeys(("scrape_interval", "scrape_timeout", "evaluation_interval"), SCRAPE_INTERVAL),
         "rule_files": [str(path) for path in rules],
-        "scrape_configs": [{"job_name": "lab", "static_configs": static}],
     }
-    (folder / "prometheus.yml").write_text(json.dumps(config))  # JSON is YAML
+    lines = [f"{key}: {json.dumps(value)}" for key, value in config.items()]  # JSON is YAML
+    lines += ["scrape_configs:", f"  - {json.dumps({'job_name': 'lab', 'static_configs': static})}", jobs]
+    (folder / "prometheus.yml").write_text("\n".join(lines))
     address = f"127.0.0.1:{_free_port()}"
     command = ["prometheus", f"--config.file={folder / 'prometheus.yml'}", f"--storage.tsdb.path={folder / 'data'}"]
     command += [f"--web.listen-address={address}", "--enable-feature=exemplar-storage", "--log.level=error"]

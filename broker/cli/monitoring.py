@@ -1,4 +1,4 @@
-"""``broker monitoring``: writes Prometheus rules, a runbook and Grafana dashboards for a site."""
+"""``broker monitoring``: writes Prometheus rules, a scrape job, a runbook and Grafana dashboards for a site."""
 
 from __future__ import annotations
 
@@ -18,6 +18,10 @@ CHECKSUMS: Final = ".broker-monitoring"
 """The file that lists the SHA-256 of each written file, so that a later run can tell whether it was edited."""
 OPTIONS: Final = "# options: "
 """The start of the line of that file that has the run's options."""
+JOB_FILE: Final = "jobs/devices.yml"
+"""It has a folder of its own, because sites load DIR/*.yml as rules."""
+HUB_URL: Final = "http://127.0.0.1:9464"
+TOKEN_FILE: Final = Path("/etc/prometheus/broker.token")
 
 
 def monitoring(
@@ -40,18 +44,31 @@ def monitoring(
         typer.Option(metavar="URL", help="Where you publish runbook.md. Alerts link to it as runbook_url."),
     ] = None,
     force: Force = False,
+    hub_url: Annotated[
+        str, typer.Option(metavar="URL", help="The hub through which Prometheus scrapes devices.")
+    ] = HUB_URL,
+    token_file: Annotated[
+        Path,
+        typer.Option(
+            metavar="FILE", readable=False, help="The file from which Prometheus reads its token for that hub."
+        ),
+    ] = TOKEN_FILE,
 ) -> None:
-    """Write Prometheus rules and alerts, their runbook, and Grafana dashboards."""
+    """Write Prometheus rules and alerts, their runbook, a job that scrapes devices, and Grafana dashboards."""
     from broker.monitoring.alerts.render import Site, render_alerts, render_rules, render_runbook
     from broker.monitoring.boards import render_dashboards
+    from broker.monitoring.job import JOB_HEADER, render_job, unmatched_labels
 
     site = Site(selector=selector or "", page=page_severity, warn=warn_severity, runbook_url=runbook_url or "")
     texts = {"rules.yml": render_rules(site), "alerts.yml": render_alerts(site), "runbook.md": render_runbook(site)}
     texts |= {f"dashboards/{name}": text for name, text in render_dashboards(site.selector).items()}
+    texts[JOB_FILE] = JOB_HEADER + render_job(hub_url, token_file.absolute(), site.selector)
     files = {name: text.encode() for name, text in texts.items()}
 
     flags = {"selector": site.selector, "page-severity": site.page, "warn-severity": site.warn}
     flags["runbook-url"] = site.runbook_url
+    flags["hub-url"] = "" if hub_url == HUB_URL else hub_url
+    flags["token-file"] = "" if token_file == TOKEN_FILE else str(token_file)
     options = OPTIONS + " ".join(f"--{flag} {shlex.quote(value)}" for flag, value in flags.items() if value)
     for line in write_generated(directory / CHECKSUMS, files, options, force=force):
         if line.startswith(OPTIONS) and line != options:
@@ -59,6 +76,8 @@ def monitoring(
     if label := re.search(r'(?:^|",)(topic|operation|carrier)[=!]', site.selector):
         typer.echo(f"warning: the rules will see no hub unless your scrape targets have the label {label[1]}", err=True)
     typer.echo(_next_steps(directory.absolute(), site.selector, site.runbook_url))
+    if labels := ", ".join(unmatched_labels(site.selector)):
+        typer.echo(f"   The selector would hide these devices: set a matching {labels} in the job's relabel_configs.")
 
 
 def _next_steps(directory: Path, selector: str, runbook_url: str) -> str:
@@ -71,5 +90,6 @@ def _next_steps(directory: Path, selector: str, runbook_url: str) -> str:
         "2. Add the rules to prometheus.yml, and reload Prometheus:\n"
         f"     rule_files: {rule_files}\n"
         "3. Import the files in dashboards/ into Grafana (Dashboards, New, Import).\n"
-        f"4. Publish runbook.md {publish}."
+        f"4. Publish runbook.md {publish}.\n"
+        f"5. To scrape devices through the hub, add the job in {JOB_FILE} to prometheus.yml."
     )

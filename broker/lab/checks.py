@@ -112,7 +112,11 @@ CHECKS: Final = (
         applies=lambda scenario: scenario.targets_guest,
     ),
     Check("{who} is not ready; see its /readyz", f"broker_spoke_ready < broker_spoke_connected and {UP}"),
-    Check("the hubs count only {n} spoke{s}", "sum(broker_spokes_connected) < $spokes", vital=".*"),
+    Check(
+        "the hubs count only {n} spoke{s}",
+        'sum(broker_spokes_connected{transport!~"websocket|http"}) < $spokes',
+        vital=".*",
+    ),
     Check(
         "the hub has a direct path to only {n} spoke{s}",
         'sum(broker_spokes_connected{path="direct"}) < $spokes',

@@ -30,7 +30,7 @@ SERVICES: Final = {
     "hubs": ("hub1", "hub2"),
     "spokes": ("spoke", "publisher", "worker"),
     "observer": ("observer",),
-    "others": ("redis", GUEST),
+    "others": ("redis", "remote-gateway", GUEST),
 }
 """The Docker Compose service names behind each group of processes that a fault scenario can target. The testbed's DNS
 resolves them."""

@@ -14,6 +14,7 @@ import re
 from typing import Final, Literal
 
 from broker.errors import UsageError
+from broker.protocol.scrape import SOURCE_LABEL
 
 __all__ = [
     "GROUP_LABELS",
@@ -27,6 +28,7 @@ __all__ = [
     "firing_alerts",
     "only_ours",
     "select",
+    "split_selector",
     "targets",
     "validate_selector",
 ]
@@ -80,6 +82,11 @@ def validate_selector(text: str) -> str:
     return ",".join(matchers)
 
 
+def split_selector(selector: str) -> list[tuple[str, str, str]]:
+    """Return the label, the operator and the value of each matcher of a validated selector."""
+    return [(label, operator, json.loads(value)) for label, operator, value in _MATCHER.findall(selector)]
+
+
 def _pattern_problem(pattern: str) -> str | None:
     if found := _NOT_RE2.search(re.sub(r"\\\W", "x", pattern)):
         return f"{found[0]} is not supported"
@@ -91,9 +98,15 @@ def _pattern_problem(pattern: str) -> str | None:
 
 
 def select(metric: str, *matchers: str) -> str:
-    """Return ``metric{matchers}``. Each argument is a selector, and empty ones are left out."""
-    joined = ",".join(filter(None, matchers))
-    return f"{metric}{{{joined}}}" if joined else metric
+    """Return ``metric{matchers}``. Each argument is a selector, and empty ones are left out.
+
+    A device can send metrics of any name through its hub. So the series of devices are excluded, unless the first
+    matcher is about their label, as in devices.py.
+    """
+    chosen = [one for one in matchers if one]
+    if not (chosen and re.match(rf"{SOURCE_LABEL}\b", chosen[0])):
+        chosen.insert(0, f'{SOURCE_LABEL}=""')
+    return f"{metric}{{{','.join(chosen)}}}"
 
 
 def only_ours(expression: str, selector: str = "", role: Role | None = None) -> str:

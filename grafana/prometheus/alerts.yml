@@ -4,12 +4,12 @@ groups:
     rules:
       - alert: HubDown
         expr: |-
-          (broker:target:down{broker_role="hub"} == 1) unless ignoring (broker_role) (
-            last_over_time(broker_connects_total[2m30s])
-            unless max_over_time(count_over_time(broker_connects_total[1m])[3m:10s]) > 7
-            unless (avg_over_time(up[5m]) < 0.5 and up offset 5m)
+          (broker:target:down{broker_scrape="",broker_role="hub"} == 1) unless ignoring (broker_role) (
+            last_over_time(broker_connects_total{broker_scrape=""}[2m30s])
+            unless max_over_time(count_over_time(broker_connects_total{broker_scrape=""}[1m])[3m:10s]) > 7
+            unless (avg_over_time(up{broker_scrape=""}[5m]) < 0.5 and up{broker_scrape=""} offset 5m)
           )
-          unless broker:target:stopped_seconds < 30
+          unless broker:target:stopped_seconds{broker_scrape=""} < 30
         for: 10s
         labels: {severity: page, product: broker}
         annotations:
@@ -17,8 +17,8 @@ groups:
           runbook: docs/runbook.md#hubdown
       - alert: HubAbsent
         expr: |-
-          absent(broker:target:up{broker_role="hub"})
-          unless on () ((broker:target:down{broker_role="hub"} == 1) or broker_spoke_connected == 1)
+          absent(broker:target:up{broker_scrape="",broker_role="hub"})
+          unless on () ((broker:target:down{broker_scrape="",broker_role="hub"} == 1) or broker_spoke_connected{broker_scrape=""} == 1)
         for: 5m
         labels: {severity: page, product: broker}
         annotations:
@@ -26,15 +26,15 @@ groups:
           runbook: docs/runbook.md#hubabsent
       - alert: HubRestarts
         expr: |-
-          changes(process_start_time_seconds[15m]) > 2
-          and on (job, instance) (broker:target:up{broker_role="hub"})
+          changes(process_start_time_seconds{broker_scrape=""}[15m]) > 2
+          and on (job, instance) (broker:target:up{broker_scrape="",broker_role="hub"})
         labels: {severity: page, product: broker}
         annotations:
           summary: "hub {{ $labels.instance }} restarted {{ printf \"%.0f\" $value }} time{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} in 15 minutes"
           runbook: docs/runbook.md#hubrestarts
       - alert: PeerHubUnreachable
         expr: |-
-          broker_cluster_peer_up < 1
+          broker_cluster_peer_up{broker_scrape=""} < 1
         for: 2m
         labels: {severity: warn, product: broker}
         annotations:
@@ -42,14 +42,14 @@ groups:
           runbook: docs/runbook.md#peerhubunreachable
       - alert: PeerHubLost
         expr: |-
-          sum without (reason) (increase(broker_cluster_departures_total{reason="lost"}[3m])) > 0
+          sum without (reason) (increase(broker_cluster_departures_total{broker_scrape="",reason="lost"}[3m])) > 0
         labels: {severity: warn, product: broker}
         annotations:
           summary: "hub {{ $labels.instance }} lost {{ printf \"%.0f\" $value }} peer hub{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} in the last 3 minutes"
           runbook: docs/runbook.md#peerhublost
       - alert: HubWithoutLease
         expr: |-
-          broker_cluster_lease_held < 1
+          broker_cluster_lease_held{broker_scrape=""} < 1
         for: 30s
         labels: {severity: warn, product: broker}
         annotations:
@@ -57,11 +57,11 @@ groups:
           runbook: docs/runbook.md#hubwithoutlease
       - alert: SpokeDown
         expr: |-
-          (broker:target:down{broker_role="spoke"} == 1) unless ignoring (broker_role) (
-            last_over_time(broker_spoke_connected[2m30s])
-            unless max_over_time(count_over_time(broker_spoke_connected[1m])[3m:10s]) > 7
-            unless (avg_over_time(up[5m]) < 0.5 and up offset 5m)
-          ) and (broker:target:up or broker:target:presumed)
+          (broker:target:down{broker_scrape="",broker_role="spoke"} == 1) unless ignoring (broker_role) (
+            last_over_time(broker_spoke_connected{broker_scrape=""}[2m30s])
+            unless max_over_time(count_over_time(broker_spoke_connected{broker_scrape=""}[1m])[3m:10s]) > 7
+            unless (avg_over_time(up{broker_scrape=""}[5m]) < 0.5 and up{broker_scrape=""} offset 5m)
+          ) and (broker:target:up{broker_scrape=""} or broker:target:presumed{broker_scrape=""})
         for: 20s
         labels: {severity: warn, product: broker}
         annotations:
@@ -69,11 +69,11 @@ groups:
           runbook: docs/runbook.md#spokedown
       - alert: SpokesGone
         expr: |-
-          (broker:target:down{broker_role="spoke"} == 1) unless ignoring (broker_role) (
-            last_over_time(broker_spoke_connected[2m30s])
-            unless max_over_time(count_over_time(broker_spoke_connected[1m])[3m:10s]) > 7
-            unless (avg_over_time(up[5m]) < 0.5 and up offset 5m)
-          ) unless (broker:target:up or broker:target:presumed)
+          (broker:target:down{broker_scrape="",broker_role="spoke"} == 1) unless ignoring (broker_role) (
+            last_over_time(broker_spoke_connected{broker_scrape=""}[2m30s])
+            unless max_over_time(count_over_time(broker_spoke_connected{broker_scrape=""}[1m])[3m:10s]) > 7
+            unless (avg_over_time(up{broker_scrape=""}[5m]) < 0.5 and up{broker_scrape=""} offset 5m)
+          ) unless (broker:target:up{broker_scrape=""} or broker:target:presumed{broker_scrape=""})
         for: 20s
         labels: {severity: warn, product: broker}
         annotations:
@@ -81,8 +81,8 @@ groups:
           runbook: docs/runbook.md#spokesgone
       - alert: SpokeWithoutHub
         expr: |-
-          broker_spoke_connected == 0
-          and count_over_time(broker_spoke_connected[2m30s]) - sum_over_time(broker_spoke_connected[2m30s]) > 1
+          broker_spoke_connected{broker_scrape=""} == 0
+          and count_over_time(broker_spoke_connected{broker_scrape=""}[2m30s]) - sum_over_time(broker_spoke_connected{broker_scrape=""}[2m30s]) > 1
         for: 20s
         labels: {severity: warn, product: broker}
         annotations:
@@ -90,8 +90,8 @@ groups:
           runbook: docs/runbook.md#spokewithouthub
       - alert: ProcessRestarts
         expr: |-
-          changes(process_start_time_seconds[15m]) > 2
-          and on (job, instance) (broker:target:up{broker_role="spoke"} or broker:target:up{broker_role="relay"})
+          changes(process_start_time_seconds{broker_scrape=""}[15m]) > 2
+          and on (job, instance) (broker:target:up{broker_scrape="",broker_role="spoke"} or broker:target:up{broker_scrape="",broker_role="relay"})
         labels: {severity: warn, product: broker}
         annotations:
           summary: "{{ $labels.instance }} of job {{ $labels.job }} restarted {{ printf \"%.0f\" $value }} time{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} in 15 minutes"
@@ -101,24 +101,27 @@ groups:
           (
             (
               sum without (reason) (
-                broker_disconnects_total{reason!~"normal|going_away"} unless broker_disconnects_total{reason!~"normal|going_away"} offset 5m
-                and on (job, instance) (broker_build_info offset 5m or abs(time() - process_start_time_seconds) < 300)
-                or increase(broker_disconnects_total{reason!~"normal|going_away"}[5m])
+                broker_disconnects_total{broker_scrape="",reason!~"normal|going_away"} unless broker_disconnects_total{broker_scrape="",reason!~"normal|going_away"} offset 5m
+                and on (job, instance) (broker_build_info{broker_scrape=""} offset 5m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 300)
+                or increase(broker_disconnects_total{broker_scrape="",reason!~"normal|going_away"}[5m])
               ) > 10
             )
             and (
               sum without (reason) (
-                broker_disconnects_total{reason!~"normal|going_away"} unless broker_disconnects_total{reason!~"normal|going_away"} offset 5m
-                and on (job, instance) (broker_build_info offset 5m or abs(time() - process_start_time_seconds) < 300)
-                or increase(broker_disconnects_total{reason!~"normal|going_away"}[5m])
+                broker_disconnects_total{broker_scrape="",reason!~"normal|going_away"} unless broker_disconnects_total{broker_scrape="",reason!~"normal|going_away"} offset 5m
+                and on (job, instance) (broker_build_info{broker_scrape=""} offset 5m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 300)
+                or increase(broker_disconnects_total{broker_scrape="",reason!~"normal|going_away"}[5m])
               )
-              > (sum without (transport, path) (broker_spokes_connected) * 2)
+              > (sum without (transport, path) (broker_spokes_connected{broker_scrape=""}) * 2)
             )
           )
           or (
             (
-              increase(broker_spoke_reconnects_total[5m])
-              or (increase(broker_spoke_connects_total[5m]) unless broker_spoke_reconnects_total)
+              increase(broker_spoke_reconnects_total{broker_scrape=""}[5m])
+              or (
+                increase(broker_spoke_connects_total{broker_scrape=""}[5m])
+                unless broker_spoke_reconnects_total{broker_scrape=""}
+              )
             ) > 10
           )
         for: 1m
@@ -128,10 +131,10 @@ groups:
           runbook: docs/runbook.md#connectionchurn
       - alert: RelayDown
         expr: |-
-          (broker:target:down{broker_role="relay"} == 1) unless ignoring (broker_role) (
-            last_over_time(broker_relay_server_clients[2m30s])
-            unless max_over_time(count_over_time(broker_relay_server_clients[1m])[3m:10s]) > 7
-            unless (avg_over_time(up[5m]) < 0.5 and up offset 5m)
+          (broker:target:down{broker_scrape="",broker_role="relay"} == 1) unless ignoring (broker_role) (
+            last_over_time(broker_relay_server_clients{broker_scrape=""}[2m30s])
+            unless max_over_time(count_over_time(broker_relay_server_clients{broker_scrape=""}[1m])[3m:10s]) > 7
+            unless (avg_over_time(up{broker_scrape=""}[5m]) < 0.5 and up{broker_scrape=""} offset 5m)
           )
         for: 10s
         labels: {severity: page, product: broker}
@@ -140,7 +143,7 @@ groups:
           runbook: docs/runbook.md#relaydown
       - alert: HubNotReachableByRelay
         expr: |-
-          sum without (relay) (broker_relay_reachable) < 1
+          sum without (relay) (broker_relay_reachable{broker_scrape=""}) < 1
         for: 15s
         labels: {severity: page, product: broker}
         annotations:
@@ -149,8 +152,8 @@ groups:
       - alert: SpokesStayOnRelay
         expr: |-
           (
-            sum without (transport, path) (broker_spokes_connected{path="relay"})
-            / sum without (transport, path) (broker_spokes_connected)
+            sum without (transport, path) (broker_spokes_connected{broker_scrape="",path="relay"})
+            / sum without (transport, path) (broker_spokes_connected{broker_scrape=""})
           ) > 0.5
         for: 2m
         labels: {severity: warn, product: broker}
@@ -159,7 +162,7 @@ groups:
           runbook: docs/runbook.md#spokesstayonrelay
       - alert: RelayRefuses
         expr: |-
-          increase(broker_relay_server_refused_total[3m]) > 36
+          increase(broker_relay_server_refused_total{broker_scrape=""}[3m]) > 36
         for: 30s
         labels: {severity: warn, product: broker}
         annotations:
@@ -167,7 +170,7 @@ groups:
           runbook: docs/runbook.md#relayrefuses
       - alert: ConnectionsRefused
         expr: |-
-          increase(broker_refused_total[3m]) > 36
+          increase(broker_refused_total{broker_scrape=""}[3m]) > 36
         for: 30s
         labels: {severity: warn, product: broker}
         annotations:
@@ -176,10 +179,10 @@ groups:
       - alert: AccessDenied
         expr: |-
           (
-            increase(broker_access_denied_total{action!~"call"}[3m])
+            increase(broker_access_denied_total{broker_scrape="",action!~"call"}[3m])
             or (
-              sum without (code) (increase(broker_protocol_errors_total{code="access_denied"}[3m]))
-              unless sum without (action) (broker_access_denied_total)
+              sum without (code) (increase(broker_protocol_errors_total{broker_scrape="",code="access_denied"}[3m]))
+              unless sum without (action) (broker_access_denied_total{broker_scrape=""})
             )
           ) > 0
         labels: {severity: warn, product: broker}
@@ -188,21 +191,21 @@ groups:
           runbook: docs/runbook.md#accessdenied
       - alert: ProtocolErrors
         expr: |-
-          increase(broker_protocol_errors_total{code!~"access_denied"}[3m]) > 0
+          increase(broker_protocol_errors_total{broker_scrape="",code!~"access_denied"}[3m]) > 0
         labels: {severity: warn, product: broker}
         annotations:
           summary: "a peer of hub {{ $labels.instance }} violated the protocol: {{ $labels.code }}"
           runbook: docs/runbook.md#protocolerrors
       - alert: CertificateExpiring
         expr: |-
-          ((broker_certificate_expiry_timestamp_seconds - time()) / 86400) < 14
+          ((broker_certificate_expiry_timestamp_seconds{broker_scrape=""} - time()) / 86400) < 14
         labels: {severity: warn, product: broker}
         annotations:
           summary: "the TLS certificate of {{ $labels.instance }} has {{ printf \"%.0f\" $value }} day{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} left"
           runbook: docs/runbook.md#certificateexpiring
       - alert: ConfigReloadFailed
         expr: |-
-          broker_config_last_reload_successful < 1
+          broker_config_last_reload_successful{broker_scrape=""} < 1
         labels: {severity: warn, product: broker}
         annotations:
           summary: "{{ $labels.instance }} could not reload its config"
@@ -210,31 +213,31 @@ groups:
       - alert: LoopLag
         expr: |-
           (
-            (increase(broker_loop_lag_seconds_sum[3m]) > 5)
+            (increase(broker_loop_lag_seconds_sum{broker_scrape=""}[3m]) > 5)
             and (
               (
-                increase(broker_loop_lag_seconds_count[3m])
-                - sum without (le) (increase(broker_loop_lag_seconds_bucket{le="0.25"}[3m]))
+                increase(broker_loop_lag_seconds_count{broker_scrape=""}[3m])
+                - sum without (le) (increase(broker_loop_lag_seconds_bucket{broker_scrape="",le="0.25"}[3m]))
               ) > 0.5
             )
           )
           or (
             (
-              increase(broker_loop_lag_seconds_sum[3m])
+              increase(broker_loop_lag_seconds_sum{broker_scrape=""}[3m])
               and (
                 (
-                  increase(broker_loop_lag_seconds_count[3m])
-                  - sum without (le) (increase(broker_loop_lag_seconds_bucket{le="0.25"}[3m]))
+                  increase(broker_loop_lag_seconds_count{broker_scrape=""}[3m])
+                  - sum without (le) (increase(broker_loop_lag_seconds_bucket{broker_scrape="",le="0.25"}[3m]))
                 ) > 1.5
               )
             )
             and (
               (
                 (
-                  increase(broker_loop_lag_seconds_count[3m])
-                  - sum without (le) (increase(broker_loop_lag_seconds_bucket{le="0.25"}[3m]))
+                  increase(broker_loop_lag_seconds_count{broker_scrape=""}[3m])
+                  - sum without (le) (increase(broker_loop_lag_seconds_bucket{broker_scrape="",le="0.25"}[3m]))
                 )
-                / increase(broker_loop_lag_seconds_count[3m])
+                / increase(broker_loop_lag_seconds_count{broker_scrape=""}[3m])
               ) > 0.01
             )
           )
@@ -245,8 +248,14 @@ groups:
           runbook: docs/runbook.md#looplag
       - alert: HubMemory
         expr: |-
-          ((process_resident_memory_bytes and broker_connects_total) > (broker_memory_limit_bytes * 0.9))
-          or (((process_resident_memory_bytes and broker_connects_total) > 2000000000) unless broker_memory_limit_bytes)
+          (
+            (process_resident_memory_bytes{broker_scrape=""} and broker_connects_total{broker_scrape=""})
+            > (broker_memory_limit_bytes{broker_scrape=""} * 0.9)
+          )
+          or (
+            ((process_resident_memory_bytes{broker_scrape=""} and broker_connects_total{broker_scrape=""}) > 2000000000)
+            unless broker_memory_limit_bytes{broker_scrape=""}
+          )
         for: 30s
         labels: {severity: warn, product: broker}
         annotations:
@@ -256,12 +265,12 @@ groups:
         expr: |-
           (
             sum without (carrier) (
-              broker_events_lost_total unless broker_events_lost_total offset 3m
-              and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-              or increase(broker_events_lost_total[3m])
+              broker_events_lost_total{broker_scrape=""} unless broker_events_lost_total{broker_scrape=""} offset 3m
+              and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+              or increase(broker_events_lost_total{broker_scrape=""}[3m])
             ) > 0
           )
-          or (increase(broker_observer_events_lost_total[3m]) > 0)
+          or (increase(broker_observer_events_lost_total{broker_scrape=""}[3m]) > 0)
         labels: {severity: page, product: broker}
         annotations:
           summary: "{{ printf \"%.0f\" $value }} event{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} lost{{ with $labels.topic }} on topic {{ . }}{{ end }} at {{ $labels.instance }} in the last 3 minutes"
@@ -269,33 +278,33 @@ groups:
       - alert: FleetOutage
         expr: |-
           0 * (
-            max without (alertname, alertstate, severity, product) (ALERTS{alertname="FleetOutage"})
+            max without (alertname, alertstate, severity, product) (ALERTS{broker_scrape="",alertname="FleetOutage"})
             or on (job, cluster, namespace, environment, env, service, app) max without (instance, topic) (bottomk by (job, cluster, namespace, environment, env, service, app) (1,
-              max by (job, instance) (last_over_time(process_start_time_seconds[2m]))
-              + on (job, instance) group_right () 0 * last_over_time(broker_coverage_missing_seconds[2m])
+              max by (job, instance) (last_over_time(process_start_time_seconds{broker_scrape=""}[2m]))
+              + on (job, instance) group_right () 0 * last_over_time(broker_coverage_missing_seconds{broker_scrape=""}[2m])
             ))
           ) + on (job, cluster, namespace, environment, env, service, app) group_left () (
             max by (job, cluster, namespace, environment, env, service, app) (sum by (job, cluster, namespace, environment, env, service, app, topic) (
-              quantile_over_time(0.5, broker_coverage_subscribers{status=~"offline|missed"}[1m])
-              or quantile_over_time(0.5, broker_coverage_states{state=~"gone|stalled"}[1m])
+              quantile_over_time(0.5, broker_coverage_subscribers{broker_scrape="",status=~"offline|missed"}[1m])
+              or quantile_over_time(0.5, broker_coverage_states{broker_scrape="",state=~"gone|stalled"}[1m])
             )) > 2
             > on (job, cluster, namespace, environment, env, service, app) 0.1 * (
-              job:broker_fleet_size:max{broker_selector=""} > quantile_over_time(0.9, job:broker_fleet_size:max{broker_selector=""}[7d])
-              or quantile_over_time(0.9, job:broker_fleet_size:max{broker_selector=""}[7d])
+              job:broker_fleet_size:max{broker_scrape="",broker_selector=""} > quantile_over_time(0.9, job:broker_fleet_size:max{broker_scrape="",broker_selector=""}[7d])
+              or quantile_over_time(0.9, job:broker_fleet_size:max{broker_scrape="",broker_selector=""}[7d])
             )
             or max by (job, cluster, namespace, environment, env, service, app) (sum by (job, cluster, namespace, environment, env, service, app, topic) (
-              (last_over_time(broker_coverage_subscribers{status=~"offline|missed"}[2m])
-                or last_over_time(broker_coverage_subscribers{status=~"offline|missed"}[1h])
-                and on (job, instance) ((broker:target:down{broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held))
-              or (last_over_time(broker_coverage_states{state=~"gone|stalled"}[2m])
-                or last_over_time(broker_coverage_states{state=~"gone|stalled"}[1h])
-                and on (job, instance) ((broker:target:down{broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held))
+              (last_over_time(broker_coverage_subscribers{broker_scrape="",status=~"offline|missed"}[2m])
+                or last_over_time(broker_coverage_subscribers{broker_scrape="",status=~"offline|missed"}[1h])
+                and on (job, instance) ((broker:target:down{broker_scrape="",broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held{broker_scrape=""}))
+              or (last_over_time(broker_coverage_states{broker_scrape="",state=~"gone|stalled"}[2m])
+                or last_over_time(broker_coverage_states{broker_scrape="",state=~"gone|stalled"}[1h])
+                and on (job, instance) ((broker:target:down{broker_scrape="",broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held{broker_scrape=""}))
             )) > 2
             > on (job, cluster, namespace, environment, env, service, app) 0.1 * (
-              job:broker_fleet_size:max{broker_selector=""} > quantile_over_time(0.9, job:broker_fleet_size:max{broker_selector=""}[7d])
-              or quantile_over_time(0.9, job:broker_fleet_size:max{broker_selector=""}[7d])
+              job:broker_fleet_size:max{broker_scrape="",broker_selector=""} > quantile_over_time(0.9, job:broker_fleet_size:max{broker_scrape="",broker_selector=""}[7d])
+              or quantile_over_time(0.9, job:broker_fleet_size:max{broker_scrape="",broker_selector=""}[7d])
             )
-            and on (job, cluster, namespace, environment, env, service, app) ALERTS{alertname="FleetOutage",alertstate="firing"}
+            and on (job, cluster, namespace, environment, env, service, app) ALERTS{broker_scrape="",alertname="FleetOutage",alertstate="firing"}
           )
         for: 2m
         labels: {severity: page, product: broker}
@@ -305,33 +314,33 @@ groups:
       - alert: BroadcastIncomplete
         expr: |-
           0 * (
-            max without (alertname, alertstate, severity, product) (ALERTS{alertname="BroadcastIncomplete"})
+            max without (alertname, alertstate, severity, product) (ALERTS{broker_scrape="",alertname="BroadcastIncomplete"})
             or on (job, cluster, namespace, environment, env, service, app, topic) max without (instance) (bottomk by (job, cluster, namespace, environment, env, service, app, topic) (1,
-              max by (job, instance) (last_over_time(process_start_time_seconds[2m]))
-              + on (job, instance) group_right () 0 * last_over_time(broker_coverage_missing_seconds[2m])
+              max by (job, instance) (last_over_time(process_start_time_seconds{broker_scrape=""}[2m]))
+              + on (job, instance) group_right () 0 * last_over_time(broker_coverage_missing_seconds{broker_scrape=""}[2m])
             ))
           ) + on (job, cluster, namespace, environment, env, service, app, topic) group_left () (
             sum by (job, cluster, namespace, environment, env, service, app, topic) (
-              broker_coverage_states{state="stalled"}
-              or ignoring (state, status) broker_coverage_subscribers{status="behind"}
-              or broker_coverage_subscribers{status=~"offline|missed"}
+              broker_coverage_states{broker_scrape="",state="stalled"}
+              or ignoring (state, status) broker_coverage_subscribers{broker_scrape="",status="behind"}
+              or broker_coverage_subscribers{broker_scrape="",status=~"offline|missed"}
             ) > 0
-            and on (job, cluster, namespace, environment, env, service, app, topic) broker_coverage_missing_seconds > 5
+            and on (job, cluster, namespace, environment, env, service, app, topic) broker_coverage_missing_seconds{broker_scrape=""} > 5
             or sum by (job, cluster, namespace, environment, env, service, app, topic) (
-              (last_over_time(broker_coverage_states{state="stalled"}[2m])
-                or last_over_time(broker_coverage_states{state="stalled"}[1h])
-                and on (job, instance) ((broker:target:down{broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held))
-              or ignoring (state, status) (last_over_time(broker_coverage_subscribers{status="behind"}[2m])
-                or last_over_time(broker_coverage_subscribers{status="behind"}[1h])
-                and on (job, instance) ((broker:target:down{broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held))
-              or (last_over_time(broker_coverage_subscribers{status=~"offline|missed"}[2m])
-                or last_over_time(broker_coverage_subscribers{status=~"offline|missed"}[1h])
-                and on (job, instance) ((broker:target:down{broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held))
+              (last_over_time(broker_coverage_states{broker_scrape="",state="stalled"}[2m])
+                or last_over_time(broker_coverage_states{broker_scrape="",state="stalled"}[1h])
+                and on (job, instance) ((broker:target:down{broker_scrape="",broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held{broker_scrape=""}))
+              or ignoring (state, status) (last_over_time(broker_coverage_subscribers{broker_scrape="",status="behind"}[2m])
+                or last_over_time(broker_coverage_subscribers{broker_scrape="",status="behind"}[1h])
+                and on (job, instance) ((broker:target:down{broker_scrape="",broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held{broker_scrape=""}))
+              or (last_over_time(broker_coverage_subscribers{broker_scrape="",status=~"offline|missed"}[2m])
+                or last_over_time(broker_coverage_subscribers{broker_scrape="",status=~"offline|missed"}[1h])
+                and on (job, instance) ((broker:target:down{broker_scrape="",broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held{broker_scrape=""}))
             ) > 0
-            and on (job, cluster, namespace, environment, env, service, app, topic) (last_over_time(broker_coverage_missing_seconds[2m])
-                or last_over_time(broker_coverage_missing_seconds[1h])
-                and on (job, instance) ((broker:target:down{broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held)) > 5
-            and on (job, cluster, namespace, environment, env, service, app, topic) ALERTS{alertname="BroadcastIncomplete",alertstate="firing"}
+            and on (job, cluster, namespace, environment, env, service, app, topic) (last_over_time(broker_coverage_missing_seconds{broker_scrape=""}[2m])
+                or last_over_time(broker_coverage_missing_seconds{broker_scrape=""}[1h])
+                and on (job, instance) ((broker:target:down{broker_scrape="",broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held{broker_scrape=""})) > 5
+            and on (job, cluster, namespace, environment, env, service, app, topic) ALERTS{broker_scrape="",alertname="BroadcastIncomplete",alertstate="firing"}
           )
         for: 1m
         labels: {severity: warn, product: broker}
@@ -340,7 +349,7 @@ groups:
           runbook: docs/runbook.md#broadcastincomplete
       - alert: VerdictPending
         expr: |-
-          sum without (verdict) (broker_observer_sequences{verdict="pending"}) > 0
+          sum without (verdict) (broker_observer_sequences{broker_scrape="",verdict="pending"}) > 0
         for: 30s
         labels: {severity: warn, product: broker}
         annotations:
@@ -348,7 +357,10 @@ groups:
           runbook: docs/runbook.md#verdictpending
       - alert: SlowConsumer
         expr: |-
-          ((broker_slow_consumers - broker_slow_consumers_downloading) or broker_slow_consumers) > 0
+          (
+            (broker_slow_consumers{broker_scrape=""} - broker_slow_consumers_downloading{broker_scrape=""})
+            or broker_slow_consumers{broker_scrape=""}
+          ) > 0
         for: 30s
         labels: {severity: warn, product: broker}
         annotations:
@@ -357,9 +369,9 @@ groups:
       - alert: DeliveriesDropped
         expr: |-
           sum without (carrier) (
-            broker_events_dropped_total unless broker_events_dropped_total offset 3m
-            and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-            or increase(broker_events_dropped_total[3m])
+            broker_events_dropped_total{broker_scrape=""} unless broker_events_dropped_total{broker_scrape=""} offset 3m
+            and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+            or increase(broker_events_dropped_total{broker_scrape=""}[3m])
           ) > 0
         labels: {severity: warn, product: broker}
         annotations:
@@ -370,28 +382,28 @@ groups:
           (
             (
               (
-                broker_subscriber_dropped_events_total unless broker_subscriber_dropped_events_total offset 3m
-                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                or increase(broker_subscriber_dropped_events_total[3m])
+                broker_subscriber_dropped_events_total{broker_scrape=""} unless broker_subscriber_dropped_events_total{broker_scrape=""} offset 3m
+                and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                or increase(broker_subscriber_dropped_events_total{broker_scrape=""}[3m])
               )
               + (
-                broker_subscriber_lost_events_total unless broker_subscriber_lost_events_total offset 3m
-                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                or increase(broker_subscriber_lost_events_total[3m])
+                broker_subscriber_lost_events_total{broker_scrape=""} unless broker_subscriber_lost_events_total{broker_scrape=""} offset 3m
+                and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                or increase(broker_subscriber_lost_events_total{broker_scrape=""}[3m])
               )
             ) > 0
           )
           or (
             (
               (
-                broker_spoke_events_dropped_total unless broker_spoke_events_dropped_total offset 3m
-                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                or increase(broker_spoke_events_dropped_total[3m])
+                broker_spoke_events_dropped_total{broker_scrape=""} unless broker_spoke_events_dropped_total{broker_scrape=""} offset 3m
+                and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                or increase(broker_spoke_events_dropped_total{broker_scrape=""}[3m])
               )
               + (
-                broker_spoke_events_lost_total unless broker_spoke_events_lost_total offset 3m
-                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                or increase(broker_spoke_events_lost_total[3m])
+                broker_spoke_events_lost_total{broker_scrape=""} unless broker_spoke_events_lost_total{broker_scrape=""} offset 3m
+                and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                or increase(broker_spoke_events_lost_total{broker_scrape=""}[3m])
               )
             ) > 0
           )
@@ -403,16 +415,16 @@ groups:
         expr: |-
           (
             (
-              broker_spoke_handler_errors_total unless broker_spoke_handler_errors_total offset 10m
-              and on (job, instance) (broker_build_info offset 10m or abs(time() - process_start_time_seconds) < 600)
-              or increase(broker_spoke_handler_errors_total[10m])
+              broker_spoke_handler_errors_total{broker_scrape=""} unless broker_spoke_handler_errors_total{broker_scrape=""} offset 10m
+              and on (job, instance) (broker_build_info{broker_scrape=""} offset 10m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 600)
+              or increase(broker_spoke_handler_errors_total{broker_scrape=""}[10m])
             ) > 5
           )
           and (
             (
-              broker_spoke_handler_errors_total unless broker_spoke_handler_errors_total offset 3m
-              and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-              or increase(broker_spoke_handler_errors_total[3m])
+              broker_spoke_handler_errors_total{broker_scrape=""} unless broker_spoke_handler_errors_total{broker_scrape=""} offset 3m
+              and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+              or increase(broker_spoke_handler_errors_total{broker_scrape=""}[3m])
             ) > 0
           )
         labels: {severity: warn, product: broker}
@@ -421,7 +433,7 @@ groups:
           runbook: docs/runbook.md#handlersfailing
       - alert: TopicsNotShared
         expr: |-
-          (broker_topics_unshared + broker_hubs_unshared) > 0
+          (broker_topics_unshared{broker_scrape=""} + broker_hubs_unshared{broker_scrape=""}) > 0
         for: 1m30s
         labels: {severity: warn, product: broker}
         annotations:
@@ -429,7 +441,7 @@ groups:
           runbook: docs/runbook.md#topicsnotshared
       - alert: GossipIneffective
         expr: |-
-          sum without (reason) (broker_gossip_ineffective) > 0
+          sum without (reason) (broker_gossip_ineffective{broker_scrape=""}) > 0
         for: 2m
         labels: {severity: warn, product: broker}
         annotations:
@@ -442,26 +454,26 @@ groups:
               (
                 (
                   sum without (code) (
-                    broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 3m
-                    and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                    or increase(broker_calls_total{code!~"OK|ABORTED"}[3m])
+                    broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} unless broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} offset 3m
+                    and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                    or increase(broker_calls_total{broker_scrape="",code!~"OK|ABORTED"}[3m])
                   )
                   - (
-                    broker_calls_target_absent_total unless broker_calls_target_absent_total offset 3m
-                    and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                    or increase(broker_calls_target_absent_total[3m])
+                    broker_calls_target_absent_total{broker_scrape=""} unless broker_calls_target_absent_total{broker_scrape=""} offset 3m
+                    and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                    or increase(broker_calls_target_absent_total{broker_scrape=""}[3m])
                   )
                 )
                 or sum without (code) (
-                  broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 3m
-                  and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                  or increase(broker_calls_total{code!~"OK|ABORTED"}[3m])
+                  broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} unless broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} offset 3m
+                  and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                  or increase(broker_calls_total{broker_scrape="",code!~"OK|ABORTED"}[3m])
                 )
               )
               / sum without (code) (
-                broker_calls_total unless broker_calls_total offset 3m
-                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                or increase(broker_calls_total[3m])
+                broker_calls_total{broker_scrape=""} unless broker_calls_total{broker_scrape=""} offset 3m
+                and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                or increase(broker_calls_total{broker_scrape=""}[3m])
               )
             ) > 0.05
           )
@@ -470,20 +482,20 @@ groups:
               (
                 (
                   sum without (code) (
-                    broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 3m
-                    and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                    or increase(broker_calls_total{code!~"OK|ABORTED"}[3m])
+                    broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} unless broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} offset 3m
+                    and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                    or increase(broker_calls_total{broker_scrape="",code!~"OK|ABORTED"}[3m])
                   )
                   - (
-                    broker_calls_target_absent_total unless broker_calls_target_absent_total offset 3m
-                    and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                    or increase(broker_calls_target_absent_total[3m])
+                    broker_calls_target_absent_total{broker_scrape=""} unless broker_calls_target_absent_total{broker_scrape=""} offset 3m
+                    and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                    or increase(broker_calls_target_absent_total{broker_scrape=""}[3m])
                   )
                 )
                 or sum without (code) (
-                  broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 3m
-                  and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                  or increase(broker_calls_total{code!~"OK|ABORTED"}[3m])
+                  broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} unless broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} offset 3m
+                  and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                  or increase(broker_calls_total{broker_scrape="",code!~"OK|ABORTED"}[3m])
                 )
               ) > 5
             )
@@ -491,20 +503,20 @@ groups:
               (
                 (
                   sum without (code) (
-                    broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 10m
-                    and on (job, instance) (broker_build_info offset 10m or abs(time() - process_start_time_seconds) < 600)
-                    or increase(broker_calls_total{code!~"OK|ABORTED"}[10m])
+                    broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} unless broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} offset 10m
+                    and on (job, instance) (broker_build_info{broker_scrape=""} offset 10m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 600)
+                    or increase(broker_calls_total{broker_scrape="",code!~"OK|ABORTED"}[10m])
                   )
                   - (
-                    broker_calls_target_absent_total unless broker_calls_target_absent_total offset 10m
-                    and on (job, instance) (broker_build_info offset 10m or abs(time() - process_start_time_seconds) < 600)
-                    or increase(broker_calls_target_absent_total[10m])
+                    broker_calls_target_absent_total{broker_scrape=""} unless broker_calls_target_absent_total{broker_scrape=""} offset 10m
+                    and on (job, instance) (broker_build_info{broker_scrape=""} offset 10m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 600)
+                    or increase(broker_calls_target_absent_total{broker_scrape=""}[10m])
                   )
                 )
                 or sum without (code) (
-                  broker_calls_total{code!~"OK|ABORTED"} unless broker_calls_total{code!~"OK|ABORTED"} offset 10m
-                  and on (job, instance) (broker_build_info offset 10m or abs(time() - process_start_time_seconds) < 600)
-                  or increase(broker_calls_total{code!~"OK|ABORTED"}[10m])
+                  broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} unless broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} offset 10m
+                  and on (job, instance) (broker_build_info{broker_scrape=""} offset 10m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 600)
+                  or increase(broker_calls_total{broker_scrape="",code!~"OK|ABORTED"}[10m])
                 )
               ) > 5
             )
@@ -519,14 +531,14 @@ groups:
           (
             (
               (
-                broker_call_seconds_count unless broker_call_seconds_count offset 3m
-                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                or increase(broker_call_seconds_count[3m])
+                broker_call_seconds_count{broker_scrape=""} unless broker_call_seconds_count{broker_scrape=""} offset 3m
+                and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                or increase(broker_call_seconds_count{broker_scrape=""}[3m])
               )
               - sum without (le) (
-                broker_call_seconds_bucket{le="1.0"} unless broker_call_seconds_bucket{le="1.0"} offset 3m
-                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                or increase(broker_call_seconds_bucket{le="1.0"}[3m])
+                broker_call_seconds_bucket{broker_scrape="",le="1.0"} unless broker_call_seconds_bucket{broker_scrape="",le="1.0"} offset 3m
+                and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                or increase(broker_call_seconds_bucket{broker_scrape="",le="1.0"}[3m])
               )
             ) > 5
           )
@@ -534,20 +546,20 @@ groups:
             (
               (
                 (
-                  broker_call_seconds_count unless broker_call_seconds_count offset 3m
-                  and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                  or increase(broker_call_seconds_count[3m])
+                  broker_call_seconds_count{broker_scrape=""} unless broker_call_seconds_count{broker_scrape=""} offset 3m
+                  and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                  or increase(broker_call_seconds_count{broker_scrape=""}[3m])
                 )
                 - sum without (le) (
-                  broker_call_seconds_bucket{le="1.0"} unless broker_call_seconds_bucket{le="1.0"} offset 3m
-                  and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                  or increase(broker_call_seconds_bucket{le="1.0"}[3m])
+                  broker_call_seconds_bucket{broker_scrape="",le="1.0"} unless broker_call_seconds_bucket{broker_scrape="",le="1.0"} offset 3m
+                  and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                  or increase(broker_call_seconds_bucket{broker_scrape="",le="1.0"}[3m])
                 )
               )
               / (
-                broker_call_seconds_count unless broker_call_seconds_count offset 3m
-                and on (job, instance) (broker_build_info offset 3m or abs(time() - process_start_time_seconds) < 180)
-                or increase(broker_call_seconds_count[3m])
+                broker_call_seconds_count{broker_scrape=""} unless broker_call_seconds_count{broker_scrape=""} offset 3m
+                and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                or increase(broker_call_seconds_count{broker_scrape=""}[3m])
               )
             ) > 0.01
           )
@@ -558,21 +570,22 @@ groups:
           runbook: docs/runbook.md#callsslow
       - alert: StoreFails
         expr: |-
-          (increase(broker_store_errors_total[3m]) > 0) or (increase(broker_store_damaged_total[3m]) > 0)
+          (increase(broker_store_errors_total{broker_scrape=""}[3m]) > 0)
+          or (increase(broker_store_damaged_total{broker_scrape=""}[3m]) > 0)
         labels: {severity: page, product: broker}
         annotations:
           summary: "the store of hub {{ $labels.instance }} has failed commits, failed reads or damaged events"
           runbook: docs/runbook.md#storefails
       - alert: StoreSlow
         expr: |-
-          (broker_store_commit_age_seconds > 1)
+          (broker_store_commit_age_seconds{broker_scrape=""} > 1)
           or (
             (
               (
-                increase(broker_store_commit_seconds_count[3m])
-                - sum without (le) (increase(broker_store_commit_seconds_bucket{le="1.0"}[3m]))
+                increase(broker_store_commit_seconds_count{broker_scrape=""}[3m])
+                - sum without (le) (increase(broker_store_commit_seconds_bucket{broker_scrape="",le="1.0"}[3m]))
               )
-              / increase(broker_store_commit_seconds_count[3m])
+              / increase(broker_store_commit_seconds_count{broker_scrape=""}[3m])
             ) > 0.01
           )
         labels: {severity: warn, product: broker}
@@ -581,21 +594,21 @@ groups:
           runbook: docs/runbook.md#storeslow
       - alert: StoreFull
         expr: |-
-          sum without (why) (increase(broker_store_removed_total{why="room"}[3m])) > 0
+          sum without (why) (increase(broker_store_removed_total{broker_scrape="",why="room"}[3m])) > 0
         labels: {severity: warn, product: broker}
         annotations:
           summary: "hub {{ $labels.instance }} evicted {{ printf \"%.0f\" $value }} stored event{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} early in the last 3 minutes"
           runbook: docs/runbook.md#storefull
       - alert: RedisReplicaBehind
         expr: |-
-          increase(broker_store_tail_dropped_total[3m]) > 0
+          increase(broker_store_tail_dropped_total{broker_scrape=""}[3m]) > 0
         labels: {severity: warn, product: broker}
         annotations:
           summary: "hub {{ $labels.instance }} dropped {{ printf \"%.0f\" $value }} commit{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} that a Redis replica may lack in the last 3 minutes"
           runbook: docs/runbook.md#redisreplicabehind
       - alert: PublishersBlocked
         expr: |-
-          broker_store_blocked_publishers > 0
+          broker_store_blocked_publishers{broker_scrape=""} > 0
         for: 1m
         labels: {severity: warn, product: broker}
         annotations:
@@ -603,7 +616,7 @@ groups:
           runbook: docs/runbook.md#publishersblocked
       - alert: ClockJumped
         expr: |-
-          broker_store_clock_jumped > 0
+          broker_store_clock_jumped{broker_scrape=""} > 0
         labels: {severity: warn, product: broker}
         annotations:
           summary: "the clock of hub {{ $labels.instance }} has jumped"
@@ -611,9 +624,9 @@ groups:
       - alert: NameLoses
         expr: |-
           (
-            (broker_name_lost_total unless broker_name_lost_total offset 3m)
-            - on (job, cluster, namespace, environment, env, service, app, name) group_left () max by (job, cluster, namespace, environment, env, service, app, name) (last_over_time(broker_name_lost_total[1d] offset 3m)) > 0
-            or increase(broker_name_lost_total[3m])
+            (broker_name_lost_total{broker_scrape=""} unless broker_name_lost_total{broker_scrape=""} offset 3m)
+            - on (job, cluster, namespace, environment, env, service, app, name) group_left () max by (job, cluster, namespace, environment, env, service, app, name) (last_over_time(broker_name_lost_total{broker_scrape=""}[1d] offset 3m)) > 0
+            or increase(broker_name_lost_total{broker_scrape=""}[3m])
           ) > 0
         labels: {severity: page, product: broker}
         annotations:
@@ -621,22 +634,25 @@ groups:
           runbook: docs/runbook.md#nameloses
       - alert: NameHistoryUnknown
         expr: |-
-          broker_name_unknown > 0
+          broker_name_unknown{broker_scrape=""} > 0
         labels: {severity: warn, product: broker}
         annotations:
           summary: "consumer group {{ $labels.name }} may have missed events"
           runbook: docs/runbook.md#namehistoryunknown
       - alert: NameNearLoss
         expr: |-
-          broker_name_aged_ratio > 0.5
+          broker_name_aged_ratio{broker_scrape=""} > 0.5
         labels: {severity: page, product: broker}
         annotations:
           summary: "the oldest event of consumer group {{ $labels.name }} has used {{ $value | humanizePercentage }} of its retention time"
           runbook: docs/runbook.md#namenearloss
       - alert: NameBacklog
         expr: |-
-          (((broker_name_due_seconds or broker_name_oldest_seconds) > 300) and (broker_name_members > 0))
-          and ((delta(broker_name_waiting[3m]) + delta(broker_name_out[3m])) >= 0)
+          (
+            ((broker_name_due_seconds{broker_scrape=""} or broker_name_oldest_seconds{broker_scrape=""}) > 300)
+            and (broker_name_members{broker_scrape=""} > 0)
+          )
+          and ((delta(broker_name_waiting{broker_scrape=""}[3m]) + delta(broker_name_out{broker_scrape=""}[3m])) >= 0)
         for: 1m
         labels: {severity: warn, product: broker}
         annotations:
@@ -644,7 +660,7 @@ groups:
           runbook: docs/runbook.md#namebacklog
       - alert: NameUnattended
         expr: |-
-          (broker_name_waiting > 0) and (broker_name_members < 1)
+          (broker_name_waiting{broker_scrape=""} > 0) and (broker_name_members{broker_scrape=""} < 1)
         for: 5m
         labels: {severity: warn, product: broker}
         annotations:
@@ -652,8 +668,48 @@ groups:
           runbook: docs/runbook.md#nameunattended
       - alert: DeadLetters
         expr: |-
-          (broker_name_dead_unhandled > 0) or (increase(broker_name_dead_total[3m]) > 0)
+          (broker_name_dead_unhandled{broker_scrape=""} > 0)
+          or (increase(broker_name_dead_total{broker_scrape=""}[3m]) > 0)
         labels: {severity: warn, product: broker}
         annotations:
           summary: "consumer group {{ $labels.name }} has {{ printf \"%.0f\" $value }} dead letter{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }}"
           runbook: docs/runbook.md#deadletters
+      - alert: DeviceHandlersFailing
+        expr: |-
+          count without (instance, fault) (last_over_time(broker:device:fault{broker_scrape="",fault="handlers"}[3m]))
+        labels: {severity: warn, product: broker}
+        annotations:
+          summary: "event handlers fail on {{ printf \"%.0f\" $value }} device{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} of job {{ $labels.job }}"
+          runbook: docs/runbook.md#devicehandlersfailing
+      - alert: DeviceDiskFull
+        expr: |-
+          count without (instance, fault) (last_over_time(broker:device:fault{broker_scrape="",fault="disk"}[3m]))
+        labels: {severity: warn, product: broker}
+        annotations:
+          summary: "a disk is full on {{ printf \"%.0f\" $value }} device{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} of job {{ $labels.job }}"
+          runbook: docs/runbook.md#devicediskfull
+      - alert: DeviceRestarts
+        expr: |-
+          count without (instance, fault) (last_over_time(broker:device:fault{broker_scrape="",fault="restarts"}[3m]))
+        labels: {severity: warn, product: broker}
+        annotations:
+          summary: "the program keeps restarting on {{ printf \"%.0f\" $value }} device{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} of job {{ $labels.job }}"
+          runbook: docs/runbook.md#devicerestarts
+      - alert: DeviceExporterDown
+        expr: |-
+          count without (instance, fault) (last_over_time(broker:device:fault{broker_scrape="",fault="exporter"}[3m]))
+        for: 10m
+        labels: {severity: warn, product: broker}
+        annotations:
+          summary: "an exporter cannot be scraped on {{ printf \"%.0f\" $value }} device{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} of job {{ $labels.job }}"
+          runbook: docs/runbook.md#deviceexporterdown
+      - alert: DevicesNotScraped
+        expr: |-
+          count without (instance, broker_scrape) (up{broker_scrape="spoke"}) unless on (job) up{broker_scrape="spoke"} == 1
+          and on () broker_connects_total{broker_scrape=""}
+          unless on () ((broker:target:down{broker_scrape="",broker_role="hub"} == 1) or increase(broker_scrapes_total{broker_scrape="",result="offline"}[3m]) > 0)
+        for: 5m
+        labels: {severity: warn, product: broker}
+        annotations:
+          summary: "job {{ $labels.job }} has {{ printf \"%.0f\" $value }} device{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} and can scrape none"
+          runbook: docs/runbook.md#devicesnotscraped

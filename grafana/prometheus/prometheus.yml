@@ -37,3 +37,28 @@ scrape_configs:
   # The services of the chaos profile register themselves in a file while they run.
   - job_name: sometimes
     file_sd_configs: [{files: [/targets/*.json], refresh_interval: 2s}]
+  # The job from `broker monitoring`, with shorter intervals. `make dashboards` writes the rest of this file.
+  - job_name: broker-devices
+    scrape_interval: 5s
+    scrape_timeout: 5s
+    scheme: http
+    authorization: {type: Bearer, credentials_file: "/token/token"}
+    http_sd_configs:
+      - url: "http://hub1:9464/scrape"
+        refresh_interval: 15s
+        authorization: {type: Bearer, credentials_file: "/token/token"}
+    relabel_configs:
+      - {target_label: "__address__", replacement: "hub1:9464"}
+    # Devices are not trusted. Keep the following lines, and do not set honor_labels.
+    honor_timestamps: false
+    body_size_limit: 4194304B
+    sample_limit: 10000
+    label_limit: 64
+    label_name_length_limit: 256
+    label_value_length_limit: 2048
+    metric_relabel_configs:
+      # Drop the names of hubs, relays, recording rules and Prometheus itself.
+      - {source_labels: [__name__], target_label: __tmp_name}
+      - {source_labels: [__name__], regex: "broker_(spoke_.*|build_info|loop_lag_.*|memory_limit_bytes)", target_label: __tmp_name, replacement: allowed}
+      - {source_labels: [__tmp_name], regex: "broker_.*|.*:.*|ALERTS.*|up|scrape_(duration_seconds|samples_scraped|samples_post_metric_relabeling|series_added)", action: drop}
+      - {regex: __tmp_name, action: labeldrop}

@@ -5,105 +5,140 @@ groups:
       # `up` of each hub. The rule reads its own result, so a target that stays down is not forgotten.
       - record: broker:target:up
         expr: |-
-          up and on (job, instance) broker_connects_total
-          or up == 0 and last_over_time(broker_connects_total[24h])
-          or up == 0 and ignoring (broker_role) last_over_time(broker:target:up{broker_role="hub"}[24h])
+          up{broker_scrape=""} and on (job, instance) broker_connects_total{broker_scrape=""}
+          or up{broker_scrape=""} == 0 and last_over_time(broker_connects_total{broker_scrape=""}[24h])
+          or up{broker_scrape=""} == 0 and ignoring (broker_role) last_over_time(broker:target:up{broker_scrape="",broker_role="hub"}[24h])
         labels: {broker_role: hub}
       # `up` of each spoke. The rule reads its own result, so a target that stays down is not forgotten.
       - record: broker:target:up
         expr: |-
-          up and on (job, instance) broker_spoke_connected
-          or up == 0 and last_over_time(broker_spoke_connected[1h])
-          or up == 0 and ignoring (broker_role) last_over_time(broker:target:up{broker_role="spoke"}[1h])
+          up{broker_scrape=""} and on (job, instance) broker_spoke_connected{broker_scrape=""}
+          or up{broker_scrape=""} == 0 and last_over_time(broker_spoke_connected{broker_scrape=""}[1h])
+          or up{broker_scrape=""} == 0 and ignoring (broker_role) last_over_time(broker:target:up{broker_scrape="",broker_role="spoke"}[1h])
         labels: {broker_role: spoke}
       # `up` of each relay. The rule reads its own result, so a target that stays down is not forgotten.
       - record: broker:target:up
         expr: |-
-          up and on (job, instance) broker_relay_server_clients
-          or up == 0 and last_over_time(broker_relay_server_clients[24h])
-          or up == 0 and ignoring (broker_role) last_over_time(broker:target:up{broker_role="relay"}[24h])
+          up{broker_scrape=""} and on (job, instance) broker_relay_server_clients{broker_scrape=""}
+          or up{broker_scrape=""} == 0 and last_over_time(broker_relay_server_clients{broker_scrape=""}[24h])
+          or up{broker_scrape=""} == 0 and ignoring (broker_role) last_over_time(broker:target:up{broker_scrape="",broker_role="relay"}[24h])
         labels: {broker_role: relay}
       # The targets that are up in each group.
       - record: job:broker_targets_up:sum
         expr: |-
-          sum by (job, cluster, namespace, environment, env, service, app, broker_role) (broker:target:up)
+          sum by (job, cluster, namespace, environment, env, service, app, broker_role) (broker:target:up{broker_scrape=""})
       # The groups in which another exporter answers, or did until it failed.
       - record: job:broker_other_exporters:group
         expr: |-
           group by (job, cluster, namespace, environment, env, service, app) (
-            up == 1 unless on (job, instance) (broker_connects_total or broker_spoke_connected or broker_relay_server_clients)
-            and on (job, cluster, namespace, environment, env, service, app) (broker:target:up or up{job=~"hub|spoke|observer|relay"})
-            or last_over_time(job:broker_other_exporters:group{broker_selector=""}[24h]) and on (job, cluster, namespace, environment, env, service, app) up == 0
+            up{broker_scrape=""} == 1 unless on (job, instance) (broker_connects_total{broker_scrape=""} or broker_spoke_connected{broker_scrape=""} or broker_relay_server_clients{broker_scrape=""})
+            and on (job, cluster, namespace, environment, env, service, app) (broker:target:up{broker_scrape=""} or up{broker_scrape="",job=~"hub|spoke|observer|relay"})
+            or last_over_time(job:broker_other_exporters:group{broker_scrape="",broker_selector=""}[24h]) and on (job, cluster, namespace, environment, env, service, app) up{broker_scrape=""} == 0
           )
       # `up` of each target that has never answered, and whose group or job name suggests a hub.
       - record: broker:target:presumed
         expr: |-
-          up == 0 and up offset 2m30s == 0 unless ignoring (broker_role) broker:target:up
+          up{broker_scrape=""} == 0 and up{broker_scrape=""} offset 2m30s == 0 unless ignoring (broker_role) broker:target:up{broker_scrape=""}
           and on (job, cluster, namespace, environment, env, service, app) (
-            (job:broker_targets_up:sum{broker_role="hub",broker_selector=""} or up{job=~"hub"})
-            unless on (job, cluster, namespace, environment, env, service, app) (job:broker_targets_up:sum{broker_role!="hub",broker_selector=""} or job:broker_other_exporters:group{broker_selector=""})
-            or up{job=~"hub"} and on (job, cluster, namespace, environment, env, service, app) job:broker_targets_up:sum{broker_role="hub",broker_selector=""}
+            (job:broker_targets_up:sum{broker_scrape="",broker_role="hub",broker_selector=""} or up{broker_scrape="",job=~"hub"})
+            unless on (job, cluster, namespace, environment, env, service, app) (job:broker_targets_up:sum{broker_scrape="",broker_role!="hub",broker_selector=""} or job:broker_other_exporters:group{broker_scrape="",broker_selector=""})
+            or up{broker_scrape="",job=~"hub"} and on (job, cluster, namespace, environment, env, service, app) job:broker_targets_up:sum{broker_scrape="",broker_role="hub",broker_selector=""}
           )
         labels: {broker_role: hub}
       # `up` of each target that has never answered, and whose group or job name suggests a spoke.
       - record: broker:target:presumed
         expr: |-
-          up == 0 and up offset 2m30s == 0 unless ignoring (broker_role) broker:target:up
+          up{broker_scrape=""} == 0 and up{broker_scrape=""} offset 2m30s == 0 unless ignoring (broker_role) broker:target:up{broker_scrape=""}
           and on (job, cluster, namespace, environment, env, service, app) (
-            (job:broker_targets_up:sum{broker_role="spoke",broker_selector=""} or up{job=~"spoke|observer"})
-            unless on (job, cluster, namespace, environment, env, service, app) (job:broker_targets_up:sum{broker_role!="spoke",broker_selector=""} or job:broker_other_exporters:group{broker_selector=""})
-            or up{job=~"spoke|observer"} and on (job, cluster, namespace, environment, env, service, app) job:broker_targets_up:sum{broker_role="spoke",broker_selector=""}
+            (job:broker_targets_up:sum{broker_scrape="",broker_role="spoke",broker_selector=""} or up{broker_scrape="",job=~"spoke|observer"})
+            unless on (job, cluster, namespace, environment, env, service, app) (job:broker_targets_up:sum{broker_scrape="",broker_role!="spoke",broker_selector=""} or job:broker_other_exporters:group{broker_scrape="",broker_selector=""})
+            or up{broker_scrape="",job=~"spoke|observer"} and on (job, cluster, namespace, environment, env, service, app) job:broker_targets_up:sum{broker_scrape="",broker_role="spoke",broker_selector=""}
           )
         labels: {broker_role: spoke}
       # `up` of each target that has never answered, and whose group or job name suggests a relay.
       - record: broker:target:presumed
         expr: |-
-          up == 0 and up offset 2m30s == 0 unless ignoring (broker_role) broker:target:up
+          up{broker_scrape=""} == 0 and up{broker_scrape=""} offset 2m30s == 0 unless ignoring (broker_role) broker:target:up{broker_scrape=""}
           and on (job, cluster, namespace, environment, env, service, app) (
-            (job:broker_targets_up:sum{broker_role="relay",broker_selector=""} or up{job=~"relay"})
-            unless on (job, cluster, namespace, environment, env, service, app) (job:broker_targets_up:sum{broker_role!="relay",broker_selector=""} or job:broker_other_exporters:group{broker_selector=""})
-            or up{job=~"relay"} and on (job, cluster, namespace, environment, env, service, app) job:broker_targets_up:sum{broker_role="relay",broker_selector=""}
+            (job:broker_targets_up:sum{broker_scrape="",broker_role="relay",broker_selector=""} or up{broker_scrape="",job=~"relay"})
+            unless on (job, cluster, namespace, environment, env, service, app) (job:broker_targets_up:sum{broker_scrape="",broker_role!="relay",broker_selector=""} or job:broker_other_exporters:group{broker_scrape="",broker_selector=""})
+            or up{broker_scrape="",job=~"relay"} and on (job, cluster, namespace, environment, env, service, app) job:broker_targets_up:sum{broker_scrape="",broker_role="relay",broker_selector=""}
           )
         labels: {broker_role: relay}
       # The time since the last hub at a target stopped in order, according to its peers.
       - record: broker:target:stopped_seconds
         expr: |-
           max without (member) (
-            0 * topk without (member) (1, last_over_time(broker_cluster_joined_timestamp_seconds[1h]))
-            + on (member) group_left () max by (member) (broker_cluster_peer_stopped_seconds)
+            0 * topk without (member) (1, last_over_time(broker_cluster_joined_timestamp_seconds{broker_scrape=""}[1h]))
+            + on (member) group_left () max by (member) (broker_cluster_peer_stopped_seconds{broker_scrape=""})
           )
         labels: {broker_role: hub}
       # The usual size of each target's group. A vanished target stays until the group has that size again.
       - record: broker:target:expected
         expr: |-
-          (broker:target:up == 1) * on (job, cluster, namespace, environment, env, service, app, broker_role) group_left () clamp_min(floor(
-            quantile_over_time(0.25, job:broker_targets_up:sum{broker_selector=""}[30m]) and job:broker_targets_up:sum{broker_selector=""} offset 5m
-            or quantile_over_time(0.75, job:broker_targets_up:sum{broker_selector=""}[30m])
+          (broker:target:up{broker_scrape=""} == 1) * on (job, cluster, namespace, environment, env, service, app, broker_role) group_left () clamp_min(floor(
+            quantile_over_time(0.25, job:broker_targets_up:sum{broker_scrape="",broker_selector=""}[30m]) and job:broker_targets_up:sum{broker_scrape="",broker_selector=""} offset 5m
+            or quantile_over_time(0.75, job:broker_targets_up:sum{broker_scrape="",broker_selector=""}[30m])
           ), 1)
-          or (broker:target:expected unless broker:target:expected <= on (job, cluster, namespace, environment, env, service, app, broker_role) group_left () job:broker_targets_up:sum{broker_selector=""}) and (
-            last_over_time(broker:target:up{broker_role="hub"}[1h])
-            or last_over_time(broker:target:up{broker_role="spoke"}[10m])
-            or last_over_time(broker:target:up{broker_role="relay"}[1h])
+          or (broker:target:expected{broker_scrape=""} unless broker:target:expected{broker_scrape=""} <= on (job, cluster, namespace, environment, env, service, app, broker_role) group_left () job:broker_targets_up:sum{broker_scrape="",broker_selector=""}) and (
+            last_over_time(broker:target:up{broker_scrape="",broker_role="hub"}[1h])
+            or last_over_time(broker:target:up{broker_scrape="",broker_role="spoke"}[10m])
+            or last_over_time(broker:target:up{broker_scrape="",broker_role="relay"}[1h])
           )
-          unless (broker:target:stopped_seconds unless broker:target:up)
+          unless (broker:target:stopped_seconds{broker_scrape=""} unless broker:target:up{broker_scrape=""})
       # 1 for a target that fails its scrapes or has vanished without a replacement, otherwise 0.
       - record: broker:target:down
         expr: |-
-          broker:target:up == bool 0 or broker:target:presumed == bool 0 or broker:target:expected > bool 0
+          broker:target:up{broker_scrape=""} == bool 0 or broker:target:presumed{broker_scrape=""} == bool 0 or broker:target:expected{broker_scrape=""} > bool 0
       # The subscribers of each group's largest broadcast topic, except those that have shut down.
       - record: job:broker_fleet_size:max
         expr: |-
-          max by (job, cluster, namespace, environment, env, service, app) (sum by (job, cluster, namespace, environment, env, service, app, topic) (broker_coverage_subscribers))
+          max by (job, cluster, namespace, environment, env, service, app) (sum by (job, cluster, namespace, environment, env, service, app, topic) (broker_coverage_subscribers{broker_scrape=""}))
       - record: node:up:gone
         expr: |-
-          sum by (job, cluster, namespace, environment, env, service, app, node) (broker:target:down unless broker:target:up unless broker:target:presumed or 0 * broker:target:up)
+          sum by (job, cluster, namespace, environment, env, service, app, node) (broker:target:down{broker_scrape=""} unless broker:target:up{broker_scrape=""} unless broker:target:presumed{broker_scrape=""} or 0 * broker:target:up{broker_scrape=""})
       - record: job:broker_call_seconds:p99
         expr: |-
-          histogram_quantile(0.99, sum by (job, cluster, namespace, environment, env, service, app, le) (rate(broker_call_seconds_bucket[3m])))
+          histogram_quantile(0.99, sum by (job, cluster, namespace, environment, env, service, app, le) (rate(broker_call_seconds_bucket{broker_scrape=""}[3m])))
       - record: instance:broker_loop_lag_seconds:p99
         expr: |-
-          histogram_quantile(0.99, rate(broker_loop_lag_seconds_bucket[3m]))
+          histogram_quantile(0.99, rate(broker_loop_lag_seconds_bucket{broker_scrape=""}[3m]))
       # Older dashboards query this name.
       - record: instance:process_cpu:rate30s
         expr: |-
-          (rate(process_cpu_seconds_total[3m]) and on (job, instance) broker_build_info)
+          (rate(process_cpu_seconds_total{broker_scrape=""}[3m]) and on (job, instance) broker_build_info{broker_scrape=""})
+      - record: broker:device:fault
+        expr: |-
+          group without (broker_scrape) (up{broker_scrape="spoke"} and on (job, instance) (
+            up{broker_scrape="spoke"} == 0
+          ))
+        labels: {fault: down}
+      - record: broker:device:fault
+        expr: |-
+          group without (broker_scrape) (up{broker_scrape="spoke"} and on (job, instance) (
+            increase(broker_spoke_handler_errors_total{broker_scrape="spoke"}[10m]) > 0
+            or broker_spoke_handler_errors_total{broker_scrape="spoke"} > 0
+              and on (job, instance) abs(time() - process_start_time_seconds{broker_scrape="spoke"}) < 600
+            or (sum by (job, instance) (broker_spoke_handler_errors_total{broker_scrape="spoke"}) > 0)
+              >= sum by (job, instance) (broker_spoke_events_received_total{broker_scrape="spoke"})
+          ))
+        labels: {fault: handlers}
+      - record: broker:device:fault
+        expr: |-
+          group without (broker_scrape) (up{broker_scrape="spoke"} and on (job, instance) (
+            (node_filesystem_avail_bytes{broker_scrape!~"spoke|"} / node_filesystem_size_bytes{broker_scrape!~"spoke|"} unless node_filesystem_readonly{broker_scrape!~"spoke|"} == 1) < 0.05
+          ))
+        labels: {fault: disk}
+      - record: broker:device:fault
+        expr: |-
+          group without (broker_scrape) (up{broker_scrape="spoke"} and on (job, instance) (
+            changes(process_start_time_seconds{broker_scrape="spoke"}[15m]) > 2
+          ))
+        labels: {fault: restarts}
+      - record: broker:device:fault
+        expr: |-
+          group without (broker_scrape) (up{broker_scrape="spoke"} and on (job, instance) (
+            up{broker_scrape!~"spoke|"} == 0 and on (job, instance) up{broker_scrape="spoke"} == 1
+            and on (job, instance) min_over_time(up{broker_scrape="spoke"}[3m]) == 1
+          ))
+        labels: {fault: exporter}

@@ -51,7 +51,7 @@ def test_the_package_renders_without_grafanas_sdk() -> None:
     program = "import sys; sys.modules['grafana_foundation_sdk'] = sys.modules['grafana'] = None\n"
     program += "from broker.monitoring.boards import render_dashboards; print(*render_dashboards())"
     names = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
-    assert names.split() == ["overview.json", "topics.json", "groups.json", "calls.json", "nodes.json"]
+    assert names.split() == ["overview.json", "topics.json", "groups.json", "calls.json", "nodes.json", "devices.json"]
 
 
 @each_board
@@ -106,6 +106,8 @@ def test_every_metric_is_limited_to_the_installation(board: Board) -> None:
         assert metrics(expression)
         for name, matchers in metrics(expression):
             assert f'{SELECTOR},job=~"$job"' in matchers, (name, expression)
+            if board.name != "devices":
+                assert matchers.startswith('broker_scrape="",'), "a device could pass for a hub"
             assert matchers.count("job=") == 1, "no query may assume a job name"
         # Grafana 12 adds ad hoc filters to a built-in variable outside brackets, as if it were a metric.
         assert not re.search(r"(?<!\[)\$__", expression), expression
@@ -124,7 +126,7 @@ def test_every_metric_exists_and_has_the_labels_of_its_legend() -> None:
     exported |= {"up", "ALERTS", "broker:target:down", "broker_chaos_active", "broker_chaos_scenarios_total"}
     exported |= {"broker_memory_limit_bytes", "broker_certificate_expiry_timestamp_seconds"}  # need a cgroup, or TLS
     used = {name for board in BOARDS for one in expressions(json.loads(dashboard(board))) for name, _ in metrics(one)}
-    assert {name for name in used - exported if not name.startswith("process_")} == set()
+    assert {name for name in used - exported if not name.startswith(("process_", "node_filesystem_"))} == set()
 
 
 def test_dashboards_of_several_installations_fit_into_one_grafana() -> None:

@@ -20,4 +20,4 @@ def promtool(*arguments: str) -> None:
 
 def test_rules_are_well_formed() -> None:
     promtool("check", "rules", "rules.yml", "alerts.yml")
-    promtool("check", "config", "prometheus.yml")
+    promtool("check", "config", "--syntax-only", "prometheus.yml")  # the token exists only in a running testbed

@@ -150,6 +150,14 @@ async def test_the_console_works_from_the_host(testbed: Testbed) -> None:
         assert await console.call("hub.invite", {"scopes": [], "ttl": 60}), "only an administrator may"
 
 
+def test_prometheus_scrapes_a_device_that_it_cannot_reach(testbed: Testbed) -> None:
+    until(lambda: testbed.value('broker_spoke_connected{instance="kiosk-1"}') == 1, testbed.diagnose)
+    dial = "bash", "-c", f"echo > /dev/tcp/{testbed.address('remote-device')}/9464"
+    run("docker", "exec", testbed.container("remote-gateway"), *dial)
+    with pytest.raises(AssertionError, match=r"ended with 124|unreachable"):
+        run("docker", "exec", testbed.container("prometheus"), "timeout", "1", *dial)
+
+
 def test_containers_leave_no_volumes_when_they_go(testbed: Testbed) -> None:
     containers = testbed.compose("ps", "-q").split()
     mounts = run("docker", "inspect", "--format", "{{range .Mounts}}{{.Name}} {{end}}", *containers).split()
@@ -207,6 +215,7 @@ def test_prometheus_evaluates_every_rule(testbed: Testbed) -> None:
     # These list only targets that have never answered or have stopped, and other exporters in the jobs of our own.
     for name in ("broker:target:presumed", "broker:target:stopped_seconds", "job:broker_other_exporters:group"):
         del recorded["rule", name]
+    del recorded["rule", "broker:device:fault"]
     assert len(recorded) >= 3
     until(lambda: not _remove_answered(recorded, testbed), ("rules that give no series", recorded))
     for board in BOARDS:

@@ -29,7 +29,7 @@ from tests.ports import free_port
 
 ROOT: Final = Path(__file__).parents[2]
 IMAGES: Final = Path(__file__).with_name("images.sh")
-SERVICES: Final = ("hub1", "invite", "hub2", "spoke", "publisher", "worker", "observer", "prometheus")
+SERVICES: Final = ("hub1", "invite", "hub2", "spoke", "publisher", "worker", "observer", "remote-device", "prometheus")
 """The services that the tests start, besides those that they depend on. Grafana is omitted because it has no
 replacement image for offline machines."""
 BEHIND_NAT: Final = ("relay", "home-router", "away-router", "home-hub", "away-spoke", "away-observer")

@@ -74,11 +74,12 @@ def _one_alert(name: str, same: str, without: str, count: Callable[[Read], str],
     )
     lost = f"({down_targets(selector, 'hub')} unless on ({_GROUP}) {select('broker_cluster_lease_held', selector)})"
     own = f'alertname="{name}"'
+    firing = select("ALERTS", own, 'alertstate="firing"')
 
     def last(series: str) -> str:
         return f"(last_over_time({series}[2m])\n    or last_over_time({series}[1h])\n    and on (job, instance) {lost})"
 
-    value = f'{count(read)}\nor {count(last)}\nand on ({same}) ALERTS{{{own},alertstate="firing"}}'
+    value = f"{count(read)}\nor {count(last)}\nand on ({same}) {firing}"
     return (
         f"0 * (\n  max without (alertname, alertstate, severity, product) ({select('ALERTS', own, selector)})\n"
         f"  or on ({same}) max without ({without}) (bottomk by ({same}) (1,\n"

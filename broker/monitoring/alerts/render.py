@@ -11,10 +11,10 @@ from textwrap import indent
 from typing import Final
 
 from broker.errors import UsageError
+from broker.monitoring.alerts import faults, targets
 from broker.monitoring.alerts.expression import duration
 from broker.monitoring.alerts.rule import Rule, in_words
 from broker.monitoring.alerts.table import RULES
-from broker.monitoring.alerts.targets import records
 from broker.monitoring.site import PRODUCT, validate_selector
 
 __all__ = ["Site", "render_alerts", "render_rules", "render_runbook"]
@@ -64,7 +64,7 @@ class Site:
 def render_rules(site: Site) -> str:
     """Return the text of rules.yml, which has the recording rules."""
     entries = []
-    for one in records(site.selector):
+    for one in (*targets.records(site.selector), *faults.records(site.selector)):
         lines = [f"# {one.comment}"] if one.comment else []
         lines += [f"- record: {one.name}", _query(one.query)]
         entries.append("\n".join([*lines, f"  labels: {_mapping(one.labels)}"] if one.labels else lines))

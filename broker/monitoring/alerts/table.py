@@ -8,10 +8,11 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from broker.monitoring.alerts import fleet, targets
+from broker.monitoring.alerts import faults, fleet, targets
 from broker.monitoring.alerts.expression import TIME, WINDOW, Expression, Growth, Increase, Metric
 from broker.monitoring.alerts.rule import RECENTLY, Console, Rule, in_words
 from broker.monitoring.certificates import WARNING_PERIOD
+from broker.monitoring.devices import MIN_FREE_SHARE
 from broker.monitoring.site import MARKERS
 
 __all__ = ["FAILED_CALLS", "RULES"]
@@ -872,4 +873,74 @@ _STORAGE_RULES: Final = (
     ),
 )
 
-RULES: Final = (*_PROCESS_RULES, *_TRAFFIC_RULES, *_STORAGE_RULES)
+# The alerts about devices that are scraped through a hub. Each counts devices, so a fault of the fleet notifies once.
+
+
+def _named_by(fault: faults.Fault) -> str:
+    return f'The Devices dashboard names them, as does the query `{faults.FAULT}{{fault="{fault}"}}`.'
+
+
+_DEVICE_RULES: Final = (
+    Rule(
+        name="DeviceHandlersFailing",
+        condition=partial(faults.count, fault="handlers"),
+        summary="event handlers fail on {value:device} of job {job}",
+        runbook=f"""
+            On some devices, an event handler raised an exception in the last {in_words(faults.HANDLER_WINDOW)}, or for
+            every event since the program's start. {_named_by("handlers")}
+
+            Receipts count these events as received. If many devices began to fail after a broadcast, publish the
+            previous value. Each device's log has the errors.
+            """,
+    ),
+    Rule(
+        name="DeviceDiskFull",
+        condition=partial(faults.count, fault="disk"),
+        summary="a disk is full on {value:device} of job {job}",
+        runbook=f"""
+            On some devices, node_exporter reports a writable file system with less than {MIN_FREE_SHARE:.0%} of free
+            space. {_named_by("disk")}
+
+            Free some space before you send a file, because a receiver without room fails. If a file system is meant
+            to be full, exclude it with node_exporter's `--collector.filesystem.mount-points-exclude`.
+            """,
+    ),
+    Rule(
+        name="DeviceRestarts",
+        condition=partial(faults.count, fault="restarts"),
+        summary="the program keeps restarting on {value:device} of job {job}",
+        runbook=f"""
+            The program of some devices has restarted {_crash_loop}. {_named_by("restarts")}
+
+            If that began with a rollout, send the previous file. Otherwise check their memory and their power.
+            """,
+    ),
+    Rule(
+        name="DeviceExporterDown",
+        condition=partial(faults.count, fault="exporter"),
+        wait=600,
+        summary="an exporter cannot be scraped on {value:device} of job {job}",
+        runbook=f"""
+            Some devices answer, but one of their exporters does not, so a full disk could go unnoticed.
+            {_named_by("exporter")}
+
+            Prometheus's Targets page has the error. With the status 502, check that the exporter runs at the URL of
+            the device's `--exporter`. If it is too slow or has too many series, turn some of its collectors off.
+            """,
+    ),
+    Rule(
+        name="DevicesNotScraped",
+        condition=faults.unscraped,
+        wait=300,
+        summary="job {job} has {value:device} and can scrape none",
+        runbook="""
+            Every scrape of a device fails, although the hubs are up and do not report the devices as offline. The
+            other alerts about these devices cannot fire.
+
+            Prometheus's Targets page has the error. With the status 401 or 403, check the job's token, its admission
+            and its scopes. Otherwise check the hub's URL in the job, its certificate and its proxy.
+            """,
+    ),
+)
+
+RULES: Final = (*_PROCESS_RULES, *_TRAFFIC_RULES, *_STORAGE_RULES, *_DEVICE_RULES)

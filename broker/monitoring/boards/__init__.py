@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker.monitoring.boards.calls import CALLS
+from broker.monitoring.boards.devices import DEVICES
 from broker.monitoring.boards.groups import GROUPS
 from broker.monitoring.boards.nodes import NODES
 from broker.monitoring.boards.overview import OVERVIEW
@@ -17,7 +18,7 @@ from broker.monitoring.boards.topics import TOPICS
 
 __all__ = ["BOARDS", "render_dashboards"]
 
-BOARDS: Final[tuple[Board, ...]] = (OVERVIEW, TOPICS, GROUPS, CALLS, NODES)
+BOARDS: Final[tuple[Board, ...]] = (OVERVIEW, TOPICS, GROUPS, CALLS, NODES, DEVICES)
 
 
 def render_dashboards(selector: str = "") -> dict[str, str]:

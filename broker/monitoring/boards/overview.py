@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from broker.monitoring.boards.panel import Board, Panel
+from broker.monitoring.boards.panel import Board, Panel, column, table
 from broker.monitoring.boards.queries import TOPIC, down, or_zero, quantile, rate, rate_by, sum_rate, total
 from broker.monitoring.boards.topics import DELIVERED, GOSSIP_BYTES, LATENCY, NO_REPORTS, PUBLISHED, SWARM_BYTES
 from broker.monitoring.site import MARKERS, firing_alerts, only_ours
@@ -40,15 +40,6 @@ def _by_topic(counter: str) -> str:
     return f"sum by (topic) ({total(counter)})"
 
 
-def _column(title: str, query: str, unit: str = "locale", **colours: Any) -> Panel:
-    return _stat(title=title, unit=unit, queries={title: query}, empty="unknown", **colours)
-
-
-def _table(*columns: Panel, width: int, **more: Any) -> Panel:
-    queries = {one.title: one.queries[one.title] for one in columns}
-    return Panel(kind="table", width=width, queries=queries, columns=columns, **more)
-
-
 def _covered(statuses: str) -> str:
     return f'sum by (topic) (broker_coverage_subscribers{{topic=~"$topic",status=~"{statuses}"}})'
 
@@ -75,16 +66,16 @@ HOLDERS_DOWN: Final = (
 """For each broadcast topic, the hubs that counted some of its subscribers and are down."""
 
 BROADCASTS: Final = [
-    _table(
-        _column("Received by", _covered("received")),
-        _column("of", _covered("received|behind|offline|missed")),
-        _column("Missing", f"{MISSING} > 0 or ({MISSING} unless {HOLDERS_DOWN})", warn=1),
-        _column("For", f"max by (topic) (broker_coverage_missing_seconds{TOPIC})", "s"),
-        _column("Not named", f"{MISSING} - count by (topic) ({NAMED}) or {MISSING}"),
-        _column("Gone", _in_state("gone"), warn=1),
-        _column("Shut down", _in_state("shut_down")),
-        _column("Late or unreported", _covered("late|unreported")),
-        _column("Hubs down", f"{HOLDERS_DOWN} or 0 * {MISSING}", bad=1),
+    table(
+        column("Received by", _covered("received")),
+        column("of", _covered("received|behind|offline|missed")),
+        column("Missing", f"{MISSING} > 0 or ({MISSING} unless {HOLDERS_DOWN})", warn=1),
+        column("For", f"max by (topic) (broker_coverage_missing_seconds{TOPIC})", "s"),
+        column("Not named", f"{MISSING} - count by (topic) ({NAMED}) or {MISSING}"),
+        column("Gone", _in_state("gone"), warn=1),
+        column("Shut down", _in_state("shut_down")),
+        column("Late or unreported", _covered("late|unreported")),
+        column("Hubs down", f"{HOLDERS_DOWN} or 0 * {MISSING}", bad=1),
         title="Who has the newest event",
         width=24,
         labels={"topic": "Topic"},
@@ -93,8 +84,8 @@ BROADCASTS: Final = [
         " Gone: not missing, but lost without a clean shutdown. Hubs down: their subscribers may be left out.",
         empty=NO_BROADCAST,
     ),
-    _table(
-        _column("For", f"topk(1, {NAMED}) by (node_id) or on (node_id) {GONE}", "s"),
+    table(
+        column("For", f"topk(1, {NAMED}) by (node_id) or on (node_id) {GONE}", "s"),
         title="Missing subscribers",
         width=13,
         labels={"topic": "Topic", "spoke": "Spoke", "node_id": "NodeId", "status": "Status"},
@@ -103,8 +94,8 @@ BROADCASTS: Final = [
         text="Each device that is missing or gone, newest first. A hub names up to 100 of either kind.",
         empty="no hub names a missing subscriber",
     ),
-    _table(
-        _column("For", _absent("shut_down", "spoke, node_id"), "s"),
+    table(
+        column("For", _absent("shut_down", "spoke, node_id"), "s"),
         title="Shut down cleanly",
         width=11,
         labels={"spoke": "Spoke", "node_id": "NodeId"},
@@ -116,19 +107,19 @@ BROADCASTS: Final = [
 ]
 
 HEALTH: Final = [
-    _table(
-        _column("Up", _of_hub(f"0 * {down('hub')} or {MARKERS['hub']} ^ 0"), "bool_yes_no", minimum=1),
-        _column("Spokes", "sum by (job, instance) (broker_spokes_connected)"),
-        _column("Connections free", _of_hub("1 - broker_connections / broker_connections_limit"), **ROOM),
-        _column("Store free", _of_hub("clamp_min(1 - broker_store_bytes / broker_store_limit_bytes, 0)"), **ROOM),
+    table(
+        column("Up", _of_hub(f"0 * {down('hub')} or {MARKERS['hub']} ^ 0"), "bool_yes_no", minimum=1),
+        column("Spokes", "sum by (job, instance) (broker_spokes_connected)"),
+        column("Connections free", _of_hub("1 - broker_connections / broker_connections_limit"), **ROOM),
+        column("Store free", _of_hub("clamp_min(1 - broker_store_bytes / broker_store_limit_bytes, 0)"), **ROOM),
         title="Hubs",
         width=13,
         labels={"job": "Job", "instance": "Hub"},
         sort_by="Spokes",
         text="At limits.connections a hub refuses spokes. A full store deletes its oldest events.",
     ),
-    _table(
-        _column("Count", f"count by ({', '.join(ALERT_LABELS)}) ({firing_alerts()})", bad=1),
+    table(
+        column("Count", f"count by ({', '.join(ALERT_LABELS)}) ({firing_alerts()})", bad=1),
         title="Alerts firing",
         width=11,
         labels=ALERT_LABELS,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
-__all__ = ["COLUMNS", "Board", "Panel"]
+__all__ = ["COLUMNS", "Board", "Panel", "column", "table"]
 
 COLUMNS: Final = 24
 """The width of a Grafana dashboard."""
@@ -69,6 +69,17 @@ class Panel:
         return ("No data" if self.kind == "series" else "No data from hubs"), "orange"
 
 
+def column(title: str, query: str, unit: str = "locale", **colours: Any) -> Panel:
+    """Return one column of values for `table`."""
+    return Panel(kind="stat", title=title, unit=unit, queries={title: query}, empty="unknown", **colours)
+
+
+def table(*columns: Panel, width: int, **more: Any) -> Panel:
+    """Return a table that joins its columns by their labels."""
+    queries = {one.title: one.queries[one.title] for one in columns}
+    return Panel(kind="table", width=width, queries=queries, columns=columns, **more)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Board:
     """A dashboard.
@@ -78,6 +89,7 @@ class Board:
         rows: The panels under each heading.
         variables: For each variable that single queries use, a metric whose label of that name supplies the values.
         target_labels: The labels of scrape targets that get a variable which applies to every query.
+        targets: The series that supply the values of those variables.
     """
 
     name: str
@@ -86,6 +98,7 @@ class Board:
     rows: dict[str, list[Panel]]
     variables: dict[str, str] = field(default_factory=dict)
     target_labels: tuple[str, ...] = ("job",)
+    targets: str = "broker_build_info"
 
     @property
     def panels(self) -> list[Panel]:

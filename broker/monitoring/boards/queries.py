@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 from broker.monitoring.site import GROUP_LABELS, MARKERS, Role, down_targets, select
+from broker.protocol.scrape import SOURCE_LABEL
 
 __all__ = ["HUBS", "TOPIC", "down", "limit", "or_zero", "quantile", "rate", "rate_by", "sum_by", "sum_rate", "total"]
 
@@ -14,7 +15,10 @@ HUBS: Final = f"count({MARKERS['hub']})"
 TOPIC: Final = '{topic=~"$topic"}'
 """The matcher for the topics that the reader has chosen."""
 
-_METRIC: Final = re.compile(r'(?<![\w"])((?:broker[_:]|process_)[\w:]+|up\b|ALERTS\b)(?:\{([^}]*)\})?')
+_METRIC: Final = re.compile(
+    rf'(?<![\w"])(?!{SOURCE_LABEL}\b)'
+    r"((?:broker[_:]|process_|node_filesystem_)[\w:]+|up\b|ALERTS\b)(?:\{([^}]*)\})?"
+)
 
 
 def limit(expression: str, selector: str) -> str:

@@ -83,7 +83,7 @@ def _link(tags: list[str]) -> Json:
 def _variables(board: Board, selector: str) -> Iterator[Json]:
     yield {"type": "datasource", "name": "datasource", "label": "data source", "query": "prometheus", "refresh": 1}
     for position, label in enumerate(board.target_labels):
-        yield _label_variable(label, limit("broker_build_info", _matchers(board.target_labels[:position], selector)))
+        yield _label_variable(label, limit(board.targets, _matchers(board.target_labels[:position], selector)))
     for label, metric in board.variables.items():
         yield _label_variable(label, limit(metric, scope(board, selector)))
     yield {

@@ -43,6 +43,10 @@ def test_the_defaults_are_the_committed_files(tmp_path, capsys):
         ("--runbook-url", "wiki/runbook"),
         ("--runbook-url", "https://example.com/{{.Value}}"),
         ("--runbook-url", "https://example.com/runbook#top"),
+        ("--hub-url", "hub.example.org"),
+        ("--hub-url", "https://hub.example.org:99999"),
+        ("--hub-url", "https://hub.example.org/$1"),
+        ("--token-file", "/one\nline"),
     ],
 )
 def test_a_bad_value_is_refused_before_anything_is_written(tmp_path, capsys, flag, value):
@@ -60,6 +64,13 @@ def test_forgotten_options_and_a_selector_of_topics_are_warned_about(tmp_path, c
     assert warnings(*SITE) == warnings(*SITE) == ""
     assert """other options: --selector 'namespace="prod"' --page-severity critical""" in warnings()
     assert "the label topic" in warnings("--selector", 'env="a",topic="x"')
+
+
+@pytest.mark.slow
+def test_a_selector_that_the_job_cannot_satisfy_is_pointed_out(tmp_path, capsys):
+    assert main(["monitoring", str(tmp_path), "--selector", 'job=~"broker.*",env="a",team!="b",zone=~"c|d"']) == 0
+    assert "set a matching zone in" in capsys.readouterr().out
+    assert sorted(path.name for path in tmp_path.glob("*.yml")) == ["alerts.yml", "rules.yml"], "sites load all these"
 
 
 @pytest.mark.slow

@@ -42,7 +42,7 @@ def test_rules_read_only_metrics_that_exist_and_filter_each(label_names):
     queries = "".join(
         re.findall(r"^ {10}(?!summary|runbook).*", render_rules(site) + render_alerts(site), re.MULTILINE)
     )
-    series = re.findall(r"(?<![\w:])((?:broker|process)_(?!role|selector)\w+|up)\b(\{.*?\})?", queries)
+    series = re.findall(r"(?<![\w:])((?:broker|process)_(?!role|selector|scrape\b)\w+|up)\b(\{.*?\})?", queries)
     assert {name for name, _ in series} - label_names.keys() == {"up"}
     assert [name for name, matchers in series if site.selector not in matchers] == []
 

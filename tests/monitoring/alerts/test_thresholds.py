@@ -141,7 +141,8 @@ def scrape(series, side, minute):
 
 
 def test_every_alert_has_a_row():
-    assert {name for name, _ in ROWS} == {rule.name for rule in RULES}
+    """A device has several targets, so test_devices.py has its alerts."""
+    assert {name for name, _ in ROWS} == {rule.name for rule in RULES if not rule.name.startswith("Device")}
 
 
 @pytest.mark.system
