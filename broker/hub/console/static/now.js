@@ -16,7 +16,8 @@ const failed = row => Math.max(unreached(row), row.steps?.failed ?? 0);
 export function now({ watch }) {
   const banner = h(".card.alert.dim", "Loading…"), list = h(".stack"), fill = rows(list, alert);
   const figures = FIGURES.map(figure), left = departures(), top = h("", banner), topics = h(".stack"), fillTopics = rows(topics, coverage);
-  const missing = devices("Missing devices", row => row.status !== "shut_down"), off = devices("Shut down cleanly", row => row.status === "shut_down");
+  const missing = devices("Missing devices", row => row.status !== "shut_down", { ...steps, href: row => link("rollouts", row.topic) });
+  const off = devices("Shut down cleanly", row => row.status === "shut_down");
   watch("broadcasts", {
     show(all) {
       const troubled = [...all].filter(([, row]) => failed(row)).sort(([, a], [, b]) => failed(b) - failed(a));
@@ -55,12 +56,12 @@ function coverage() {
 }
 
 /** Build a table that names each device once, newest first, with the topic that it has lacked longest. */
-function devices(title, belongs) {
+function devices(title, belongs, ...more) {
   const all = table(title, [
     { title: "Device", value: row => row.name, href: row => link("spokes", row.name), width: 2 },
     nodeIds,
     { title: "Status", value: row => row.status.replace("_", " ") },
-    { ...steps, href: row => link("rollouts", row.topic) },
+    ...more,
     { title: "Topic", value: row => row.topic, width: 2 },
     { title: "Since", value: row => row.since, text: moment },
   ], { rank: row => row.since });

@@ -17,7 +17,7 @@ const versionColumns = [
 
 export function rollouts(page) {
   const { watch, about } = page;
-  const search = searchField("Search devices, versions and errors");
+  const search = searchField("Search devices");
   const choice = h("select", { ariaLabel: "Topic", hidden: true, onchange: () => (location.hash = link("rollouts", choice.value)) });
   const options = rows(choice, (element = h("option")) => ({ element, fill: name => set(element, name) }));
   const note = h("p.dim", "Loading…");
