@@ -9,6 +9,7 @@ import os
 import secrets
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -18,6 +19,7 @@ import aiohttp
 import orjson
 from prometheus_client import CollectorRegistry
 
+from benchmarks.build import warn_of_development_build
 from benchmarks.old.history import device_name, device_secret
 from benchmarks.processes import READY_TIMEOUT, CpuMeter, Process, Worker, WorkerIO
 from benchmarks.servers import certificates, free_port
@@ -35,8 +37,9 @@ access.nodes.{node_id} = ["prometheus"]
 access.scopes.prometheus.call = ["broker.scrape.*", "hub.spokes"]
 access.scopes.kiosk.offer = ["broker.scrape.*"]
 """
-BOOTS = 12
-"""Devices that connect at a time."""
+FLEET_PROCESSES = 4
+BOOTS = 3
+"""Devices of one process that connect at a time."""
 BOOT_TIMEOUT = 600.0
 DISCOVERY_SECONDS = 15.0
 """Seconds that Prometheus has to start and to read the list."""
@@ -50,7 +53,7 @@ MIB = 2**20
 
 
 async def devices(job: dict[str, Any], io: WorkerIO) -> None:
-    """Run the fleet, and answer each request with the bytes of all its messages so far."""
+    """Run a part of the fleet, and answer each request with the bytes of all its messages so far."""
     gc.disable()  # one collection over thousands of spokes would delay their answers
     slots = asyncio.Semaphore(BOOTS)
 
@@ -66,18 +69,24 @@ async def devices(job: dict[str, Any], io: WorkerIO) -> None:
         stats = [one for spoke in fleet if (one := spoke.stats())]
         return {"sent": sum(one.bytes_sent for one in stats), "received": sum(one.bytes_received for one in stats)}
 
-    fleet = await asyncio.gather(*(boot(device_name(number)) for number in range(job["devices"])))
+    fleet = await asyncio.gather(*(boot(device_name(number)) for number in job["numbers"]))
     await io.serve(traffic)
 
 
-async def _watch(processes: dict[str, Process], fleet: Worker, count: int, seconds: int) -> dict[str, float]:
+async def _traffic(fleet: list[Worker]) -> Counter[str]:
+    return sum([Counter(await part.request({})) for part in fleet], Counter[str]())
+
+
+async def _watch(processes: dict[str, Process], fleet: list[Worker], count: int, seconds: int) -> dict[str, float]:
     """Return what the processes use in one interval. CPU time and bytes are for each of ``count`` devices."""
-    before = await fleet.request({})
+    before = await _traffic(fleet)
+    fleet_meters = [CpuMeter(part.pid) for part in fleet]
     meters = {name: CpuMeter(one.pid) for name, one in processes.items()}
     await asyncio.sleep(seconds)
     usage = {f"{name}_cpu_ms": meter.lap()["all"] / count * 1e3 for name, meter in meters.items()}
+    usage["device_cpu_ms"] = sum(meter.lap()["all"] for meter in fleet_meters) / count * 1e3
     usage |= {f"{name}_mib": one.rss / MIB for name, one in processes.items()}
-    usage |= {f"{name}_bytes": (total - before[name]) / count for name, total in (await fleet.request({})).items()}
+    usage |= {f"{name}_bytes": (total - before[name]) / count for name, total in (await _traffic(fleet)).items()}
     return {name: round(value, 2) for name, value in usage.items()}
 
 
@@ -126,10 +135,12 @@ async def measure(count: int, interval: int, directory: Path) -> dict[str, Any]:
 
         hub = await start(sys.executable, "-m", "broker", "hub", "--config", f"{directory}/hub.toml")
         url = f"wss://{address}/ws#invite={await _invite(directory, count)}"
-        job = {"system": "scrape", "role": "devices", "devices": count, "url": url, "ca": files["ca"]}
-        fleet = await Worker.launch(job, log, BOOT_TIMEOUT)
-        stack.push_async_callback(fleet.kill)
-        processes = {"hub": hub, "devices": fleet}
+        job = {"system": "scrape", "role": "devices", "url": url, "ca": files["ca"]}
+        jobs = [{**job, "numbers": list(range(first, count, FLEET_PROCESSES))} for first in range(FLEET_PROCESSES)]
+        fleet = await asyncio.gather(*(Worker.launch(one, log, BOOT_TIMEOUT) for one in jobs))
+        for part in fleet:
+            stack.push_async_callback(part.kill)
+        processes = {"hub": hub}
         idle = await _watch(processes, fleet, count, interval)
         api = f"127.0.0.1:{free_port()}"
         processes["prometheus"] = await _start_prometheus(start, directory, api)
@@ -143,6 +154,7 @@ def main() -> None:
     parser.add_argument("--devices", type=int, default=2_000)
     parser.add_argument("--interval", type=int, default=60, help="seconds between two scrapes of a device")
     arguments = parser.parse_args()
+    warn_of_development_build()
     raise_open_file_limit()
     with tempfile.TemporaryDirectory() as directory:
         result = run(measure(arguments.devices, arguments.interval, Path(directory)))

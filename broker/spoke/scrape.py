@@ -45,6 +45,8 @@ class ScrapeServer(Component):
     def follow(self, runtime: SpokeRuntime) -> None:
         """Join a new run of the spoke, which may have another event loop."""
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
+        self._reading: asyncio.Future[str] | None = None
+        """The latest reading of the registries, which can outlast its scrape."""
         runtime.add_first(self)
 
     def add_registry(
@@ -66,13 +68,11 @@ class ScrapeServer(Component):
 
     async def _read_own(self, _input: Any, _call: Call) -> str:
         registries = list(self._registries)
-        lock = self._locks[OWN]
-        await lock.acquire()
-        # The application's collectors may block. The lock outlasts a timeout, so that they block only one thread.
-        reading = in_own_thread(lambda: _output(device_text(registries, self._spoke_names)))
-        reading.add_done_callback(lambda _: lock.release())
-        output: str = await asyncio.shield(reading)
-        return output
+        async with self._locks[OWN]:
+            if self._reading is not None:  # a collector that hangs must not take a further thread at each scrape
+                await asyncio.wait([self._reading])
+            self._reading = in_own_thread(lambda: _output(device_text(registries, self._spoke_names)))
+            return await asyncio.shield(self._reading)
 
     async def _read_exporter(self, name: str, _input: Any, _call: Call) -> str:
         async with self._locks[name]:

@@ -17,6 +17,7 @@ from tests.ports import free_port
 from tests.rig import MetricValues, a_hub, serving, until
 
 RELEASE_0_5 = "b7ca666"
+OTHER_COMMANDS = [pytest.param(words, marks=pytest.mark.extended) for words in ("sub news", "pub news")]
 
 
 def run_prometheus(hub, address, directory):
@@ -72,7 +73,7 @@ async def test_prometheus_scrapes_a_fleet_with_node_exporter(start, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("words", ["sub news", "receive firmware image --follow", "pub news"])
+@pytest.mark.parametrize("words", ["receive firmware image --follow", *OTHER_COMMANDS])
 async def test_a_command_opts_in(start, tmp_path, words):
     command, *arguments = words.split()
     async with a_hub(**CONFIG) as hub:
