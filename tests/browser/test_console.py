@@ -96,7 +96,7 @@ async def test_keyboard_navigation_and_the_back_button(page):
         for key, name in enumerate(PAGES, 1):
             await page.keyboard.press(str(key))
             await expect(page.locator("h1")).to_have_text(name)
-        for name in ("Tail", "Operations"):
+        for name in ("Access", "Tail", "Operations"):
             await page.go_back()
             await expect(page.locator("[aria-current=page]")).to_have_text(name)
         await page.keyboard.type("/shop")

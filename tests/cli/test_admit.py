@@ -74,7 +74,7 @@ def test_commands_enrol_replace_and_withdraw(start: Start, tmp_path: Path) -> No
     assert "ordinary ticket" in cli("withdraw", hub.ticket, "--key", data / "admin.key").stderr
 
 
-def test_an_administrator_forgets_its_own_look_at_a_topic_also_across_a_restart(start: Start, tmp_path: Path) -> None:
+def test_an_administrator_forgets_a_subscriber_also_across_a_restart(start: Start, tmp_path: Path) -> None:
     hub, key = a_hub(start, tmp_path), tmp_path / "admin.key"
 
     def missing() -> list[str]:
@@ -82,7 +82,8 @@ def test_an_administrator_forgets_its_own_look_at_a_topic_also_across_a_restart(
         return [one["node_id"] for one in rows(done.stdout)[-1]["missing"]]
 
     assert missing() == []
-    assert cli("sub", hub.ticket, "a", "--since", "last", "--count", 1, "--key", key).returncode == 0
+    done = cli("sub", hub.ticket, "a", "--since", "last", "--count", 1, "--key", key, "--spoke-name", "desk")
+    assert done.returncode == 0
     (own,) = missing()
     assert admin(tmp_path, "forget", hub.ticket, own)["subscriptions"] == 1
     assert missing() == []
