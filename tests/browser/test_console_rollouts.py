@@ -102,6 +102,7 @@ async def test_each_device_of_a_cluster_has_its_step_version_and_error(page, bro
         assert "OSError" not in await page.content()  # nor in a tooltip
 
 
+@pytest.mark.extended
 async def test_a_single_device_that_is_off_keeps_its_version_through_a_restart(page, tmp_path):
     async with console(page, data=tmp_path / "hub") as hub, kiosk(hub, tmp_path, "lima"):
         await send(hub, tmp_path, "1", None, topic="catalogue")
