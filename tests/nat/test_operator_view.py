@@ -13,7 +13,6 @@ from contextlib import ExitStack
 import pytest
 from playwright.async_api import expect
 
-from broker.lab.authority import Authority
 from broker.lab.internet import Internet
 from broker.lab.network import GATEWAY, check_privileges, run_command
 from grafana.stage import new_token, run_prometheus
@@ -31,7 +30,7 @@ KIOSKS = WELL, BAD_HANDLER, FULL_DISK, BAD_INSTALLER, OFF = [f"kiosk-{number}" f
 EXPORTER = "127.0.0.1:9100"
 DISK_BYTES = 2_000_000
 CONFIG = """
-web = {{cert = "{issued.cert}", key = "{issued.key}"}}
+web = {{cert = "{folder}/cert.pem", key = "{folder}/key.pem"}}
 admission.allow = ["{token}"]
 access.nodes.{token} = ["prometheus"]
 access.scopes.prometheus.call = ["broker.scrape.*", "hub.spokes"]
@@ -45,7 +44,6 @@ class Fleet:
     def __init__(self, folder, stack):
         self.folder = folder
         self._stack = stack
-        self.authority = Authority(folder)
         self.http = f"127.0.0.1:{free_port()}"
         self.metrics = f"127.0.0.1:{free_port()}"
         self.internet = Internet(f"ov{secrets.token_hex(2)}", f"198.18.{secrets.randbelow(256)}")
@@ -55,8 +53,11 @@ class Fleet:
 
     def _start_hub(self):
         folder = self.folder
-        issued = self.authority.issue("hub", ["127.0.0.1"])
-        (folder / "hub.toml").write_text(CONFIG.format(issued=issued, token=new_token(folder / "token")))
+        run_command(
+            "openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=hub",
+            "-addext", "subjectAltName=IP:127.0.0.1", "-keyout", f"{folder}/key.pem", "-out", f"{folder}/cert.pem",
+        )  # fmt: skip
+        (folder / "hub.toml").write_text(CONFIG.format(folder=folder, token=new_token(folder / "token")))
         hub = self._stack.enter_context(ProcessLauncher(folder)).start(
             "hub", "hub", "--config", folder / "hub.toml", "--data", folder / "hub", "--ticket-file", folder / "ticket",
             "--bind", f"{self.internet.subnet}.{GATEWAY}:0", "--http", self.http, BROKER_METRICS_HTTP=self.metrics,
@@ -105,7 +106,7 @@ def fleet(tmp_path, monkeypatch):
     check_privileges()
     with ExitStack() as stack:
         fleet = Fleet(tmp_path, stack)
-        monkeypatch.setenv("SSL_CERT_FILE", str(fleet.authority.file))  # for Prometheus
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "cert.pem"))  # for Prometheus
         fleet.start_kiosks()
         yield fleet
 
