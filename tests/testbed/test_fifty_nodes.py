@@ -25,7 +25,7 @@ def test_fifty_nodes_are_up_and_nothing_is_lost() -> None:
         bed.build()
         bed.up(spokes=NODES)
         until(lambda: bed.value('sum(up{node="spoke"})') == NODES, f"{NODES} nodes are up in Prometheus", TIMEOUT)
-        until(lambda: bed.value("sum(broker_spoke_connected)") == NODES + 4, "all have a hub", TIMEOUT)
+        until(lambda: bed.value("sum(broker_spoke_connected)") == NODES + 5, "all have a hub", TIMEOUT)
         until(lambda: bed.value(load) >= 0.9 * NODES * RATE, "the load is there", TIMEOUT)
         before = bed.wait_for_value(received)
         until(lambda: bed.value(received) > before + 20_000, "twenty seconds of it at the observer", TIMEOUT)
