@@ -14,7 +14,6 @@ import os
 import shlex
 import shutil
 import signal
-import threading
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager
@@ -39,15 +38,7 @@ STDERR_TAIL_BYTES: Final = 2_000
 """Bytes from the end of a failed command's stderr that go into the error, because programs print the cause last."""
 READ_BYTES: Final = 65_536
 KILL_SECONDS: Final = 2.0
-LAST_OUTPUT_SECONDS: Final = 1.0
-"""Seconds to wait for the end of an installer's stderr after its exit. A daemon may keep it open."""
-BACKGROUND_SECONDS: Final = 10.0
-"""Seconds for which an installer's outcome waits for the background jobs in its process group."""
-BACKGROUND_POLL_SECONDS: Final = 0.2
 STDERR: Final = 2
-
-_supervisors: set[asyncio.Task[None]] = set()
-"""The tasks of `_supervise`, which may outlive their callers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,23 +107,12 @@ class Command:
             self._check_status(await process.wait(), await stderr)
 
     async def install(self, input: Any, variables: Mapping[str, str]) -> None:
-        """Run the command like `run`, but wait only briefly for what it leaves behind. Raises CommandFailed."""
-        relay = _StderrRelay()
-        with relay.pipe() as stderr:
-            process = await self._start(None, {**os.environ, **variables}, stderr)
-        supervisor = asyncio.create_task(_supervise(process, relay))
-        _supervisors.add(supervisor)
-        supervisor.add_done_callback(_supervisors.discard)
-        try:
-            await _feed(process, orjson.dumps(input))
+        """Run the command like `run`, but raise CommandFailed, from which a receipt takes its step and error."""
+        async with self._process(input, pass_through=True, env={**os.environ, **variables}) as (process, stderr):
             status = await process.wait()
-            await asyncio.wait([supervisor], timeout=BACKGROUND_SECONDS)
-            await asyncio.to_thread(relay.ended.wait, LAST_OUTPUT_SECONDS)
-        except BaseException:
-            await cancel_and_wait(supervisor)
-            raise
+            tail = await stderr
         if status:
-            raise CommandFailed(status, self.argv, stderr=relay.tail)
+            raise CommandFailed(status, self.argv, stderr=tail)
 
     @asynccontextmanager
     async def _process(
@@ -150,10 +130,10 @@ class Command:
             # Kill the group after a success too, or background children would outlive the call.
             await asyncio.shield(_kill(process, feeding, stderr))
 
-    async def _start(self, stdout: int | None, env: Mapping[str, str] | None, stderr: int = PIPE) -> Process:
+    async def _start(self, stdout: int | None, env: Mapping[str, str] | None) -> Process:
         starting = asyncio.create_task(
             asyncio.create_subprocess_exec(
-                *self.argv, stdin=PIPE, stdout=stdout, stderr=stderr, env=env, start_new_session=True
+                *self.argv, stdin=PIPE, stdout=stdout, stderr=PIPE, env=env, start_new_session=True
             )
         )
         try:
@@ -192,46 +172,6 @@ class Command:
             raise ExecutionFailed(
                 f"{self.operation}: {self.program} did not print JSON ({error}); it begins {start!r}"
             ) from None
-
-
-class _StderrRelay:
-    """Copies a pipe to our stderr for as long as any process holds it, and keeps the end of what has come."""
-
-    def __init__(self) -> None:
-        self.tail = b""
-        self.ended = threading.Event()
-
-    @contextlib.contextmanager
-    def pipe(self) -> Iterator[int]:
-        """Yield the descriptor to give to a process that starts within the block."""
-        reader, writer = os.pipe()
-        try:
-            threading.Thread(target=self._copy, args=(reader,), name="broker-stderr", daemon=True).start()
-            yield writer
-        finally:
-            os.close(writer)
-
-    def _copy(self, reader: int) -> None:
-        while chunk := os.read(reader, READ_BYTES):
-            self.tail = (self.tail + chunk)[-STDERR_TAIL_BYTES:]
-            _write_stderr(chunk)
-        os.close(reader)
-        self.ended.set()
-
-
-async def _supervise(process: Process, relay: _StderrRelay) -> None:
-    """Kill an installer's process group once it has exited and its stderr is closed.
-
-    So a job such as ``(sleep 30; reboot) &`` runs to its end.
-    """
-    try:
-        with _killed_with_this_process(process.pid), contextlib.suppress(ProcessLookupError, PermissionError):
-            await process.wait()
-            while not relay.ended.is_set():
-                os.killpg(process.pid, 0)  # raises when the group is empty
-                await asyncio.sleep(BACKGROUND_POLL_SECONDS)
-    finally:
-        await asyncio.shield(_kill(process))
 
 
 def offer_commands(spoke: Spoke, once: list[str], streams: list[str]) -> None:

@@ -10,7 +10,6 @@ import pytest
 from broker.cli import execute
 from tests.cli.processes import TIMEOUT, broker, cli, environment, eventually, rows
 from tests.cli.test_demo import on_terminal
-from tests.rig import until
 
 pytestmark = pytest.mark.slow
 
@@ -85,7 +84,7 @@ def test_a_rate_limit_holds_a_download_back_and_a_bad_one_is_refused(hub, tmp_pa
 def test_an_installer_with_a_daemon_ends_and_its_last_line_is_shown_as_text(start, tmp_path):
     ticket = start("hub", "--open", "--data", tmp_path / "data", "--http", "off", "--json").row()["ticket"]
     (tmp_path / "install.sh").write_text(
-        "setsid sleep 100 > /dev/null & echo $! > daemon\n"
+        "setsid sleep 100 > /dev/null 2>&1 & echo $! > daemon\n"
         r"echo flashing; printf 'checking\n[red]bad\033[2J\n\n' >&2; exit 7"
     )
     cli("send", ticket, "model", __file__, "--label", "[b]2.4")
@@ -99,11 +98,8 @@ def test_an_installer_with_a_daemon_ends_and_its_last_line_is_shown_as_text(star
     assert all(text in shown for text in ("[b]2.4", "failed", r"sh ended with status 7: [red]bad\x1b[2J")), shown
 
 
-async def test_an_installers_background_job_neither_holds_it_up_nor_is_cut_short(tmp_path, monkeypatch):
-    monkeypatch.setattr(execute, "BACKGROUND_SECONDS", 0)
-    monkeypatch.setattr(execute, "LAST_OUTPUT_SECONDS", 0)
+async def test_an_installer_has_not_ended_before_its_background_job(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    script = "(until [ -e go ]; do sleep 0.05; done; echo late >&2; touch finished) &"
+    script = "(while kill -0 $$; do sleep 0.05; done; sleep 0.2; touch finished) &"
     await execute.Command("model", ("sh", "-c", script)).install({}, {})
-    (tmp_path / "go").touch()
-    await until((tmp_path / "finished").exists)
+    assert (tmp_path / "finished").exists()
