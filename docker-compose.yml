@@ -1,5 +1,6 @@
 # The testbed: a cluster of two hubs on Redis, nodes that publish, call and work through a queue, an observer that
-# checks that every event arrives, a device in a network of its own, Prometheus and Grafana. docs/uses/testbed.md is its manual.
+# checks that every event arrives, a device in a network of its own, Prometheus and Grafana.
+# docs/uses/testbed.md is its manual.
 #
 #   docker compose up --build
 #   Grafana http://127.0.0.1:3000   Console http://127.0.0.1:9464   Prometheus http://127.0.0.1:9090

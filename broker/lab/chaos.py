@@ -191,7 +191,8 @@ class Chaos:
         # A hub counts a killed spoke until it times out, which would distort the scenario's queries. Any surplus that
         # outlasts that time consists of clients that Prometheus does not scrape, such as a console.
         with contextlib.suppress(CheckFailed):
-            self.expect("(sum(broker_spokes_connected) <= sum(broker_spoke_connected))", DEAD_SPOKE_TIMEOUT)
+            counted = 'sum(broker_spokes_connected{transport!="http"})'  # without Prometheus's own token
+            self.expect(f"({counted} <= sum(broker_spoke_connected))", DEAD_SPOKE_TIMEOUT)
         with contextlib.suppress(CheckFailed):
             self.expect("(sum(broker_spokes_silent) or vector(0)) == bool 0", SILENT_SPOKE_TIMEOUT)
         hub, before = busiest_hub(self._faults.prometheus), time.time()  # spokes may have moved until now
