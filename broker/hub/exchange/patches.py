@@ -201,7 +201,7 @@ class Patch(Source):
 
     def _on_kept(self, is_kept: bool | None) -> None:
         if self._maker and not is_kept:
-            log.warning("%s: the hub has no room to keep a patch, so it sends the whole file", self.topic)
+            log.warning("%s: the hub has too little space for a patch, so it sends the whole file", self.topic)
         if not (self._maker and is_kept):
             self._give_up()
             return
