@@ -58,6 +58,8 @@ class UploadWindow:
         self._used = 0.0
         self._used_by_starved = 0.0
         self._turn_time = FIRST_TURN_SECONDS
+        self._recent_excess = 0.0
+        """The seconds that recent turns took beyond their round trips. It rises at once, and falls slowly."""
         self._has_shrunk = False
         self._delays = deque[float](maxlen=2)
         """The queueing delays of the last offers. Only what they have in common is this node's own."""
@@ -103,15 +105,22 @@ class UploadWindow:
         took = now - turn.at
         self._turn_time += SMOOTHING * (min(took, OVERDUE_FACTOR * self._turn_time) - self._turn_time)
         excess = took - 2 * turn.peer.round_trip
+        faded = self._recent_excess + SMOOTHING * (excess - self._recent_excess)
+        self._recent_excess = min(max(excess, faded), SLOW_TURN)
         is_piling_up = excess > SLOW_TURN and self.size > peer_count  # behind a router that drops early
         was_overdue = turn not in self._open
         if is_piling_up or was_overdue or min(self._delays) > TARGET_DELAY:
             self.size = max(self.size - weight * SHRINKAGE, self._min_size)
             self._has_shrunk = True
         elif self._used + 1 >= self.size:
-            growth = float(excess < QUICK_TURN) if self._has_shrunk else _gain(excess, SLOW_TURN)
-            self.size = min(self.size + weight * max(growth, GROWTH), MAX_WINDOW)
+            self.size = min(self.size + weight * self._growth(excess), MAX_WINDOW)
         self.close(turn)
+
+    def _growth(self, excess: float) -> float:
+        """Return the growth of a full window for each piece of a turn."""
+        # On a narrow uplink, a single turn is quick whenever it falls into a gap between the others.
+        gain = float(excess < QUICK_TURN) if self._has_shrunk else _gain(self._recent_excess, SLOW_TURN)
+        return max(gain, GROWTH)
 
 
 class DownloadWindow:
