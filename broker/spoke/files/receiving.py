@@ -34,7 +34,7 @@ from broker.spoke.files.results import Installer, Progress, ReceivedFile
 from broker.spoke.files.search import list_files
 from broker.spoke.files.stalled import StalledPart
 from broker.spoke.files.status import StatusReporter
-from broker.spoke.files.target import Target
+from broker.spoke.files.target import PathInUse, Target
 from broker.spoke.runtime import SpokeRuntime
 
 __all__ = ["Receiver", "follow", "receiving"]
@@ -122,7 +122,15 @@ class Receiver:
         return self._failure is not None
 
     async def start(self) -> None:
-        await self._target.run(self._fetcher.refresh)
+        try:
+            await self._target.run(self._fetcher.refresh)
+        except PathInUse as error:  # the other receiver's receipt must stay
+            raise FileError(str(error)) from None
+        except (FileError, UsageError) as error:
+            # Otherwise a rollout would be complete without this device.
+            if self._installer and self._runtime.link.up and await self._by_exchange.start():
+                await self._report_error(str(error), None)
+            raise
         self._status.start()
 
     async def close(self) -> None:

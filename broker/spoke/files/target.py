@@ -25,12 +25,16 @@ from broker.errors import FileError, UsageError
 from broker.protocol.files import MAX_SENDING, Transfer
 from broker.runtime.files import describe_error, sync_directory, sync_file
 
-__all__ = ["Target"]
+__all__ = ["PathInUse", "Target"]
 
 T = TypeVar("T")
 
 MAX_PARTS: Final = MAX_SENDING + 1
 MAX_NAME_BYTES: Final = 240
+
+
+class PathInUse(FileError):
+    """Another receiver has the path."""
 
 
 class Target:
@@ -95,7 +99,7 @@ class Target:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             self._lock = os.dup(lock)
         except BlockingIOError:
-            raise FileError(f"another receiver is already writing to {self._path}") from None
+            raise PathInUse(f"another receiver is already writing to {self._path}") from None
         finally:
             os.close(lock)
         self.parts = {part.name: part.stat().st_size for part in self._directory.iterdir()}

@@ -198,7 +198,9 @@ async def test_a_reboot_is_no_failure_unless_it_does_not_happen(tmp_path, monkey
             assert (await reaches(rig.admin, "installing")).error is None
 
 
-async def test_an_error_is_one_short_printable_line_and_another_path_does_not_hide_it(tmp_path):
+async def test_an_error_is_one_short_printable_line_and_another_path_does_not_hide_it(tmp_path, caplog):
+    caplog.set_level("CRITICAL", "broker.spoke")  # xdist cannot pass on a log with a surrogate
+
     def install(_):
         raise ValueError("a\r\nb \x1b[2J \udc80" + "x" * 2_000_000)
 
@@ -210,6 +212,31 @@ async def test_an_error_is_one_short_printable_line_and_another_path_does_not_hi
         async with in_background(rig.device.follow_file(TOPIC, tmp_path / "second", installed.append)):
             await until(lambda: installed)
             assert (await reaches(rig.admin, "failed", "device")).error == error
+
+
+@pytest.mark.parametrize("limit_rate", [None, "1MB"])
+async def test_a_rollout_waits_for_a_device_that_cannot_open_its_path(tmp_path, limit_rate):
+    async def start():
+        with pytest.raises(FileError, match="cannot be replaced"):
+            await rig.device.follow_file(TOPIC, tmp_path / "unmounted/file", print, limit_rate=limit_rate)
+
+    async with administered(tmp_path) as rig:
+        await start()
+        await rig.send(content(1))
+        assert (await reaches(rig.admin, "waiting", "device")).status == "behind"
+        await start()
+        assert "cannot be replaced" in (await reaches(rig.admin, "failed", "device")).error
+
+
+async def test_a_second_start_on_one_path_leaves_the_receipt_alone(tmp_path):
+    async with administered(tmp_path) as rig, booted(rig.hub, rig.path) as installer:
+        await rig.send(content(1))
+        installer.finish(succeeds=True)
+        await reaches(rig.admin, "installed")
+        async with connect(rig.hub.ticket, name="lima", secret=KEY, options=FAST) as second:
+            with pytest.raises(FileError, match="already writing"):
+                await second.follow_file(TOPIC, rig.path, print)
+            assert (await second.receipts(TOPIC)).complete
 
 
 async def test_a_copy_without_the_installer_stays_behind_and_names_the_remedy(tmp_path):

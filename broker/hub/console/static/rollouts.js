@@ -70,13 +70,14 @@ function rollout({ hub, signal, listing }, topic, search) {
     const expected = all.filter(row => row.status !== "late");
     const received = expected.filter(row => row.status === "received");
     const isComplete = received.length && received.length === expected.length && !partial;
-    const byStep = Map.groupBy(all, row => row.step);
+    const byStep = Map.groupBy(all, row => row.step ?? null);
     const byVersion = Map.groupBy(all, row => JSON.stringify(row.installed ?? null));
     set(headline, `${topic}: ${count(received.length)} of ${count(expected.length)} have it`, isComplete ? "good" : "");
     set(file, `Newest file: ${versionName(newest)}${newest.sent_at ? `, sent ${moment(newest.sent_at)}` : ""}`);
     set(warning, PARTIAL[partial] ?? "");
     totals.replaceChildren(...STEP_ORDER.filter(step => byStep.has(step)).map(step =>
       h(`span.pill.${STEPS[step][0]}`, `${count(byStep.get(step).length)} ${step}`)));
+    if (byStep.has(null)) totals.append(h("span.pill", `${count(byStep.get(null).length)} without a step`));
     versions.show([...byVersion].map(([key, same]) => [key, { installed: same[0].installed, devices: same.length }]));
     devices.show(Object.assign(new Map(all.map(row => [row.node_id, row])), { unanswered }));
     details.hidden = false;
