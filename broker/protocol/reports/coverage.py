@@ -326,6 +326,7 @@ class CoverageTable:
         if not stale or (target := broadcast.target) is None:
             return changed
         key = topic, target.events.author, target.events.epoch
+        has_steps = bool(target.events.sha256 or broadcast.steps)
         for node_id in stale:
             if (listing := broadcast.members.get(node_id)) is None:
                 broadcast.set_standing(node_id, None)
@@ -345,7 +346,8 @@ class CoverageTable:
             else:
                 standing = _standing(before, outcome, listing, target)
             broadcast.set_standing(node_id, standing, self._losses[node_id][-1] if node_id in self._flapping else None)
-            broadcast.set_step(node_id, self._step(node_id, topic, target.events, standing.status))
+            if has_steps:
+                broadcast.set_step(node_id, self._step(node_id, topic, target.events, standing.status))
             if standing is not before:
                 standings[topic] = standing
                 changed.append(node_id)
