@@ -19,7 +19,7 @@ CHECKSUMS: Final = ".broker-monitoring"
 OPTIONS: Final = "# options: "
 """The start of the line of that file that has the run's options."""
 JOB_FILE: Final = "jobs/devices.yml"
-"""It has a folder of its own, because sites load DIR/*.yml as rules."""
+"""The scrape job has a folder of its own, because sites load DIR/*.yml as rules."""
 HUB_URL: Final = "http://127.0.0.1:9464"
 TOKEN_FILE: Final = Path("/etc/prometheus/broker.token")
 
