@@ -220,6 +220,8 @@ class ConnectionStats:
     inbox_bytes: int
     """Bytes received on the connection that Python has not yet taken with :meth:`Endpoint.drain`, plus 64 per frame.
     The ``inbox_bytes`` option limits this value."""
+    partial_bytes: int
+    """The bytes that have arrived of a frame that is not complete yet."""
 
 @final
 class Overview:
@@ -637,6 +639,9 @@ class Endpoint:
 
         A new connection has 4 s to find one. An older one is closed when it carries data through a relay.
         """
+
+    def gossip_round_trip(self, node_id: str) -> float | None:
+        """Return the round trip to a gossip peer in seconds, or None without a connection to it."""
 
     def overview(self, rtt_bounds: Sequence[float]) -> Overview:
         """Take a snapshot of all connections for metrics, at about 2 us per connection.

@@ -82,6 +82,8 @@ pub struct Link {
     pub reads_bundles: AtomicBool,
     /// Whether the peer may send compressed uploads (`wire/upload.rs`).
     pub reads_uploads: AtomicBool,
+    /// The bytes that have arrived of a frame that is not complete yet.
+    pub partial_bytes: AtomicUsize,
     /// The largest payload that the peer may send.
     pub receive_limit: AtomicUsize,
     /// QUIC's receive window for the connection.
@@ -152,6 +154,7 @@ impl Link {
             sends_bundles: AtomicBool::new(false),
             reads_bundles: AtomicBool::new(false),
             reads_uploads: AtomicBool::new(false),
+            partial_bytes: AtomicUsize::new(0),
             receive_limit: AtomicUsize::new(bounds.frame),
             frames_in: Counter::default(),
             frames_out: Counter::default(),

@@ -267,6 +267,17 @@ impl GossipPeers {
         })
     }
 
+    /// Returns the shortest round trip of the connections with a peer, or `None` if there is none.
+    pub fn round_trip(&self, peer: &PublicKey) -> Option<Duration> {
+        let mut state = lock(&self.0);
+        let live = state.live.get_mut(peer)?;
+        live.iter_mut()
+            .filter_map(PeerConnection::snapshot)
+            .filter(|snapshot| snapshot.remote.is_some())
+            .map(|snapshot| snapshot.rtt)
+            .min()
+    }
+
     /// Updates the activity of every connection, removes those that have ended, and returns the others, oldest first
     /// for each peer. `pause` is the time for which the runtime did not run, which is not counted against the peers.
     pub fn observe(&self, now: Instant, pause: Duration) -> Vec<PeerConnection> {

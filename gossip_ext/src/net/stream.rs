@@ -113,7 +113,9 @@ async fn read(
             }
             Ok(Taken::All) => {}
         }
-        if decoder.buffered() > 0 {
+        let partial_bytes = decoder.buffered();
+        link.partial_bytes.store(partial_bytes, Ordering::Relaxed);
+        if partial_bytes > 0 {
             began.get_or_insert_with(Instant::now);
         }
         if link.inbox.is_full() {

@@ -578,6 +578,12 @@ impl Endpoint {
         }
     }
 
+    fn gossip_round_trip(&self, node_id: &str) -> Result<Option<f64>> {
+        let peer = keys::public(node_id)?;
+        let round_trip = self.core.admission.peers.round_trip(&peer);
+        Ok(round_trip.map(|time| time.as_secs_f64()))
+    }
+
     fn overview(&self, rtt_bounds: Vec<f64>) -> Overview {
         Overview::read(&self.core, &rtt_bounds)
     }

@@ -4,6 +4,7 @@
 //! QUIC keeps anyway, so the data path does no extra counting.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 
 use pyo3::prelude::*;
 
@@ -31,6 +32,7 @@ pub struct ConnectionStats {
     queued_bytes: usize,
     queued_frames: usize,
     inbox_bytes: usize,
+    partial_bytes: usize,
 }
 
 impl ConnectionStats {
@@ -58,6 +60,7 @@ impl ConnectionStats {
             queued_bytes,
             queued_frames,
             inbox_bytes: link.inbox.bytes(),
+            partial_bytes: link.partial_bytes.load(Ordering::Relaxed),
         }
     }
 }
