@@ -19,6 +19,8 @@ Rules:
    `MIGRATION_TIMEOUT`. The members of a swarm that ends have as long to leave.
 7. Members that return to an empty swarm, as after a restart of the hub, *claim* their places. They keep their links
    until no more return, and then get those places.
+8. A member that cannot link within its site becomes a site of its own, and tries again with a parent at another
+   address. If no two members of a site have linked, all do so together.
 
 Invariant: a spoke whose stream is stopped receives the current generation, or received a swarm a moment ago. Every
 other spoke is served by stream. A ``peer`` is a connection; of several with one NodeId, only one has a place.
@@ -187,6 +189,11 @@ class Member:
     linked: bool = False
     """Whether the member reports another spoke as a neighbour."""
     has_linked: bool = False
+    has_linked_at_site: bool = False
+    """Whether the member has ever linked with a parent or a child behind its own public address."""
+    has_reported: bool = False
+    is_stranger: bool = False
+    """Whether the member counts as alone, because it could not link with the others behind its address."""
     linked_parent: str | None = None
     place: Place | None = None
     """The place that the member was last sent."""
@@ -233,6 +240,8 @@ class Overlay:
         """The members that need uncompressed messages, and those that may still be linked without a connection."""
         self._unplaced: dict[Member, str | None] = {}
         """The members that wait for a place or for contacts, each with the NodeId that failed as its parent."""
+        self._strangers: dict[Member, None] = {}
+        """The members that are about to leave their sites."""
         self._without_contacts: dict[Member, None] = {}
         self._last_in_reserve: deque[Member] = deque(maxlen=2)
         self._uninvited: dict[Member, bool] = {}
@@ -424,6 +433,9 @@ class Overlay:
         if member in self._founders and (report.joined or member.linked > member.has_linked):
             self._formed_at = now
         member.has_linked |= member.linked
+        member.has_reported = True
+        if (parent := self._by_node.get(report.parent or "")) is not None and parent.site == member.site:
+            member.has_linked_at_site = parent.has_linked_at_site = True
         if report.joined and is_current:
             self._on_joined(member, report.place, now)
         elif member in self._claims:
@@ -648,6 +660,7 @@ class Overlay:
             self._topology.changed[self._hub] = None
         member.place = None
         self._unplaced.pop(member, None)
+        self._strangers.pop(member, None)
         self._joining.discard(member)
         self._founders.discard(member)
         self._timers.cancel(self._check, member)
@@ -665,11 +678,13 @@ class Overlay:
         if self.ending:
             return
         waiting, self._unplaced = self._unplaced, {}
-        sizes = Counter(member.site for member in waiting if member.site)
+        sizes = Counter(map(_site, waiting))
+        turns = _turns_by_address(member for member in waiting if member.is_stranger)
 
         def order(one: Member) -> tuple[float, ...]:
             """Put good parents first. Sites come last, unless they compete for the parents with a public address."""
-            return one.rank, (sizes[one.site or ""] > 1) != one.changes_ports, one.is_public, one.round_trip
+            comes_last = (sizes[_site(one)] > 1) != one.changes_ports
+            return one.rank, comes_last, one.is_public, turns.get(one, 0), one.round_trip
 
         for member in sorted(waiting, key=order):
             if not self._in_reserve(member) and member not in self._claims:
@@ -739,15 +754,20 @@ class Overlay:
 
     def _check(self, member: Member, now: float) -> None:
         """Act on a member that has missed its deadline."""
-        parent = self._topology.nodes[member.node_id].parent or self._topology.hub
+        node = self._topology.nodes[member.node_id]
+        parent = node.parent or self._topology.hub
         siblings = (self._by_node[child.id] for child in parent.children)
-        may_accuse = (
-            member.linked and parent.id != self._hub and (len(parent.children) > 1 or member.site == parent.site)
-        )
+        is_within_site = node.site == parent.site
+        is_credible = len(parent.children) > 1 or (is_within_site and self._site_has_linked(member))
+        may_accuse = member.linked and parent.id != self._hub and is_credible
         has_moved = member.linked and member.place is not None and member.place.parent != parent.id
+        may_be_stranger = self.shares_site(member.peer) and (is_within_site or not member.linked)
         # Unlinked behind such a router, it would fail with any parent but one with a public address, which come first.
         is_hopeless = member.changes_ports or (member in self._founders and self._has_stalled(now))
-        member.attempts += MAX_JOIN_ATTEMPTS if is_hopeless and not member.has_linked else not has_moved
+        if is_hopeless and not (member.has_linked or may_be_stranger):
+            member.attempts = MAX_JOIN_ATTEMPTS
+        elif not has_moved:
+            member.attempts += 1
         self._timers.set(now + LINK_TIMEOUT, self._check, member)
         if member.attempts >= MAX_JOIN_ATTEMPTS:
             self._suspend(member, now)
@@ -755,12 +775,37 @@ class Overlay:
             return  # the fault is further up
         elif may_accuse and not any(map(self._is_attached, siblings)):
             self._blame(self._by_node[parent.id], now)
-        elif self.shares_site(member.peer) and (member.site == parent.site or not member.linked):  # not one network
-            is_founder, member.site = member in self._founders, ""
-            self._replace(member, now, parent.id)
-            self._founders.update([member] if is_founder else [])
+        elif may_be_stranger:
+            self._split_site(member, now)
         else:
             self._blame(member, now, parent.id)
+
+    def _split_site(self, member: Member, now: float) -> None:
+        """Take a member out of its site, and the others too if most have tried and no two have linked."""
+        leaving = [member]
+        if not self._site_has_linked(member):
+            everyone = list(self._site_members(member))
+            have_failed = sum(one.has_reported and one.version == 3 for one in everyone)  # older ones name no parent
+            if 2 * have_failed > len(everyone):
+                leaving = everyone
+        for one in leaving:
+            self._strangers[one] = None
+            self._timers.cancel(self._check, one)
+        self._timers.by(now + PLACEMENT_DELAY, self._place_strangers)
+
+    def _site_has_linked(self, member: Member) -> bool:
+        return any(one.has_linked_at_site for one in self._site_members(member))
+
+    def _site_members(self, member: Member) -> Iterator[Member]:
+        return (self._by_node[node_id] for node_id in self._topology.site_members(member.node_id))
+
+    def _place_strangers(self, now: float) -> None:
+        """Give new places to those that leave their sites, all at once, so that they can be each other's parents."""
+        founders = self._founders.intersection(self._strangers)
+        for member in list(self._strangers):
+            member.is_stranger = True
+            self._replace(member, now)
+        self._founders |= founders
 
     def _has_stalled(self, now: float) -> bool:
         """Return whether a new swarm has stopped with hardly a member. More dials would only load the relay."""
@@ -880,10 +925,31 @@ def _ancestors(node: Node | None) -> Iterator[Node]:
         yield node
 
 
+def _site(member: Member) -> str:
+    """Return the name of a member's site, which is its NodeId if it counts as alone."""
+    return member.site if member.site and not member.is_stranger else member.node_id
+
+
+def _turns_by_address(strangers: Iterable[Member]) -> dict[Member, int]:
+    """Number the members behind each address, nearest first. Placed in that order, each finds a parent elsewhere."""
+    counts: Counter[str | None] = Counter()
+    turns = {}
+    for member in sorted(strangers, key=lambda member: member.round_trip):
+        turns[member] = counts[member.site]
+        counts[member.site] += 1
+    return turns
+
+
 def _node(member: Member) -> Node:
     """Return a member's entry for the topology. An older spoke has five links at most, and so two children."""
     is_older = member.version < 3
-    site, rank = member.site or member.node_id, member.rank + 3 - member.version
     return Node(
-        member.node_id, site, rank, CHILDREN - is_older, member.round_trip, member.is_public, member.changes_ports
+        member.node_id,
+        _site(member),
+        rank=member.rank + 3 - member.version,
+        max_children=CHILDREN - is_older,
+        round_trip=member.round_trip,
+        is_public=member.is_public,
+        changes_ports=member.changes_ports,
+        address=member.site,
     )

@@ -7,6 +7,9 @@ A *site* is the members behind one public address. A member's parent is the firs
 3. the hub, which feeds as many members and large sites as its uplink allows;
 4. the member that is nearest to the hub, preferably one with a good rank, a line of its own and no public address.
 
+Members that share an address but not a network are sites of their own, and *strangers* to the others at that address.
+A stranger is the last choice as a parent.
+
 When a member is removed, the best leaf takes its place. The chain links each member with the one placed before it,
 which is on the same level of another branch, and it passes through each site once. It keeps the swarm connected without
 the hub. Only a change of the hub's width visits all members.
@@ -17,7 +20,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -36,6 +39,8 @@ PENALTY_LEVELS: Final = 3
 arrange a minority of good members in one long path."""
 HEIR_CANDIDATES: Final = 24
 """The number of members among which a leaf is sought to take a place. Over half of all members are leaves."""
+MAX_SKIPPED_STRANGERS: Final = 64
+"""The most strangers that the search for a parent passes over, so that it never visits all members."""
 
 Sample = Callable[[Sequence[Any], int], list[Any]]
 """A function like ``random.sample``."""
@@ -53,10 +58,16 @@ class Node:
     round_trip: float = 0.0
     is_public: bool = False
     changes_ports: bool = False
+    address: str | None = None
+    """The public address, if it is known."""
     number: int = 0
     """The position in the chain, which the members of a site share."""
     parent: Node | None = field(default=None, repr=False)
     children: list[Node] = field(default_factory=list, repr=False)
+
+    def is_stranger_to(self, other: Node) -> bool:
+        """Return whether two members share a public address, but cannot be expected to reach each other."""
+        return bool(self.address) and self.address == other.address and self.site != other.site
 
 
 @dataclass(slots=True)
@@ -104,6 +115,12 @@ class Topology:
     def shares_site(self, node_id: str) -> bool:
         """Return whether a member has a place, and others are behind its public address."""
         return node_id in self.nodes and self._sites[self.nodes[node_id].site].size > 1
+
+    def site_members(self, node_id: str) -> Iterator[str]:
+        """Return the NodeIds at a member's site, including its own."""
+        node = self.nodes[node_id]
+        start = bisect_left(self._chain, (node.number, ""))
+        return (self._chain[index][1] for index in range(start, start + self._sites[node.site].size))
 
     def can_feed_site(self, node_id: str) -> bool:
         """Return whether events enter a site through a member, and the hub could take the place of its parent."""
@@ -195,14 +212,19 @@ class Topology:
         if heir is not None:
             self._move(heir, parent)
         for orphan in sorted(orphans, key=lambda orphan: orphan.site != node.site):
-            if heir is not None and self._has_room(heir, orphan) and (heir.is_public or not orphan.changes_ports):
+            if heir is not None and self._may_adopt(heir, orphan):
                 self._move(orphan, heir)
             else:
                 self._attach(orphan)
 
+    def _may_adopt(self, heir: Node, orphan: Node) -> bool:
+        is_reachable = (heir.is_public or not orphan.changes_ports) and not heir.is_stranger_to(orphan)
+        return is_reachable and self._has_room(heir, orphan)
+
     def _lone_heir(self, node: Node) -> Node | None:
         alone = (self.nodes[other] for other in self.sample(HEIR_CANDIDATES) if not self.shares_site(other))
-        return self._best_heir(node, (other for other in alone if not other.children))
+        leaves = (other for other in alone if not other.children)
+        return self._best_heir(node, (leaf for leaf in leaves if not leaf.is_stranger_to(node.parent or self.hub)))
 
     def _best_heir(self, node: Node, candidates: Iterable[Node]) -> Node | None:
         """Return the candidate that best replaces a member, among those without children at their own site."""
@@ -309,17 +331,23 @@ class Topology:
 
     def _best(self, heap: list[_Key], child: Node, avoid: str | None, site: str | None = None) -> Node | None:
         """Return the first member in a heap of possible parents that can take ``child``."""
-        found, skipped = None, []
-        while heap and found is None:
+        found = None
+        skipped: list[_Key] = []
+        strangers: list[_Key] = []
+        while heap and found is None and len(strangers) < MAX_SKIPPED_STRANGERS:
             node = self.nodes.get(heap[0][-1])
             if node is None or not self._has_room(node, child) or site not in (None, node.site):
                 heapq.heappop(heap)
             elif node.id == avoid or (key := self._key(node)) is None:
                 skipped.append(heapq.heappop(heap))
-            elif key == heap[0]:
-                found = node
-            else:
+            elif key != heap[0]:
                 heapq.heapreplace(heap, key)
-        for key in skipped:
+            elif node.is_stranger_to(child):
+                strangers.append(heapq.heappop(heap))
+            else:
+                found = node
+        for key in (*skipped, *strangers):
             heapq.heappush(heap, key)
+        if found is None and strangers:
+            return self.nodes[strangers[0][-1]]
         return found

@@ -260,6 +260,56 @@ def test_members_behind_one_address_that_cannot_link_count_as_separate_sites():
     assert len(swarm.one.hub_neighbours()) == 3
 
 
+def attempt(swarm, reaches):
+    """Lets every member report the links that ``reaches`` allows, and waits until the hub has acted on the rest."""
+    swarm.run(0.2)
+    for peer, place in list(swarm.places.items()):
+        links = [other for other in place.neighbours if other == HUB or reaches(peer, int(other))]
+        linked = bool(set(links) - {HUB})
+        parent = place.parent if place.parent in links else None
+        swarm.report(peer, linked and parent is not None, linked=linked, parent=parent)
+    swarm.run(LINK_TIMEOUT + 0.2)
+
+
+def behind_addresses(count, addresses, **member):
+    """Returns a new swarm in which member N has the public address N modulo ``addresses``."""
+    swarm = Swarm(join=False)
+    for peer in range(count):
+        swarm.admit(peer, site=f"address {peer % addresses}", **member)
+    return swarm
+
+
+def fed_from_outside(swarm, addresses):
+    parents = {peer: place.parent for peer, place in swarm.places.items()}
+    return {peer for peer, parent in parents.items() if parent == HUB or (int(parent) - peer) % addresses}
+
+
+@pytest.mark.parametrize("changes_ports", [False, True])
+@pytest.mark.parametrize("addresses", [2, 3, 6, 12])
+def test_one_failed_attempt_gives_strangers_parents_at_other_addresses(addresses, changes_ports):
+    swarm = behind_addresses(24, addresses, changes_ports=changes_ports)
+    attempt(swarm, lambda one, other: (one - other) % addresses)
+    assert fed_from_outside(swarm, addresses) == set(range(24))
+    assert len(swarm.one.hub_neighbours()) == 3
+
+
+@pytest.mark.parametrize("isolated", range(0, 18, 3))
+def test_a_shop_whose_router_changes_ports_keeps_one_copy_beside_an_isolated_device(isolated):
+    swarm = behind_addresses(18, 3, changes_ports=True)
+    for _ in range(4):
+        attempt(swarm, lambda one, other: one % 3 == other % 3 and isolated not in (one, other))
+    assert set(swarm.places) == set(range(18)) - {isolated}
+    assert len(fed_from_outside(swarm, 3)) == 3
+
+
+def test_a_shop_whose_invitations_are_delayed_stays_one_site():
+    swarm = Swarm(6, site="shop", changes_ports=True, join=False)
+    swarm.run(0.2)
+    swarm.report(5)
+    swarm.run(LINK_TIMEOUT + 0.2)
+    assert all(map(swarm.one.shares_site, range(5)))
+
+
 def demoted(swarm, peers, remedy):
     found = swarm.one.on_lagging([Lagging(peer, True, remedy) for peer in peers], swarm.now)
     swarm.run(0.2)
