@@ -21,6 +21,8 @@ Rules:
    until no more return, and then get those places.
 8. A member that cannot link within its site becomes a site of its own, and tries again with a parent at another
    address. If no two members of a site have linked, all do so together.
+9. While hardly anybody has joined a new swarm, members without a link keep their places, and go into reserve together
+   after `STALLED_TIME`. Each new place would make several spokes dial each other through the relay.
 
 Invariant: a spoke whose stream is stopped receives the current generation, or received a swarm a moment ago. Every
 other spoke is served by stream. A ``peer`` is a connection; of several with one NodeId, only one has a place.
@@ -762,9 +764,13 @@ class Overlay:
         may_accuse = member.linked and parent.id != self._hub and is_credible
         has_moved = member.linked and member.place is not None and member.place.parent != parent.id
         may_be_stranger = self.shares_site(member.peer) and (is_within_site or not member.linked)
+        reaches_nobody = not (member.has_linked or may_be_stranger)
+        fails_like_most = reaches_nobody and member in self._founders and self._is_nearly_empty
+        if fails_like_most and now < self._formed_at + STALLED_TIME:
+            self._timers.set(self._formed_at + STALLED_TIME, self._check, member)
+            return
         # Unlinked behind such a router, it would fail with any parent but one with a public address, which come first.
-        is_hopeless = member.changes_ports or (member in self._founders and self._has_stalled(now))
-        if is_hopeless and not (member.has_linked or may_be_stranger):
+        if fails_like_most or (reaches_nobody and member.changes_ports):
             member.attempts = MAX_JOIN_ATTEMPTS
         elif not has_moved:
             member.attempts += 1
@@ -807,10 +813,11 @@ class Overlay:
             self._replace(member, now)
         self._founders |= founders
 
-    def _has_stalled(self, now: float) -> bool:
-        """Return whether a new swarm has stopped with hardly a member. More dials would only load the relay."""
+    @property
+    def _is_nearly_empty(self) -> bool:
+        """Whether hardly any of many members have joined."""
         joined = len(self._topology.nodes) - len(self._joining)
-        return len(self) >= MIN_SUBSCRIBERS and joined < MIN_MEMBERS and now > self._formed_at + STALLED_TIME
+        return len(self) >= MIN_SUBSCRIBERS and joined < MIN_MEMBERS
 
     def _suspend(self, member: Member, now: float, *, slow: bool = False) -> None:
         if member.joined_generation and now > member.joined_at + REJOIN_BACKOFF[-1]:

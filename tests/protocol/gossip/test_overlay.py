@@ -15,6 +15,7 @@ from broker.protocol.gossip.overlay import (
     MIN_INVITATION_INTERVAL,
     PLACEMENT_DELAY,
     REJOIN_BACKOFF,
+    STALLED_TIME,
     STREAM_OVERLAP,
     Action,
     AllowPeers,
@@ -369,6 +370,30 @@ def test_requests_of_members_that_cannot_link_do_not_prolong_the_wait():
         swarm.report(5, want=True)
     assert not swarm.one.is_forming(swarm.now)
     assert swarm.one.is_forming(swarm.now, patience=2.0)
+
+
+@pytest.mark.parametrize("changes_ports", [False, True])
+def test_a_swarm_in_which_nobody_links_gives_each_member_only_one_place(changes_ports):
+    swarm = Swarm(30, changes_ports=changes_ports, join=False)
+    swarm.run(2.0)
+    swarm.invites.clear()
+    for peer in range(30):
+        swarm.report(peer)
+        swarm.run(0.03)
+    swarm.run(STALLED_TIME)
+    assert {invite.peer for invite in swarm.invites} == set(range(30))
+    assert all(invite.reserve for invite in swarm.invites)
+
+
+def test_a_member_gets_another_place_once_a_slow_swarm_has_formed():
+    swarm = Swarm(30, join=False)
+    swarm.run(0.2)
+    parent = swarm.places[29].parent
+    swarm.report(29)
+    swarm.run(LINK_TIMEOUT)
+    swarm.join(*range(29))
+    swarm.run(STALLED_TIME)
+    assert swarm.places[29].parent != parent
 
 
 def test_an_unlinked_member_whose_router_changes_ports_gets_one_attempt():
