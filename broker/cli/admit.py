@@ -6,7 +6,6 @@ Each command calls an operation of the hub that only administrators may call, so
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -26,6 +25,7 @@ from broker.discovery.ticket_file import read_ticket
 from broker.errors import ExecutionFailed, UsageError
 from broker.protocol.access.admissions import is_name
 from broker.protocol.access.invites import invite_id, is_invite_id
+from broker.protocol.address import NODE_ID
 from broker.protocol.relay_ticket import without_pin
 from broker.protocol.text import format_count
 from broker.protocol.ticket import Ticket
@@ -175,7 +175,7 @@ def _parse_node_id(node_id: str) -> str:
     """Return a NodeId in lower case, or a name for the hub to look up."""
     if is_name(node_id):
         return node_id
-    if not re.fullmatch(r"[0-9a-fA-F]{64}", node_id):
+    if not NODE_ID.fullmatch(node_id):
         where = "`broker ls TICKET spokes --json` lists connected ones, `broker receipts TICKET TOPIC --json` others"
         raise UsageError(f"{node_id[:80]!r} is neither a recorded name nor a NodeId, which is 64 hex digits\n{where}")
     return node_id.lower()

@@ -19,7 +19,7 @@ from broker.config.origins import normalize_origin
 from broker.config.paths import expand_home
 from broker.errors import TopicError, UsageError
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, NAME, check_operation_pattern
-from broker.protocol.address import bind_addresses, dial_address, join_address, split_address, udp_address
+from broker.protocol.address import NODE_ID, bind_addresses, dial_address, join_address, split_address, udp_address
 from broker.protocol.relay_ticket import UrlWithSecret, decode_relay_ticket, is_relay_ticket
 from broker.protocol.ticket import MAX_TEXT
 from broker.protocol.topics.patterns import check_pattern
@@ -61,7 +61,6 @@ __all__ = [
 
 KIB: Final = 1024
 MIB: Final = 1024 * KIB
-NODE_ID: Final = re.compile(r"[0-9a-fA-F]{64}")
 OFF: Final = ("", "off")
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import re
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final
@@ -35,6 +34,7 @@ from broker.hub.topics.topics import Topics
 from broker.protocol.access.admissions import check_name, is_name
 from broker.protocol.access.invites import ID_LENGTH, invite_id, is_invite_id
 from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, Policy
+from broker.protocol.address import NODE_ID
 from broker.protocol.registration import Kind
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CLUSTER_SCOPE, DEVICE_NAMES
@@ -50,7 +50,6 @@ ADMINS_ONLY: Final = (
 
 KICKED: Final = "kicked by an administrator"
 
-_NODE_ID: Final = re.compile(r"[0-9a-f]{64}")
 _NODE_ID_SCHEMA: Final = {"type": "string", "description": "a NodeId, or a device's recorded name"}
 _NODE_INPUT: Final = {
     "type": "object",
@@ -328,7 +327,7 @@ def _updated(output: Row, *fields: Future[Row] | None) -> Future[Row]:
 
 def _parse_node_id(input: Any) -> str:
     node_id = input.get("node_id") if isinstance(input, dict) else None
-    if not isinstance(node_id, str) or not _NODE_ID.fullmatch(node_id.lower()):
+    if not isinstance(node_id, str) or not NODE_ID.fullmatch(node_id):
         raise ValidationFailed(
             "node_id must be 64 hex digits, as `broker ls TICKET spokes --json` shows them, or a recorded name"
         )

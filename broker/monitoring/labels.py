@@ -12,7 +12,6 @@ Rules:
 from __future__ import annotations
 
 import heapq
-import re
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -21,6 +20,7 @@ from functools import lru_cache
 from typing import Final, Generic, Protocol, TypeVar
 
 from broker.monitoring.exposition import OTHER
+from broker.protocol.address import NODE_ID
 from broker.protocol.topics.patterns import MAX_TOPIC_BYTES, matches
 
 __all__ = ["EARNING_COUNT", "EARNING_SECONDS", "IDLE_SECONDS", "PEAK_SECONDS", "LabelTable"]
@@ -35,8 +35,6 @@ PEAK_SECONDS: Final = 86_400.0
 MAX_CANDIDATES: Final = 10_000
 """The most names without a label whose traffic is tracked. The one that has been quiet for longest is forgotten."""
 MAX_CACHED_NAMES: Final = 4_096
-
-_NODE_ID: Final = re.compile(r"[0-9a-fA-F]{64}")
 
 
 class Row(Protocol):
@@ -203,6 +201,6 @@ def _label_of(name: str, patterns: Sequence[str]) -> str:
     for pattern in patterns:
         if matches(pattern, name):
             return pattern
-    if not _NODE_ID.search(name):
+    if not NODE_ID.search(name):
         return name
-    return ".".join("*" if _NODE_ID.search(token) else token for token in name.split("."))
+    return ".".join("*" if NODE_ID.search(token) else token for token in name.split("."))

@@ -5,8 +5,21 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Sequence
+from typing import Final
 
-__all__ = ["bind_addresses", "dial_address", "ip_family", "is_private", "join_address", "split_address", "udp_address"]
+__all__ = [
+    "NODE_ID",
+    "bind_addresses",
+    "dial_address",
+    "ip_family",
+    "is_private",
+    "join_address",
+    "split_address",
+    "udp_address",
+]
+
+NODE_ID: Final = re.compile(r"[0-9a-fA-F]{64}")
+"""A NodeId as a user may write it. On the wire and in stores it is in lower case."""
 
 _PRIVATE_NETWORKS = tuple(
     map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 import socket
 import time
 from collections.abc import Callable, Iterator
@@ -33,6 +32,7 @@ from broker.monitoring.extension import DIRECTIONS, labelled_counter
 from broker.monitoring.http import serve_http
 from broker.monitoring.process import process_families
 from broker.monitoring.reloads import Reloader
+from broker.protocol.address import NODE_ID
 from broker.protocol.values import as_utf8
 from broker.relay.keys import RelayKeys
 from broker.relay.refusals import RefusalLog
@@ -359,7 +359,7 @@ class _AllowList(FileWatcher):
 
     def _parse_line(self, number: int, line: str) -> str:
         text = line.partition("#")[0].strip()
-        if text and not (re.fullmatch(r"[0-9a-fA-F]{64}", text) and ext.is_node_id(text.lower())):
+        if text and not (NODE_ID.fullmatch(text) and ext.is_node_id(text.lower())):
             message = f"{text[:80]!r} is not a NodeId: it must be 64 hex digits that are a valid public key"
             raise ConfigError(message, key="allow_file", line=number, file=str(self._file))
         return text.lower()

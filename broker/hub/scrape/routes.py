@@ -27,6 +27,7 @@ from broker.hub.scrape.targets import Device, ScrapeTargets
 from broker.monitoring.exposition import PLAIN_CONTENT_TYPE
 from broker.monitoring.extension import labelled_counter
 from broker.monitoring.http import NO_STORE, beyond_limit, keeping_open
+from broker.protocol.address import NODE_ID
 from broker.protocol.scrape import OWN, SOURCE_LABEL, unpack
 from broker.protocol.wire import SCRAPE_PREFIX
 from broker.runtime.descriptors import open_file_limit
@@ -49,7 +50,6 @@ SCRAPES_HELP: Final = (
     "Scrapes of devices through this hub, by result: ok, offline (or no target), timeout, failed (an error or a bad "
     "answer) or shed (ended early because too many waited). They do not count as calls."
 )
-_NODE_ID: Final = re.compile(r"[0-9a-fA-F]{64}")
 _ACCEPTS_GZIP: Final = re.compile(r"(^|,)gzip(;q=[0.]*[1-9][\d.]*)?(,|$)")
 
 Result = Literal["ok", "offline", "timeout", "failed", "shed"]
@@ -134,7 +134,7 @@ class ScrapeRoutes(Collector):
 
     def _find(self, caller: str, name: str, source: str) -> str:
         """Return the NodeId of a device that can be scraped now. A name that a spoke only claims matches nothing."""
-        node_id = name.lower() if _NODE_ID.fullmatch(name) else self._admission.holder_of(name) or ""
+        node_id = name.lower() if NODE_ID.fullmatch(name) else self._admission.holder_of(name) or ""
         online = self._targets.online_sources(node_id)
         if online and source in online:
             return node_id

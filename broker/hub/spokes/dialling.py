@@ -8,7 +8,6 @@ the latest ticket together with those in the address book.
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
@@ -23,6 +22,7 @@ from broker.hub.access.admission import Admission
 from broker.hub.component import Component
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
+from broker.protocol.address import NODE_ID
 from broker.protocol.backoff import MAX_EXPONENT, backoff_delay
 from broker.protocol.ticket import Ticket, make_ticket
 from broker.protocol.wire import CLUSTER_SCOPE, CloseCode
@@ -41,8 +41,6 @@ MAX_CLUSTER_BACKOFF: Final = 3.0
 split merge only when their hubs reconnect."""
 MAX_DIAL_TARGETS: Final = 1_000
 """Maximum number of NodeIds that a hub dials, which is the capacity of its address book."""
-
-_NODE_ID: Final = re.compile(r"[0-9a-fA-F]{64}")
 
 
 @dataclass(slots=True)
@@ -92,7 +90,7 @@ class Dialler(Component):
         A NodeId without those is looked up in the address book; with a relay or a lookup service it needs no address.
         Raise TicketError if an argument is malformed, and Unreachable if there is no way to find the NodeId.
         """
-        if isinstance(target, str) and not _NODE_ID.fullmatch(target.strip()):
+        if isinstance(target, str) and not NODE_ID.fullmatch(target.strip()):
             target = Ticket.decode(target)
         if isinstance(target, Ticket):
             return combine(target, make_ticket(target.node_id, addrs, relays))

@@ -12,10 +12,10 @@ Rules:
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
+from broker.protocol.address import NODE_ID
 from broker.protocol.calls.answering import CallRefused
 from broker.protocol.calls.caller import check_target
 from broker.protocol.calls.records import CallPeer, Peer
@@ -23,8 +23,6 @@ from broker.protocol.liveness import Liveness
 from broker.protocol.registration import MAX_OPERATION_ID
 
 __all__ = ["Targets"]
-
-_NODE_ID: Final = re.compile(r"[0-9a-fA-F]{64}")
 
 
 class Targets:
@@ -62,7 +60,7 @@ class Targets:
     def find(self, caller: Peer, request: dict[str, Any], *, knows_all_hubs: bool) -> CallPeer:
         """Return the connection that gets a ``call.requested`` with a ``target``, or raise CallRefused."""
         operation, target = request["operationId"], _parse_target(request)
-        holder = target.lower() if _NODE_ID.fullmatch(target) else self._holder_of(target)
+        holder = target.lower() if NODE_ID.fullmatch(target) else self._holder_of(target)
         node_ids = {holder} if holder else {one.node_id for one in self._by_key.get(target, ())}
         present = [one for id in node_ids for one in self._by_key.get(id, ()) if one.liveness is not Liveness.ABSENT]
         offering = [one for one in present if operation in one.operations]
@@ -91,7 +89,7 @@ class Targets:
 
 
 def _keys(spoke: CallPeer) -> tuple[str, ...]:
-    return (spoke.node_id, spoke.name) if spoke.name and not _NODE_ID.fullmatch(spoke.name) else (spoke.node_id,)
+    return (spoke.node_id, spoke.name) if spoke.name and not NODE_ID.fullmatch(spoke.name) else (spoke.node_id,)
 
 
 def _parse_target(request: dict[str, Any]) -> str:
