@@ -48,7 +48,8 @@ class Receipt:
     """Seconds since the subscription ended or the hub found the subscriber silent; otherwise None."""
     step: Step | None = field(default=None, compare=False)
     """How far a receiver is with this file: ``waiting``, ``downloading``, ``installing``, ``rebooting``, ``installed``,
-    ``failed``, or ``copied`` to a path that lacks its installer. Like the next fields, it is None if unknown."""
+    ``failed``, ``copied`` to a path that lacks its installer, ``kept`` (its own file may be newer) or ``unavailable``
+    (the hub has deleted the file). Like the next fields, it is None if unknown."""
     downloaded: float | None = field(default=None, compare=False)
     """The share of this file that has arrived, from 0 to 1."""
     installed: FileVersion | None = field(default=None, compare=False)

@@ -130,7 +130,8 @@ def receive(
 
     async def receive_files(spoke: Spoke) -> None:
         nonlocal status
-        async with receiving(spoke._runtime, topic, target, install if command else None, rate) as receiver:
+        installer = install if command else None
+        async with receiving(spoke._runtime, topic, target, installer, rate, follows=follow) as receiver:
             while True:
                 bar = ProgressBar.on_terminal("-", quiet=common.json or command is not None)
                 with bar.shown():

@@ -15,6 +15,7 @@ from broker.cli.options import ClientOptions, TicketArgument, client_command
 from broker.cli.output import Columns, LineWriter
 from broker.cli.running import run
 from broker.errors import UsageError
+from broker.protocol.reports.steps import ADVICE
 from broker.protocol.topics.patterns import check_topic
 from broker.receipts import receipt_to_json
 from broker.spoke import Receipts
@@ -34,6 +35,7 @@ PARTIAL: Final = {
     "restarted": "the hub has just restarted without a complete list, so subscribers may still be reconnecting",
     "forgotten": "a hub has forgotten offline subscribers that may have had this topic; try a shorter --max-offline",
 }
+NOTHING: Final = "has no whole file or event; if a purge or retention has deleted it, send it again"
 LEFT_OUT: Final = {
     "offline": "offline for longer than --max-offline",
     "closed": "without a key that closed normally",
@@ -63,13 +65,14 @@ def receipts(
             received = [receipt_to_json(one, is_file=is_file) for one in found.received]
             await _print_receipts(writer, found, plain=True, is_file=is_file, newest=found.newest, received=received)
         elif (one := found.newest) is None:
-            lacks = "may have a newer file or event at another hub" if found.partial else "has no whole file or event"
+            lacks = "may have a newer file or event at another hub" if found.partial else NOTHING
             await writer.text(f"{topic} {lacks}")
         else:
             what = f"{one.size:,} bytes, SHA-256 {one.sha256}" if one.sha256 else f"event {one.last}"
             sent = f", sent {_format_time(one.sent_at)}" if one.sent_at else ""
             label = f", label {one.label}" if one.label else ""
-            await writer.text(f"{topic}: {what}, from {one.author[:10]}{sent}{label}")
+            deleted = " (deleted at the hub)" if one.is_deleted else ""
+            await writer.text(f"{topic}: {what}, from {one.author[:10]}{sent}{label}{deleted}")
             await _print_receipts(writer, found, plain=False, is_file=is_file)
         return 0 if found.complete else 1
 
@@ -140,8 +143,14 @@ async def _print_receipts(
         if is_file:
             columns = {**columns, "step": _format_step, "installed": _format_installed}
         await writer.table("Missing", columns, missing)
-    if errors := [row for row in missing if row.get("error")]:
+    if errors := [row for row in missing if row.get("error") not in (None, *ADVICE.values())]:
         await writer.table("Errors", {"name": "name", "error": "error"}, errors)
+    steps = {one.step for one in receipts.missing}
+    if is_file and receipts.newest and receipts.newest.is_deleted:  # a new device could not get it either
+        steps.add("unavailable")
+    for step, advice in ADVICE.items():  # once, and not for each device of a fleet
+        if step in steps:
+            await writer.text(f"{step}: {advice}")
     if any(one.step == "failed" and one.error is None for one in receipts.missing):
         await writer.text("only administrators see why a device has failed: give an administrator's --key")
 

@@ -30,7 +30,7 @@ from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.state import TopicState
 from broker.protocol.codec import decode
-from broker.protocol.files import MAX_READS, FileList, Found, Newest, Piece, Searched, Transfer, find_transfers
+from broker.protocol.files import MAX_READS, FileList, Found, Newest, Piece, Searched, Send, Transfer, find_transfers
 from broker.protocol.messages import Name, Schema, Seq
 from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.patterns import check_topic
@@ -212,8 +212,22 @@ class FileSearch:
             return None
         found, end = state.file_search, state.ring.next_index
         if found.has_files and not (or_sending and (found.is_sending or found.end != end)):
-            return found.file
-        return (origin := state.ring.origin_before(end)) and Newest(*origin, origin.seq)
+            newest = found.file
+        else:
+            newest = (origin := state.ring.origin_before(end)) and Newest(*origin, origin.seq)
+        if newest and self.is_deleted(topic, newest._send):
+            return replace(newest, is_deleted=True)
+        return newest
+
+    def is_deleted(self, topic: str, send: Send) -> bool:
+        """Return whether the start of a send is gone. One that has yet to reach this hub is not deleted."""
+        if (state := self._topics.get(topic)) is None:
+            return False
+        author, epoch, first, _ = send
+        if span := _span_of(state, author, epoch).get((author, epoch)):
+            return first < span.oldest
+        found = state.file_search.file
+        return found is not None and found._send == send  # even its sequence is forgotten
 
     def is_newest(self, key: tuple[str, str, str]) -> bool:
         """Return whether the sequence of a topic, publisher and epoch has the topic's newest file or event."""

@@ -168,6 +168,8 @@ class Newest:
     sha256: str | None = None
     label: _Label = field(default=None, compare=False)
     sent_at: _Time = field(default=None, compare=False)
+    is_deleted: bool = field(default=False, compare=False)
+    """Whether the hub no longer has it in full, because of a purge or retention."""
 
     @property
     def version(self) -> FileVersion | None:

@@ -10,7 +10,8 @@ import pytest
 from playwright.async_api import expect
 
 from benchmarks.console import CROWDED, crowd
-from broker import connect
+from broker import connect, keys
+from broker.admin import Admin
 from broker.hub.console.watch import MAX_ROWS
 from broker.protocol.codec import encode
 from broker.protocol.reports.files import FileReceipt
@@ -100,6 +101,12 @@ async def test_each_device_of_a_cluster_has_its_step_version_and_error(page, bro
         await send(east, tmp_path, "3", None)
         await shows(page, "firmware: 3 of 4 have it")
         assert "OSError" not in await page.content()  # nor in a tooltip
+
+        for hub, name in (east, "east"), (west, "west"):
+            async with connect(hub.ticket, secret=keys.load(tmp_path / name / "admin.key")) as admin:
+                await Admin(admin).purge(TOPIC)
+        await shows(page, "because of a purge or retention")
+        await expect(rows(page, "Devices").first).to_contain_text(re.compile(r"rome.*unavailable.*Send it again"))
 
 
 @pytest.mark.extended

@@ -131,9 +131,8 @@ class Office:
 
     def wait_for(self, step, error=None):
         deadline = time.monotonic() + PATIENCE
-        while (found := self.steps()) != [(step, error)]:
+        while (found := self.steps()) != [(step, error)]:  # each turn waits for a command
             assert time.monotonic() < deadline, found
-            time.sleep(0.3)
 
 
 @pytest.mark.timeout(300)

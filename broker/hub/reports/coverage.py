@@ -136,6 +136,8 @@ class Coverage(Component, Collector):
         if self._receipts.update_listings() or searched != self._searched or now >= self._search_at:
             self._searched, self._search_at = searched, now + SEARCH_INTERVAL
             self._search()
+            for broadcast in table.topics.values():
+                broadcast.review_reboots()
         for topic, broadcast in table.topics.items():
             state = self._topics.by_name.get(topic)
             if state and files.refresh(state) and ((newest := files.newest(topic)) or state.file_search.has_files):
@@ -143,7 +145,9 @@ class Coverage(Component, Collector):
                     newest, state.ring.next_index - 1, self._clock.time(), 0 if is_final else REPORT_GRACE
                 )
             broadcast.expires = _expiry(state, broadcast)
-            for node_id in table.judge(topic, partial(self._is_omitted, topic)):
+            if broadcast.target and broadcast.file:
+                broadcast.set_deleted(is_deleted=files.is_deleted(topic, broadcast.target.events._send))
+            for node_id in table.judge(topic, partial(self._is_omitted, topic), self._clock.time()):
                 if broadcast.statuses[node_id] == "late":
                     late.add(node_id)
                 if broadcast.members[node_id].status == "offline":

@@ -19,7 +19,12 @@ CHOSEN: Final = 'instance=~"$instance"'
 NO_DEVICES: Final = "no device is scraped"
 NO_FILE: Final = "no hub reports a file with several receivers"
 LABELS: Final = {"instance": "Device", "job": "Job"}
-STEP_COLOURS: Final[dict[str, dict[str, Any]]] = {"failed": {"bad": 1}, "copied": {"warn": 1}}
+STEP_COLOURS: Final[dict[str, dict[str, Any]]] = {
+    "failed": {"bad": 1},
+    "copied": {"warn": 1},
+    "kept": {"warn": 1},
+    "unavailable": {"bad": 1},
+}
 
 
 def _own(metric: str, *matchers: str) -> str:
@@ -136,7 +141,7 @@ ROLLOUTS: Final = [
     table(
         *map(_step, STEPS),
         title="Devices by step",
-        width=14,
+        width=24,
         labels={"topic": "Topic"},
         sort_by="Failed",
         text="The receivers of each topic's newest file, scraped or not. An offline one keeps its last step. The web"
@@ -145,7 +150,7 @@ ROLLOUTS: Final = [
     ),
     Panel(
         title="Progress of rollouts",
-        width=10,
+        width=24,
         stacked=True,
         queries=sum_by(f"broker_coverage_steps{TOPIC}", "step"),
         empty=NO_FILE,

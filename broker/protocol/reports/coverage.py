@@ -111,6 +111,8 @@ class Broadcast:
     expires: float = math.inf
     """When the target's ttl ends."""
     target: _Mark | None = None
+    is_deleted: bool = False
+    """Whether the target is a file that the hub no longer has."""
     next_target: _Mark | None = None
     stale: set[str] = field(default_factory=set)
     """The NodeIds that must be judged again."""
@@ -133,6 +135,16 @@ class Broadcast:
         if step:
             self.steps[node_id] = step
             self.step_counts[step] += 1
+
+    def set_deleted(self, *, is_deleted: bool) -> None:
+        if is_deleted != self.is_deleted:
+            self.is_deleted = is_deleted
+            self.stale.update(self.steps)
+
+    def review_reboots(self) -> None:
+        """Have the receivers judged again whose step can change by time alone."""
+        if self.step_counts["rebooting"]:
+            self.stale.update(node_id for node_id, step in self.steps.items() if step == "rebooting")
 
     def note_progress(self, nodes: Iterable[str], now: float, patience: Callable[[str], float]) -> None:
         """Take note that these subscribers are catching up, and let those stall that have stopped."""
@@ -294,10 +306,11 @@ class CoverageTable:
         """Return whether a subscriber's standing says that it has a topic's newest file or event."""
         return self.standings.get(node_id, {}).get(topic) == _received(events)
 
-    def _step(self, node_id: str, topic: str, events: Newest, status: str) -> str | None:
+    def _step(self, node_id: str, topic: str, events: Newest, status: str, now: float) -> str | None:
         """Return a subscriber's step, if it receives files and the events are one."""
         if events.sha256 and (state := self._positions.file_state(node_id, topic)):
-            return state.describe(events._send, None, is_received=status == "received").step
+            is_deleted = self.topics[topic].is_deleted
+            return state.describe(events._send, None, now, is_received=status == "received", is_deleted=is_deleted).step
         return None
 
     def release(self, node_id: str) -> dict[str, Standing]:
@@ -316,7 +329,7 @@ class CoverageTable:
             if standing.since is not None:
                 self.inherited.add(topic)
 
-    def judge(self, topic: str, is_omitted: Callable[[str, int], bool]) -> list[str]:
+    def judge(self, topic: str, is_omitted: Callable[[str, int], bool], now: float) -> list[str]:
         """Bring the coverage of a topic up to date, and return the NodeIds whose standing has changed.
 
         ``is_omitted`` returns whether a NodeId was not told of the event at a topic index, because it came later.
@@ -347,7 +360,7 @@ class CoverageTable:
                 standing = _standing(before, outcome, listing, target)
             broadcast.set_standing(node_id, standing, self._losses[node_id][-1] if node_id in self._flapping else None)
             if has_steps:
-                broadcast.set_step(node_id, self._step(node_id, topic, target.events, standing.status))
+                broadcast.set_step(node_id, self._step(node_id, topic, target.events, standing.status, now))
             if standing is not before:
                 standings[topic] = standing
                 changed.append(node_id)

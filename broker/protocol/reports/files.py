@@ -16,23 +16,45 @@ from broker.protocol.schema import AfterValidator, Field
 from broker.protocol.text import escape_unprintable
 from broker.protocol.topics.patterns import MAX_TOPIC_BYTES
 
-__all__ = ["FILE_PROGRESS", "FILE_RECEIPTS", "STEPS", "FileProgress", "FileReceipt", "Installed", "Step", "error_line"]
+__all__ = [
+    "FILE_PROGRESS",
+    "FILE_RECEIPTS",
+    "REBOOT_SECONDS",
+    "STEPS",
+    "FileProgress",
+    "FileReceipt",
+    "Installed",
+    "Step",
+    "error_line",
+]
 
 FILE_RECEIPTS: Final = "file.receipts/1"
 """The capability of a spoke that sends ``topic.file``, and of a hub that accepts it."""
 FILE_PROGRESS: Final = "file.progress/1"
 """The capability of a hub that accepts ``topic.file.progress``."""
 MAX_ERROR_CHARS: Final = 300
+ERROR_START_CHARS: Final = 120
+"""How much of a longer error's start is kept. The rest is its end, where the cause usually stands."""
+REBOOT_SECONDS: Final = 600.0
+"""Seconds after which a device has failed if it has not begun an announced reboot, or returned from a guessed one."""
 
-Step = Literal["waiting", "downloading", "installing", "rebooting", "installed", "failed", "copied"]
+Step = Literal[
+    "waiting", "downloading", "installing", "rebooting", "installed", "failed", "copied", "kept", "unavailable"
+]
 STEPS: Final[tuple[Step, ...]] = get_args(Step)
 
 
 def error_line(text: str) -> str:
-    """Return the start of an error's text as one printable line."""
-    line = escape_unprintable(" ".join(text[:MAX_ERROR_CHARS].split()))
-    is_cut = max(len(text), len(line)) > MAX_ERROR_CHARS
-    return line[: MAX_ERROR_CHARS - 1] + "…" if is_cut else line
+    """Return an error's text as one printable line, without its middle if it is long."""
+    words = _shorten(text).split()
+    return _shorten(escape_unprintable(" ".join(words)))  # escapes make it longer again
+
+
+def _shorten(text: str) -> str:
+    if len(text) <= MAX_ERROR_CHARS:
+        return text
+    start = text[:ERROR_START_CHARS] + "…"
+    return start + text[len(start) - MAX_ERROR_CHARS :]
 
 
 class Installed(Record):
@@ -95,6 +117,11 @@ class FileReceipt(_Statement):
     error: Annotated[Annotated[str, AfterValidator(error_line)] | None, LENIENT] = None
     installed: Annotated[Installed | None, LENIENT] = None
     """None if the receiver cannot tell, as after its restart. The hub then keeps what it knew."""
+
+    def step_at(self, now: float) -> Step | None:
+        """Return the step at a Unix time. A guessed reboot from which the device has not returned was a failure."""
+        is_guessed_reboot = self.step == "rebooting" and not self.is_installing
+        return "failed" if is_guessed_reboot and now - self.at >= REBOOT_SECONDS else self.step
 
     def inherit(self, known: Installed | None) -> FileReceipt:
         """Return this receipt with another record of the installed version, unless its own is later."""

@@ -12,12 +12,23 @@ from typing import Any, Final, NamedTuple
 from broker.protocol.files import FileVersion, Send
 from broker.protocol.reports.files import FileProgress, FileReceipt, Installed, Step
 
-__all__ = ["FileDetails", "FileState", "merge_details"]
+__all__ = ["ADVICE", "FileDetails", "FileState", "merge_details"]
 
-COPIED: Final = (
-    "the file is at a path without an installer, and this key's receipt waits for one at another path. "
-    "If that receiver is gone for good, add --exec true, or stop the device and run `broker forget`"
-)
+ADVICE: Final[Mapping[Step | None, str]] = {
+    "copied": (
+        "the file is at a path without an installer, and this key's receipt waits for one at another path. "
+        "If that receiver is gone for good, add --exec true, or stop the device and run `broker forget`"
+    ),
+    "kept": (
+        "the device keeps its own file, because the hub's may be older, as after a restore. Send the right file, "
+        "or let devices go back to the backup's with `broker group TICKET --accept-loss`"
+    ),
+    "unavailable": (
+        "the hub no longer has this file, so devices that lack it cannot get it. Send it again, or another one. "
+        "Unless it was purged, first raise the limit in topics.retention or store.bytes"
+    ),
+}
+"""The cause and the remedy of the steps that wait for an operator. They hold no secrets, so everybody sees them."""
 
 
 class FileDetails(NamedTuple):
@@ -29,8 +40,12 @@ class FileDetails(NamedTuple):
     installed: FileVersion | None = None
     installed_at: float = 0.0
 
+    @property
+    def needs_download(self) -> bool:
+        return self.step is not None and self.downloaded != 1
+
     def to_row(self) -> dict[str, Any]:
-        error = COPIED if self.step == "copied" else self.error
+        error = self.error or ADVICE.get(self.step)
         return {"step": self.step, "downloaded": self.downloaded, "installed": self.installed, "error": error}
 
 
@@ -44,21 +59,30 @@ class FileState:
     """A later receipt that does not count, because its path has no installer."""
 
     def describe(
-        self, send: Send, version: FileVersion | None, *, is_received: bool, with_errors: bool = False
+        self,
+        send: Send,
+        version: FileVersion | None,
+        now: float,
+        *,
+        is_received: bool,
+        is_deleted: bool,
+        with_errors: bool = False,
     ) -> FileDetails:
         """Return the details for one send. Its ``version`` completes a receipt that names none."""
         receipt = self.receipt
         installed = receipt.installed or Installed()
         if receipt.is_installed and receipt.is_about(send) and version:
             installed = Installed(version, send, receipt.at)
-        work = FileDetails("installed", 1.0) if is_received else self._work(send)
+        work = FileDetails("installed", 1.0) if is_received else self._work(send, now)
         is_copied = self.copy is not None and self.copy.is_installed and self.copy.is_about(send)
         if is_copied and work.step in ("waiting", "downloading", None):
             work = FileDetails("copied", 1.0)
+        if is_deleted and work.needs_download:
+            work = work._replace(step="unavailable")
         error = work.error if with_errors else None
         return FileDetails(work.step, work.downloaded, error, installed.version, installed.at)
 
-    def _work(self, send: Send) -> FileDetails:
+    def _work(self, send: Send, now: float) -> FileDetails:
         progress = self.progress
         if progress is not None and progress.is_about(send):
             return FileDetails("installing" if progress.is_installing else "downloading", progress.percent / 100)
@@ -67,17 +91,24 @@ class FileState:
             return FileDetails("waiting")
         if receipt.step is None and receipt.is_installing:
             return FileDetails("installing", 1.0)
-        return FileDetails(receipt.step, 1.0 if receipt.is_downloaded else None, receipt.error)
+        return FileDetails(receipt.step_at(now), 1.0 if receipt.is_downloaded else None, receipt.error)
 
 
 def merge_details(rows: Sequence[Mapping[str, Any]], status: str) -> FileDetails:
     """Return the details of a device with this merged status, from the ``file`` in the rows of several hubs."""
-    oldest_first = sorted(rows, key=lambda row: (row["offline_for"] is None, row.get("rank", 0)))
+    oldest_first = sorted(rows, key=_recency)
     found = [FileDetails(*row["file"]) for row in oldest_first if "file" in row]
     latest = max(found, key=lambda one: one.installed_at)
     if status == "received":
         return FileDetails("installed", 1.0, None, latest.installed)
-    working = [one for one in found if one.step not in ("waiting", "installed")]
+    # It does not matter that a hub which the device has left lacks the file.
+    earlier = [one for one in found[:-1] if one.step != "unavailable"]
+    working = [one for one in (*earlier, found[-1]) if one.step not in ("waiting", "installed")]
     work = working[-1] if working else FileDetails("waiting")
     is_withdrawn = latest.step == "installed"
     return work._replace(installed=None if is_withdrawn else latest.installed)
+
+
+def _recency(row: Mapping[str, Any]) -> tuple[bool, float, float]:
+    offline_for = row["offline_for"]
+    return offline_for is None, row.get("rank", 0), -(offline_for or 0)

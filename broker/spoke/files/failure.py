@@ -7,12 +7,12 @@ from pathlib import Path
 from subprocess import CalledProcessError
 from typing import Final, NamedTuple
 
+from broker.protocol.reports.files import REBOOT_SECONDS
+
 __all__ = ["CommandFailed", "Failure"]
 
 REBOOT_STATUS: Final = 75
 """The exit status with which an installer announces a reboot. It is EX_TEMPFAIL of sysexits.h."""
-REBOOT_SECONDS: Final = 600.0
-"""Seconds after which an announced reboot that has not happened is a failure."""
 SHUTDOWN_SECONDS: Final = 3.0
 """Seconds for which a follower holds any other failure back, in case the installer has begun a reboot."""
 

@@ -52,12 +52,18 @@ LAST_QUERY_TIMEOUT: Final = 5.0
 
 @asynccontextmanager
 async def receiving(
-    runtime: SpokeRuntime, topic: str, path: Path, install: Installer | None = None, rate: float = math.inf
+    runtime: SpokeRuntime,
+    topic: str,
+    path: Path,
+    install: Installer | None = None,
+    rate: float = math.inf,
+    *,
+    follows: bool = False,
 ) -> AsyncIterator[Receiver]:
     """Open a path for receiving a topic's files, with at most ``rate`` bytes a second in each direction."""
     receiver = Receiver(runtime, topic, path, install, rate)
     try:
-        await receiver.start()
+        await receiver.start(follows=follows)
         yield receiver
     finally:
         await receiver.close()
@@ -68,7 +74,7 @@ async def follow(
 ) -> None:
     """Receive a topic's files until the spoke closes."""
     try:
-        async with receiving(runtime, topic, path, install, rate) as receiver:
+        async with receiving(runtime, topic, path, install, rate, follows=True) as receiver:
             while True:
                 await receiver.receive(until_changed=True, timeout=None, progress=progress)
     except BrokerError:
@@ -121,14 +127,15 @@ class Receiver:
         """Whether the installer's last run has failed."""
         return self._failure is not None
 
-    async def start(self) -> None:
+    async def start(self, *, follows: bool) -> None:
         try:
             await self._target.run(self._fetcher.refresh)
         except PathInUse as error:  # the other receiver's receipt must stay
             raise FileError(str(error)) from None
         except (FileError, UsageError) as error:
-            # Otherwise a rollout would be complete without this device.
-            if self._installer and self._runtime.link.up and await self._by_exchange.start():
+            # Otherwise a rollout would be complete without this device. A single download may be somebody's typo.
+            is_device = follows or self._installer is not None
+            if is_device and self._runtime.link.up and await self._by_exchange.start():
                 await self._report_error(str(error), None)
             raise
         self._status.start()
@@ -177,10 +184,9 @@ class Receiver:
             sending = {one.sha256 for one in files.with_state("sending")}
             if self._replaced is None:
                 awaited |= sending
-            why_kept = self._why_own_file_is_kept(files)
-            is_kept = why_kept is not None
-            if why_kept and files.newest:
-                self._status.on_failed(files.newest, why_kept)
+            is_kept = self._keeps_own_file(files)
+            if is_kept and files.newest:
+                self._status.on_kept(files.newest)
             must_ask = await self._advance(files, None if is_kept else files.newest, progress)
             if until_changed and self._replaced:
                 return self._replaced
@@ -246,7 +252,7 @@ class Receiver:
         return files.with_state("sending") or lacking
 
     def _wanted_during_install(self, files: FileList) -> list[Transfer]:
-        newest = [] if self._why_own_file_is_kept(files) else files.with_state("finished")
+        newest = [] if self._keeps_own_file(files) else files.with_state("finished")
         if newest and not self._has(newest[0]):
             self._status.watch(newest[0])
         return [*newest, *files.with_state("sending")]
@@ -265,12 +271,12 @@ class Receiver:
         # The losses come last, because counting them visits every sequence of a subscription.
         return self._is_whole(transfer) or not self._fetcher.has_lost_pieces()
 
-    def _why_own_file_is_kept(self, files: FileList) -> str | None:
-        """Log and return why the device's file may be newer than the hub's, if it may."""
+    def _keeps_own_file(self, files: FileList) -> bool:
+        """Return whether the device's file may be newer than the hub's, and log why."""
         newest = files.newest
         has_own_file = self._target.sha256 or self._attempted
         if newest is None or not has_own_file or self._has(newest):
-            return None
+            return False
         if files.is_restored or self._last_goal_at < files.lost_at:
             self._past_goals.clear()  # an operator decides, or has decided
         if files.is_restored:
@@ -278,10 +284,9 @@ class Receiver:
         elif _origin(newest) in list(self._past_goals)[:-1]:
             why = "this hub has only an older one"
         else:
-            return None
-        message = f"{self._path} keeps its file: {why}; send the right file to {self._topic}"
-        self._log_once(logging.WARNING, message)
-        return message
+            return False
+        self._log_once(logging.WARNING, f"{self._path} keeps its file: {why}; send the right file to {self._topic}")
+        return True
 
     async def _advance(self, files: FileList, newest: Transfer | None, progress: Progress | None) -> bool:
         """Choose the goal, and install it if its part is whole. Return whether ``files`` is out of date after that."""

@@ -83,9 +83,13 @@ class StatusReporter:
     # Steps.
 
     def on_lacking(self, transfer: Transfer) -> None:
-        """Withdraw the receipt for a file that has yet to be fetched. The reason why it cannot be fetched stays."""
-        if not (self.receipt.send == transfer.send and self.receipt.step == "failed"):
+        """Withdraw the receipt for a file that has yet to be fetched. The reason why it is not fetched stays."""
+        if not (self.receipt.send == transfer.send and self.receipt.step in ("failed", "kept")):
             self.on_downloading(transfer)
+
+    def on_kept(self, transfer: Transfer) -> None:
+        """Report that the path keeps its own file, because this one may be older."""
+        self._report(transfer, "kept")
 
     def on_downloading(self, transfer: Transfer) -> None:
         self._report(transfer, "downloading")

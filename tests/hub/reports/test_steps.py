@@ -11,16 +11,19 @@ import pytest
 
 from broker import _gossip_ext as ext
 from broker import connect
+from broker.admin import Admin
 from broker.errors import FileError, UsageError
 from broker.runtime.tasks import in_background
-from broker.spoke.files import failure, status
+from broker.spoke.files import failure, receiving, status
+from tests.cli import processes
 from tests.cli.processes import Running
+from tests.cli.test_demo import on_terminal
 from tests.hub.cluster.test_cluster import cluster_invite
 from tests.hub.reports.rig import counts, devices, series  # noqa: F401
 from tests.releases import environment, peers
 from tests.rig import FAST, TIMEOUT, a_hub, until
 from tests.spoke.test_files import TOPIC, a_rig, content, pieces, publish, use_events
-from tests.spoke.test_follow_file import KEY, booted
+from tests.spoke.test_follow_file import KEY, booted, restored
 
 pytestmark = pytest.mark.usefixtures("devices")
 
@@ -171,11 +174,114 @@ async def test_a_full_disk_has_its_line(tmp_path, monkeypatch, by_events):
         assert failed.installed.label == "one"
 
 
-async def test_a_file_that_is_not_retained_has_its_line(tmp_path):
+async def test_a_file_that_is_not_retained_is_unavailable(tmp_path):
     async with administered(tmp_path, topics={"ring_events": 16}) as rig:
         await publish(rig.sender, pieces(content(1)))
         async with booted(rig.hub, rig.path):
-            assert "no longer has a whole file" in (await reaches(rig.admin, "failed")).error
+            await reaches(rig.admin, "unavailable", where=lambda one: "topics.ring_bytes" in one.error)
+            assert "Send it again" in (await reaches(rig.sender, "unavailable")).error
+
+
+async def shown(hub):
+    """Return the exit status and the words of `broker receipts` on the terminal of somebody who is no administrator."""
+    status, text = await asyncio.to_thread(on_terminal, "receipts", hub.ticket, TOPIC, env=processes.environment())
+    return status, " ".join(text.split())
+
+
+@pytest.mark.slow
+async def test_a_purged_file_is_unavailable_to_those_that_lack_it(tmp_path):
+    async with (
+        administered(tmp_path, data=tmp_path / "data") as rig,
+        in_background(rig.other.follow_file(TOPIC, tmp_path / "other")),
+        in_background(rig.device.follow_file(TOPIC, tmp_path / "broken", lambda _: sys.exit(1))),
+    ):
+        await rig.send(content(1))
+        await boot(rig.hub, rig.path, rig.admin, succeeds=False)
+        await rig.send(content(2))
+        await reaches(rig.admin, "failed", "device")
+        await until(lambda: steps(rig.hub) == {"installed": 1, "failed": 1, "waiting": 1})
+        assert not (await rig.sender.receipts(TOPIC)).newest.is_deleted
+
+        await Admin(rig.admin).purge(TOPIC)
+        await until(lambda: steps(rig.hub) == {"installed": 1, "failed": 1, "unavailable": 1})
+        assert (await rig.sender.receipts(TOPIC)).newest.is_deleted
+        assert (await reaches(rig.sender, "unavailable")).status == "offline"
+        status, text = await shown(rig.hub)
+        assert status == 1
+        assert "(deleted at the hub)" in text
+        assert text.count("Send it again") == 1
+
+        await rig.send(content(2))
+        assert (await reaches(rig.sender, "waiting")).error is None
+        await until(lambda: steps(rig.hub) == {"installed": 1, "failed": 1, "waiting": 1})
+        await Admin(rig.admin).purge(TOPIC)
+    async with administered(tmp_path, data=tmp_path / "data") as rig:
+        assert (await rig.sender.receipts(TOPIC)).newest.is_deleted
+        await reaches(rig.sender, "unavailable")
+
+
+@pytest.mark.slow
+async def test_in_a_cluster_a_file_is_unavailable_if_the_last_hub_of_the_device_lacks_it(tmp_path):
+    async with (
+        administered(tmp_path) as rig,
+        a_hub(join=cluster_invite(rig.hub), data=tmp_path / "far", **ADMINS) as far,
+    ):
+        for seed, (hub, step) in enumerate([(far, "unavailable"), (rig.hub, "waiting")]):
+            await rig.send(content(seed))
+            await boot(hub, rig.path, rig.admin, succeeds=True)
+            sent = await rig.send(content(seed + 2))
+            async with connect(far.ticket, secret=ADMIN) as admin:
+                while (await admin.receive_file(TOPIC, tmp_path / "copy")).sha256 != sent.sha256:
+                    pass
+                await Admin(admin).purge(TOPIC)
+            await reaches(rig.sender, step)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("remedy", ["send", "accept"])
+async def test_after_a_restore_a_device_that_keeps_its_file_has_not_failed(tmp_path, monkeypatch, remedy):
+    monkeypatch.setattr(receiving, "RESTORED_INTERVAL", 0.05)
+    async with (
+        administered(tmp_path, data=await restored(tmp_path)) as rig,
+        in_background(rig.other.follow_file(TOPIC, tmp_path / "other")),
+        booted(rig.hub, rig.path) as installer,
+    ):
+        kept = await reaches(rig.sender, "kept")
+        assert kept.status == "behind"
+        assert "restore" in kept.error
+        await until(lambda: steps(rig.hub) == {"installed": 1, "kept": 1})
+        if remedy == "send":
+            await rig.send(content(1))
+        else:
+            _, text = await shown(rig.hub)
+            assert "--accept-loss" in text
+            assert "failed" not in text
+            await Admin(rig.admin).accept_loss()
+        installer.finish()
+        assert (await reaches(rig.sender, "installed")).error is None
+
+
+def holds_a_failure_back(hub):
+    receipts = hub.router.receipts.file_receipts(ext.node_id(KEY))
+    return any(one.step == "installing" and not one.is_installing for one in receipts)
+
+
+async def test_a_guessed_reboot_is_a_failure_if_the_device_stays_away(tmp_path, monkeypatch):
+    monkeypatch.setattr(failure, "SHUTDOWN_SECONDS", 1_000)
+    monkeypatch.setattr("broker.hub.reports.coverage.SEARCH_INTERVAL", 0.02)
+    async with (
+        administered(tmp_path) as rig,
+        in_background(rig.device.follow_file(TOPIC, tmp_path / "announced", lambda _: sys.exit(75))),
+    ):
+        await rig.send(content(1))
+        async with booted(rig.hub, rig.path) as installer:
+            installer.finish(succeeds=False)
+            await until(lambda: holds_a_failure_back(rig.hub))
+        await until(lambda: counts(rig.hub, topic=TOPIC) == {"behind": 1, "offline": 1})
+        await until(lambda: steps(rig.hub) == {"rebooting": 2})
+        monkeypatch.setattr("broker.protocol.reports.files.REBOOT_SECONDS", 0)
+        assert (await reaches(rig.admin, "failed")).error == NO_LUCK
+        await until(lambda: steps(rig.hub) == {"rebooting": 1, "failed": 1})
 
 
 async def test_a_reboot_is_no_failure_unless_it_does_not_happen(tmp_path, monkeypatch):
@@ -191,7 +297,7 @@ async def test_a_reboot_is_no_failure_unless_it_does_not_happen(tmp_path, monkey
 
         async with booted(rig.hub, rig.path) as installer:  # this one does not announce its reboot
             installer.finish(succeeds=False)
-            await until(lambda: any(one.step for one in rig.hub.router.receipts.file_receipts(ext.node_id(KEY))))
+            await until(lambda: holds_a_failure_back(rig.hub))
         await reaches(rig.admin, "rebooting")
         async with booted(rig.hub, rig.path) as installer:
             await installer.started.get()
@@ -202,23 +308,23 @@ async def test_an_error_is_one_short_printable_line_and_another_path_does_not_hi
     caplog.set_level("CRITICAL", "broker.spoke")  # xdist cannot pass on a log with a surrogate
 
     def install(_):
-        raise ValueError("a\r\nb \x1b[2J \udc80" + "x" * 2_000_000)
+        raise ValueError("a\r\nb \x1b[2J \udc80" + "x" * 2_000_000 + ": disk full")
 
     async with administered(tmp_path) as rig, in_background(rig.device.follow_file(TOPIC, rig.path, install)):
         await rig.send(content(1))
         error = (await reaches(rig.admin, "failed", "device")).error
-        assert error == r"ValueError: a b \x1b[2J \udc80".ljust(299, "x") + "…"
+        assert error == r"ValueError: a b \x1b[2J \udc80".ljust(120, "x") + "…" + ": disk full".rjust(179, "x")
         installed = []
         async with in_background(rig.device.follow_file(TOPIC, tmp_path / "second", installed.append)):
             await until(lambda: installed)
             assert (await reaches(rig.admin, "failed", "device")).error == error
 
 
-@pytest.mark.parametrize("limit_rate", [None, "1MB"])
-async def test_a_rollout_waits_for_a_device_that_cannot_open_its_path(tmp_path, limit_rate):
+@pytest.mark.parametrize(("install", "limit_rate"), [(print, None), (print, "1MB"), (None, None)])
+async def test_a_rollout_waits_for_a_device_that_cannot_open_its_path(tmp_path, install, limit_rate):
     async def start():
         with pytest.raises(FileError, match="cannot be replaced"):
-            await rig.device.follow_file(TOPIC, tmp_path / "unmounted/file", print, limit_rate=limit_rate)
+            await rig.device.follow_file(TOPIC, tmp_path / "unmounted/file", install, limit_rate=limit_rate)
 
     async with administered(tmp_path) as rig:
         await start()

@@ -11,6 +11,8 @@ export const STATUSES = { // in the order of the table
 };
 export const STEPS = { // of a device that receives a file, in the order of the table
   failed: ["bad", "failed to receive or install the file"],
+  unavailable: ["bad", "cannot get the file, which the hub no longer has"],
+  kept: ["warn", "keeps its own file, because the hub's may be older"],
   copied: ["warn", "has the file, but its installer has not confirmed it"],
   waiting: ["dim", "has reported nothing of this file"],
   downloading: ["accent", "has begun to download the file"],
@@ -18,7 +20,7 @@ export const STEPS = { // of a device that receives a file, in the order of the 
   rebooting: ["accent", "has begun to reboot"],
   installed: ["good", "has installed the file"],
 };
-export const steps = { title: "Step", value: row => row.step, tone: row => STEPS[row.step]?.[0], width: 1.1 };
+export const steps = { title: "Step", value: row => row.step, tone: row => STEPS[row.step]?.[0], width: 1.2 };
 export const PARTIAL = {
   restarted: "The hub has just restarted, so subscribers may be missing from this list.",
   forgotten: "The hub has forgotten offline subscribers, so some may be missing from this list.",

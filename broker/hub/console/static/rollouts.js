@@ -8,6 +8,7 @@ const MIN_PAUSE = 2e3; // milliseconds between two readings of the receipts
 const MAX_PAUSE = 60e3;
 const IDLE_FACTOR = 10; // a pause is this many times as long as a reading, which spares the hub of a large fleet
 const STEP_ORDER = Object.keys(STEPS);
+const DELETED = "The hub no longer has this file, because of a purge or retention. Send it again, or another one.";
 
 const versionName = ({ label, sha256 }) => (label ? `${label} (${short(sha256)})` : short(sha256));
 const versionColumns = [
@@ -74,7 +75,7 @@ function rollout({ hub, signal, listing }, topic, search) {
     const byVersion = Map.groupBy(all, row => JSON.stringify(row.installed ?? null));
     set(headline, `${topic}: ${count(received.length)} of ${count(expected.length)} have it`, isComplete ? "good" : "");
     set(file, `Newest file: ${versionName(newest)}${newest.sent_at ? `, sent ${moment(newest.sent_at)}` : ""}`);
-    set(warning, PARTIAL[partial] ?? "");
+    set(warning, [newest.is_deleted && DELETED, PARTIAL[partial]].filter(Boolean).join(" "));
     totals.replaceChildren(...STEP_ORDER.filter(step => byStep.has(step)).map(step =>
       h(`span.pill.${STEPS[step][0]}`, `${count(byStep.get(step).length)} ${step}`)));
     if (byStep.has(null)) totals.append(h("span.pill", `${count(byStep.get(null).length)} without a step`));
@@ -86,7 +87,7 @@ function rollout({ hub, signal, listing }, topic, search) {
     try {
       const { newest, partial } = await hub.call("hub.receipts", { topic }, { signal });
       if (partial) return showNothing(`The hub is catching up on ${topic} with another hub.`, "warn");
-      if (!newest?.sha256) return showNothing(`${topic} has no whole file.`, "dim");
+      if (!newest?.sha256) return showNothing(`${topic} has no whole file. If a purge or retention has deleted it, send it again.`, "dim");
       const { author, epoch, first: seq, last } = newest;
       show(newest, await listing("hub.receipts", { topic, author, epoch, seq, last, maxOffline: ANY_AGE, limit: PAGE_ROWS }));
       set(readAt, `as of ${moment(Date.now() / 1000)}`);
