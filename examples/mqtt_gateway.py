@@ -9,6 +9,13 @@ mosquitto_pub -q 1 -t readings/fridge -m 4.5  # arrives on the topic readings.sh
 
 A receipt means that the gateway has a price, not the MQTT devices. Readings with QoS 1 wait at the MQTT broker while
 the hub or the gateway is down, up to its limit (max_queued_messages in Mosquitto), and can then arrive twice.
+
+The gateway owns prices/# at the MQTT broker, and clears each retained message there of which the hub has no last value.
+It counts a ttl from the publisher's timestamp, so keep their clocks in step.
+
+In a reading's topic, each byte that the hub does not allow becomes _ and two hex digits, as in a4_3Ac1 for a4:c1, and
+an empty level becomes _. A payload is read as JSON if possible. Where that changes how a number is written, as with the
+version 1.10, the header mqtt-text has the original. Binary payloads and overlong topics are logged and dropped.
 """
 
 import asyncio
@@ -16,7 +23,9 @@ import json
 import logging
 import math
 import os
-from collections.abc import AsyncIterator
+import re
+import time
+from collections.abc import AsyncIterable, AsyncIterator
 from contextlib import asynccontextmanager
 
 from paho.mqtt.client import Client, MQTTMessage
@@ -24,21 +33,89 @@ from paho.mqtt.enums import CallbackAPIVersion
 from paho.mqtt.reasoncodes import ReasonCode
 
 from broker import Event, Spoke
-from broker.errors import AccessDenied, EventTooLarge, NotJson, TopicError
+from broker.errors import AccessDenied, BrokerError, EventTooLarge, NotJson, TopicError
 
 SITE = os.environ.get("SITE", "shop-1")
 MAX_WAITING_BYTES = 16 * 1024 * 1024
+RETRY_SECONDS = 5
+NUMBER = re.compile(rb"[-+.eE0-9]{1,100}")
 
 log = logging.getLogger("gateway")
 mqtt = Client(CallbackAPIVersion.VERSION2, f"gateway-{SITE}", clean_session=False, manual_ack=True)
-prices: dict[str, str] = {}
+
+
+class Prices:
+    """The retained messages that the MQTT broker should have, by MQTT topic. An empty payload clears one."""
+
+    def __init__(self) -> None:
+        self._payloads: dict[str, str] = {}
+        self._expiries: dict[str, asyncio.TimerHandle] = {}
+        self._at_start: set[str] | None = None  # the topics that had a last value, once the hub has told
+
+    def retain(self, topic: str, payload: str, seconds: float | None = None) -> None:
+        if expiry := self._expiries.pop(topic, None):
+            expiry.cancel()
+        if payload and seconds is not None:
+            self._expiries[topic] = asyncio.get_running_loop().call_later(seconds, self.retain, topic, "")
+        self._payloads[topic] = payload
+        if mqtt.is_connected():
+            mqtt.publish(topic, payload, qos=1, retain=True)
+
+    def resume(self) -> None:
+        for topic, payload in self._payloads.items():  # the MQTT broker has missed some, or lost all in a restart
+            mqtt.publish(topic, payload, qos=1, retain=True)
+        if self._at_start is not None:
+            mqtt.subscribe("prices/+/#")
+
+    async def clear_stale(self) -> None:
+        """Clear the prices that ended while the gateway was down. Until the hub answers, the devices keep them all."""
+        self._at_start = await list_prices()
+        mqtt.subscribe("prices/+/#")  # the MQTT broker answers with its retained messages
+
+    def on_retained(self, topic: str) -> None:
+        if self._at_start is not None and topic not in self._at_start and topic not in self._payloads:
+            self.retain(topic, "")
+
+
+async def list_prices() -> set[str]:
+    """Return the MQTT topics of the hub's last values, as soon as it can give them all."""
+    topics: set[str] = set()
+
+    async def read(events: AsyncIterable[Event]) -> None:
+        async for event in events:
+            topics.add(event.topic.replace(".", "/"))
+
+    while True:
+        topics.clear()
+        try:
+            async with app.subscribe("prices.>", since="last") as events:
+                reading = asyncio.create_task(read(events))
+                verdict = await events.settle(60)
+            await reading
+            if verdict.startswith(("complete", "repaired")):
+                return topics
+            log.warning("old prices are not cleared yet: the hub's list is %s", verdict)
+        except BrokerError as error:
+            log.warning("old prices are not cleared yet: %s", error)
+        await asyncio.sleep(RETRY_SECONDS)
+
+
+def seconds_left(event: Event) -> float | None:
+    """Return what is left of an event's ttl, or None if it has none."""
+    ttl = event.meta.get("ttl")
+    if not isinstance(ttl, int | float):
+        return None
+    age = time.time() - (event.timestamp or 0)
+    is_plausible = 0 < age < ttl  # the hub does not deliver an expired value
+    return ttl - age if is_plausible else ttl
 
 
 class Readings:
     """The MQTT messages that wait for the hub."""
 
     def __init__(self) -> None:
-        self._queue, self._bytes = asyncio.Queue[tuple[MQTTMessage, int, int]](), 0
+        self._queue = asyncio.Queue[tuple[MQTTMessage, int, int]]()
+        self._bytes = 0
         self.connection = 0
 
     def add(self, message: MQTTMessage) -> None:
@@ -53,14 +130,32 @@ class Readings:
         """Acknowledge each reading only when the hub has it, so that the MQTT broker is the outbox."""
         while True:
             message, size, connection = await self._queue.get()
-            topic = ".".join(["readings", SITE, *message.topic.split("/")[1:]])
+            levels = re.split(r"[/.]", message.topic)[1:]
+            topic = ".".join(["readings", SITE, *map(escape, levels)])
             try:
-                await app.publish(topic, parse(bytes(message.payload)), confirm=True, timeout=math.inf)
+                await publish_reading(topic, bytes(message.payload))
             except (AccessDenied, EventTooLarge, NotJson, TopicError, UnicodeDecodeError) as error:
                 log.error("dropped %r: %s", message.topic, error)
             self._bytes -= size
             if connection == self.connection:  # on a later one, the id may belong to another message
                 mqtt.ack(message.mid, message.qos)
+
+
+def escape(level: str) -> str:
+    """Return a level of an MQTT topic as a token of the hub's topics."""
+    return re.sub(rb"[^A-Za-z0-9_-]", lambda found: b"_%02X" % ord(found[0]), level.encode()).decode() or "_"
+
+
+async def publish_reading(topic: str, payload: bytes) -> None:
+    # 21.50 must stay a number like 21.51, and nothing tells it from a version.
+    value = parse(payload)
+    written = payload.strip()
+    is_respelled = NUMBER.fullmatch(written) and written.decode() != str(value).strip()
+    headers = {"mqtt-text": written.decode()} if is_respelled else None
+    try:
+        await app.publish(topic, value, headers=headers, confirm=True, timeout=math.inf)
+    except NotJson:  # such as a serial number beyond 64 bits
+        await app.publish(topic, payload.decode(), confirm=True, timeout=math.inf)
 
 
 def parse(payload: bytes) -> object:
@@ -73,13 +168,13 @@ def parse(payload: bytes) -> object:
 
 @asynccontextmanager
 async def lifespan(_: Spoke) -> AsyncIterator[None]:
-    loop, readings = asyncio.get_running_loop(), Readings()
+    loop = asyncio.get_running_loop()
+    readings = Readings()
 
     def resume() -> None:
         readings.connection += 1
         mqtt.subscribe("readings/#", qos=1)
-        for topic, payload in prices.items():  # the MQTT broker has missed some, or lost all in a restart
-            mqtt.publish(topic, payload, qos=1, retain=True)
+        prices.resume()
 
     def on_connect(_client: Client, _data: object, _flags: object, reason: ReasonCode, _properties: object) -> None:
         if reason.is_failure:
@@ -88,27 +183,31 @@ async def lifespan(_: Spoke) -> AsyncIterator[None]:
             loop.call_soon_threadsafe(resume)
 
     def on_message(_client: Client, _data: object, message: MQTTMessage) -> None:
-        loop.call_soon_threadsafe(readings.add, message)
+        if not message.topic.startswith("prices/"):
+            loop.call_soon_threadsafe(readings.add, message)
+        elif message.retain:
+            loop.call_soon_threadsafe(prices.on_retained, message.topic)
 
     mqtt.on_connect, mqtt.on_message = on_connect, on_message  # paho calls them in its own thread
     mqtt.on_connect_fail = lambda *_: log.warning("the MQTT broker at %s:%d does not answer", mqtt.host, mqtt.port)
     mqtt.connect_async(os.environ.get("MQTT_HOST", "127.0.0.1"), int(os.environ.get("MQTT_PORT", 1883)))
     mqtt.loop_start()
-    task = asyncio.create_task(readings.forward())
+    forwarding = asyncio.create_task(readings.forward())
+    clearing = asyncio.create_task(prices.clear_stale())
     try:
         yield
     finally:
-        task.cancel()
+        forwarding.cancel()
+        clearing.cancel()
         mqtt.disconnect()
         mqtt.loop_stop()
 
 
+prices = Prices()
 app = Spoke(SITE, lifespan=lifespan)
 
 
 @app.on("prices.>", since="last")
 async def retain(event: Event) -> None:
-    topic = event.topic.replace(".", "/")
-    prices[topic] = "" if event.detail is None else json.dumps(event.detail)  # an empty payload clears the value
-    if mqtt.is_connected():
-        mqtt.publish(topic, prices[topic], qos=1, retain=True)
+    payload = "" if event.detail is None else json.dumps(event.detail)
+    prices.retain(event.topic.replace(".", "/"), payload, seconds_left(event))
