@@ -15,6 +15,7 @@ import pytest
 
 from scripts.notices import NOTICES, lock_digest
 from scripts.wheels import Repository, address_of, description
+from tests.cli.processes import Running
 from tests.install.environments import (
     check_installation,
     install,
@@ -25,6 +26,7 @@ from tests.install.environments import (
     pinned_test_tools,
     run_interpreter_tests,
 )
+from tests.ports import free_port
 
 ROOT = Path(__file__).resolve().parent.parent
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
@@ -35,6 +37,25 @@ REPOSITORY_URL = "https://git.example.org/team/broker"
 CONSOLE = {path.relative_to(ROOT).as_posix() for path in (ROOT / "broker/hub/console/static").iterdir()}
 WAN_ROUTER = "broker/lab/wan_router.c"
 LINKED = "broker/lab/project/docker-compose.yml"
+PACKED_TILL = """
+import sys
+from broker import Client, Spoke, keys, run
+
+app = Spoke("till", secret=keys.load_or_create("till.key"))
+
+@app.operation
+def double(cents: int) -> int:
+    return 2 * cents
+
+async def main():
+    async with app.running(sys.argv[1], http="127.0.0.1:0"), app.outbox("outbox.db") as outbox:
+        outbox.add("sales", 1)
+        await outbox.flush()
+        assert await app.call("double", {"cents": 2}) == 4
+
+run(main())
+Client(sys.argv[1]).publish("sales", 2)
+"""
 TOOLS = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
 
 
@@ -135,6 +156,21 @@ def test_the_wheel_works_on_the_newest_python_with_the_newest_dependencies(wheel
     install(python, wheel.as_uri(), *pinned_test_tools())
     check_installation(python, tmp_path)
     run_interpreter_tests(python, tmp_path / "tests")
+
+
+@pytest.mark.system
+@pytest.mark.timeout(BUILD_TIMEOUT)
+@pytest.mark.extended
+def test_pyinstaller_packs_a_till_without_flags(wheel: Path, tmp_path: Path) -> None:
+    python = new_venv(tmp_path / "environment")
+    install(python, wheel.as_uri(), "pyinstaller")
+    clean = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    (tmp_path / "till.py").write_text(PACKED_TILL)
+    subprocess.run([python, "-m", "PyInstaller", "till.py"], cwd=tmp_path, env=clean, check=True)
+    address = f"127.0.0.1:{free_port()}"
+    with Running("hub", "--open", "--http", address, "--json", errors=tmp_path / "errors") as hub:
+        for ticket in hub.row()["ticket"], f"ws://{address}/ws":
+            subprocess.run([tmp_path / "dist/till/till", ticket], cwd=tmp_path, env=clean, check=True)
 
 
 @pytest.mark.lint
