@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from broker import connect, run
+from broker import connect, keys, run
 
 
 def load_positions(file: Path) -> Any:
@@ -19,9 +19,7 @@ def load_positions(file: Path) -> Any:
 
 
 def save_positions(file: Path, positions: Any) -> None:
-    new = file.with_suffix(".new")
-    new.write_text(json.dumps(positions))
-    new.replace(file)  # the rename is atomic, so a kill cannot leave a half-written file
+    keys.write_atomically(file, json.dumps(positions).encode())  # a kill or a power cut leaves no half-written file
 
 
 async def main(ticket: str = "@hub.ticket", positions: str = "positions.json") -> None:

@@ -31,6 +31,7 @@ async def open_database(_app: Spoke) -> AsyncIterator[None]:
     global database
     with closing(sqlite3.connect("orders.db", isolation_level=None)) as database:
         database.execute("PRAGMA journal_mode = WAL")
+        database.execute("PRAGMA synchronous = FULL")  # an acknowledged order must survive a power cut
         database.execute("CREATE TABLE IF NOT EXISTS orders (id TEXT PRIMARY KEY, sku TEXT, quantity INTEGER)")
         yield
 
