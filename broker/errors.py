@@ -19,6 +19,8 @@
     │   ├── ExecutionFailed, UnknownFailure
     │   └── HubAway             no connection to the hub; both an ExecutionFailed and a ConnectError
     ├── EventTooLarge         an event exceeds the size limit of its delivery mode
+    ├── OutboxError           an outbox cannot be used
+    │   └── OutboxFull, OutboxDamaged
     ├── SlowConsumer          a subscription with the policy ``disconnect`` fell behind
     ├── Retry                 raised by a consumer group's handler to have its event redelivered
     │   └── Postpone            the same, without using up an attempt
@@ -56,6 +58,9 @@ __all__ = [
     "KeyFileError",
     "NotJson",
     "OperationNotFound",
+    "OutboxDamaged",
+    "OutboxError",
+    "OutboxFull",
     "Postpone",
     "Refused",
     "Reject",
@@ -303,6 +308,22 @@ class FileError(BrokerError):
     """A file could not be sent or received. The receiver's path still has the file that it had before."""
 
     code = "FILE"
+
+
+class OutboxError(BrokerError):
+    """An outbox cannot be opened, written or sent. The message names its file, which keeps its events."""
+
+    code = "OUTBOX"
+
+
+class OutboxFull(OutboxError):
+    """An outbox has reached its limit, or its disk is full. The event was not added, and no other was dropped."""
+
+    retryable = True
+
+
+class OutboxDamaged(OutboxError):
+    """An outbox's file, or an event in it, is damaged. The file is kept."""
 
 
 class SlowConsumer(BrokerError):

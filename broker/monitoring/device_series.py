@@ -28,6 +28,11 @@ KEPT: Final = (
     "broker_spoke_events_received",
     "broker_spoke_handler_errors",
     "broker_spoke_listener_backlog",
+    "broker_spoke_outbox_bytes",
+    "broker_spoke_outbox_events",
+    "broker_spoke_outbox_foreign_events",
+    "broker_spoke_outbox_limit_bytes",
+    "broker_spoke_outbox_refused_topics",
     "broker_spoke_ready",
     "broker_spoke_reconnects",
 )
@@ -48,6 +53,7 @@ def device_text(registries: Iterable[Collector], spoke_names: Collection[str]) -
         taken = {one.name for one in families}
         families += [one for one in registry.collect() if one.name not in taken]
     ours = [_reduced(one) for one in families if one.name in KEPT]
+    ours = [one for one in ours if one.samples]
     others = [one for one in families if one.name not in spoke_names and not one.name.startswith(LIBRARY_FAMILIES)]
     return _without_help(generate_latest(Collected(ours))) + generate_latest(Collected(others))
 

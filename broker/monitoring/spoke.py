@@ -38,7 +38,7 @@ from broker.monitoring.swarms import swarm_families
 from broker.runtime.batch_sizes import BatchSizes
 from broker.version import VERSION
 
-__all__ = ["SpokeCollector", "SpokeCounts", "spoke_families"]
+__all__ = ["SpokeCollector", "SpokeCounts", "outbox_families", "spoke_families"]
 
 MAX_OPERATION_LABELS: Final = 200
 """The most operations that have a label value of their own in one registry. Further ones count under ``other``."""
@@ -89,6 +89,13 @@ DIRECT_HELP: Final = {
     "resumed": "Incoming calls that the caller resumed through the hub because their direct connection ended.",
     "forgotten": "Incoming calls that were cancelled because their direct connection ended and they were not resumed.",
     "cut": "Direct connections and grants that the hub has revoked.",
+}
+OUTBOX_HELP: Final = {
+    "events": "Events in this spoke's outboxes that the hub has not acknowledged.",
+    "bytes": "Bytes that are in use in the files of this spoke's outboxes.",
+    "limit_bytes": "The sum of max_bytes over this spoke's outboxes.",
+    "foreign_events": "Events in this spoke's outboxes that another key has added, and that are not sent.",
+    "refused_topics": "Topics in this spoke's outboxes that are denied, or wait behind an oversized or damaged event.",
 }
 
 CUMULATIVE_TYPES: Final = ("counter", "histogram")
@@ -152,6 +159,12 @@ def direct_families(counts: Mapping[str, int]) -> Iterator[Metric]:
     text = "Grants for direct connections that this spoke rejected, by reason."
     refused = {key.removeprefix("refused_"): count for key, count in counts.items() if key.startswith("refused_")}
     yield labelled_counter("spoke_grants_refused", text, "reason", refused)
+
+
+def outbox_families(gauges: Mapping[str, int]) -> Iterator[Metric]:
+    """Yield the metrics of a spoke's outboxes. They have no series until it opens one."""
+    for key, text in OUTBOX_HELP.items():
+        yield GaugeMetricFamily(f"broker_spoke_outbox_{key}", text, value=gauges.get(key))
 
 
 class SpokeCounts(Protocol):

@@ -11,6 +11,7 @@ from broker.spoke.files.results import ReceivedFile, SentFile
 from broker.spoke.groups.presence import Will
 from broker.spoke.groups.subscription import GroupSubscription, NamedSubscription
 from broker.spoke.options import SpokeOptions
+from broker.spoke.outboxes.outbox import BlockingOutbox, Outbox, OutboxBacklog
 from broker.spoke.outgoing import Outgoing
 from broker.spoke.reports.receipts import Receipt, Receipts
 from broker.spoke.spoke import Spoke, connect
@@ -19,6 +20,7 @@ from broker.spoke.topics.subscription import Subscription
 
 __all__ = [
     "Answer",
+    "BlockingOutbox",
     "BlockingSubscription",
     "Call",
     "Client",
@@ -28,6 +30,8 @@ __all__ = [
     "NamedSubscription",
     "Neighbour",
     "Newest",
+    "Outbox",
+    "OutboxBacklog",
     "Outgoing",
     "Published",
     "Receipt",

@@ -33,6 +33,8 @@ from broker.spoke.spoke import Spoke
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
+    from broker.spoke.outboxes.manager import OutboxManager
+
 __all__ = ["Client"]
 
 
@@ -248,6 +250,13 @@ class Client(Blocking):
                 thread = _process.threads[self._key] = _LoopThread(partial(_process.close_spoke, self._key))
         thread.wait_running()
         return thread.owner
+
+    async def _start_outboxes(self, spoke: AsyncSpoke) -> OutboxManager:
+        manager = await super()._start_outboxes(spoke)
+        if not spoke._owner.claimed:
+            self._check_open()
+            Context().run(spoke.start, self._ticket)
+        return manager
 
     async def _connect(self, spoke: AsyncSpoke, timeout: float) -> None:
         if not spoke._owner.claimed:  # it is new, or broker.testing has closed it with its hub

@@ -15,6 +15,7 @@ __all__ = [
     "Control",
     "HubRefusal",
     "WaitPublished",
+    "add_controls",
     "merge_controls",
     "nothing_published",
 ]
@@ -98,9 +99,14 @@ def merge_controls(components: Iterable[Component]) -> dict[str, Control]:
     component order."""
     table: dict[str, Control] = {}
     for component in components:
-        for type, control in component.controls.items():
-            table[type] = _chain(table[type], control) if type in table else control
+        add_controls(table, component.controls)
     return table
+
+
+def add_controls(table: dict[str, Control], controls: Mapping[str, Control]) -> None:
+    """Add message handlers to a table, after those that it has for the same types."""
+    for type, control in controls.items():
+        table[type] = _chain(table[type], control) if type in table else control
 
 
 def _chain(first: Control, second: Control) -> Control:

@@ -14,7 +14,7 @@ from prometheus_client.core import Metric
 
 from broker import _gossip_ext as ext
 from broker.errors import Closed
-from broker.monitoring.spoke import SpokeCollector, SpokeCounts, spoke_families
+from broker.monitoring.spoke import SpokeCollector, SpokeCounts, outbox_families, spoke_families
 from broker.spoke.calls.operations import Offer
 from broker.spoke.component import Component
 from broker.spoke.misuse import WrongTypeError
@@ -27,8 +27,9 @@ __all__ = ["MetricsExporter"]
 class MetricsExporter(Component):
     """The component that adds a spoke to its registries' collectors for each run, and removes it at the close."""
 
-    def __init__(self, spoke: SpokeCounts, runtime: SpokeRuntime) -> None:
+    def __init__(self, spoke: SpokeCounts, runtime: SpokeRuntime, outboxes: Callable[[], Mapping[str, int]]) -> None:
         self._spoke = spoke
+        self._outboxes = outboxes
         self._collectors: tuple[SpokeCollector, ...] = ()
         self._scrapes: ScrapeServer | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
@@ -112,4 +113,5 @@ class MetricsExporter(Component):
 
     def families(self) -> Iterator[Metric]:
         """Yield the spoke's metrics for its current run."""
-        return spoke_families(self._spoke, self._runtime.batches, self._runtime.file_counts)
+        yield from spoke_families(self._spoke, self._runtime.batches, self._runtime.file_counts)
+        yield from outbox_families(self._outboxes())

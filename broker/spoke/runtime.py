@@ -44,7 +44,7 @@ from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.calls.client import CallClient
 from broker.spoke.calls.operations import Offer, fit_registration
 from broker.spoke.calls.server import CallEndedListener, CallServer
-from broker.spoke.component import Acceptor, Component, ConnectedHub, HubRefusal, merge_controls
+from broker.spoke.component import Acceptor, Component, ConnectedHub, Control, HubRefusal, add_controls, merge_controls
 from broker.spoke.direct.manager import DirectManager
 from broker.spoke.direct.shortcuts import Shortcuts
 from broker.spoke.draining import CallDrain, flush_before_close
@@ -295,6 +295,11 @@ class SpokeRuntime:
         """Add a component that is imported only on use, ahead of the others."""
         self.components = (component, *self.components)
         self.controls.update(component.controls)
+
+    def add_last(self, component: Component, controls: Mapping[str, Control]) -> None:
+        """Add a component that is imported only on use, and gets its messages after the others."""
+        self.components = (*self.components, component)
+        add_controls(self.controls, controls)
 
     def start(self, ticket: Ticket | None) -> None:
         self.link.bind(ticket)

@@ -73,6 +73,7 @@ from broker.spoke.listening import listening_ticket
 from broker.spoke.log.subscription import ForeignLogSubscription, LogSubscription
 from broker.spoke.misuse import WrongTypeError
 from broker.spoke.options import SpokeOptions
+from broker.spoke.outboxes.outbox import OUTBOX_BYTES, Outbox, open_outbox
 from broker.spoke.outgoing import OutgoingKind, copy_headers, sending
 from broker.spoke.reports.receipts import Receipts, fetch_receipts
 from broker.spoke.runtime import SpokeRuntime
@@ -88,6 +89,7 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
     from broker.spoke.metrics import MetricsExporter
+    from broker.spoke.outboxes.manager import OutboxManager
 
 __all__ = ["Spoke", "connect"]
 
@@ -173,6 +175,7 @@ class Spoke:
         self._call_observers: list[CallEndedListener] = []
         self._call_listener: CallEndedListener | None = None
         self._exporter: MetricsExporter | None = None
+        self._outbox_manager: OutboxManager | None = None
         self._warned: set[str] = set()
         """The format strings of the warnings that `_warn_once` has logged."""
         self._queued_with_headers = False
@@ -815,6 +818,27 @@ class Spoke:
         await self._publisher.flush(timeout)
         self._check_queued_headers()
 
+    def outbox(
+        self, path: StrPath, *, max_bytes: int = OUTBOX_BYTES, adopt: bool = False
+    ) -> AbstractAsyncContextManager[Outbox]:
+        """Open a file that keeps events until the hub has acknowledged them, for an ``async with`` block.
+
+        The block may begin before the spoke starts, as in a lifespan. The events are sent whenever the spoke is
+        connected, and for up to 3 s more when the block ends normally. The rest stay for the next run.
+
+        Args:
+            path: The file, which is created if necessary. Its directory must exist.
+            max_bytes: The size of the file at which ``add`` raises; 256 MiB by default.
+            adopt: Send the events that another key has left in the file, under this key.
+        Returns:
+            A context manager that gives the `Outbox`.
+        Raises:
+            OutboxDamaged: The file is damaged. It is kept.
+            OutboxError: The file is already open, is not an outbox, has a later format, or cannot be written.
+            ValueError: No ``secret`` was given, or ``max_bytes`` is invalid.
+        """
+        return open_outbox(self._manage_outboxes(), self._middleware, path, max_bytes, adopt)
+
     async def receipts(
         self,
         topic: str,
@@ -1122,8 +1146,8 @@ class Spoke:
         """This spoke's blocking methods, for ``def`` handlers, ``def`` routes and other threads.
 
         They are those of `Client`: ``publish``, ``receipts``, ``call``, ``stream``, ``roll_call``, ``subscribe``,
-        ``send_file``, ``receive_file``, ``follow_file``, ``ack`` and ``wait_connected``. On the spoke's own event loop
-        they raise RuntimeError, and while it is not running they raise Closed.
+        ``send_file``, ``receive_file``, ``follow_file``, ``outbox``, ``ack`` and ``wait_connected``. On the spoke's own
+        event loop they raise RuntimeError, and while it is not running they raise Closed.
         """
         return SpokeMethods(self)
 
@@ -1210,7 +1234,7 @@ class Spoke:
 
         def export() -> None:
             if self._exporter is None:
-                self._exporter = MetricsExporter(self, self._runtime)
+                self._exporter = MetricsExporter(self, self._runtime, self._outbox_gauges)
                 self._update_call_observers()
             self._exporter.export_to(registry)
             if allow_scrape:
@@ -1348,6 +1372,26 @@ class Spoke:
         self._datagrams, self._swarms, self._repairs = runtime.datagrams, runtime.swarms, runtime.repairs
         if self._exporter is not None:
             self._exporter.follow(runtime)
+        if self._outbox_manager is not None:
+            self._outbox_manager.follow(runtime)
+
+    def _manage_outboxes(self) -> OutboxManager:
+        from broker.spoke.outboxes.manager import OutboxManager
+
+        def get_or_create() -> OutboxManager:
+            if self._outbox_manager is None:
+                self._outbox_manager = OutboxManager(self._runtime)
+            return self._outbox_manager
+
+        if self._has_generated_key:
+            raise ValueError(
+                "an outbox needs a persistent key, because only the key that added an event sends it; "
+                "pass secret=broker.keys.load_or_create(FILE), or give broker serve --key FILE"
+            )
+        return self._owner.call(get_or_create)
+
+    def _outbox_gauges(self) -> Mapping[str, int]:
+        return {} if self._outbox_manager is None else self._outbox_manager.gauges()
 
     def _rebuild_if_closed(self) -> None:
         """Create new components and connection state for a closed spoke, so that it can start again.

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import re
-import runpy
 import shlex
 import shutil
 import signal
@@ -11,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from broker import connect, keys
+from broker import Spoke, connect, keys
 from broker.errors import AccessDenied
 from tests.cli.conftest import start  # noqa: F401 - a fixture
 from tests.cli.processes import ROOT, broker, eventually, rows
@@ -81,13 +80,23 @@ async def use_own_and_neighbours_topics(fleet):
                     await take(events, 1)
 
 
-async def send_outbox(fleet, outbox, name):
+async def fill_outbox(fleet, name):
+    kiosk = Spoke(name, secret=keys.load(fleet.folder / name / "device.key"))
+    async with kiosk.outbox(fleet.folder / name / "outbox.db") as outbox:
+        outbox.add("sales.other", "refused")
+        for sale in range(25):
+            outbox.add(f"sales.{name}", sale)
+
+
+async def send_outbox(fleet, name):
     admin = connect(f"@{fleet.folder}/hub.ticket", secret=keys.load(fleet.folder / "hub-data/admin.key"))
     async with admin as office, office.subscribe(f"sales.{name}") as sales, fleet.as_kiosk(name, name) as spoke:
         await sales.settle(PATIENCE)
-        await outbox.send(spoke)
+        async with spoke.outbox(fleet.folder / name / "outbox.db") as outbox:
+            with pytest.raises(AccessDenied, match=r"sales\.other"):
+                await outbox.flush(PATIENCE)
         assert details(await take(sales, 25)) == list(range(25))
-    assert outbox.db.execute("select topic from outbox").fetchall() == [("sales.other",)]
+    assert outbox.backlog().events == 1
 
 
 @pytest.mark.system
@@ -120,12 +129,7 @@ def test_thirty_kiosks_enrol_and_end_on_the_last_configuration(start, tmp_path):
     fleet.signal(signal.SIGSTOP, *silent)
     fleet.push(6)
     assert fleet.hub.end(signal.SIGTERM) == 0
-    (tmp_path / "outbox.py").write_text(program("outbox.py"))
-    outbox = runpy.run_path(str(tmp_path / "outbox.py"))["Outbox"]
-    before_reboot = outbox(str(tmp_path / "outbox.db"))
-    before_reboot.add("sales.other", "refused")
-    for sale in range(25):
-        before_reboot.add(f"sales.{off}", sale)
+    asyncio.run(fill_outbox(fleet, off))
     fleet.start_hub()
     fleet.push(7)
     fleet.signal(signal.SIGCONT, *silent)
@@ -143,7 +147,7 @@ def test_thirty_kiosks_enrol_and_end_on_the_last_configuration(start, tmp_path):
     assert fleet.administer(*call, off).returncode != 0
     fleet.signal(signal.SIGKILL, *on)
     asyncio.run(use_own_and_neighbours_topics(fleet))
-    asyncio.run(send_outbox(fleet, outbox(str(tmp_path / "outbox.db")), off))
+    asyncio.run(send_outbox(fleet, off))
     assert not any("Traceback" in one.errors for one in (fleet.hub, *fleet.kiosks.values()))
 
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from time import monotonic
-from typing import Any, Final, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast, overload
 
 from broker.errors import CallTimeout, Closed, ConnectionLost, Refused, Unreachable
 from broker.events import Event
@@ -26,9 +26,13 @@ from broker.spoke.files.limit_rate import read_limit_rate
 from broker.spoke.files.results import Installer, Progress, ReceivedFile, SentFile
 from broker.spoke.groups.subscription import GroupSubscription
 from broker.spoke.link.link import Link
+from broker.spoke.outboxes.outbox import OUTBOX_BYTES, BlockingOutbox
 from broker.spoke.reports.receipts import Receipts
 from broker.spoke.topics.publisher import Published
 from broker.spoke.topics.subscription import Policy, Since, Subscription
+
+if TYPE_CHECKING:
+    from broker.spoke.outboxes.manager import OutboxManager
 
 __all__ = ["AsyncSpoke", "Blocking", "SpokeMethods"]
 
@@ -46,9 +50,11 @@ class AsyncSpoke(Protocol):
 
     _link: Link
     _owner: OwnerLoop
+    _middleware: tuple[Any, ...]
 
     @property
     def connected(self) -> bool: ...
+    def _manage_outboxes(self) -> OutboxManager: ...
     def neighbours(self) -> list[Neighbour]: ...
     def start(self, *args: Any, **options: Any) -> None: ...
     def subscribe(self, *args: Any, **options: Any) -> Subscription | GroupSubscription: ...
@@ -77,6 +83,10 @@ class Blocking(ABC):
     @abstractmethod
     def _loop(self) -> OwnerLoop:
         """Return the event loop on which the spoke runs."""
+
+    async def _start_outboxes(self, spoke: AsyncSpoke) -> OutboxManager:
+        """Prepare the spoke for sending outboxes, without waiting for a connection."""
+        return spoke._manage_outboxes()
 
     async def _connect(self, spoke: AsyncSpoke, timeout: float) -> None:
         spoke._link.hurry(min(timeout, CONNECT_TIMEOUT))
@@ -160,6 +170,27 @@ class Blocking(ABC):
         return self._run(
             lambda spoke, left: spoke.publish(topic, detail, timeout=left, confirm=confirm, **options), timeout
         )
+
+    def outbox(self, path: StrPath, *, max_bytes: int = OUTBOX_BYTES, adopt: bool = False) -> BlockingOutbox:
+        """Open a file that keeps events until the hub has acknowledged them.
+
+        Unlike the other methods, this does not wait for a connection. The events are sent whenever there is one.
+
+        Args:
+            path: The file, which is created if necessary. Its directory must exist.
+            max_bytes: The size of the file at which ``add`` raises; 256 MiB by default.
+            adopt: Send the events that another key has left in the file, under this key.
+        Returns:
+            The outbox. It is closed with the client or spoke at the latest.
+        Raises:
+            OutboxDamaged: The file is damaged. It is kept.
+            OutboxError: The file is already open, is not an outbox, has a later format, or cannot be written.
+            ValueError: No ``secret`` was given, or ``max_bytes`` is invalid.
+            TicketError: The ticket is missing or cannot be read.
+        """
+        spoke = self._spoke()
+        manager = self._loop().block(partial(self._start_outboxes, spoke))
+        return BlockingOutbox(manager, manager.open_file(path, max_bytes, adopt), spoke._middleware, self._loop)
 
     def receipts(
         self,

@@ -64,13 +64,21 @@ class RepairResponder(Component):
         self.controls = {"topic.repair": self.on_hub_request, "topic.batch": self.on_batch}
         self._tokens, self._refilled_at = float(MAX_BYTES_PER_SECOND), 0.0
         self.counts: Counter[str] = Counter()
+        self._ask_outboxes: Callable[[Repair], int] = lambda repair: repair.last
+
+    def consult(self, ask_outboxes: Callable[[Repair], int]) -> None:
+        """Leave events to the spoke's outboxes. The function returns the number up to which they lack a range."""
+        self._ask_outboxes = ask_outboxes
 
     def on_hub_request(self, detail: Any) -> None:
         """Respond to the hub's request (``topic.repair``) to resend a range of events that it lacks."""
         repair, hub = RepairMessage.read(detail).range, Requester(self._send, self._control, self._link.max_frame_bytes)
         publication = self._publisher.publication_of(repair.topic, repair.epoch)
         if publication is None or publication.publisher != repair.publisher:
-            self.respond(hub, repair)
+            # The hub acknowledges what a publisher calls lost, and an outbox would then delete it.
+            last = self._ask_outboxes(repair) if repair.publisher == self._link.node_id else repair.last
+            if repair.first <= last:
+                self.respond(hub, repair._replace(last=last))
         elif self._admit_request():
             self._send_own_events(hub, repair, publication)
 

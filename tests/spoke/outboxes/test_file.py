@@ -1,0 +1,193 @@
+"""An outbox's file: its limit, its lock, damage, and files that something else has written."""
+
+import json
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from broker import Spoke
+from broker.errors import NotJson, OutboxDamaged, OutboxError, OutboxFull, TopicError
+from tests.cli.processes import environment
+from tests.disks import mounted
+from tests.rig import TIMEOUT, details
+from tests.spoke.outboxes.rig import KEY, drain, fill, logged, offline, online
+
+OPENING = f"""
+import asyncio, os, sys
+from broker import Spoke
+from broker.errors import OutboxError
+block = Spoke(secret={KEY!r}).outbox(sys.argv[1])
+outbox = asyncio.new_event_loop().run_until_complete(block.__aenter__())
+"""
+FORKING = """
+outbox.add("sales.a", 0)
+if os.fork() == 0:
+    try:
+        outbox.add("sales.a", "child")
+    except OutboxError as error:
+        print(error)
+    sys.exit()
+os.wait()
+outbox.add("sales.a", 1)
+os._exit(0)
+"""
+
+
+def run_program(text, path):
+    command = [sys.executable, "-c", text, path]
+    return subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=2 * TIMEOUT)
+
+
+def run_sql(path, script):
+    with closing(sqlite3.connect(path)) as database:
+        database.executescript(script)
+
+
+def add_until_full(outbox, cause):
+    """Add numbered sales, and return how many fitted."""
+    with pytest.raises(OutboxFull, match=cause):  # noqa: PT012
+        for sale in count():
+            outbox.add("sales.a", [sale, "x" * 1_000])
+    return sale
+
+
+async def test_a_full_outbox_raises_and_drops_nothing(hub, path):
+    async with offline(path, max_bytes=20_000) as outbox:
+        added = add_until_full(outbox, "max_bytes")
+    assert 15_000 < path.stat().st_size < 25_000
+    async with online(hub.ticket, path, max_bytes=20_000) as (_, outbox):
+        await outbox.flush()
+        outbox.add("sales.a", [added, "x" * 1_000])
+        await outbox.flush()
+    assert [sale for sale, _ in details(await logged(hub.ticket))] == list(range(added + 1))
+
+
+@pytest.mark.system
+async def test_a_full_disk_raises_and_the_backlog_is_still_sent(hub, tmp_path):
+    with mounted(tmp_path / "disk", "-t", "tmpfs", "-o", "size=3m", "tmpfs") as disk:
+        path = disk / "outbox.db"
+        async with offline(path) as outbox:
+            added = add_until_full(outbox, "disk")
+        with pytest.raises(OSError, match="No space"):
+            (disk / "logs").write_bytes(bytes(3_000_000))
+        async with online(hub.ticket, path) as (_, outbox):
+            await outbox.flush()
+            assert add_until_full(outbox, "disk") == 0
+            (disk / "logs").unlink()
+            outbox.add("sales.a", [added, ""])
+            await outbox.flush()
+    assert [sale for sale, _ in details(await logged(hub.ticket))] == list(range(added + 1))
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [lambda data: b"?" * 20 + data[20:], lambda data: data[:-3_000], lambda data: data[:-2_048] + bytes(2_048)],
+    ids=["header", "truncated", "page"],
+)
+async def test_a_damaged_file_is_named_and_kept(path, damage):
+    await fill(path, ["x" * 500] * 10)
+    path.write_bytes(damaged := damage(path.read_bytes()))
+    with pytest.raises(OutboxDamaged, match=str(path)):
+        await fill(path, [])
+    assert path.read_bytes() == damaged
+
+
+async def test_a_log_without_its_database_is_kept(path):
+    log = path.with_name("outbox.db-wal")
+    log.write_bytes(b"sales")
+    with pytest.raises(OutboxDamaged):
+        await fill(path, [])
+    assert log.read_bytes() == b"sales"
+
+
+async def test_a_damaged_event_is_never_sent(hub, path):
+    await fill(path, ["1 euro", "2 euro", "3 euro"])
+    path.write_bytes(path.read_bytes().replace(b"2 euro", b"9 euro"))
+    async with online(hub.ticket, path) as (_, outbox):
+        with pytest.raises(OutboxDamaged, match=str(path)):
+            await outbox.flush()
+        assert outbox.discard_refused("sales.a") == 1
+        await outbox.flush()
+    assert details(await logged(hub.ticket)) == ["1 euro", "3 euro"]
+
+
+@pytest.mark.slow
+async def test_an_open_outbox_is_refused_to_this_process_and_to_another(path):
+    await fill(path, [0])
+    async with offline(path):
+        with pytest.raises(OutboxError, match="already open"):
+            await fill(path, [])
+        assert "already open" in run_program(OPENING, path).stderr
+
+
+@pytest.mark.slow
+async def test_a_forked_child_neither_adds_nor_harms_the_file(hub, path):
+    assert "before a fork" in run_program(OPENING + FORKING, path).stdout
+    await drain(hub.ticket, path)
+    assert details(await logged(hub.ticket)) == [0, 1]
+
+
+async def test_format_1_is_read(hub, path):
+    run_sql(path, Path(__file__).with_name("format_1.sql").read_text())
+    await drain(hub.ticket, path)
+    [event] = await logged(hub.ticket)
+    assert (event.detail, event.id, event.headers) == ({"cents": 450}, "sale-1", {"shift": "late"})
+
+
+async def test_a_later_format_and_another_database_are_left_alone(path):
+    await fill(path, [0])
+    run_sql(path, "pragma user_version = 2")
+    other = path.with_name("shop.db")
+    run_sql(other, "create table prices (item, cents)")
+    for file, reason in (path, "has format 2"), (other, "another database.*prices"):
+        before = file.read_bytes()
+        with pytest.raises(OutboxError, match=reason):
+            await fill(file, [])
+        assert file.read_bytes() == before
+
+
+async def test_the_events_of_the_former_recipe_are_taken_over(hub, path, caplog):
+    def add_as_the_recipe(id, topic, detail):
+        with closing(sqlite3.connect(path, isolation_level=None)) as database:
+            database.execute("create table if not exists outbox (id, topic, detail)")
+            database.execute("insert into outbox values (?, ?, ?)", (id, topic, json.dumps(detail)))
+
+    add_as_the_recipe("a", "sales.a", "café")
+    add_as_the_recipe("invalid", "sales.*", 0)
+    add_as_the_recipe("b", "sales.a", 1)
+    await fill(path, [2])
+    add_as_the_recipe("after a rollback", "sales.a", 3)
+    await drain(hub.ticket, path)
+    events = await logged(hub.ticket)
+    assert details(events) == ["café", 1, 2, 3]
+    assert [event.id for event in events] == ["a", "b", None, "after a rollback"]
+    assert "no hub accepts" in caplog.text
+    with closing(sqlite3.connect(path)) as database:
+        assert database.execute("select id from outbox").fetchall() == [("invalid",)]
+
+
+async def test_bad_arguments_are_refused_at_once(path):
+    with pytest.raises(ValueError, match="persistent key"):
+        Spoke().outbox(path)
+    for options, error in ({"max_bytes": 256}, ValueError), ({"adopt": "false"}, TypeError):
+        with pytest.raises(error, match=next(iter(options))):
+            await offline(path, **options).__aenter__()
+    with pytest.raises(OutboxError, match="No such file"):
+        await fill(path / "outbox.db", [])
+    async with offline(path) as outbox:
+        for options, error in [
+            ({"topic": "sales.*"}, TopicError),
+            ({"detail": object()}, NotJson),
+            ({"id": 7}, TypeError),
+            ({"key": ""}, ValueError),
+            ({"headers": {"shift": 1}}, TypeError),
+        ]:
+            with pytest.raises(error):
+                outbox.add(**{"topic": "sales.a"} | options)
+        assert outbox.backlog().events == 0
+    assert path.stat().st_mode & 0o777 == 0o600

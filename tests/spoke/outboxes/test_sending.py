@@ -1,0 +1,282 @@
+"""An outbox's events reach the hub's log once and in order."""
+
+import asyncio
+import shutil
+import time
+from contextlib import asynccontextmanager
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from broker import Client, HubConfig, Spoke, connect
+from broker.errors import AccessDenied, CallTimeout, Closed, EventTooLarge, OutboxError
+from broker.protocol.topics import outbox_queue
+from broker.runtime.clock import SystemClock
+from tests import releases
+from tests.cli.conftest import start  # noqa: F401 - a fixture
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, details, take, until
+from tests.spoke.outboxes.rig import KEY, OTHER_KEY, drain, fill, logged, offline, online
+
+MIB = 1024 * 1024
+
+
+def allowing(*topics):
+    return {"default": ["till"], "scopes": {"till": {"publish": ["sales.end", *topics], "subscribe": [">"]}}}
+
+
+def allow(hub, *topics):
+    hub.reload(HubConfig(open=True, http="", data=hub.config.data, access=allowing(*topics)))
+
+
+async def test_an_event_keeps_its_options_and_the_time_of_add(hub, path):
+    class Tracing:
+        def outgoing(self, message):
+            message.headers["trace"] = message.name
+
+    before = time.time()
+    async with Spoke(secret=KEY, middleware=[Tracing()]).outbox(path) as outbox:
+        outbox.add("sales.a", {"item": "café }"}, id="sale-1", key="basket", headers={"shift": "late"})
+    after = time.time()
+    await drain(hub.ticket, path)
+    [event] = await logged(hub.ticket)
+    assert (event.detail, event.id, event.meta["key"]) == ({"item": "café }"}, "sale-1", "basket")
+    assert event.headers == {"shift": "late", "trace": "sales.a"}
+    assert before - 0.001 <= event.timestamp <= after
+
+
+async def test_the_order_holds_across_runs_topics_and_a_clock_at_1970(hub, path):
+    class UnsetClock(SystemClock):
+        time = staticmethod(lambda: 5.0)
+
+    for run, clock in enumerate([None, UnsetClock(), None]):
+        async with Spoke(secret=KEY, clock=clock).outbox(path) as outbox:
+            for sale in range(10 * run, 10 * run + 10):
+                outbox.add(f"sales.{sale % 3}", sale)
+    async with connect(hub.ticket) as office, office.subscribe("sales.*") as live:
+        await live.settle(TIMEOUT)
+        assert (await drain(hub.ticket, path)).events == 0
+        assert sorted(details(await take(live, 30))) == list(range(30))
+        assert await live.settle(TIMEOUT) == "complete"
+    events = await logged(hub.ticket)
+    assert details(events) == list(range(30))
+    assert events[10].timestamp == 5.0
+
+
+async def test_a_restored_file_repeats_nothing_and_its_new_events_arrive(hub, path):
+    await fill(path, [0, 1])
+    backup = path.read_bytes()
+    await fill(path, [2])
+    await drain(hub.ticket, path)
+    path.write_bytes(backup)
+    await fill(path, [3, 4])
+    assert (await drain(hub.ticket, path)).events == 0
+    assert details(await logged(hub.ticket)) == list(range(5))
+
+
+async def test_events_of_another_key_stay_until_they_are_adopted(hub, path, caplog):
+    await fill(path, ["old 1", "old 2"], key=OTHER_KEY)
+    await fill(path, ["own"])
+    backlog = await drain(hub.ticket, path)
+    assert (backlog.events, backlog.foreign_events) == (0, 2)
+    assert "2 events of another key" in caplog.text
+    copy = shutil.copy(path, path.with_name("copy.db"))
+    for file in path, copy:
+        assert (await drain(hub.ticket, file, adopt=True)).foreign_events == 0
+    events = await logged(hub.ticket)
+    assert details(events) == ["own", "old 1", "old 2"]
+    assert len({event.author for event in events}) == 1
+
+
+async def test_publish_and_two_outboxes_share_a_topic_through_reconnects(hub, path):
+    async with online(hub.ticket, path) as (spoke, first), spoke.outbox(path.with_name("second.db")) as second:
+        for sale in range(12):
+            first.add("sales.a", sale, id="first")
+            second.add("sales.a", sale, id="second")
+            await spoke.publish("sales.a", sale, id="published", confirm=True)
+            if sale % 4 == 0:
+                cut(hub, "till")
+        await asyncio.gather(first.flush(), second.flush())
+    events = await logged(hub.ticket)
+    for source in "first", "second", "published":
+        assert [event.detail for event in events if event.id == source] == list(range(12))
+
+
+async def test_a_denied_topic_blocks_no_other_and_follows_when_it_is_allowed(hub, path):
+    allow(hub, "sales.a")
+    await fill(path, [2, 3], "sales.b")
+    await fill(path, [0, 1])
+    async with online(hub.ticket, path) as (spoke, outbox):
+        with pytest.raises(AccessDenied, match=r"sales\.b"):
+            await outbox.flush()
+        assert (outbox.backlog().events, list(outbox.backlog().refused)) == (2, ["sales.b"])
+        await spoke.flush()
+        allow(hub, "sales.*")
+        await until(lambda: not outbox.backlog().events)
+    assert details(await logged(hub.ticket)) == [0, 1, 2, 3]
+
+
+async def test_events_that_are_denied_on_their_way_are_sent_again_in_a_new_sequence(hub, path):
+    async with online(hub.ticket, path) as (_, outbox):
+        outbox.add("sales.a", 0)
+        await outbox.flush()
+        allow(hub)
+        outbox.add("sales.a", 1)
+        outbox.add("sales.a", 2)
+        with pytest.raises(AccessDenied):
+            await outbox.flush()
+        outbox.add("sales.a", 3)
+        allow(hub, "sales.a")
+        await until(lambda: not outbox.backlog().events)
+    assert [(event.detail, event.seq) for event in await logged(hub.ticket)] == [(0, 1), (1, 1), (2, 2), (3, 1)]
+
+
+async def test_only_a_refused_topic_can_be_discarded(hub, path):
+    allow(hub, "sales.a")
+    await fill(path, [1, 2], "slaes.a")
+    async with online(hub.ticket, path) as (_, outbox):
+        await until(lambda: outbox.backlog().refused)
+        outbox.add("sales.a", 0)
+        assert outbox.discard_refused("sales.a") == 0
+        assert outbox.discard_refused("slaes.a") == 2
+        await outbox.flush()
+    assert details(await logged(hub.ticket)) == [0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("carrier", ["stream", "gossip"])
+async def test_an_oversized_event_holds_its_topic_until_it_is_discarded(tmp_path, path, carrier):
+    await fill(path, [0, "x" * 100_000, 2])
+    await fill(path, [1], "sales.b")
+    async with (
+        a_hub(data=tmp_path / "hub", limits={"max_frame_bytes": 65_536}) as hub,
+        connect(hub.ticket) as office,
+        office.subscribe("sales.a", carrier=carrier, since="start") as live,
+        online(hub.ticket, path) as (_, outbox),
+    ):
+        with pytest.raises(EventTooLarge, match="discard_refused"):
+            await outbox.flush()
+        with pytest.raises(EventTooLarge):
+            outbox.add("sales.b", "x" * 100_000)
+        assert outbox.discard_refused("sales.a") == 1
+        await outbox.flush()
+        assert details(await logged(hub.ticket)) == [0, 1, 2]
+        assert details(await take(live, 2)) == [0, 2]
+        assert str(await live.settle(TIMEOUT)).startswith("lost")
+
+
+@pytest.mark.slow
+async def test_a_topic_that_a_full_store_holds_back_is_passed_and_loses_nothing(tmp_path, path, monkeypatch):
+    monkeypatch.setattr(outbox_queue, "STALL_TIMEOUT", 0.2)
+    await fill(path, ([sale, "x" * 30_000] for sale in range(60)), "jobs")
+    await fill(path, ["passes"])
+    rules = {"retention": {"jobs": {"until_acked": True, "events": 10}}}
+    async with (
+        a_hub(data=tmp_path / "hub", topics=rules, store={"waiting_bytes": MIB}) as hub,
+        connect(hub.ticket) as office,
+        office.subscribe("sales.a", since="start") as sales,
+        online(hub.ticket, path) as (spoke, outbox),
+    ):
+        await spoke.publish("other", confirm=True)  # the spoke then takes a round trip to echo a rewind
+        assert details(await take(sales, 1)) == ["passes"]
+        await until(lambda: MetricValues(hub)("store_turned_away_total"))
+        async with office.subscribe("jobs", group="workers", since="start", in_order=True) as jobs:
+            assert [event.detail[0] for event in await take(jobs, 60)] == list(range(60))
+        await outbox.flush()
+
+
+async def test_a_sequence_continues_at_a_hub_that_has_never_seen_it(hub, path):
+    spoke = Spoke(secret=KEY)
+    async with spoke.outbox(path) as outbox:
+        async with a_hub() as first, spoke.running(first.ticket):
+            outbox.add("sales.a", 0)
+            await outbox.flush()
+        outbox.add("sales.a", 1)
+        with pytest.raises(Closed, match="keeps its events"):
+            await outbox.flush()
+        async with spoke.running(hub.ticket):
+            await outbox.flush()
+    assert details(await logged(hub.ticket)) == [1]
+
+
+async def test_a_plain_handler_adds_to_the_outbox_of_the_lifespan(hub, path):
+    @asynccontextmanager
+    async def lifespan(app):
+        async with app.outbox(path) as app.sales:
+            yield
+
+    app = Spoke(secret=KEY, lifespan=lifespan)
+
+    @app.operation
+    def sell(sale: int) -> None:
+        app.sales.add("sales.a", sale)
+
+    async with app.running(hub.ticket), connect(hub.ticket) as cashier:
+        await asyncio.gather(*(cashier.call("sell", {"sale": sale}) for sale in range(20)))
+        await until(lambda: not app.sales.backlog().events)
+    assert sorted(details(await logged(hub.ticket))) == list(range(20))
+
+
+async def test_a_client_adds_before_its_hub_exists(hub, path, tmp_path):
+    def sell():
+        with Client(f"@{tmp_path}/ticket", secret=KEY, options=FAST) as client:
+            outbox = client.outbox(path)
+            outbox.add("sales.a", 0)
+            with pytest.raises(CallTimeout, match="1 event"):
+                outbox.flush(0.01)
+            (tmp_path / "ticket").write_text(hub.ticket)
+            outbox.flush()
+        with pytest.raises(Closed):
+            outbox.add("sales.a", "late")
+        outbox.close()
+        with Client(hub.ticket, secret=KEY) as client, client.outbox(path) as outbox:
+            outbox.add("sales.a", 1)
+
+    await asyncio.to_thread(sell)
+    assert details(await logged(hub.ticket)) == [0, 1]
+
+
+async def test_a_key_that_changes_after_the_opening_sends_nothing(hub, path):
+    spoke = Spoke(secret=KEY)
+    async with spoke.outbox(path) as outbox:
+        outbox.add("sales.a", 0)
+        spoke.configure(secret=OTHER_KEY)
+        async with spoke.running(hub.ticket):
+            with pytest.raises(OutboxError, match="key has changed"):
+                await outbox.flush()
+    assert await logged(hub.ticket) == []
+
+
+async def test_an_empty_outbox_is_flushed_without_a_hub(path):
+    async with offline(path) as outbox:
+        await outbox.flush(0)
+
+
+async def test_the_metrics_show_the_backlog(hub, path):
+    def gauges(*names):
+        return [registry.get_sample_value(f"broker_spoke_outbox_{name}") for name in names]
+
+    allow(hub)
+    await fill(path, range(3), key=OTHER_KEY)
+    await fill(path, range(2))
+    registry = CollectorRegistry()
+    async with connect(hub.ticket, secret=KEY) as spoke:
+        spoke.export_metrics(registry)
+        assert gauges("events") == [None]
+        async with spoke.outbox(path, max_bytes=MIB) as outbox:
+            await until(lambda: outbox.backlog().refused)
+            assert gauges("events", "foreign_events", "refused_topics") == [2, 3, 1]
+            assert gauges("bytes", "limit_bytes") == [path.stat().st_size, MIB]
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("release", releases.peers(releases.since("b7ca666")))
+async def test_a_hub_of_an_earlier_release_stores_each_event_once(release, start, tmp_path, path):  # noqa: F811
+    flags = "--open", "--http", "off", "--data", "data", "--json"
+    ticket = start("hub", *flags, cwd=tmp_path, **releases.environment(release)).row()["ticket"]
+    await fill(path, [0, 1])
+    backup = path.read_bytes()
+    await drain(ticket, path)
+    path.write_bytes(backup)
+    await fill(path, [2])
+    await drain(ticket, path)
+    assert details(await logged(ticket)) == [0, 1, 2]
