@@ -10,7 +10,7 @@ def queued_repairs(hub: Hub, conn: int) -> int:
     return len(hub.router.lagging._repairs.get(conn, ()))
 
 
-def open_outboxes(spoke: Spoke) -> int:
+def open_send_buffers(spoke: Spoke) -> int:
     """Return the number of topics for which a spoke has a send buffer."""
     return len(spoke._publisher._boxes)
 

@@ -12,9 +12,9 @@ from broker import Event, SpokeOptions
 from broker.errors import CallTimeout, ExecutionFailed
 from broker.protocol.topics.publication import MAX_UNACKED_EVENTS
 from broker.spoke.gossip import swarms
-from broker.spoke.topics import outbox, subscription
+from broker.spoke.topics import send_buffer, subscription
 from broker.spoke.topics.subscription import Subscription
-from tests.faults.rig import inject_head, open_outboxes, swarm_sequences
+from tests.faults.rig import inject_head, open_send_buffers, swarm_sequences
 from tests.rig import FAST, TIMEOUT, a_hub, details, serving, spokes, take, until
 from tests.spoke.gossip.rig import TOPIC, publish, reading, swarm_of
 
@@ -78,7 +78,7 @@ async def test_events_that_the_hub_has_not_acknowledged() -> None:
 
 async def test_topics_of_one_publisher(monkeypatch: pytest.MonkeyPatch) -> None:
     """A fully acknowledged topic is evicted for a new one. If there is none, the new topic waits."""
-    monkeypatch.setattr(outbox, "MAX_TOPICS", 3)
+    monkeypatch.setattr(send_buffer, "MAX_TOPICS", 3)
     async with a_hub() as hub, spokes(hub.ticket, "pub", "sub", options=FAST) as (pub, sub):
         async with sub.subscribe("t.*") as events:
             await sub.call("hub.topics")
@@ -86,7 +86,7 @@ async def test_topics_of_one_publisher(monkeypatch: pytest.MonkeyPatch) -> None:
             assert sorted(details(await take(events, 100))) == list(range(100))
             assert len(set(epochs)) == 100
             await pub.flush()
-            assert open_outboxes(pub) == 3
+            assert open_send_buffers(pub) == 3
             assert {verdict.status for verdict in events.verdicts} == {"complete"}
 
         hub.router.endpoint.admit(open=False, allow=[], deny=[])

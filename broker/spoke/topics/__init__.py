@@ -1,1 +1,1 @@
-"""A spoke's side of topics: publishing (publisher.py, outbox.py) and subscribing (manager.py, subscription.py)."""
+"""A spoke's side of topics: publishing (publisher.py) and subscribing (manager.py, subscription.py)."""

@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 from broker.protocol.stall import Progress
 from broker.protocol.timeouts import ProgressDeadline, ProgressTimeout
 from broker.spoke.link.link import Link
-from broker.spoke.topics.outbox import Outboxes
+from broker.spoke.topics.send_buffer import SendBuffers
 
 __all__ = ["extended_by_progress", "hard_if_cancelled", "timeout_for"]
 
@@ -52,7 +52,7 @@ def timeout_for(timeout: float | None) -> asyncio.Timeout:
 class _Backlog:
     """Follows the events that are unacknowledged now on their way to the hub."""
 
-    def __init__(self, link: Link, boxes: Outboxes, start: float, seconds: float, *, closing: bool) -> None:
+    def __init__(self, link: Link, boxes: SendBuffers, start: float, seconds: float, *, closing: bool) -> None:
         self._link, self._closing = link, closing
         self._boxes = list(boxes.unacked)
         self._acked = list(map(_ACKED_BYTES, self._boxes))
@@ -89,7 +89,7 @@ class _Backlog:
 
 @contextmanager
 def extended_by_progress(
-    limit: asyncio.Timeout, timeout: float | None, link: Link, boxes: Outboxes, *, closing: bool = False
+    limit: asyncio.Timeout, timeout: float | None, link: Link, boxes: SendBuffers, *, closing: bool = False
 ) -> Iterator[None]:
     """Postpone ``limit`` while the events in ``boxes`` advance, if it was set for a `ProgressTimeout`.
 

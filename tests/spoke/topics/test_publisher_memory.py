@@ -9,7 +9,7 @@ import pytest
 from broker.errors import CallTimeout
 from broker.protocol.topics.publication import Publication
 from broker.protocol.topics.retained import RetentionBudget
-from broker.spoke.topics import outbox
+from broker.spoke.topics import send_buffer
 from tests.rig import TIMEOUT, a_hub, spokes, until
 from tests.spoke.topics.rig import retained_bytes
 
@@ -18,8 +18,8 @@ KB = "x" * 1000
 
 @pytest.mark.parametrize(("durable", "budget"), [(False, 200_000), (True, 50_000)])
 async def test_retention_has_one_budget_which_is_smaller_for_durable_topics(monkeypatch, tmp_path, durable, budget):
-    monkeypatch.setattr(outbox, "MAX_RETAINED_BYTES", 200_000)
-    monkeypatch.setattr(outbox, "MAX_RETAINED_DURABLE_BYTES", 50_000)
+    monkeypatch.setattr(send_buffer, "MAX_RETAINED_BYTES", 200_000)
+    monkeypatch.setattr(send_buffer, "MAX_RETAINED_DURABLE_BYTES", 50_000)
     async with a_hub(data=tmp_path if durable else None) as hub, spokes(hub.ticket, "pub") as (pub,):
         epochs = {}
         for number in range(600):
@@ -42,7 +42,7 @@ def test_a_flood_does_not_displace_the_events_of_quiet_topics():
 
 @pytest.mark.parametrize("budget", [0, 5_000])
 async def test_events_that_neither_hub_nor_publisher_has_are_reported_as_lost(monkeypatch, tmp_path, budget):
-    monkeypatch.setattr(outbox, "MAX_RETAINED_BYTES", budget)
+    monkeypatch.setattr(send_buffer, "MAX_RETAINED_BYTES", budget)
     file = tmp_path / "hub.ticket"
     first = await (running := a_hub()).__aenter__()
     file.write_text(first.ticket)
@@ -69,7 +69,7 @@ async def test_events_that_neither_hub_nor_publisher_has_are_reported_as_lost(mo
 
 
 async def test_unacknowledged_events_have_one_bound_over_all_topics(monkeypatch):
-    monkeypatch.setattr(outbox, "MAX_UNACKED_BYTES", 10_000)
+    monkeypatch.setattr(send_buffer, "MAX_UNACKED_BYTES", 10_000)
     async with a_hub() as hub, spokes(hub.ticket, "pub") as (pub,):
         hub.router.endpoint.admit(open=False, allow=[], deny=[])
         await until(lambda: not pub.connected)
@@ -89,7 +89,7 @@ async def test_flushes_that_give_up_behind_a_stuck_topic_keep_no_evicted_buffers
         boxes.on_published(box, box.publication.next_seq, len(box.publication.publish(0)))
         return box
 
-    boxes = outbox.Outboxes()
+    boxes = send_buffer.SendBuffers()
     stuck = publish("stuck")
     for number in range(20):
         first = boxes.flushes.begin()

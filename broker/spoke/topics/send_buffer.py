@@ -1,4 +1,4 @@
-"""A publisher's send state: one `Outbox` for each topic, and the `Outboxes` table with the limits that they share.
+"""A publisher's send state: one `SendBuffer` for each topic, and the `SendBuffers` table with their shared limits.
 
 publisher.py decides when events are sent and by which route. protocol/topics/publication.py holds the events.
 """
@@ -19,10 +19,10 @@ from broker.protocol.topics.retained import MAX_RETAINED_BYTES, MAX_RETAINED_DUR
 from broker.runtime.clock import Timer
 from broker.spoke.topics.refusals import Origins, Refusal
 
-__all__ = ["MAX_TOPICS", "Outbox", "Outboxes", "SwarmSender"]
+__all__ = ["MAX_TOPICS", "SendBuffer", "SendBuffers", "SwarmSender"]
 
 MAX_TOPICS: Final = 10_000
-"""The most topics for which a publishing spoke keeps a send buffer (outbox). Each buffer also holds its topic's newest
+"""The most topics for which a publishing spoke keeps a send buffer. Each buffer also holds its topic's newest
 events, so that they can be resent to a hub that has restarted."""
 MAX_UNACKED_BYTES: Final = 256 * 1024 * 1024
 """The most bytes of published events, over all topics of a spoke, that may wait for the hub's acknowledgement. One
@@ -53,7 +53,7 @@ class SwarmSender(Protocol):
 
 
 @dataclass(eq=False, repr=False, slots=True)
-class Outbox:
+class SendBuffer:
     """The send state of one topic at its publisher: unsent events, the current route, and waiting callers.
 
     `Publisher` changes its attributes directly.
@@ -106,7 +106,7 @@ class Outbox:
     confirming: OrderedDict[int, asyncio.Future[None]] = field(default_factory=OrderedDict)
     """The futures of the ``publish(confirm=True)`` calls that wait for the hub, by rising sequence number."""
     counted_bytes: int = 0
-    """This topic's current share of `Outboxes.unacked_bytes`, the total size of the published events that the hub
+    """This topic's current share of `SendBuffers.unacked_bytes`, the total size of the published events that the hub
     has not acknowledged."""
 
     @property
@@ -164,7 +164,7 @@ class Outbox:
 
 class _Flush(NamedTuple):
     done: asyncio.Future[bool]
-    wanted: dict[Outbox, int]
+    wanted: dict[SendBuffer, int]
 
 
 class Flushes:
@@ -176,7 +176,7 @@ class Flushes:
     """
 
     def __init__(self) -> None:
-        self.unclaimed: dict[Outbox, int] = {}
+        self.unclaimed: dict[SendBuffer, int] = {}
         """By send buffer, the newest sequence number for which no flush waits yet. The publisher adds to it."""
         self.waiting: deque[_Flush] = deque()
 
@@ -219,13 +219,13 @@ class Flushes:
                 done.set_result(False)
 
 
-class Outboxes(dict[str, Outbox]):
-    """A publisher's send buffers (outboxes) by topic, at most `MAX_TOPICS`, with the byte limits and waiting callers
+class SendBuffers(dict[str, SendBuffer]):
+    """A publisher's send buffers by topic, at most `MAX_TOPICS`, with the byte limits and waiting callers
     that they share."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.unacked: dict[Outbox, None] = {}
+        self.unacked: dict[SendBuffer, None] = {}
         """The send buffers of the topics that have events which the hub has not acknowledged."""
         self._idle: OrderedDict[str, None] = OrderedDict()
         """The topics whose send buffers may be evicted, oldest first: those that the hub has fully acknowledged or
@@ -246,15 +246,15 @@ class Outboxes(dict[str, Outbox]):
     def half_full(self) -> bool:
         return self.unacked_bytes >= MAX_UNACKED_BYTES // 2
 
-    def add(self, publication: Publication) -> Outbox:
+    def add(self, publication: Publication) -> SendBuffer:
         """Create the send buffer of a topic that has had no events yet."""
-        box = self[publication.topic] = Outbox(publication)
+        box = self[publication.topic] = SendBuffer(publication)
         self._idle[publication.topic] = None
         if self.waiters:
             wake_all(self.waiters)
         return box
 
-    def on_published(self, box: Outbox, seq: int, size: int) -> None:
+    def on_published(self, box: SendBuffer, seq: int, size: int) -> None:
         """Account for a topic's new event of ``size`` bytes."""
         box.counted_bytes += size
         self.unacked_bytes += size
@@ -271,13 +271,13 @@ class Outboxes(dict[str, Outbox]):
             named.append(format_count(len(left) - MAX_LISTED_TOPICS, "more topic"))
         return "; ".join(named)
 
-    def retain(self, box: Outbox, *, durable: bool) -> None:
+    def retain(self, box: SendBuffer, *, durable: bool) -> None:
         """Charge a topic's acknowledged events, which are kept for resending, to a memory budget that topics share.
         Durable topics have one budget, and all other topics have another."""
         (self._retained if durable else self._retained_durable).remove(box.publication)
         (self._retained_durable if durable else self._retained).update(box.publication)
 
-    def refresh(self, box: Outbox) -> None:
+    def refresh(self, box: SendBuffer) -> None:
         """Update the shared accounting after one topic's send buffer has changed, and wake the ``publish`` and
         ``flush`` calls that can now continue.
 
@@ -322,7 +322,7 @@ class Outboxes(dict[str, Outbox]):
         self._retained.remove(box.publication)
         self._retained_durable.remove(box.publication)
 
-    def _count(self, box: Outbox, size: int) -> None:
+    def _count(self, box: SendBuffer, size: int) -> None:
         self.unacked_bytes += size - box.counted_bytes
         if size < box.counted_bytes:
             box.acked_bytes += box.counted_bytes - size
