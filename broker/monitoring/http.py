@@ -29,14 +29,19 @@ from broker.monitoring.exposition import content_type, encode
 from broker.runtime.container import health_endpoint
 from broker.runtime.descriptors import open_file_limit
 
-__all__ = ["beyond_limit", "keeping_open", "serve_http"]
+__all__ = ["beyond_limit", "is_crowded", "keeping_open", "serve_http"]
 
 log = logging.getLogger("broker.transport")
 
 SHUTDOWN_SECONDS: Final = 1.0
 """Seconds that a running request gets to finish when the HTTP server stops."""
 IDLE_SECONDS: Final = 30.0
-"""Seconds after which an idle HTTP connection is closed. A scraper with an interval of 15 s keeps its connection."""
+"""Seconds that a new connection has for its first request."""
+KEEP_ALIVE_SECONDS: Final = 620.0
+"""Seconds for which a connection stays open after a response.
+
+It outlasts a load balancer's pool of up to ten minutes. A POST that crossed the server's close would get a 502.
+"""
 MAX_CONNECTIONS: Final = 256
 """The number of HTTP connections above which the oldest is closed. Each uses a file descriptor that peers may need, so
 they never get more than a quarter of those."""
@@ -61,8 +66,28 @@ Above it, blocking the event loop costs more than a thread does. A typical scrap
 """
 HTTP_FLAG_ADVICE: Final = "choose another address with --http HOST:PORT, or disable HTTP with --http off"
 NO_STORE: Final = {"Cache-Control": "no-store"}
-_KEPT_OPEN: Final = web.AppKey("kept_open", set[object])
-_BEYOND_LIMIT: Final = web.AppKey("beyond_limit", set[object])
+
+
+class _ConnectionLimit:
+    """Keeps the connections of one server at about `MAX_CONNECTIONS`."""
+
+    def __init__(self) -> None:
+        self.limit = min(MAX_CONNECTIONS, open_file_limit() // 4)
+        self.server: web.Server | None = None
+        self.kept_open: set[object] = set()
+        self.exempt: set[object] = set()
+
+    def counted(self) -> list[web.RequestHandler]:
+        """Return the connections that count, oldest first. aiohttp lists a closed one until its task has ended."""
+        listed = self.server.connections if self.server else []
+        return [one for one in listed if one not in self.exempt and one.transport is not None]
+
+    def make_room(self) -> None:
+        if len(counted := self.counted()) >= self.limit:
+            next((one for one in counted if one not in self.kept_open), counted[0]).force_close()
+
+
+_CONNECTIONS: Final = web.AppKey("connections", _ConnectionLimit)
 
 
 class _RequestErrors(logging.Logger):
@@ -114,7 +139,7 @@ async def serve_http(
         logger=_RequestErrors("aiohttp"),
         auto_decompress=False,  # aiohttp takes a truncated gzip body for a whole one
         shutdown_timeout=SHUTDOWN_SECONDS,
-        keepalive_timeout=IDLE_SECONDS,
+        keepalive_timeout=KEEP_ALIVE_SECONDS,
     )
     await runner.setup()
     try:
@@ -131,17 +156,24 @@ async def serve_http(
             await acceptor.close()
             await asyncio.wait(tasks)  # asyncio logs a crash of theirs
     finally:
+        runner.app[_CONNECTIONS].server = None  # it refers to the application
         await runner.cleanup()
 
 
 def keeping_open(request: web.Request) -> AbstractContextManager[None]:
     """Make a request's connection the last to be closed at `MAX_CONNECTIONS`. Use it only for known clients."""
-    return _member_of(request.app[_KEPT_OPEN], request.protocol)
+    return _member_of(request.app[_CONNECTIONS].kept_open, request.protocol)
 
 
 def beyond_limit(request: web.Request) -> AbstractContextManager[None]:
     """Keep a request's connection from counting towards `MAX_CONNECTIONS`. The caller must limit such requests."""
-    return _member_of(request.app[_BEYOND_LIMIT], request.protocol)
+    return _member_of(request.app[_CONNECTIONS].exempt, request.protocol)
+
+
+def is_crowded(request: web.Request) -> bool:
+    """Return whether a request's server has more than half of `MAX_CONNECTIONS`."""
+    connections = request.app[_CONNECTIONS]
+    return len(connections.counted()) > connections.limit // 2
 
 
 @contextmanager
@@ -154,8 +186,7 @@ def _member_of(connections: set[object], connection: object) -> Iterator[None]:
 
 
 async def _close_unused_connections(runner: web.AppRunner) -> None:
-    """Close the connections that have not sent their first request in time. Up to at least 3.14.0, aiohttp's keep-alive
-    timeout starts only after a response."""
+    """Close the connections that have not sent their first request in time."""
     assert runner.server is not None
     while True:
         connections = runner.server.connections
@@ -169,11 +200,12 @@ async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, ad
     requests = runner.server
     assert requests is not None
 
-    loop, limit = asyncio.get_running_loop(), min(MAX_CONNECTIONS, open_file_limit() // 4)
+    loop = asyncio.get_running_loop()
+    connections = runner.app[_CONNECTIONS]
+    connections.server = requests
 
     async def serve(connection: socket.socket) -> None:
-        if len(others := requests.connections) >= limit + len(runner.app[_BEYOND_LIMIT]):
-            next((one for one in others if one not in runner.app[_KEPT_OPEN]), others[0]).force_close()
+        connections.make_room()
         secure: dict[str, Any] = {}
         if tls is not None:
             tls.reload_if_changed()
@@ -185,7 +217,7 @@ async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, ad
         with closing(
             await aiofastnet.create_server(loop, requests, *split_address(address), start_serving=False)
         ) as bound:
-            return Acceptor([one.dup() for one in bound.sockets], serve, min(ACCEPT_BATCH, limit // 4))
+            return Acceptor([one.dup() for one in bound.sockets], serve, min(ACCEPT_BATCH, connections.limit // 4))
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             problem = "is in use by another program"
@@ -225,8 +257,7 @@ def _application(
         return web.Response(text=status(), headers=NO_STORE)
 
     app = web.Application()
-    app[_KEPT_OPEN] = set()
-    app[_BEYOND_LIMIT] = set()
+    app[_CONNECTIONS] = _ConnectionLimit()
     own = [web.get("/", page), web.get("/healthz", healthz), web.get("/readyz", readyz)]
     if registry is not None:
         own.append(web.get("/metrics", partial(metrics, registry)))

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
+from contextlib import ExitStack, closing
 
 import aiohttp
 import pytest
@@ -12,7 +14,9 @@ from broker.errors import BindError
 from broker.hub.metrics.metrics import HubMetrics
 from broker.monitoring import http
 from broker.monitoring.http import serve_http
-from tests.rig import TIMEOUT
+from tests.rig import TIMEOUT, until
+
+REQUEST = b"GET /healthz HTTP/1.1\r\nHost: hub\r\n\r\n"
 
 
 class Server:
@@ -73,17 +77,43 @@ async def test_the_status_page_and_unknown_paths(server: Server) -> None:
     assert (await server.get("/nothing"))[0] == 404
 
 
-async def test_idle_connections_are_closed(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_connection_without_a_request_is_closed_long_before_a_pooled_one(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(http, "IDLE_SECONDS", 0.1)
     async with serve_http(
         "127.0.0.1:0", registry=server.metrics.registry, not_ready=lambda: None, status=str
     ) as address:
         host, port = address.split(":")
+        pooled_reader, pooled = await asyncio.open_connection(host, int(port))
+        pooled.write(REQUEST)
+        await pooled_reader.readuntil(b"}")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(b"GET /healthz HTTP/1.1\r\n")  # and never the rest
         async with asyncio.timeout(TIMEOUT):
             assert await reader.read() == b""
         writer.close()
+        with closing(pooled):
+            pooled.write(REQUEST)
+            assert b" 200 " in await pooled_reader.readline()
+
+
+async def test_the_limit_holds_for_connections_that_arrive_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http, "MAX_CONNECTIONS", 32)
+    async with serve_http("127.0.0.1:0", registry=None, not_ready=lambda: None, status=str) as address:
+        host, port = address.split(":")
+        readers = []
+        with ExitStack() as stack:
+            for _ in range(10):
+                batch = [socket.create_connection((host, int(port))) for _ in range(8)]
+                for connection in batch:
+                    connection.sendall(REQUEST)
+                for connection in batch:
+                    reader, writer = await asyncio.open_connection(sock=connection)
+                    stack.callback(writer.close)
+                    await reader.readuntil(b"}")
+                    readers.append(reader)
+            await until(lambda: sum(not one.at_eof() for one in readers) <= 32 + 8)
 
 
 async def test_the_oldest_connection_is_closed_at_the_limit(server: Server) -> None:
