@@ -1,11 +1,13 @@
 """``POST /publish/TOPIC`` and ``POST /call/OPERATION``: checks each request, and turns its outcome into a response.
 
-http_connection.py passes the event or call to the router. docs/programs/http.md is the manual.
+http_connection.py passes the event or call to the router, and http_receipts.py waits for receipts.
+docs/programs/http.md is the manual.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from base64 import b64decode
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -19,23 +21,26 @@ from broker import _gossip_ext as ext
 from broker import errors
 from broker.hub.access.admission import Admission
 from broker.hub.access.gate import REASONS
+from broker.hub.access.limits import NodeLimits
 from broker.hub.http_connection import HttpConnection, LimitReached
+from broker.hub.http_receipts import ReceiptWaits
+from broker.hub.http_shares import Shares
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.web import Refusal, Web
-from broker.monitoring.http import keeping_open
+from broker.monitoring.http import is_crowded, keeping_open
 from broker.protocol.access.login import secret_of
-from broker.protocol.reports.message import RECEIPTS
 from broker.protocol.topics.retention import MAX_KEY_CHARS, MAX_TTL
 from broker.protocol.units import DURATION_FORMS, parse_duration
 from broker.protocol.values import loads
 from broker.protocol.wire import CloseCode
-from broker.receipts import QUERY_TIMEOUT, poll_receipts, receipt_to_json
 
 __all__ = ["HttpApi"]
 
 MAX_HTTP_REQUESTS: Final = 128
 MAX_HTTP_BODY_BYTES: Final = 128 * 1_048_576
 """The most bytes of the bodies of all requests in progress."""
+MAX_HTTP_SEQUENCES: Final = 100_000
+"""The sequences that the connections of all tokens share."""
 BODY_SECONDS: Final = 30.0
 PUBLISH_TIMEOUT, CALL_TIMEOUT = 10.0, 30.0
 PARAMETERS: Final = {"publish": ("id", "key", "ttl", "timeout", "receipts", "max_offline"), "call": ("to", "timeout")}
@@ -43,8 +48,8 @@ MAX_SECONDS: Final = {"timeout": 60, "receipts": 60, "ttl": MAX_TTL, "max_offlin
 """The highest value of each parameter that is a duration, in seconds."""
 NO_TOKEN: Final = "send a token from `broker key token` in the header 'Authorization: Bearer TOKEN'"
 NOT_ADMITTED: Final = "it is not admitted; run `broker ls INVITE spokes --key TOKEN_FILE`, or add it to admission.allow"
-HEADERS: Final = {401: {"WWW-Authenticate": "Bearer"}, 429: {"Retry-After": "1"}}
-"""Response headers by status. A challenge for Basic would make browsers ask for a token, and remember it."""
+CHALLENGE: Final = {"WWW-Authenticate": "Bearer"}
+"""The headers of a 401. A challenge for Basic would make browsers ask for a token, and remember it."""
 
 
 class _NoToken(errors.Refused):
@@ -62,11 +67,24 @@ STATUSES: Final = {
 class HttpApi:
     """Serves the requests of admitted tokens while the hub ``is_ready``, and owns the connection of each."""
 
-    def __init__(self, port: Web, admission: Admission, metrics: HubMetrics, is_ready: Callable[[], bool]) -> None:
-        self._port, self._admission, self._metrics, self._is_ready = port, admission, metrics, is_ready
+    def __init__(
+        self, port: Web, admission: Admission, limits: NodeLimits, metrics: HubMetrics, is_ready: Callable[[], bool]
+    ) -> None:
+        self._port = port
+        self._admission = admission
+        self._limits = limits
+        self._metrics = metrics
+        self._is_ready = is_ready
         self._connections: dict[str, HttpConnection] = {}
-        self.requests: dict[int, tuple[str, bytearray]] = {}
-        """The NodeId and body of each request in progress, by the request's ``id``."""
+        self._sequences = Shares(MAX_HTTP_SEQUENCES)
+        self._requests: dict[int, tuple[str, bytearray]] = {}
+        """The NodeId and body of each request in progress, by the request's ``id``, until it waits for receipts."""
+        self._waits = ReceiptWaits(metrics, is_ready)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a publish or call has yet to be answered."""
+        return bool(self._requests or self._waits)
 
     def route(self) -> web.RouteDef:
         return web.post("/{action:publish|call}/{name:.*}", self._on_request)
@@ -78,24 +96,37 @@ class HttpApi:
 
     async def _on_request(self, request: web.Request) -> web.Response:
         try:
-            return web.json_response(await self._serve(request))
+            response = web.json_response(await self._serve(request))
         except errors.BrokerError as error:
             return self.error_response(error)
         finally:
-            self.requests.pop(id(request), None)
+            self._release(request)
+        if "receipts" in request.query and is_crowded(request):
+            response.force_close()  # more connections may wait than stay, and a later close could cross a request
+        return response
+
+    def _release(self, request: web.Request) -> None:
+        """Free a request's place and the memory of its body."""
+        if id(request) in self._requests:
+            _, body = self._requests.pop(id(request))
+            body.clear()
 
     def error_response(self, error: errors.BrokerError) -> web.Response:
         """Return the response to a failed request, and count it if it has reached a limit."""
         status = next(status for kind, status in STATUSES.items() if isinstance(error, kind))
         status = 503 if error.retryable and status in (404, 502) else status
-        if status == 429:
+        headers = CHALLENGE if status == 401 else None
+        if isinstance(error, LimitReached):
+            headers = {"Retry-After": str(error.retry_after)}
             self._metrics.record_limit("http_requests")
-        return web.json_response(_describe(error), status=status, headers=HEADERS.get(status))
+        return web.json_response(_describe(error), status=status, headers=headers)
 
     async def connection_of(self, node_id: str) -> HttpConnection:
         """Return the connection of an authenticated token, and open one if it has none."""
         if node_id not in self._connections:
-            self._connections[node_id] = HttpConnection(self._port.transport, node_id, self._connections.pop)
+            self._connections[node_id] = HttpConnection(
+                self._port.transport, node_id, self._sequences, self._metrics, self._connections.pop
+            )
         connection = self._connections[node_id]
         await connection.wait_registered()
         return connection
@@ -108,9 +139,60 @@ class HttpApi:
             body = await self._read_body(request, node_id)
             self.authenticate(request)  # again, because the rules may have changed meanwhile
             connection = await self.connection_of(node_id)
-            if action == "publish":
-                return await _publish(connection, name, body, options, self._is_ready)
-            return await connection.call(name, _parse(body) if body else None, **{"timeout": CALL_TIMEOUT} | options)
+            if action == "call":
+                input = _parse(body) if body else None
+                return await connection.call(name, input, **{"timeout": CALL_TIMEOUT} | options)
+            event = await self._publish(connection, name, body, options)
+            if "receipts" in options:
+                event["receipts"] = await self._receipts(request, connection, event, options)
+            return event
+
+    async def _publish(
+        self, connection: HttpConnection, topic: str, body: bytearray, options: Mapping[str, Any]
+    ) -> dict[str, Any]:
+        """Publish an event, and return when the hub has acknowledged it and the publish rate allows it."""
+        meta = {name: options[name] for name in ("id", "key", "ttl") if name in options}
+        timeout = options.get("timeout", PUBLISH_TIMEOUT)
+        now = asyncio.get_running_loop().time
+        is_charged = self._admission.permissions_of(connection.node_id).may("publish", topic)
+        delay = self._check_rate(connection.node_id, timeout) if is_charged else 0.0
+        answer_at = now() + delay
+        acknowledged = connection.publish(topic, _parse(body), meta)
+        if is_charged:
+            self._limits.prepay(connection.number, connection.node_id)
+        try:
+            async with asyncio.timeout(timeout):
+                event = await acknowledged
+        except TimeoutError:
+            cause = connection.store_failure or "a slow subscriber, a broadcast or the store is delaying publishers"
+            message = f"the event is unacknowledged after {timeout:g} s, and may arrive: {cause}"
+            raise errors.CallTimeout(message) from None
+        if delay:
+            await connection.wait_while_open(answer_at - now())
+        return event
+
+    def _check_rate(self, node_id: str, timeout: float) -> float:
+        """Return the seconds for which the publish rate holds a request. Raise LimitReached if that is too long."""
+        delay = self._limits.publish_delay(node_id)
+        if delay:
+            self._metrics.record_limit("publish_rate")
+        if delay > timeout:
+            raise LimitReached(
+                f"limits.publish_rate_per_node would hold this request for {delay:.2f} s, but its timeout is "
+                f"{timeout:g} s; the event was not published",
+                retry_after=math.ceil(delay - timeout),
+            )
+        return delay
+
+    async def _receipts(
+        self, request: web.Request, connection: HttpConnection, event: dict[str, Any], options: Mapping[str, Any]
+    ) -> dict[str, Any]:
+        query = event | {"maxOffline": options.get("max_offline")}
+        release = partial(self._release, request)
+        try:
+            return await self._waits.wait(request, connection, query, options["receipts"], on_admitted=release)
+        except errors.CallError as error:  # an error status would make the client publish again
+            return {"complete": False, "error": _describe(error)}
 
     def authenticate(self, request: web.Request) -> str:
         """Return the NodeId of a request's token, if the request may be served. Being an open hub is not enough,
@@ -138,15 +220,17 @@ class HttpApi:
 
     def _charged_bodies(self, node_id: str) -> list[bytearray]:
         """Return the bodies in progress. A token's own count twice, so that it leaves as much free as it takes."""
-        requests = self.requests.values()
+        requests = self._requests.values()
         return [body for _, body in requests] + [body for owner, body in requests if owner == node_id]
 
     async def _read_body(self, request: web.Request, node_id: str) -> bytearray:
         if request.headers.get("Content-Encoding", "").lower() in ("gzip", "deflate", "br", "zstd"):
             raise errors.UsageError("the body must not be compressed; send it without Content-Encoding")
         if len(self._charged_bodies(node_id)) >= MAX_HTTP_REQUESTS:
-            raise LimitReached(f"this token has used its share of the {MAX_HTTP_REQUESTS} concurrent HTTP requests")
-        self.requests[id(request)] = node_id, (body := bytearray())
+            raise LimitReached(
+                f"a token can have {MAX_HTTP_REQUESTS // 2} requests in progress, and fewer while others are busy"
+            )
+        self._requests[id(request)] = node_id, (body := bytearray())
         try:
             async with asyncio.timeout(BODY_SECONDS):
                 async for chunk in request.content.iter_any():
@@ -159,31 +243,6 @@ class HttpApi:
         except (OSError, web.RequestPayloadError, HttpProcessingError):  # TimeoutError is an OSError
             raise errors.UsageError(f"the body is damaged, or did not arrive within {BODY_SECONDS:g} s") from None
         return body
-
-
-async def _publish(
-    connection: HttpConnection, topic: str, body: bytearray, options: Mapping[str, Any], is_ready: Callable[[], bool]
-) -> Any:
-    meta = {name: options[name] for name in ("id", "key", "ttl") if name in options}
-    timeout = options.get("timeout", PUBLISH_TIMEOUT)
-    try:
-        async with asyncio.timeout(timeout):
-            event = await connection.publish(topic, _parse(body), meta)
-    except TimeoutError:
-        cause = connection.store_failure or "a slow subscriber, the store or the rate limit is delaying publishers"
-        raise errors.CallTimeout(f"the event is unacknowledged after {timeout:g} s, and may arrive: {cause}") from None
-    if "receipts" not in options:
-        return event
-    ask = partial(connection.call, RECEIPTS, timeout=QUERY_TIMEOUT)
-    query = event | {"maxOffline": options.get("max_offline")}
-    try:
-        receipts = await poll_receipts(ask, query, options["receipts"], is_ready)
-    except errors.CallError as error:  # an error status would make the client publish again
-        return event | {"receipts": {"complete": False, "error": _describe(error)}}
-    summary = {"complete": receipts.complete, "partial": receipts.partial, "received": len(receipts.received)}
-    return event | {
-        "receipts": {**summary, "left_out": receipts.left_out, "missing": list(map(receipt_to_json, receipts.missing))}
-    }
 
 
 def _read_token(request: web.Request) -> str:

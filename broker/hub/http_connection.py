@@ -8,13 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections import OrderedDict
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 import orjson
 
 from broker.errors import BrokerError, EventTooLarge, HubAway, call_error
+from broker.hub.http_shares import Shares
+from broker.hub.metrics.metrics import HubMetrics
 from broker.protocol.codec import encode
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.wire import CloseCode
@@ -26,17 +30,24 @@ from broker.transport.websocket.server import WebSocketServer
 __all__ = ["HttpConnection", "LimitReached"]
 
 MAX_HTTP_TOPICS: Final = 1_000
-"""The most topics whose sequences a connection remembers. A forgotten topic continues in a new epoch."""
+"""The most topics of a connection with unacknowledged events. It can always remember that many sequences."""
 MAX_HTTP_UNACKED: Final = 128
 """The most unacknowledged events of one topic, including those whose requests have timed out."""
 IDLE_SECONDS: Final = 300.0
 """Seconds after its last message at which a connection closes. No request waits that long."""
+FLEET_TOPICS: Final = 100
+FLEET_IDLE_SECONDS: Final = 8 * 86_400.0
+"""`IDLE_SECONDS` from `FLEET_TOPICS` sequences on, so that a weekly job does not start them all again."""
 
 
 class LimitReached(BrokerError):
     """A request was refused at a limit, and has had no effect."""
 
     code = "LIMIT"
+
+    def __init__(self, message: str, retry_after: int = 1) -> None:
+        super().__init__(message)
+        self.retry_after = retry_after
 
 
 @dataclass(slots=True)
@@ -49,12 +60,30 @@ class _Sequence:
 
 
 class HttpConnection(BaseConnection):
-    """Publishes and calls as ``node_id``. ``on_ended`` is called with that NodeId when the connection has closed."""
+    """Publishes and calls as ``node_id``. ``on_ended`` is called with that NodeId when the connection has closed.
 
-    def __init__(self, owner: WebSocketServer, node_id: str, on_ended: Callable[[str], object]) -> None:
+    ``shares`` counts the sequences of all connections. A topic whose sequence is forgotten continues in a new epoch.
+    """
+
+    def __init__(
+        self,
+        owner: WebSocketServer,
+        node_id: str,
+        shares: Shares,
+        metrics: HubMetrics,
+        on_ended: Callable[[str], object],
+    ) -> None:
         super().__init__(owner, StatsSnapshot("http", ""))
-        self._on_ended, self._answered, self._close_reason = on_ended, asyncio.Event(), ""
-        self._sequences: dict[str, _Sequence] = {}
+        self._shares = shares
+        self._metrics = metrics
+        self._on_ended = on_ended
+        self._answered = asyncio.Event()
+        self._closed = asyncio.Event()
+        self._close_reason = ""
+        self._unacked: dict[str, _Sequence] = {}
+        """The sequences with unacknowledged events, by topic."""
+        self._acked: OrderedDict[str, _Sequence] = OrderedDict()
+        """The other sequences, least recently used first."""
         self._calls: dict[str, asyncio.Future[Any]] = {}
         self._idle_timer: Timer | None = None
         self.store_failure: str | None = None
@@ -68,22 +97,42 @@ class HttpConnection(BaseConnection):
         if self.closing:
             raise LimitReached(self._close_reason)
 
+    async def wait_while_open(self, seconds: float) -> None:
+        """Wait for some time, or until the connection closes."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._closed.wait()
+
     def publish(self, topic: str, detail: Any, meta: dict[str, Any]) -> asyncio.Future[dict[str, Any]]:
         """Send an event. The future gets its topic, author, epoch and number when the hub has acknowledged it."""
         check_topic(topic)
-        sequences = self._sequences
-        if topic not in sequences and len(sequences) >= MAX_HTTP_TOPICS:
-            if (idle := next((name for name, one in sequences.items() if not one.waiting), None)) is None:
-                raise LimitReached(f"{MAX_HTTP_TOPICS} topics of this token have unacknowledged events")
-            del sequences[idle]
-        sequence = sequences[topic] = sequences.pop(topic) if topic in sequences else _Sequence()
+        if topic not in self._unacked and len(self._unacked) >= MAX_HTTP_TOPICS:
+            raise LimitReached(f"{MAX_HTTP_TOPICS} topics of this token have unacknowledged events")
+        known = self._unacked.get(topic) or self._acked.get(topic)
+        sequence = known or _Sequence()
         if len(sequence.waiting) >= MAX_HTTP_UNACKED:
             raise LimitReached(f"{MAX_HTTP_UNACKED} events of this token on {topic} are unacknowledged")
         seq, now = sequence.acked + len(sequence.waiting) + 1, int(self.owner.clock.time() * 1000)
         self._send(topic, detail, {"author": self.node_id, "epoch": sequence.epoch, "seq": seq, "ts": now, **meta})
+        if known is None:
+            self._make_room()
+        self._acked.pop(topic, None)
+        self._unacked[topic] = sequence
         self._send("topic.flush", {})
         sequence.waiting.append(asyncio.Future())
         return sequence.waiting[-1]
+
+    @property
+    def _sequence_count(self) -> int:
+        return len(self._unacked) + len(self._acked)
+
+    def _make_room(self) -> None:
+        """Count a new sequence, or forget the least recently used one in its favour."""
+        if self._sequence_count < MAX_HTTP_TOPICS or self._shares.has_room(self.node_id):
+            self._shares.take(self.node_id)
+        else:
+            self._acked.popitem(last=False)
+            self._metrics.record_limit("http_sequences")
 
     async def call(self, operation: str, input: Any, timeout: float, to: str | None = None) -> Any:
         """Return a call's output, or the first item of a stream. The hub enforces the timeout; cancelling aborts."""
@@ -105,7 +154,8 @@ class HttpConnection(BaseConnection):
         self.on_frame(frame)
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        self._idle_timer = self.owner.clock.call_later(IDLE_SECONDS, self.close, CloseCode.NORMAL, "no HTTP requests")
+        seconds = FLEET_IDLE_SECONDS if self._sequence_count >= FLEET_TOPICS else IDLE_SECONDS
+        self._idle_timer = self.owner.clock.call_later(seconds, self.close, CloseCode.NORMAL, "no HTTP requests")
 
     def write(self, data: list[bytes]) -> None:
         self._answered.set()
@@ -121,22 +171,35 @@ class HttpConnection(BaseConnection):
             elif type == "hub.error" and detail["code"] == "STORE_FAILS":
                 self.store_failure = detail["message"]
             elif type == "hub.error" and detail["code"] != "NOT_KEPT":  # that one only warns of an ignored ttl
-                for future in self._sequences.pop(detail["about"], _Sequence()).waiting:
-                    _settle(future, call_error(detail["code"], detail["message"]))
+                self._on_refusal(detail["about"], detail["code"], detail["message"])
+
+    def _on_refusal(self, topic: str, code: str, message: str) -> None:
+        """Fail a topic's events, and forget its sequence so that they leave no gap."""
+        if sequence := self._unacked.pop(topic, None) or self._acked.pop(topic, None):
+            self._shares.release(self.node_id)
+            for future in sequence.waiting:
+                _settle(future, call_error(code, message))
 
     def _on_ack(self, topic: str, epoch: str, seq: int) -> None:
-        one = self._sequences.get(topic)
-        while one is not None and one.epoch == epoch and one.waiting and one.acked < seq:
-            one.acked, self.store_failure = one.acked + 1, None
+        one = self._unacked.get(topic)
+        if one is None or one.epoch != epoch:
+            return
+        while one.waiting and one.acked < seq:
+            one.acked += 1
+            self.store_failure = None
             _settle(one.waiting.pop(0), {"topic": topic, "author": self.node_id, "epoch": epoch, "seq": one.acked})
+        if not one.waiting:
+            self._acked[topic] = self._unacked.pop(topic)
 
     def start_close(self, code: int, reason: str) -> None:
         self._close_reason = reason
+        self._closed.set()
         self._answered.set()
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        for future in (*self._calls.values(), *(each for one in self._sequences.values() for each in one.waiting)):
+        for future in (*self._calls.values(), *(each for one in self._unacked.values() for each in one.waiting)):
             _settle(future, HubAway(f"the request was interrupted: {reason}", retryable=False))
+        self._shares.release(self.node_id, self._sequence_count)
         self.on_closed(code, reason, False)
         self._on_ended(self.node_id)
 

@@ -319,10 +319,13 @@ class Hub:
         return outstanding
 
     async def _wait_until_idle(self) -> None:
-        leaving, requests = self.router.leaving, self._http_api.requests
-        # DRAIN_POLL_INTERVAL explains the polling.
-        while requests or leaving.has_moving_spokes or leaving.awaits_hubs or any(self._outstanding_work().values()):  # noqa: ASYNC110
+        while self._is_busy():  # noqa: ASYNC110 - DRAIN_POLL_INTERVAL explains the polling
             await asyncio.sleep(DRAIN_POLL_INTERVAL)
+
+    def _is_busy(self) -> bool:
+        leaving = self.router.leaving
+        is_leaving = leaving.has_moving_spokes or leaving.awaits_hubs
+        return self._http_api.is_busy or is_leaving or any(self._outstanding_work().values())
 
     def _outstanding_work(self) -> dict[str, int]:
         """Return the number of calls in flight and of bytes that are queued for sending."""
@@ -401,7 +404,9 @@ class Hub:
             on_cluster_changed=self._update_ticket,
             not_ready=self._not_ready_reason,
         )
-        self._http_api = HttpApi(web, router.admission, metrics, lambda: self.ready and bool(self.ticket))
+        self._http_api = HttpApi(
+            web, router.admission, router.limits, metrics, lambda: self.ready and bool(self.ticket)
+        )
         if config.cluster.secret is not None:
             router.links.status.joined_at = SystemClock().time()
         if self._saved_state.port is not None:

@@ -208,6 +208,7 @@ async def test_receipts_cover_a_cluster_and_name_who_is_missing():
 async def test_an_event_that_the_store_cannot_take_gets_no_200(tmp_path, monkeypatch):
     monkeypatch.setattr(http_connection, "MAX_HTTP_UNACKED", 1)
     monkeypatch.setattr(http_connection, "MAX_HTTP_TOPICS", 2)
+    monkeypatch.setattr(http_api, "MAX_HTTP_SEQUENCES", 0)
     async with a_hub(**CONFIG, data=tmp_path, topics=FULL_AFTER_ONE) as hub, spokes(hub.ticket, "w") as (worker,):
         assert await status(hub, "publish/jobs") == 200
         code, error = await post(hub, "publish/jobs?timeout=1.5", b"2")
@@ -254,9 +255,26 @@ async def test_the_limits_on_connections_apply(config):
         assert await status(hub, "publish/t.a") == 429
 
 
-async def test_the_publish_rate_applies():
-    async with a_hub(**CONFIG, limits={"publish_rate_per_node": 1}) as hub:
-        assert 504 in await asyncio.gather(*(status(hub, "publish/t.a?timeout=0.3") for _ in range(10)))
+async def test_the_topics_with_unacknowledged_events_are_limited(tmp_path, monkeypatch):
+    monkeypatch.setattr(http_connection, "MAX_HTTP_TOPICS", 1)
+    async with a_hub(**CONFIG, data=tmp_path, topics=FULL_AFTER_ONE) as hub:
+        paths = "a", "jobs", "jobs?timeout=0", "a"
+        assert [await status(hub, f"publish/{path}") for path in paths] == [200, 200, 504, 429]
+
+
+async def test_a_call_cancels_a_stream_after_its_first_item():
+    cancelled = asyncio.Event()
+
+    async def job():
+        try:
+            yield "started"
+            await asyncio.Event().wait()
+        finally:
+            cancelled.set()
+
+    async with a_hub(**CONFIG) as hub, serving(hub.ticket, "worker", job=job):
+        assert await post(hub, "call/job", b"") == (200, "started")
+        await until(cancelled.is_set)
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_HTTP_REQUESTS", 2), ("MAX_HTTP_BODY_BYTES", 8)])
@@ -294,18 +312,20 @@ async def test_an_idle_token_is_disconnected(monkeypatch):
 
 
 async def test_a_drain_does_not_wait_for_the_receipt_of_an_offline_device(monkeypatch):
-    monkeypatch.setattr("broker.receipts.LAST_WAIT", 0.05)
+    monkeypatch.setattr("broker.hub.http_receipts.LAST_WAIT", 0.05)
     async with a_hub(**CONFIG) as hub:
         async with subscribed(hub):
             pass
         waiting = asyncio.create_task(post(hub, "publish/t.a?receipts=60"))
         await until(lambda: MetricValues(hub)("calls_total"))
         await hub.drain(10)
-    assert [one["name"] for one in (await waiting)[1]["receipts"]["missing"]] == ["display"]
+    receipts = (await waiting)[1]["receipts"]
+    assert [one["name"] for one in receipts["missing"]] == ["display"]
+    assert receipts["cut_short"] == "stopping"
 
 
 async def test_a_drain_refuses_new_requests_and_a_stop_answers_the_waiting_ones(monkeypatch):
-    monkeypatch.setattr("broker.receipts.LAST_WAIT", 60)
+    monkeypatch.setattr("broker.hub.http_receipts.LAST_WAIT", 60)
     async with a_hub(**CONFIG) as hub:
         waiting = asyncio.create_task(post(hub, "publish/t.a?receipts=60"))
         await until(lambda: MetricValues(hub)("calls_total"))

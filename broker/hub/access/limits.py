@@ -4,7 +4,8 @@ Each limit has a config key (``limits.*_per_node``), an error of its own and a l
 
 Events above the publish rate are not dropped. Their acknowledgements are held until the rate allows them, and a
 publisher without acknowledgements stops when its buffer is full. One that continues anyway is disconnected, and resends
-its unacknowledged events when it reconnects.
+its unacknowledged events when it reconnects. HTTP requests are charged before they publish, and delay their own
+responses (hub/http_api.py).
 
 The limits of a single connection are enforced by the extension and by the call table.
 """
@@ -59,6 +60,11 @@ class TokenBucket:
         self._updated_at = now
         return max(-self._tokens, 0.0)
 
+    def delay(self, now: float) -> float:
+        """Return the seconds until the bucket has a whole token."""
+        self.take(0, now)
+        return max(1 - self._tokens, 0.0) / self._rate
+
     def is_full(self, now: float) -> bool:
         self.take(0, now)
         return self._tokens >= self._rate
@@ -88,6 +94,10 @@ class NodeLimits(Component, Collector):
 
         Only the newest is held for each connection, topic and epoch (one run of a publisher's sequence numbers).
         """
+        self._release_at: dict[str, float] = {}
+        """For each of those NodeIds, when the rate allows the last event whose acknowledgement is held."""
+        self._prepaid: dict[int, int] = {}
+        """For each connection that uses `prepay`, the number of charged events that have yet to arrive."""
         self._next_queue_check = clock.monotonic() + QUEUE_CHECK_INTERVAL
         metrics.registry.register(self)
 
@@ -96,7 +106,8 @@ class NodeLimits(Component, Collector):
         yield GaugeMetricFamily("broker_connections_limit", "The setting limits.connections.", self._config.connections)
 
     def tick(self, now: float) -> None:
-        for node_id in [one for one in self._held_acks if not self._buckets[one].take(0, now)]:
+        for node_id in [one for one, due in self._release_at.items() if due <= now]:
+            del self._release_at[node_id]
             for (peer, _, _), detail in self._held_acks.pop(node_id).items():
                 self._sessions.acknowledge(peer, detail)
         if now >= self._next_queue_check:
@@ -104,9 +115,12 @@ class NodeLimits(Component, Collector):
             self._check_queues(now)
 
     def flush(self, now: float) -> float | None:
-        owed = min((self._buckets[one].take(0, now) for one in self._held_acks), default=math.inf)
+        due = min(self._release_at.values(), default=math.inf)
         # At least 1 ms ahead, because a timer may fire slightly early.
-        return max(min(self._next_queue_check, now + owed / self._config.publish_rate_per_node), now + 0.001)
+        return max(min(self._next_queue_check, due), now + 0.001)
+
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
+        self._prepaid.pop(session.peer, None)
 
     # Connections, operations, calls, subscriptions.
 
@@ -195,13 +209,31 @@ class NodeLimits(Component, Collector):
 
     # The publish rate.
 
+    def publish_delay(self, node_id: str) -> float:
+        """Return the seconds until the publish rate allows another event of a NodeId."""
+        now = self._clock.monotonic()
+        return self._bucket(node_id, now).delay(now)
+
+    def prepay(self, peer: int, node_id: str) -> None:
+        """Charge an event that is about to arrive. The caller waits for `publish_delay` itself.
+
+        From now on, the connection's acknowledgements are not held.
+        """
+        now = self._clock.monotonic()
+        self._prepaid[peer] = self._prepaid.get(peer, 0) + 1
+        self._bucket(node_id, now).take(1, now)
+
     def on_published(self, session: Session, count: int) -> None:
         """Charge ``count`` events to the session's publish rate limit. Above the limit, delay acknowledgements or
         disconnect."""
+        if session.peer in self._prepaid and self._prepaid[session.peer] >= count:
+            self._prepaid[session.peer] -= count
+            return
         node_id, now, rate = session.node_id, self._clock.monotonic(), self._config.publish_rate_per_node
         owed = self._bucket(node_id, now).take(count, now)
         if not owed:
             return
+        self._release_at[node_id] = now + owed / rate
         if node_id not in self._held_acks:
             self._metrics.record_limit("publish_rate")
             self._held_acks[node_id] = {}
@@ -238,10 +270,13 @@ class NodeLimits(Component, Collector):
         publish rate."""
         if type != "topic.ack":
             self._sessions.send(peer, type, detail)
-        elif self._held_acks and (session := self._sessions.get(peer)) and session.node_id in self._held_acks:
+        elif self._held_acks and (session := self._sessions.get(peer)) and self._is_held(session):
             self._held_acks[session.node_id][peer, detail["topic"], detail["epoch"]] = detail
         else:
             self._sessions.acknowledge(peer, detail)
+
+    def _is_held(self, session: Session) -> bool:
+        return session.node_id in self._held_acks and session.peer not in self._prepaid
 
     # Queued bytes.
 

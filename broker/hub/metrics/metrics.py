@@ -54,9 +54,9 @@ GRANT_REFUSAL_LABELS: Final = (
 """Prometheus label values for the reasons why the hub refuses a direct connection between two spokes."""
 Limit = Literal[
     "authors", "calls_in_flight", "cluster_queries", "connections", "frame_bytes", "guests", "http_requests",
-    "hub_connections", "line", "log_bytes", "offline_subscribers", "operations", "places", "presence", "publish_rate",
-    "queued_bytes", "receipt_positions", "remote_peers", "repairs", "report_backlog", "reports", "scrape_targets",
-    "subscriptions", "swarm_authors", "swarms", "topics",
+    "http_sequences", "http_waits", "hub_connections", "line", "log_bytes", "offline_subscribers", "operations",
+    "places", "presence", "publish_rate", "queued_bytes", "receipt_positions", "remote_peers", "repairs",
+    "report_backlog", "reports", "scrape_targets", "subscriptions", "swarm_authors", "swarms", "topics",
 ]  # fmt: skip
 """The names of the limits that ``broker_limited_total`` counts."""
 
