@@ -94,8 +94,8 @@ class LockstepDeployment:
                 break
         used = self._used_since(meters)
         await network.sleep(LINGER_SECONDS)
-        changes = _changes(counts, _totals(await self._reports()))
         reports = await collect(self._online_since(burst.started_at))
+        changes = _changes(counts, _totals(await self._reports()))
         for report in reports:  # an outage may have delayed events of an earlier burst
             report.deliveries[:] = [one for one in report.deliveries if one.number >= burst.numbers[0]]
         ends = [one.deliveries[-1].received_at if len(one.deliveries) >= events else math.inf for one in reports]
@@ -135,6 +135,22 @@ class LockstepDeployment:
                     network.hosts[host].offline = network.now < back_at
                 await asyncio.sleep(POLL_SECONDS)
             self._back_at[self._hosts[index]] = began + end
+
+    async def black_out(self, seconds: float, events_per_second: int = 0) -> None:
+        """Take the network away from all subscribers for a time, in which small events may be published."""
+        network = self._network
+        end = network.now + seconds
+        for host in self._hosts:
+            network.hosts[host].offline = True
+        if count := round(seconds * events_per_second):
+            await self._publisher.publish(TOPIC, count=count, rate=events_per_second, flush=False)
+        await network.sleep(end - network.now)
+        for host in self._hosts:
+            network.hosts[host].offline = False
+        for fleet, hosts in self._fleets.items():
+            if not await fleet.wait(count, timeout=DEADLINE_SECONDS, hosts=hosts):
+                raise FleetError("the events of an outage did not reach every subscriber")
+        await collect(self._fleets)
 
     async def tick(self) -> None:
         """Publish a small event each second from another spoke, until cancelled. The receivers of a file time it."""

@@ -10,7 +10,18 @@ from typing import NamedTuple, TypeVar
 
 from broker.lab.wan import FIRST_SPOKE
 
-__all__ = ["HUB_DELAY_MS", "MOBILE", "OUTAGE_SECONDS", "Line", "Nat", "equal_lines", "mixed_lines", "outages"]
+__all__ = [
+    "HUB_DELAY_MS",
+    "MOBILE",
+    "OUTAGE_SECONDS",
+    "Line",
+    "Nat",
+    "carrier_lines",
+    "equal_lines",
+    "isolated_lines",
+    "mixed_lines",
+    "outages",
+]
 
 T = TypeVar("T")
 
@@ -34,6 +45,10 @@ class Line(NamedTuple):
     loss: float = 0.0
     nat: Nat = Nat.NONE
     devices: int = 1
+    is_isolated: bool = False
+    """Whether its devices cannot reach each other. Like ``carrier``, only the emulated clock's network has this."""
+    carrier: int = 0
+    """For a single device behind carrier-grade NAT, the number of the public address that it shares, from 1."""
 
 
 MOBILE = Line(25, 6, 22, 400)
@@ -48,6 +63,8 @@ TECHNOLOGIES = {
 LOSSES = {0.0: 75, 0.002: 17, 0.007: 5, 0.012: 2, 0.02: 1}
 MOBILE_ROUTERS = {Nat.CHANGES_PORT: 60, Nat.SYMMETRIC: 40}
 FIXED_ROUTERS = {Nat.KEEPS_PORT: 85, Nat.NONE: 10, Nat.SYMMETRIC: 5}
+CARRIER_ADDRESSES = 3
+OFFICE = Line(300, 100, 4, 30, nat=Nat.KEEPS_PORT, is_isolated=True)
 HUB_DELAY_MS = 2
 SHARE_IN_SITES = 0.2
 SITE_SIZES = (3, 8)
@@ -74,11 +91,34 @@ def mixed_lines(devices: int, seed: int, in_sites: float = SHARE_IN_SITES) -> li
     fixed = _deal(FIXED_ROUTERS, len(typical) - len(mobile), rng)
     lines = []
     for line, size, delay, loss in zip(typical, sizes, delays, _deal(LOSSES, len(sizes), rng), strict=True):
-        factor, nat = rng.uniform(*RATE_FACTORS), (mobile if line is MOBILE else fixed).pop()
+        nat = (mobile if line is MOBILE else fixed).pop()
         nat = Nat.KEEPS_PORT if size > 1 and nat is Nat.NONE else nat
-        rates = factor * line.down, factor * line.up
-        lines.append(Line(*rates, delay + rng.uniform(*EXTRA_DELAYS), line.queue, loss, nat, size))
+        lines.append(_vary(line._replace(delay=delay, loss=loss, nat=nat, devices=size), rng))
     return lines
+
+
+def carrier_lines(devices: int, seed: int) -> list[Line]:
+    """Draw a mobile line for each device, behind a few public addresses of their carriers."""
+    rng = random.Random(seed)
+    routers = _deal(MOBILE_ROUTERS, CARRIER_ADDRESSES, rng)
+    typical = [MOBILE._replace(nat=nat, carrier=number) for number, nat in enumerate(routers, 1)]
+    return [_vary(typical[device % len(typical)], rng) for device in range(devices)]
+
+
+def isolated_lines(devices: int, seed: int) -> list[Line]:
+    """Draw sites on fibre whose devices cannot reach each other, as on Wi-Fi with client isolation."""
+    rng = random.Random(seed)
+    lines = []
+    while devices:
+        size = min(rng.randint(*SITE_SIZES), devices)
+        lines.append(_vary(OFFICE._replace(devices=size), rng))
+        devices -= size
+    return lines
+
+
+def _vary(line: Line, rng: random.Random) -> Line:
+    factor = rng.uniform(*RATE_FACTORS)
+    return line._replace(down=factor * line.down, up=factor * line.up, delay=line.delay + rng.uniform(*EXTRA_DELAYS))
 
 
 def outages(devices: int, seed: int) -> Iterator[tuple[float, float, int]]:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import functools
 import mmap
 import os
 import subprocess
+import tempfile
 import time
 from pathlib import Path
 
@@ -19,6 +21,7 @@ from broker.lab.wan_router import DEVICE, create_device
 __all__ = ["POLL_SECONDS", "Lockstep", "address"]
 
 SOURCE = Path(__file__).with_suffix(".c")
+PROGRAMS = {"router": (), "clock.so": ("-DPRELOAD", "-shared", "-fPIC")}
 HOSTS, SLOTS = 16_384, 64
 FIRST_ROUTER = HOSTS // 2
 TICK_NANOSECONDS = 2_000_000
@@ -29,9 +32,9 @@ SUBNET = "10.77.0.0/16"
 
 
 class Host(ctypes.Structure):
-    _fields_ = tuple(
-        (name, ctypes.c_int64)
-        for name in ("delay", "up", "down", "queue", "loss", "nat", "router", "offline", "sent", "received")
+    _fields_ = (
+        *((name, ctypes.c_int64) for name in ("delay", "up", "down", "queue", "loss", "nat", "router")),
+        *((name, ctypes.c_int64) for name in ("offline", "sent", "received", "isolated", "carrier")),
     )
 
 
@@ -56,8 +59,10 @@ class Lockstep:
 
     def __init__(self, namespace: Namespace, tick: int = TICK_NANOSECONDS) -> None:
         self.namespace = namespace
-        for flags in (["-o", "router"], ["-o", "clock.so", "-DPRELOAD", "-shared", "-fPIC"]):
-            subprocess.run(["cc", "-O2", SOURCE, *flags], cwd=namespace.directory, check=True)
+        for name, flags in PROGRAMS.items():
+            program = namespace.directory / name
+            program.write_bytes(_compile(*flags))
+            program.chmod(0o755)
         with open(os.memfd_create("lockstep"), "r+b") as memory, open(namespace.call(create_device), "rb") as device:
             memory.truncate(ctypes.sizeof(Shared))
             self._shared = Shared.from_buffer(mmap.mmap(memory.fileno(), 0))
@@ -81,10 +86,16 @@ class Lockstep:
 
     def connect(self, first: int, line: Line) -> range:
         """Connect the hosts from the number ``first`` on through one line, and return their numbers."""
-        router, devices = FIRST_ROUTER + first if line.nat else 0, range(first, first + line.devices)
+        devices = range(first, first + line.devices)
         rates = line.up * BYTES_PER_MBIT, line.down * BYTES_PER_MBIT
-        settings = line.delay * 1e6, *rates, line.queue * 1e6, line.loss * 1e6, line.nat
-        self.hosts[router or first] = Host(*map(round, settings))
+        settings = line.delay * 1e6, *rates, line.queue * 1e6, line.loss * 1e6
+        if line.carrier:
+            router = HOSTS - line.carrier
+            self.hosts[router] = Host(nat=line.nat, isolated=True, carrier=True)
+            self.hosts[first] = Host(*map(round, settings))
+        else:
+            router = FIRST_ROUTER + first if line.nat else 0
+            self.hosts[router or first] = Host(*map(round, settings), nat=line.nat, isolated=line.is_isolated)
         for device in devices:
             self.hosts[device].router = router
         return devices
@@ -125,6 +136,14 @@ class Lockstep:
                     tail = self.namespace.read_log(log)[-LOG_TAIL_CHARS:]
                     raise FleetError(f"the {log} process ended with status {process.returncode}:\n{tail}")
         raise FleetError(f"a process has not returned to its event loop for {STALL_SECONDS} s")
+
+
+@functools.cache
+def _compile(*flags: str) -> bytes:
+    with tempfile.TemporaryDirectory() as directory:
+        output = Path(directory, "output")
+        subprocess.run(["cc", "-O2", SOURCE, "-o", output, *flags], check=True)
+        return output.read_bytes()
 
 
 def _route_through_device() -> None:
