@@ -51,7 +51,7 @@ async def test_subscribers_that_reach_only_the_relay_cost_about_one_copy_each_an
     meter = lab.wan.meter()
     burst = await publisher.publish(TOPIC, count=200, size=4_000, flush=False)
     await assert_all_have(fleet, burst.numbers)
-    assert meter(HUB).sent_bytes + meter(RELAY).sent_bytes < 1.4 * len(hosts) * 800_000
+    assert meter(HUB).sent_bytes + meter(RELAY).sent_bytes < 1.15 * len(hosts) * 800_000
     assert "subscribers reach each other" in lab.read_log()
 
 
