@@ -4,7 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager
 
 from broker import Spoke, connect
-from tests.rig import FAST, TIMEOUT
+from tests.rig import FAST, TIMEOUT, a_peer
 
 KEY = bytes(range(32))
 OTHER_KEY = bytes(range(1, 33))
@@ -22,6 +22,20 @@ async def online(ticket, path, key=KEY, **options):
     async with spoke.outbox(path, **options) as outbox, spoke.running(ticket):
         await spoke.wait_connected(TIMEOUT)
         yield spoke, outbox
+
+
+@asynccontextmanager
+async def a_scripted_hub(spoke, capabilities=("topic.ack",)):
+    """Dial a listening spoke, and yield the raw connection on which the test plays its hub."""
+    ticket = spoke.listen()
+    async with a_peer(ticket.encode(), hello=False) as hub:
+        registration = {"operations": [], "protocol": 1, "capabilities": capabilities, "invite": ticket.secret}
+        hub.send("hub.register", registration)
+        try:
+            await spoke.wait_connected(TIMEOUT)
+            yield hub
+        finally:
+            await spoke.close(0)
 
 
 async def fill(path, sales, topic="sales.a", key=KEY):

@@ -13,7 +13,7 @@ import pytest
 from broker import Spoke
 from broker.errors import NotJson, OutboxDamaged, OutboxError, OutboxFull, TopicError
 from tests.cli.processes import environment
-from tests.disks import mounted
+from tests.disks import mounted, until_power_cut
 from tests.rig import TIMEOUT, details
 from tests.spoke.outboxes.rig import KEY, drain, fill, logged, offline, online
 
@@ -130,6 +130,15 @@ async def test_a_forked_child_neither_adds_nor_harms_the_file(hub, path):
     assert "before a fork" in run_program(OPENING + FORKING, path).stdout
     await drain(hub.ticket, path)
     assert details(await logged(hub.ticket)) == [0, 1]
+
+
+@pytest.mark.system
+async def test_the_first_event_of_a_new_outbox_survives_a_power_cut(hub, tmp_path):
+    with until_power_cut(tmp_path / "disk") as disk:
+        run_program(OPENING + 'outbox.add("sales.a", 0); os._exit(0)', disk / "outbox.db")
+    with until_power_cut(disk):
+        await drain(hub.ticket, disk / "outbox.db")
+    assert details(await logged(hub.ticket)) == [0]
 
 
 async def test_format_1_is_read(hub, path):

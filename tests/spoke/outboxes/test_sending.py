@@ -8,14 +8,15 @@ from contextlib import asynccontextmanager
 import pytest
 from prometheus_client import CollectorRegistry
 
-from broker import Client, HubConfig, Spoke, connect
+from broker import Client, HubConfig, Spoke, SpokeOptions, connect
 from broker.errors import AccessDenied, CallTimeout, Closed, EventTooLarge, OutboxError
 from broker.protocol.topics import outbox_queue
+from broker.protocol.topics.verdict import Repair
 from broker.runtime.clock import SystemClock
 from tests import releases
 from tests.cli.conftest import start  # noqa: F401 - a fixture
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, details, take, until
-from tests.spoke.outboxes.rig import KEY, OTHER_KEY, drain, fill, logged, offline, online
+from tests.spoke.outboxes.rig import KEY, OTHER_KEY, a_scripted_hub, drain, fill, logged, offline, online
 
 MIB = 1024 * 1024
 
@@ -196,6 +197,48 @@ async def test_a_sequence_continues_at_a_hub_that_has_never_seen_it(hub, path):
         async with spoke.running(hub.ticket):
             await outbox.flush()
     assert details(await logged(hub.ticket)) == [1]
+
+
+async def test_a_repair_request_gets_the_events_and_only_deleted_ones_are_called_lost(path):
+    await fill(path, range(3))
+    spoke = Spoke(secret=KEY, options=SpokeOptions(accept=True, bind="127.0.0.1:0"))
+    async with spoke.outbox(path) as outbox, a_scripted_hub(spoke) as hub:
+        head = await hub.receive("topic.head", seq=0)
+        sequence = {"topic": "sales.a", "epoch": head["epoch"]}
+        hub.send("topic.ack", sequence | {"seq": 1})
+        assert [await hub.receive("sales.a") for _ in range(2)] == [1, 2]
+        hub.send("topic.repair", Repair("sales.a", spoke.node_id, head["epoch"], 1, 3).to_json())
+        assert await hub.receive("topic.lost") == Repair("sales.a", spoke.node_id, head["epoch"], 1, 1).to_json()
+        await hub.receive("topic.head", seq=1)
+        hub.send("topic.ack", sequence | {"seq": 1})
+        assert [await hub.receive("sales.a") for _ in range(2)] == [1, 2]
+        assert outbox.backlog().events == 2
+
+
+async def test_after_a_rewind_no_event_precedes_the_echo(path):
+    await fill(path, ["stored"])
+    spoke = Spoke(secret=KEY, options=SpokeOptions(accept=True, bind="127.0.0.1:0"))
+    async with spoke.outbox(path), a_scripted_hub(spoke) as hub:
+        answer = {"topic": "sales.a", "epoch": (await hub.receive("topic.head"))["epoch"], "seq": 0}
+        hub.send("topic.ack", answer)
+        await hub.receive("sales.a")
+        published = await spoke.publish("other")
+        hub.send("topic.rewind", {})
+        hub.send("topic.ack", answer)
+        await hub.receive("topic.head", topic="other")
+        hub.send("topic.ack", {"topic": "other", "epoch": published.epoch, "seq": 1})
+        await until(lambda: {"topic.rewind", "sales.a"} <= {message["type"] for message in hub.received})
+        types = [message["type"] for message in hub.received]
+        assert types.index("topic.rewind") < min(types.index("topic.head"), types.index("sales.a"))
+
+
+async def test_a_hub_that_acknowledges_nothing_is_sent_nothing(path):
+    await fill(path, [0])
+    spoke = Spoke(secret=KEY, options=SpokeOptions(accept=True, bind="127.0.0.1:0"))
+    async with spoke.outbox(path) as outbox, a_scripted_hub(spoke, capabilities=[]):
+        with pytest.raises(OutboxError, match="upgrade the hub"):
+            await outbox.flush()
+        assert outbox.backlog().events == 1
 
 
 async def test_a_plain_handler_adds_to_the_outbox_of_the_lifespan(hub, path):
