@@ -1,9 +1,10 @@
-"""Rows of the benchmark with mixed lines, NAT and loss, judged by the bytes that they take."""
+"""Rows of the benchmark with mixed lines, NAT and loss, judged by their bytes or on the emulated clock."""
 
 import pytest
 
 from benchmarks.delivery import describe_errors
-from benchmarks.realistic import ROWS, run
+from benchmarks.realistic import ROWS, Row, run
+from benchmarks.thousand.lines import MOBILE
 
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(600)]
 
@@ -29,3 +30,13 @@ async def test_a_fast_hub_leaves_the_uplinks_of_the_devices_alone(tmp_path):
     _, second = await run(ROWS["1-gbit"]._replace(devices=40), "ours", SEED, tmp_path)
     assert describe_errors(second) == ""
     assert second["most_uploaded"] < 200_000
+
+
+@pytest.mark.parametrize(("outages", "events_per_second", "pause"), [(1, 0, 30), (2, 1, 5), (2, 20, 0)])
+async def test_earlier_outages_do_not_slow_a_broadcast(tmp_path, outages, events_per_second, pause):
+    row = Row(3, 1_000, lines=[MOBILE] * 3, outage_events_per_second=events_per_second, pause_seconds=pause)
+    (new,) = await run(row, "ours", SEED, tmp_path)
+    (later,) = await run(row._replace(earlier_outages=outages), "ours", SEED, tmp_path)
+    assert describe_errors(later) == ""
+    assert later["disconnects"] == 0
+    assert later["seconds"] <= 1.5 * new["seconds"]

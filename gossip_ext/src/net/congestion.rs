@@ -16,6 +16,9 @@
 //! direct path three probe timeouts after the peer's PATH_ABANDON frame, which is waiting in the relay's TCP. On the
 //! new path, an acknowledgement for the old one overtakes that frame and inflates the timeout: the stream then stands
 //! still for over three times the outage. So the dialler sends nothing on such a path until an older one works again.
+//!
+//! Cubic takes the packets that an outage has lost for congestion, even if they were only keep-alives. It leaves slow
+//! start with a window of two packets, which does not grow while the path is idle. So such a path gets a new Cubic.
 
 use std::any::Any;
 use std::ops::Range;
@@ -27,7 +30,7 @@ use iroh::endpoint::{Controller, ControllerFactory, ControllerMetrics, RttEstima
 use noq_proto::congestion::CubicConfig;
 
 use crate::runtime::lock;
-use crate::wire::queue::{Ceiling, Crowd, RandomLoss, Spacing};
+use crate::wire::queue::{Ceiling, Crowd, Outage, RandomLoss, Spacing};
 
 /// A round trip counts as inflated if it takes this many times the path's shortest one, and at least
 /// `MIN_INFLATED_RTT`.
@@ -114,6 +117,7 @@ impl ControllerFactory for RecoveringCubic {
         });
         Box::new(Recovering {
             inner: self.config.clone().build(now, current_mtu),
+            config: self.config.clone(),
             acks: self.acks.clone(),
             has_ack: false,
             held_since,
@@ -124,6 +128,7 @@ impl ControllerFactory for RecoveringCubic {
             ceiling: Ceiling::default(),
             spacing: Spacing::default(),
             random_loss: RandomLoss::default(),
+            outage: Outage::default(),
             crowd: self.crowd.clone(),
             rtt: Duration::ZERO,
             may_answer_at: now + ANSWER_AFTER_ACK,
@@ -137,6 +142,7 @@ impl ControllerFactory for RecoveringCubic {
 #[derive(Debug)]
 struct Recovering {
     inner: Box<dyn Controller>,
+    config: Arc<CubicConfig>,
     /// The time in which a window is sent, while the measured round trip is longer than that.
     period: Option<Duration>,
     /// Whether the packet that was acknowledged last had an inflated round trip.
@@ -147,6 +153,7 @@ struct Recovering {
     ceiling: Ceiling,
     spacing: Spacing,
     random_loss: RandomLoss,
+    outage: Outage,
     crowd: Option<Shared<Crowd>>,
     rtt: Duration,
     /// When a hub's full window lets one packet out. Otherwise a spoke whose packets were all dropped would get no
@@ -175,6 +182,15 @@ impl Recovering {
     fn gap(&self) -> Option<Duration> {
         let crowd = self.crowd.as_ref().filter(|_| self.spacing.has_losses())?;
         self.spacing.gap(&crowd.lock())
+    }
+
+    /// Forgets the path's losses if they have turned out to be an outage.
+    fn restart_after_outage(&mut self, now: Instant) {
+        if self.outage.take_end() {
+            self.inner = self.config.clone().build(now, self.mtu);
+            self.spacing = Spacing::default();
+            self.random_loss = RandomLoss::default();
+        }
     }
 
     fn is_held(&self) -> bool {
@@ -206,6 +222,8 @@ impl Controller for Recovering {
             ACKNOWLEDGED_BYTES.fetch_add(bytes, Ordering::Relaxed);
             self.random_loss.on_ack(rtt.conservative(), rtt.min());
         }
+        let network_delay = delay.saturating_sub(MAX_ACK_DELAY);
+        self.outage.on_ack(now, network_delay, rtt.min());
         if !app_limited {
             self.ceiling.on_ack(bytes, delay, rtt.min());
         }
@@ -213,10 +231,7 @@ impl Controller for Recovering {
             && self.spacing.has_losses()
         {
             // The estimate ignores a single late packet, and `delay` shows at once that a queue is gone.
-            let queue_delay = delay
-                .saturating_sub(MAX_ACK_DELAY)
-                .min(rtt.get())
-                .saturating_sub(rtt.min());
+            let queue_delay = network_delay.min(rtt.get()).saturating_sub(rtt.min());
             self.spacing.on_ack(&mut crowd.lock(), now, queue_delay);
         }
         let period = match rtt.min() < LOCAL_RTT {
@@ -224,8 +239,12 @@ impl Controller for Recovering {
             false => limit,
         };
         self.period = (self.is_ack_late || rtt.get() > period).then_some(period);
+        let has_gap = self.gap().is_some();
+        if has_gap && !app_limited {
+            self.outage.on_blocked();
+        }
         // A window that grew during the gaps would be sent in one burst when they end.
-        let is_window_unused = app_limited || self.gap().is_some();
+        let is_window_unused = app_limited || has_gap;
         self.inner
             .on_ack(now, sent, bytes, pn, is_window_unused, rtt);
     }
@@ -252,10 +271,12 @@ impl Controller for Recovering {
 
     fn on_packet_sent(&mut self, now: Instant, bytes: u16, pn: u64) {
         self.may_answer_at = self.may_answer_at.max(now + ANSWER_AFTER_PACKET);
+        self.outage.on_sent(now);
         self.inner.on_packet_sent(now, bytes, pn);
     }
 
     fn on_cwnd_limited(&mut self) {
+        self.outage.on_blocked();
         self.inner.on_cwnd_limited();
     }
 
@@ -278,6 +299,7 @@ impl Controller for Recovering {
         };
         self.inner
             .on_end_acks(now, in_flight, app_limited, largest_acked);
+        self.restart_after_outage(now);
     }
 
     fn on_congestion_event(
@@ -289,11 +311,18 @@ impl Controller for Recovering {
         lost_bytes: u64,
         largest_lost: u64,
     ) {
-        if !is_persistent && !is_ecn && self.random_loss.is_likely() {
+        let is_explained = self.random_loss.is_likely() || self.outage.explains(sent);
+        if !is_persistent && !is_ecn && is_explained {
             return;
         }
         self.inner
             .on_congestion_event(now, sent, is_persistent, is_ecn, lost_bytes, largest_lost);
+        if is_ecn || self.inner.window() >= self.inner.initial_window() {
+            self.outage.on_congestion();
+        } else {
+            self.outage.on_collapse(now, is_persistent);
+            self.restart_after_outage(now);
+        }
     }
 
     fn on_packet_lost(&mut self, lost_bytes: u16, pn: u64, now: Instant) {
@@ -339,6 +368,7 @@ impl Controller for Recovering {
     fn clone_box(&self) -> Box<dyn Controller> {
         Box::new(Self {
             inner: self.inner.clone_box(),
+            config: self.config.clone(),
             acks: self.acks.clone(),
             crowd: self.crowd.clone(),
             ..*self

@@ -1,5 +1,5 @@
-//! Amendments to QUIC's congestion window: two limits on what a path sends into a full link, and a test for loss that
-//! is not congestion. See docs/decisions/0023.
+//! Amendments to QUIC's congestion window: two limits on what a path sends into a full link, and two tests for loss
+//! that is not congestion. See docs/decisions/0023.
 
 use std::time::{Duration, Instant};
 
@@ -40,6 +40,13 @@ const LOSS_MEMORY: f32 = 200.0;
 /// The least growth of a round trip that counts as a queue.
 const JITTER: Duration = Duration::from_millis(10);
 
+/// The time without a loss or a full window after which a path is calm. A starved path sends again sooner.
+const CALM_AFTER: Duration = MAX_GAP.saturating_mul(2);
+
+fn is_queue_empty(rtt: Duration, min_rtt: Duration) -> bool {
+    rtt < min_rtt + JITTER.max(min_rtt / 4)
+}
+
 /// An upper limit for the congestion window of a path that queues packets and never drops them, as a relay does.
 #[derive(Debug, Clone, Copy)]
 pub struct Ceiling(u64);
@@ -77,7 +84,7 @@ impl RandomLoss {
     /// Records that a packet has arrived, with the path's current and shortest round trip.
     pub fn on_ack(&mut self, rtt: Duration, min_rtt: Duration) {
         self.share -= self.share / LOSS_MEMORY;
-        self.is_queue_empty = rtt < min_rtt + JITTER.max(min_rtt / 4);
+        self.is_queue_empty = is_queue_empty(rtt, min_rtt);
     }
 
     /// Records that a packet was lost.
@@ -88,6 +95,81 @@ impl RandomLoss {
     /// Returns whether the latest loss is no reason to slow down.
     pub fn is_likely(self) -> bool {
         self.is_queue_empty && self.share < MAX_RANDOM_LOSS
+    }
+}
+
+/// Tells an outage from congestion, which builds a queue, or keeps filling the window and losing packets.
+///
+/// A *flight* is the packets that a path sends between two acknowledgements. An outage lies within one flight, and may
+/// fill the window itself. So the path is judged by the time before that flight.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Outage {
+    /// When the current flight was last acknowledged, or found to be lost.
+    answered_at: Option<Instant>,
+    /// Whether the current flight has had to wait, or has lost a packet.
+    is_strained: bool,
+    /// The end of the last earlier flight that did.
+    strained_at: Option<Instant>,
+    /// Whether the current flight began within [`CALM_AFTER`] of that.
+    is_busy: bool,
+    /// Whether data has had to wait since the last packet was sent or acknowledged. That time is not calm.
+    is_waiting: bool,
+    is_queue_empty: bool,
+    /// Whether the window may have shrunk only because of an outage.
+    is_suspected: bool,
+    noticed_at: Option<Instant>,
+}
+
+impl Outage {
+    /// Records that a packet was sent which the peer must acknowledge.
+    pub fn on_sent(&mut self, now: Instant) {
+        let has_waited = std::mem::take(&mut self.is_waiting);
+        let Some(answered_at) = self.answered_at.take() else {
+            return;
+        };
+        if std::mem::take(&mut self.is_strained) {
+            self.strained_at = Some(if has_waited { now } else { answered_at });
+        }
+        self.is_busy = self.strained_at.is_some_and(|at| now < at + CALM_AFTER);
+    }
+
+    /// Records that data had to wait, for the window or for a gap.
+    pub fn on_blocked(&mut self) {
+        self.is_waiting = true;
+        self.is_strained = true;
+    }
+
+    /// Records that a packet has arrived, with its own round trip and the path's shortest one.
+    pub fn on_ack(&mut self, now: Instant, rtt: Duration, min_rtt: Duration) {
+        self.answered_at = Some(now);
+        self.is_waiting = false;
+        self.is_queue_empty = is_queue_empty(rtt, min_rtt);
+    }
+
+    /// Records a loss that has left less than the initial window. It is persistent if it lasted several round trips.
+    pub fn on_collapse(&mut self, now: Instant, is_persistent: bool) {
+        self.answered_at = Some(now);
+        self.is_strained = true;
+        self.is_suspected = is_persistent || !self.is_busy;
+        self.noticed_at = self.is_suspected.then_some(now);
+    }
+
+    /// Records that the path has backed off in any other way.
+    pub fn on_congestion(&mut self) {
+        self.is_strained = true;
+        self.is_suspected = false;
+    }
+
+    /// Returns whether a lost packet that was sent at this time belongs to an outage that was already noticed.
+    pub fn explains(self, sent: Instant) -> bool {
+        self.noticed_at.is_some_and(|noticed_at| sent < noticed_at)
+    }
+
+    /// Returns true once for each outage, as soon as the path is calm and meets no queue.
+    pub fn take_end(&mut self) -> bool {
+        let has_ended = self.is_suspected && !self.is_busy && self.is_queue_empty;
+        self.is_suspected &= !has_ended;
+        has_ended
     }
 }
 

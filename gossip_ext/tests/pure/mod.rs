@@ -9,6 +9,7 @@ mod chains;
 mod compression;
 mod faults;
 mod frames;
+mod outages;
 mod pacing;
 mod queue;
 mod rig;
