@@ -37,6 +37,7 @@ class Stats(Protocol):
     queued_bytes: int
     queued_frames: int
     inbox_bytes: int
+    partial_bytes: int
 
 
 class FanOutSet(Protocol):

@@ -67,6 +67,7 @@ class StatsSnapshot:
     inbox_bytes: int = 0
     acknowledged_bytes: int = 0
     unacknowledged_bytes: int = 0
+    partial_bytes: int = 0
 
 
 class Traffic(NamedTuple):

@@ -93,7 +93,7 @@ class FakeEndpoint:
         if conn not in self.live:
             return None
         counts = dict.fromkeys(("queued_frames", "queued_bytes", "bytes_sent", "lost_packets"), 0)
-        counts |= dict.fromkeys(("acknowledged_bytes", "unacknowledged_bytes"), 0)
+        counts |= dict.fromkeys(("acknowledged_bytes", "unacknowledged_bytes", "partial_bytes"), 0)
         return SimpleNamespace(path="direct", remote_addr=self.remote_addr.format(conn), rtt=self.rtt, **counts)
 
     def set_peer_addresses(self, conn: int, addrs: Sequence[str]) -> None:

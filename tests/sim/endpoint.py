@@ -33,6 +33,7 @@ class Stats:
         self.queued_bytes = sum(map(len, pipe.lanes[TOPICS]))
         self.acknowledged_bytes = pipe.acknowledged
         self.unacknowledged_bytes = self.queued_bytes + pipe.sent - pipe.acknowledged
+        self.partial_bytes = 0
 
 
 class SimEndpoint:
@@ -158,6 +159,9 @@ class SimEndpoint:
 
     def gossip_direct_only(self, direct_only: bool) -> None:
         """Do nothing: all simulated paths between neighbours are direct."""
+
+    def gossip_round_trip(self, node_id: str) -> float | None:
+        """Return None, so that the hub takes every link within a site to be local."""
 
     def admit_peers(
         self, add: Sequence[str], remove: Sequence[str] = (), *, full: bool = False, framed: bool = False

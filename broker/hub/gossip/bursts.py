@@ -58,7 +58,7 @@ _Choice = Literal["stream", "wait", "measure", "gossip"]
 
 @dataclass(slots=True, eq=False)
 class _Part:
-    """One topic's share of a burst. ``size`` and ``events`` count from when its streams last kept up."""
+    """One topic's share of a burst. ``size`` counts from when its streams last kept up."""
 
     state: TopicState
     sample: Sample
@@ -68,7 +68,6 @@ class _Part:
     used_at: float
     choice: _Choice = "stream"
     size: int = 0
-    events: int = 0
     largest: int = 0
     text: bytearray = field(default_factory=bytearray)
     ratio: float = 1.0
@@ -86,7 +85,8 @@ class _Part:
         return 1 - self.compressing[1] * (1 - self.ratio)
 
     def add(self, frame: bytes) -> None:
-        self.size, self.events, self.largest = self.size + len(frame), self.events + 1, max(self.largest, len(frame))
+        self.size += len(frame)
+        self.largest = max(self.largest, len(frame))
         if len(self.text) < SAMPLE_BYTES:
             self.text += frame[: SAMPLE_BYTES - len(self.text)]
             if len(self.text) == SAMPLE_BYTES:
@@ -104,6 +104,9 @@ class BurstChooser(Component, TopicListener):
         self._parts: dict[TopicState, _Part] = {}
         self._burst, self._burst_at = Burst(0, 0, 1), -math.inf
         self._began = self._paced_at = -math.inf
+        self._added_at = -math.inf
+        self._source: int | None = None
+        """The connection that brought the burst's latest event; None for a shared log."""
         self._tokens = 0.0
         self._ramp: Ramp | None = None
         self._nearest: list[int] = []
@@ -115,13 +118,13 @@ class BurstChooser(Component, TopicListener):
 
     # -- the ingress throttle's questions
 
-    def credit(self, state: TopicState, frames: Iterable[bytes], size: int) -> int:
+    def credit(self, state: TopicState, source: int | None, frames: Iterable[bytes], size: int) -> int:
         """Return how many bytes may pass, beginning with events of ``size`` that have just arrived; 0 if they wait."""
         if isinstance(part := self._part(state), int):
             return part
         now = self._clock.monotonic()
         for frame in frames:
-            self._add(part, frame, now)
+            self._add(part, source, frame, now)
         if (capacity := self._capacity(part, now)) <= 0 or part.choice == "measure":
             return 0
         extra = max(min(capacity - size, HEADROOM_BYTES), 0) if part.choice == "stream" else 0
@@ -129,10 +132,10 @@ class BurstChooser(Component, TopicListener):
         self.on_released(state, size + extra)
         return size + extra
 
-    def on_held(self, state: TopicState, frame: bytes) -> None:
+    def on_held(self, state: TopicState, source: int, frame: bytes) -> None:
         """Count an event that waits behind earlier ones."""
         if not isinstance(part := self._part(state), int):
-            self._add(part, frame, self._clock.monotonic())
+            self._add(part, source, frame, self._clock.monotonic())
 
     def capacity(self, state: TopicState, now: float) -> int:
         """Return how many bytes of a topic's waiting events may pass now."""
@@ -158,7 +161,8 @@ class BurstChooser(Component, TopicListener):
         size = sum(run.size for run in runs)
         state.credit -= size
         if state.credit < 0:
-            state.credit = max(self.credit(state, (frame for run in runs for frame in run.frames), size) - size, 0)
+            frames = (frame for run in runs for frame in run.frames)
+            state.credit = max(self.credit(state, None, frames, size) - size, 0)
         if (part := self._parts.get(state)) is not None and part.choice != "stream" and not self._is_active(state):
             self._pause(part)
             for run in runs:
@@ -224,17 +228,32 @@ class BurstChooser(Component, TopicListener):
         self._scheduler.schedule_flush(self)
         return part
 
-    def _add(self, part: _Part, frame: bytes, now: float) -> None:
+    def _add(self, part: _Part, source: int | None, frame: bytes, now: float) -> None:
         if not part.text and now > self._began + policy.GATHERING_TIME:  # a part ends after `IDLE_TIME`
             self._began = now
         part.add(frame)
         part.used_at = now
+        if part.size > policy.SMALL_BYTES:  # small events on other topics do not prolong the wait
+            self._added_at = now
+            self._source = source
+
+    def _is_arriving(self, now: float) -> bool:
+        """Return whether more of the burst is on its way, and may still be waited for.
+
+        A distant publisher pauses for a round trip whenever its congestion window is full, usually within an event.
+        """
+        if now >= self._began + policy.GATHERING_TIME:
+            return False
+        if now < self._added_at + policy.GATHERING_PAUSE:
+            return True
+        return self._source is not None and self._uplink.is_sending(self._source)
 
     def _estimate(self, now: float) -> Burst:
         """Return the burst as far as it has arrived. The estimate is renewed at intervals, as it visits every part."""
         parts = [] if now < self._burst_at + POLL_INTERVAL and len(self._parts) > 8 else list(self._parts.values())
         if parts:
             largest = max(parts, key=lambda part: part.size * part.subscribers)
+            sample = largest.sample
             unformed = (part for part in parts if part.size > policy.SMALL_BYTES and not self._is_formed(part, now))
             self._burst_at, self._burst = (
                 now,
@@ -242,7 +261,7 @@ class BurstChooser(Component, TopicListener):
                     size=sum(part.size * (part.ratio if part.compressing[0] else 1) for part in parts),
                     stream_size=sum(part.size * part.stream_ratio * part.subscribers for part in parts),
                     subscribers=largest.subscribers,
-                    site_size=largest.sample.site_size,
+                    sharing=self._peers.sites.typical_sharing(sample.sites) if sample.site_size > 1 else 1,
                     joins=sum(part.subscribers for part in unformed),
                 ),
             )
@@ -261,16 +280,26 @@ class BurstChooser(Component, TopicListener):
             return "stream"
         if part.size <= policy.SMALL_BYTES or burst.stream_size <= PACING_INTERVAL * uplink.hoped_for(now):
             return "stream"
+        if_sites_share = burst._replace(sharing=part.sample.site_size)
         if burst.is_faster_by_gossip(bandwidth):
             if uplink.is_known(now) or burst.is_faster_by_gossip(math.inf):
                 return "gossip"
-            if self._measured is not None:  # without a result, the hub is short of bandwidth or of processor time
-                return "gossip" if self._measured == "unknown" else "stream"
-            return "measure" if self._may_measure(part, now) else "gossip"
-        gathering = policy.GATHERING_TIME if part.events > 1 or len(self._parts) > 1 else policy.LONE_EVENT_TIME
-        if now < self._began + gathering and burst.may_gain_by_gossip(bandwidth):
+            if self._measured is None:
+                return "measure" if self._may_measure(part, now) else "gossip"
+            if self._measured == "unknown":  # the hub is short of bandwidth or of processor time
+                return "gossip"
+        elif if_sites_share.may_gain_by_gossip(bandwidth) and self._is_arriving(now):
             return "measure" if part.choice == "measure" else "wait"
+        if if_sites_share.is_faster_by_gossip(math.inf) and self._await_local_links(part, now):
+            return "wait"
         return "stream"
+
+    def _await_local_links(self, part: _Part, now: float) -> bool:
+        """Let a topic's swarm form, and return whether its links may yet show that subscribers share their lines."""
+        if (swarm := self._swarms.open(part.state, standby=True)) is None:
+            part.streams_until = now + RETRY_INTERVAL
+            return False
+        return now < swarm.opened_at + policy.LOCAL_LINK_TIME
 
     def _capacity(self, part: _Part, now: float) -> int:
         """Choose again for a part, and return how many of its bytes may pass."""
@@ -304,7 +333,7 @@ class BurstChooser(Component, TopicListener):
         if rate is not None and (self._measured != "lines" or GROWTH * rate < self._line_rate):
             uplink.on_full(max(rate * part.subscribers, uplink.rate), now)
         elif not (part.watch.is_behind or state.throttled) and now > self._began + policy.GATHERING_TIME:
-            part.size = part.events = part.largest = 0
+            part.size = part.largest = 0
 
     def _stream_capacity(self, part: _Part, burst: Burst, now: float) -> int:
         self._watch(part, now)
@@ -411,9 +440,9 @@ class BurstChooser(Component, TopicListener):
             if state not in self.unserved:
                 self.unserved.add(state)
                 log.warning(
-                    "%s: only %d of %d subscribers reach each other, so the hub sends every copy through %.1f Mbit/s. "
+                    "%s: only %d of %d subscribers reach each other, so the hub sends every copy (uplink: %s). "
                     "Check that they can exchange UDP packets, or give some of them a public address",
-                    *(state.topic, members, part.subscribers, uplink.bandwidth(now) * 8e-6),
+                    *(state.topic, members, part.subscribers, uplink.describe(now)),
                 )
         part.choice, part.streams_until = "stream", now + RETRY_INTERVAL
         return None

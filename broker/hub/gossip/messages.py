@@ -123,6 +123,9 @@ class SwarmMessages(Component):
         if message.lagged and session.peer in swarm.overlay:
             swarm.pacing.on_overrun(now)
         swarm.membership.on_report(session.peer, message, now)
+        if message.parent and (parent := swarms.directory.newest_connection(message.parent)) is not None:
+            peers = swarms.directory.peers
+            peers.sites.on_link(session.peer, parent, message.parent_ms / 1_000, peers.round_trip(session.peer))
         if joined and session.is_hub:
             self._lagging.send_heads(swarm.state, session.peer)
 

@@ -24,6 +24,7 @@ from broker.hub.component import earliest
 from broker.hub.session import Session
 from broker.protocol.chunks import split_message
 from broker.protocol.gossip.overlay import DISCONNECT_GRACE, Location
+from broker.protocol.gossip.sites import Sites
 from broker.protocol.messages import Contact
 from broker.protocol.registration import GossipAddress
 from broker.protocol.wire import ASSIGNED_GOSSIP, MANAGED_GOSSIP, CloseCode
@@ -78,8 +79,7 @@ class GossipPeers:
         self._lists: dict[int, _ShortList] = {}
         self._listed_at: dict[str, set[int]] = {}
         self._round_trips: dict[int, float] = {}
-        self._sites: dict[int, str] = {}
-        self._site_sizes: Counter[str] = Counter()
+        self.sites = Sites()
         self._connections: Counter[str] = Counter()
         self._contacts: dict[str, dict[str, Any]] = {}
         self._remote_contacts: dict[str, dict[str, Any]] = {}
@@ -133,9 +133,7 @@ class GossipPeers:
         address = ipaddress.ip_address(host.strip("[]"))
         address = getattr(address, "ipv4_mapped", None) or address
         site = "" if address.is_loopback else address.packed[:8].hex()
-        if site and peer not in self._sites:
-            self._sites[peer] = site
-            self._site_sizes[site] += 1
+        self.sites.add(peer, site)
         changes_ports = not any(one.endswith(f":{port}") for one in own)
         # Behind NAT, a spoke lists a private address beside any that a relay has shown it.
         is_public = [one for one in own if not one.startswith("[")] == [stats.remote_addr]
@@ -144,10 +142,6 @@ class GossipPeers:
     def round_trip(self, peer: int) -> float:
         """Return a connection's shortest round trip when it was located, as at registration, before any burst."""
         return self._round_trips.get(peer, MAX_ROUND_TRIP)
-
-    def site_size(self, peer: int) -> int:
-        """Return the number of gossip peers behind a connection's public address."""
-        return self._site_sizes[self._sites[peer]] if peer in self._sites else 1
 
     def on_remote_peers(self, hub: str, add: Iterable[str], remove: Iterable[str], full: bool, now: float) -> int:
         """Apply another hub's update of its gossip peers, which may gossip with this hub's too. Return how many were
@@ -237,8 +231,7 @@ class GossipPeers:
         if self.sessions.pop(session.peer, None) is None:
             return
         self._round_trips.pop(session.peer, None)
-        if (site := self._sites.pop(session.peer, None)) and (others := self._site_sizes.pop(site) - 1):
-            self._site_sizes[site] = others
+        self.sites.remove(session.peer)
         if session.peer in self._lists:
             self._unlist(session.peer, list(self._lists[session.peer].node_ids))
             del self._lists[session.peer]

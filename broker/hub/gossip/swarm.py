@@ -103,7 +103,8 @@ class TopicSwarm(OrderedIngress):
             move_to_stream=partial(owner.move_to_stream, self),
         )
         self.references = EventReferences(ext.event_hash)
-        self.used_at = self._clock.monotonic()
+        self.opened_at = self._clock.monotonic()
+        self.used_at = self.opened_at
         """The time of the topic's last event, accurate to about a second."""
         self._gossiped: dict[Key, int] = {}
         """The newest sequence number that the hub has seen in the gossip swarm, by publisher and epoch."""

@@ -326,8 +326,7 @@ class SwarmManager(Component, TopicListener):
         uplink, selector = self.uplink, swarm.selector
         selector.change(cause, peer)
         if cause in EXPLANATIONS:
-            bandwidth = f"{uplink.source(now).replace('_', ' ')} {uplink.bandwidth(now) * 8e-6:.1f} Mbit/s"
-            log.info("%s %s (uplink: %s)", swarm.topic, EXPLANATIONS[cause], bandwidth)
+            log.info("%s %s (uplink: %s)", swarm.topic, EXPLANATIONS[cause], uplink.describe(now))
         is_reusable = cause == "light" and swarm.may_stand_by and (selector.uplink_limited or self._is_distant(swarm))
         if cause in ("light", "slower", "unfit") and not is_reusable:
             swarm.end(now)
@@ -383,7 +382,7 @@ class SwarmManager(Component, TopicListener):
                 capacity -= self.open(state, standby=True) is not None
 
     def _may_gain(self, state: TopicState, now: float) -> bool:
-        """Return whether gossip would deliver a large burst to a topic's distant subscribers sooner than streams."""
+        """Return whether gossip might deliver a large burst to a topic's distant subscribers sooner than streams."""
         sample, subscribers = self.uplink.sample(state), len(state.fan_out_set)
         burst = Burst(1, subscribers, subscribers, sample.site_size)
         return sample.is_distant and burst.may_gain_by_gossip(self.uplink.bandwidth(now))

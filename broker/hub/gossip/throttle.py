@@ -106,7 +106,7 @@ class IngressThrottle(Component, IngressHandler):
             waiting.counts[state.topic] += 1
             state.queued.setdefault((publisher, epoch), set()).add(seq)
             self.bytes += len(frame)
-            self._bursts.on_held(state, frame)
+            self._bursts.on_held(state, peer, frame)
         elif not self._admit(state, event, [frame]):
             return
         if self.bytes > MAX_BACKLOG_BYTES:
@@ -120,9 +120,9 @@ class IngressThrottle(Component, IngressHandler):
         backlog, publisher, frame = self._backlogs.get(state.topic), event.publisher, event.frame
         if backlog is not None:
             for one in uncounted:
-                self._bursts.on_held(state, one)
+                self._bursts.on_held(state, event.peer, one)
         elif state.credit < 0:
-            if (credit := self._bursts.credit(state, uncounted, len(frame))) > 0:
+            if (credit := self._bursts.credit(state, event.peer, uncounted, len(frame))) > 0:
                 state.credit = credit - len(frame)
             else:
                 backlog = self._backlogs[state.topic] = _Backlog(state)

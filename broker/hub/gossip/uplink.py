@@ -16,6 +16,8 @@ from broker.transport import Stats, Transport
 __all__ = ["HubUplink", "Sample"]
 
 LOOPBACK: Final = ("127.", "[::1]")
+SAMPLED_SITES: Final = 64
+"""The number of subscribers whose sites stand for those of a larger topic."""
 
 
 class Sample(NamedTuple):
@@ -23,7 +25,9 @@ class Sample(NamedTuple):
 
     peers: list[int]
     is_distant: bool = False
+    sites: tuple[str, ...] = ("",)
     site_size: int = 1
+    """The number of spokes behind a typical subscriber's public address. They may or may not share a line."""
 
 
 class HubUplink(Uplink):
@@ -57,6 +61,10 @@ class HubUplink(Uplink):
         """Return the bandwidth, or what the uplink may well have if only a lower bound is known."""
         return self.bandwidth(now) if self.is_known(now) else max(self.bandwidth(now), ASSUMED_UPLINK)
 
+    def describe(self, now: float) -> str:
+        """Return the bandwidth for a log line, such as "at least 9.0 Mbit/s"."""
+        return f"{self.source(now).replace('_', ' ')} {self.bandwidth(now) * 8e-6:.1f} Mbit/s"
+
     def width(self, now: float) -> tuple[int, int]:
         """Return how many members and how many large sites the hub can feed in a swarm."""
         return hub_children(self.bandwidth(now)), hub_sites(self.hoped_for(now))
@@ -69,6 +77,10 @@ class HubUplink(Uplink):
         if (stats := self._transport.stats(peer)) is None:
             return None
         return ConnectionReading(stats.acknowledged_bytes, stats.lost_packets, stats.unacknowledged_bytes, stats.rtt)
+
+    def is_sending(self, peer: int) -> bool:
+        """Return whether a connection has sent the start of a message whose rest is still on its way."""
+        return (stats := self._transport.stats(peer)) is not None and stats.partial_bytes > 0
 
     def is_distant(self, peer: int) -> bool:
         """Return whether a connection crosses a wide-area network."""
@@ -90,6 +102,7 @@ class HubUplink(Uplink):
         rtts = {peer: stats.rtt for peer, stats in drawn.items() if stats and self._is_remote(stats)}
         if 2 * len(rtts) < len(drawn):
             return Sample([])
-        sizes = sorted(map(self._directory.peers.site_size, capable[:: max(len(capable) // 64, 1)]))
+        known = self._directory.peers.sites
+        sites = tuple(map(known.of, capable[:: max(len(capable) // SAMPLED_SITES, 1)]))
         is_distant = 2 * sum(rtt >= DISTANT_RTT for rtt in rtts.values()) >= len(drawn)
-        return Sample(list(rtts), is_distant, sizes[(len(sizes) - 1) // 2])
+        return Sample(list(rtts), is_distant, sites, known.typical_size(sites))

@@ -60,13 +60,15 @@ SMALL_BYTES: Final = 2_048
 IDLE_TIME: Final = 1.0
 """The pause after which events may be the start of a burst."""
 GATHERING_TIME: Final = 0.3
-"""The time for which such events wait for the rest, since a stream cannot give them back."""
-LONE_EVENT_TIME: Final = 0.02
-"""The same time for a single event."""
+"""The most time for which such events wait for the rest, since a stream cannot give them back."""
+GATHERING_PAUSE: Final = 0.02
+"""The pause after an event that ends this wait, unless a part of the next one has arrived."""
+LOCAL_LINK_TIME: Final = 0.45
+"""The time within which the members of a new swarm that share a line are expected to report their links."""
 MAX_STREAM_WAIT: Final = 2.0
 """The longest that events wait for the streams to carry earlier ones."""
 SWARM_RATE: Final = 500_000.0
-"""The rate at which a swarm is expected to reach its members, and which a site's line is expected to have."""
+"""The rate at which a swarm is expected to reach its members, and which a shared line is expected to have."""
 LARGE_SWARM: Final = 250
 """The subscribers above which gossip beats streams through 1 Gbit/s, so a ready swarm waits for no measurement."""
 HOP_TIME: Final = 0.25
@@ -124,20 +126,20 @@ class Burst(NamedTuple):
     Attributes:
         size: The bytes of one copy.
         stream_size: The bytes of all copies by stream.
-        site_size: The number of spokes behind a typical subscriber's public address.
+        sharing: The number of spokes that share a typical subscriber's line.
         joins: The subscribers of each topic that has no swarm yet, added up.
     """
 
     size: float
     stream_size: float
     subscribers: int
-    site_size: int = 1
+    sharing: int = 1
     joins: int = 0
     swarm_rate: float = SWARM_RATE
 
     def stream_time(self, uplink: float) -> float:
         """Estimate the seconds that the burst takes by stream."""
-        shared_line = self.site_size * self.size / SWARM_RATE if self.site_size > 1 else 0.0
+        shared_line = self.sharing * self.size / SWARM_RATE if self.sharing > 1 else 0.0
         return max(self.stream_size / uplink, shared_line)
 
     def gossip_time(self, uplink: float) -> float:
@@ -152,7 +154,7 @@ class Burst(NamedTuple):
 
     def may_gain_by_gossip(self, uplink: float) -> bool:
         """Return whether gossip would be faster if the burst went on for long enough."""
-        return self.site_size > 1 or self.stream_size * self.swarm_rate > self.size * uplink
+        return self.sharing > 1 or self.stream_size * self.swarm_rate > self.size * uplink
 
     def forming_patience(self, uplink: float) -> float:
         """Return the seconds for which the burst waits for a new swarm that makes no progress."""

@@ -638,6 +638,9 @@ class SpokeSwarms(Component):
     def _send_state(self, topic: str, message: m.SendState) -> None:
         always = ("generation", "joined", "neighbours", "want")
         fields = {name: value for name, value in asdict(message).items() if value or name in always}
+        endpoint = self._link.endpoint
+        if message.parent and endpoint is not None and (round_trip := endpoint.gossip_round_trip(message.parent)):
+            fields["parent_ms"] = round(round_trip * 1_000)
         self._link.control("topic.swarm", {"topic": topic, **fields})
 
     def _record_received(self, entry: SwarmTopic, publisher: str, epoch: str, newest: int, size: int) -> None:

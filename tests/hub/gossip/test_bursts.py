@@ -27,8 +27,10 @@ UNHELD = 2
 class Network(FakeEndpoint):
     """An endpoint whose connections share an uplink of ``rate`` bytes a second, and lose packets while it is full."""
 
-    def __init__(self, rate, line=FAST):
+    def __init__(self, rate, line=FAST, site_size=1):
         super().__init__()
+        self.site_size = site_size
+        self.partial = Counter()
         self.rate, self.line, self.compressing = rate, line, set()
         self.given, self.carried, self.lost = Counter(), Counter(), Counter()
 
@@ -46,6 +48,8 @@ class Network(FakeEndpoint):
         if stats := super().stats(conn):
             stats.acknowledged_bytes, stats.lost_packets = self.carried[conn], self.lost[conn]
             stats.unacknowledged_bytes = self.given[conn] - self.carried[conn]
+            stats.partial_bytes = self.partial[conn]
+            stats.remote_addr = self.remote_addr.format(1 + (conn - 1) // self.site_size)
         return stats
 
     def acknowledged_bytes(self):
@@ -56,8 +60,8 @@ class Network(FakeEndpoint):
 
 
 class Broadcast(Fleet):
-    def __init__(self, rate, line=FAST, **tables):
-        super().__init__(Network(rate, line), **tables)
+    def __init__(self, rate, line=FAST, site_size=1, **tables):
+        super().__init__(Network(rate, line, site_size), **tables)
         self.seqs = Counter()
 
     def run(self, seconds, step=STEP):
@@ -73,10 +77,10 @@ class Broadcast(Fleet):
             frames.append(event(node(PUBLISHER), self.seqs[topic], text, topic=topic))
         self.send(PUBLISHER, frames)
 
-    def join_all(self, members=MEMBERS):
+    def join_all(self, members=MEMBERS, **report):
         for conn in members:
             for detail in [message["detail"] for message in self.received(conn, "topic.swarm")]:
-                flags = {"joined": True, "linked": True, "parent": (detail["place"] or {}).get("parent")}
+                flags = {"joined": True, "linked": True, "parent": (detail["place"] or {}).get("parent"), **report}
                 self.send_message(conn, "topic.swarm", topic=detail["topic"], generation=detail["generation"], **flags)
 
     @property
@@ -147,6 +151,63 @@ def test_narrow_lines_behind_a_fast_hub_stay_on_streams():
     fleet.run(3.6, step=0.01)
     assert all(fleet.streamed(conn) == EVERY_EVENT for conn in MEMBERS)
     assert fleet.uplink[0] == "at_least"
+
+
+@pytest.mark.parametrize("topics", [{}, {"uplink_bytes": FAST}], ids=["measured", "told"])
+@pytest.mark.parametrize(
+    ("report", "shares_lines"),
+    [({"parent_ms": 1}, True), ({}, True), ({"parent_ms": 80}, False), (None, False)],
+    ids=["shops", "shops with older spokes", "strangers that link", "isolated devices"],
+)
+def test_a_fast_hub_gossips_to_a_shared_address_only_if_its_spokes_link_locally(topics, report, shares_lines):
+    fleet = Broadcast(FAST, site_size=8, topics=topics)
+    fleet.send_burst(events=100)
+    fleet.run(0.1)
+    if report is not None:
+        fleet.join_all(**report)
+    fleet.run(0.7)
+    assert (100 in fleet.gossiped()) == shares_lines
+    assert all(100 in fleet.streamed(conn) for conn in MEMBERS) != shares_lines
+
+
+def test_shops_that_linked_too_late_for_one_burst_get_the_next_by_gossip_on_any_topic():
+    fleet = Broadcast(FAST, site_size=8)
+    for conn in MEMBERS:
+        fleet.subscribe(conn, "b")
+    fleet.send_burst(events=100)
+    fleet.run(1.0)
+    assert 100 in fleet.streamed(MEMBERS[-1])
+    fleet.join_all()
+    fleet.run(2.0, step=0.05)
+    fleet.send_burst("b", events=100)
+    fleet.run(0.9, step=0.02)
+    fleet.join_all()
+    fleet.run(0.2)
+    assert len(fleet.streamed(MEMBERS[-1], "b")) < 50
+    assert [one.topic for one in fleet.endpoint.swarms.values() if one.published] == ["b"]
+
+
+@pytest.mark.parametrize("topics", ["a", "ab"])
+def test_a_few_events_wait_only_until_no_more_arrive(topics):
+    fleet = Broadcast(SLOW, topics=TopicsConfig(uplink_bytes=4 * SLOW))
+    for conn in MEMBERS:
+        fleet.subscribe(conn, "b")
+    fleet.send_burst(topics, events=2, size=7_000)
+    assert not fleet.streamed(MEMBERS[0])
+    fleet.run(0.05)
+    assert len(fleet.received(MEMBERS[0], "a", "b")) == 2
+
+
+@pytest.mark.parametrize("goes_on", [True, False])
+def test_a_publisher_that_pauses_within_an_event_is_waited_for_but_not_for_long(goes_on):
+    fleet = Broadcast(SLOW, topics=TopicsConfig(uplink_bytes=SLOW))
+    fleet.endpoint.partial[PUBLISHER] = 500
+    fleet.send_burst(events=3)
+    fleet.run(0.25)
+    if goes_on:
+        fleet.send_burst()
+    fleet.run(0.25)
+    assert fleet.streamed(MEMBERS[0]) == ([] if goes_on else [1, 2, 3])
 
 
 def test_a_hub_that_is_too_busy_to_measure_gossips():
@@ -280,6 +341,7 @@ def test_a_burst_that_gossip_cannot_take_is_explained_until_one_that_it_can(capl
         fleet.run(8.0, step=0.02)
     assert all(len(fleet.streamed(conn)) == 100 for conn in MEMBERS)
     assert caplog.text.count("a: only 0 of 16 subscribers reach each other") == 1
+    assert "every copy (uplink: configured 16.0 Mbit/s)" in caplog.text
     assert fleet.ineffective() == ["serves_nobody"]
     fleet.join_all()
     fleet.send_burst()

@@ -1,0 +1,38 @@
+"""Which spokes behind one address count as sharing a line."""
+
+import pytest
+
+from broker.protocol.gossip.sites import Sites
+
+
+def with_peers(*names):
+    sites = Sites()
+    for peer, name in enumerate(names):
+        sites.add(peer, name)
+    return sites
+
+
+@pytest.mark.parametrize(
+    ("other", "round_trip", "hub_round_trip", "sharing"),
+    [(1, 0.001, 0.04, 2), (1, 0.02, 0.01, 2), (1, 0.05, 0.2, 2), (1, 0.08, 0.05, 1), (2, 0.001, 0.04, 1)],
+    ids=["cable", "slow Wi-Fi", "distant hub", "through the carrier", "another address"],
+)
+def test_only_a_local_link_within_a_site_shows_a_shared_line(other, round_trip, hub_round_trip, sharing):
+    sites = with_peers("shop", "shop", "home")
+    sites.on_link(0, other, round_trip, hub_round_trip)
+    assert sites.typical_sharing(["shop"]) == sharing
+
+
+def test_spokes_without_a_known_address_share_nothing():
+    sites = with_peers("", "")
+    sites.on_link(0, 1, 0.0, 0.04)
+    assert sites.typical_size([""]) == sites.typical_sharing([""]) == 1
+
+
+def test_a_spoke_that_has_left_no_longer_counts():
+    sites = with_peers("shop", "shop", "shop")
+    sites.on_link(1, 0, 0.0, 0.04)
+    sites.on_link(2, 0, 0.0, 0.04)
+    for peer, left in enumerate([2, 1, 1]):
+        sites.remove(peer)
+        assert sites.typical_size(["shop"]) == sites.typical_sharing(["shop"]) == left
