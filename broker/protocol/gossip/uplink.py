@@ -31,6 +31,8 @@ MIN_DOUBLINGS: Final = 2
 """The fewest times that a `Ramp` can double its members. The first time, QUIC's slow start raises the rate anyway."""
 FIRST_WINDOW: Final = 8 * HEADROOM_BYTES
 """The bytes that a `Ramp` may have unacknowledged, beyond one stage at the known rate."""
+WIDENING: Final = 3
+"""The factor by which a `Ramp` enlarges a window that has proved too small. It then holds about a second of traffic."""
 MAX_STAGES: Final = 12
 """The most stages of a `Ramp`, after which it has no result."""
 MIN_QUEUE: Final = 0.02
@@ -103,7 +105,8 @@ class Ramp:
 
     The members double with each stage of two round trips. If the rate then stops growing, the uplink is full. That
     takes a second stage unless packets queue or are lost, since new members start slowly. If the rate grows until all
-    are served, the limit is in the subscribers' own lines, which gossip cannot widen.
+    are served, the limit is in the subscribers' own lines, which gossip cannot widen. A rate that stops growing while
+    most members wait for room in the window, and nothing queues, shows only that the window is too small.
     """
 
     def __init__(self, uplink: Uplink, subscribers: int, round_trip: float, acknowledged: int, now: float) -> None:
@@ -116,6 +119,8 @@ class Ramp:
         self._lowest: dict[int, tuple[int, float]] = {}
         self._served: set[int] = set()
         self._is_congested = self._is_flat = False
+        self._has_been_congested = False
+        self._widening = 1
 
     @property
     def members(self) -> int:
@@ -126,7 +131,8 @@ class Ramp:
 
         That lets the rate double. More would overflow the uplink's queue just when a swarm takes the burst over.
         """
-        return FIRST_WINDOW + self._stage * (self._best or min(self._uplink.bandwidth(now), 10 * FIRST_WINDOW))
+        rate = self._best or min(self._uplink.bandwidth(now), 10 * FIRST_WINDOW)
+        return self._widening * (FIRST_WINDOW + self._stage * rate)
 
     def observe(self, readings: Mapping[int, ConnectionReading]) -> None:
         """Note the members' connections. They are congested if a third of the busy ones lose packets or queue."""
@@ -138,6 +144,7 @@ class Ramp:
                 self._served.add(peer)
                 affected.append(reading.lost > lost or reading.round_trip > round_trip + MIN_QUEUE)
         self._is_congested = 3 * sum(affected) >= max(len(affected), 1)
+        self._has_been_congested |= self._is_congested
 
     def on_starved(self) -> None:
         """Note that the members have been sent everything, and the window has room for more."""
@@ -159,7 +166,10 @@ class Ramp:
         self._began, self._total, self._was_starved = now, acknowledged, False
         self._uplink.on_carried(rate)
         was_flat, self._is_flat = self._is_flat, bool(is_valid and not has_grown and self._best)
-        if self._is_flat and (was_flat or self._is_congested):
+        serves_few = 2 * len(self._served) < self.members  # the window has room for only a few large events
+        if self._is_flat and serves_few and not self._has_been_congested:
+            self._widening = WIDENING
+        elif self._is_flat and (was_flat or self._is_congested):
             self._uplink.on_full(max((self._best + rate) / 2, self._best / GROWTH), now)
             return "full"
         serves_all = not self._halvings and 2 * len(self._served) > self._subscribers  # large events go to few at once

@@ -72,6 +72,20 @@ def test_a_ramp_does_not_blame_lines_that_it_has_not_used():
     assert run_ramp(10**9, 125_000, subscribers=20, at_once=2)[0] != "lines"
 
 
+@pytest.mark.parametrize("hub", [10**9, 2_500_000])
+def test_a_ramp_does_not_take_a_window_that_holds_one_large_event_for_a_full_uplink(hub):
+    line, event = 1_500_000, 340_000
+    uplink, total, now = Uplink(None), 0.0, 0.0
+    ramp = Ramp(uplink, 24, 0.06, 0, now)
+    while ramp.update(round(total), now) is None:
+        served = min(max(int(2 * ramp.window(now) / event), 1), ramp.members)
+        total += 0.01 * min(hub, served * line)
+        now += 0.01
+        reading = ConnectionReading(0, round(total) * (served * line > hub), 1)
+        ramp.observe(dict.fromkeys(range(served), reading))
+    assert uplink.bandwidth(now) == pytest.approx(min(hub, 24 * line), rel=0.1)
+
+
 def test_without_loss_or_a_queue_a_ramp_takes_one_more_stage():
     with_loss, without = run_ramp(2_500_000, 5_000_000), run_ramp(2_500_000, 5_000_000, loses=False)
     assert with_loss[0] == without[0] == "full"
