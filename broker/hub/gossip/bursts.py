@@ -237,14 +237,14 @@ class BurstChooser(Component, TopicListener):
             self._added_at = now
             self._source = source
 
-    def _is_arriving(self, now: float) -> bool:
+    def _is_arriving(self, burst: Burst, now: float) -> bool:
         """Return whether more of the burst is on its way, and may still be waited for.
 
         A distant publisher pauses for a round trip whenever its congestion window is full, usually within an event.
         """
         if now >= self._began + policy.GATHERING_TIME:
             return False
-        if now < self._added_at + policy.GATHERING_PAUSE:
+        if now < self._added_at + burst.gathering_pause(self._uplink.hoped_for(now)):
             return True
         return self._source is not None and self._uplink.is_sending(self._source)
 
@@ -288,7 +288,7 @@ class BurstChooser(Component, TopicListener):
                 return "measure" if self._may_measure(part, now) else "gossip"
             if self._measured == "unknown":  # the hub is short of bandwidth or of processor time
                 return "gossip"
-        elif if_sites_share.may_gain_by_gossip(bandwidth) and self._is_arriving(now):
+        elif if_sites_share.may_gain_by_gossip(bandwidth) and self._is_arriving(burst, now):
             return "measure" if part.choice == "measure" else "wait"
         if if_sites_share.is_faster_by_gossip(math.inf) and self._await_local_links(part, now):
             return "wait"

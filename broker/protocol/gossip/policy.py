@@ -62,7 +62,7 @@ IDLE_TIME: Final = 1.0
 GATHERING_TIME: Final = 0.3
 """The most time for which such events wait for the rest, since a stream cannot give them back."""
 GATHERING_PAUSE: Final = 0.02
-"""The pause after an event that ends this wait, unless a part of the next one has arrived."""
+"""The least pause after an event that ends this wait, unless a part of the next one has arrived."""
 LOCAL_LINK_TIME: Final = 0.45
 """The time within which the members of a new swarm that share a line are expected to report their links."""
 MAX_STREAM_WAIT: Final = 2.0
@@ -84,7 +84,7 @@ FORMING_PATIENCE: Final = (1.0, 10.0)
 FORMING_PAUSE: Final = 0.35
 """That time once four fifths of the members have joined. It is twice as long from half of them on."""
 PATIENCE_SHARE: Final = 0.15
-"""The share of what streams would need that the hub waits longer, for a swarm to form or before it gives one up."""
+"""The share of what streams would need that the hub waits: for events, for a swarm, or before it gives one up."""
 MAX_SWARM_FIRST: Final = 5.0
 """The longest that a topic's streams and repairs wait while a burst enters its swarm."""
 
@@ -155,6 +155,10 @@ class Burst(NamedTuple):
     def may_gain_by_gossip(self, uplink: float) -> bool:
         """Return whether gossip would be faster if the burst went on for long enough."""
         return self.sharing > 1 or self.stream_size * self.swarm_rate > self.size * uplink
+
+    def gathering_pause(self, uplink: float) -> float:
+        """Return the seconds for which the burst waits for its next event: the more its copies cost, the longer."""
+        return max(GATHERING_PAUSE, PATIENCE_SHARE * self.stream_size / uplink)
 
     def forming_patience(self, uplink: float) -> float:
         """Return the seconds for which the burst waits for a new swarm that makes no progress."""

@@ -116,7 +116,7 @@ async def test_a_burst_moves_the_topic_to_its_swarm_and_quiet_moves_it_back() ->
 @pytest.mark.parametrize(("more", "streamed"), [(0, [1, 2]), (3, [])])
 async def test_the_start_of_a_first_burst_waits_for_the_rest(more, streamed):
     fleet = Fleet()
-    fleet.publish(2, 20_000)
+    fleet.publish(2, 60_000)
     fleet.run(0.1)
     fleet.publish(more, 300_000)
     fleet.run(0.5)
