@@ -23,8 +23,6 @@ FIRST_POLL, SLOWEST_POLL = 0.02, 0.5
 """The first and the longest interval between queries while waiting for receipts, in seconds."""
 QUERY_TIMEOUT: Final = 10.0
 """Seconds that the hub has to answer one query about which subscribers have received an event."""
-LAST_WAIT: Final = 2.0
-"""Seconds that remain of a wait once ``may_wait`` is false, so that connected subscribers can still report."""
 
 Ask = Callable[[dict[str, Any]], Awaitable[Any]]
 """A function that calls ``hub.receipts`` with an input."""
@@ -101,9 +99,7 @@ class Receipts:
         return self.complete
 
 
-async def poll_receipts(
-    ask: Ask, query: dict[str, Any], timeout: float, may_wait: Callable[[], bool] = lambda: True
-) -> Receipts:
+async def poll_receipts(ask: Ask, query: dict[str, Any], timeout: float) -> Receipts:
     """Poll the hub for receipts, until the answer is final or ``timeout`` seconds pass.
 
     A query without ``seq`` is completed with the topic's newest file or event at the start.
@@ -111,8 +107,6 @@ async def poll_receipts(
     now = asyncio.get_running_loop().time
     deadline, pause, newest = now() + timeout, FIRST_POLL, None
     while True:
-        if not may_wait():
-            deadline = min(deadline, now() + LAST_WAIT)
         expired = now() >= deadline
         try:
             if "seq" not in query:

@@ -1,6 +1,7 @@
 """A back end that serves a fleet by HTTP: many waits for receipts, many topics, and the publish rate."""
 
 import asyncio
+import json
 import time
 from contextlib import asynccontextmanager
 
@@ -85,6 +86,15 @@ async def test_a_wait_above_the_limit_says_that_it_was_cut_short(monkeypatch):
         assert time.monotonic() - began >= 0.09
         assert MetricValues(hub)("limited_total", limit="http_waits") == 1
         assert not any(one.done() for one in waits)
+
+
+async def test_a_back_end_can_ask_again_who_is_missing():
+    async with one_device_off() as (hub, _), asyncio.timeout(TIMEOUT):
+        _, event = await post(hub, "publish/t.a")
+        query = json.dumps(event | {"missing": True}).encode()
+        while "received" not in (page := (await post(hub, "call/hub.receipts", query))[1])["counts"]:
+            pass
+        assert [row["name"] for row in page["rows"]] == ["till"]
 
 
 async def test_a_client_that_hangs_up_ends_its_wait(monkeypatch):
