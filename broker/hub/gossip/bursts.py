@@ -310,6 +310,7 @@ class BurstChooser(Component, TopicListener):
         is_overflowing = part.paused is not None and state.ring.is_half_full_from(part.paused_at)
         part.choice = "stream" if is_overflowing else self._choose(part, burst, now)
         if part.choice == "gossip" and (capacity := self._move_to_gossip(part, burst, now)) is not None:
+            part.waits_since = None  # the wait for a swarm is no wait for the streams
             return capacity
         if part.choice == "wait":
             return 0
@@ -383,7 +384,9 @@ class BurstChooser(Component, TopicListener):
 
     def _prepare_ramp(self, part: _Part, now: float) -> None:
         """List a topic's subscribers for a measurement, and let its swarm form meanwhile."""
-        capable = filter(self._swarms.directory.can_gossip, part.state.held_back)
+        directory = self._swarms.directory
+        present = filter(directory.is_reachable, part.state.held_back)  # bytes for the absent would fill the window
+        capable = filter(directory.can_gossip, present)
         self._nearest = sorted(capable, key=self._peers.round_trip) or [0]
         self._swarms.open(part.state, standby=True)
 

@@ -210,6 +210,28 @@ def test_a_publisher_that_pauses_within_an_event_is_waited_for_but_not_for_long(
     assert fleet.streamed(MEMBERS[0]) == ([] if goes_on else [1, 2, 3])
 
 
+def test_absent_subscribers_are_not_used_to_measure():
+    fleet = Broadcast(SLOW)
+    absent = MEMBERS[:3]
+    fleet.endpoint.silences = lambda: [(conn, 10.0) for conn in absent]
+    fleet.run(0.5, step=0.05)
+    fleet.send_burst()
+    fleet.run(0.8)
+    assert fleet.uplink[0] == "measured"
+    assert all(len(fleet.streamed(conn)) <= UNHELD for conn in absent)
+
+
+def test_a_swarm_that_forms_just_after_the_hub_has_stopped_waiting_gets_the_rest_of_the_burst():
+    fleet = Broadcast(SLOW)
+    fleet.send_burst()
+    fleet.send_burst(events=100)  # more than a measurement lets into the ring
+    fleet.run(0.8)
+    fleet.run_until(lambda: fleet.router.bursts.unserved)
+    fleet.join_all()
+    fleet.run(0.5, step=0.05)
+    assert EVENTS + 100 in fleet.gossiped()
+
+
 def test_a_hub_that_is_too_busy_to_measure_gossips():
     fleet = Broadcast(SLOW)
     fleet.send_burst()
