@@ -9,7 +9,7 @@ import pytest
 
 from broker import _gossip_ext as ext
 from tests.ext import raw
-from tests.ext.pair import Node, connect, hub, node
+from tests.ext.pair import Node, connect, hub, node, wait_until
 
 
 def frame(payload: bytes) -> bytes:
@@ -131,6 +131,19 @@ async def test_a_frame_that_arrives_steadily_outlives_the_timeout() -> None:
             assert h.endpoint.counters()["frame_timeouts"] == 0
             await send.finish()
             await closed
+
+
+async def test_the_statistics_show_a_partial_frame_until_its_rest_arrives() -> None:
+    wire = frame(b"first") + frame(b"x" * 500)
+    with hub() as h:
+        async with raw.peer() as peer:
+            connection = await raw.connect(peer, h)
+            send = (await connection.open_bi()).send()
+            await send.write_all(wire[:-100])
+            conn = h.wait(ext.OPENED)[1]
+            wait_until(lambda: h.endpoint.stats(conn).partial_bytes >= 400)
+            await send.write_all(wire[-100:])
+            wait_until(lambda: h.endpoint.stats(conn).partial_bytes == 0)
 
 
 async def test_a_frame_that_stalls_after_a_fast_start_times_out() -> None:

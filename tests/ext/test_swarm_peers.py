@@ -306,3 +306,10 @@ async def test_a_peer_that_is_no_neighbour_loses_its_connection_though_it_uses_i
             assert "not used any more" in await ended
         assert a.endpoint.counters()["gossip_unused"] >= 1
         assert at_a.neighbours() == [b.node_id]
+
+
+def test_a_gossip_peer_has_a_round_trip_once_it_is_linked() -> None:
+    with peers(2) as (a, b):
+        assert a.endpoint.gossip_round_trip(b.node_id) is None
+        _swarms = join([a, b])
+        assert a.endpoint.gossip_round_trip(b.node_id) > 0
