@@ -218,7 +218,7 @@ def test_absent_subscribers_are_not_used_to_measure():
     fleet.send_burst()
     fleet.run(0.8)
     assert fleet.uplink[0] == "measured"
-    assert all(len(fleet.streamed(conn)) <= UNHELD for conn in absent)
+    assert all(fleet.streamed(conn) == fleet.streamed(MEMBERS[-1]) for conn in absent)
 
 
 def test_a_swarm_that_forms_just_after_the_hub_has_stopped_waiting_gets_the_rest_of_the_burst():
