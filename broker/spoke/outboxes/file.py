@@ -16,7 +16,7 @@ import sqlite3
 import threading
 import weakref
 from collections.abc import Callable, Container, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final
@@ -27,7 +27,17 @@ from broker.protocol.text import format_count
 from broker.protocol.topics.outbox_queue import RefusedEvents, StoredEvent
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.values import dumps
-from broker.spoke.outboxes.format import INSERT, SELECT, Row, explaining_errors, has_recipe_table, open_database, pragma
+from broker.spoke.outboxes.format import (
+    INSERT,
+    SELECT,
+    Row,
+    explaining_errors,
+    has_recipe_table,
+    inodes,
+    lock_file,
+    open_database,
+    pragma,
+)
 
 __all__ = ["OutboxFile"]
 
@@ -72,19 +82,23 @@ class OutboxFile:
         """The epoch and the newest number of each topic, least recently used first."""
         self._undeleted: set[int] = set()
         """The positions of the acknowledged events that are still in the file."""
-        with explaining_errors(path):
-            self._database = open_database(path)
+        with explaining_errors(path), ExitStack() as on_failure:
+            self._file_lock = on_failure.enter_context(closing(lock_file(path)))
+            self._database = on_failure.enter_context(closing(open_database(path, self._file_lock)))
             _files.add(self)
-            try:
-                self._load(adopt, now_ms)
-            except BaseException:
-                self._database.close()
-                raise
+            self._load(adopt, now_ms)
+            self._inodes = inodes(path)
+            on_failure.pop_all()
 
     def add(self, topic: str, detail: Any, meta: dict[str, Any], max_frame_bytes: int) -> None:
         """Write an event, and flush it to the disk."""
         payload = _encode_payload(topic, detail)
         with self._locked():
+            if inodes(self.path) != self._inodes:
+                raise OutboxError(
+                    f"the event was not added: the outbox {self.path} or its write-ahead log was deleted or replaced\n"
+                    "its earlier events are still sent; flush it, and then open it again"
+                )
             row = self._next_row(topic, payload, meta)
             if (size := len(row.frame())) > max_frame_bytes:
                 raise EventTooLarge(
@@ -146,7 +160,7 @@ class OutboxFile:
 
     def close(self) -> None:
         """Release the file. Acknowledged events that cannot be deleted now are recognised in the next run."""
-        with suppress(Closed, OutboxError), self._locked(), closing(self._database):
+        with suppress(Closed, OutboxError), self._locked(), closing(self._file_lock), closing(self._database):
             self.is_closed = True
             self._delete_acknowledged()
 
@@ -161,6 +175,7 @@ class OutboxFile:
         import ctypes
 
         self.is_inherited = True
+        self._file_lock.close()
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._database))
 
     @contextmanager

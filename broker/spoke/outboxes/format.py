@@ -13,8 +13,19 @@ import orjson
 
 from broker.errors import OutboxDamaged, OutboxError, OutboxFull
 from broker.runtime.files import describe_error
+from broker.spoke.outboxes.lock import FileLock
 
-__all__ = ["INSERT", "SELECT", "Row", "explaining_errors", "has_recipe_table", "open_database", "pragma"]
+__all__ = [
+    "INSERT",
+    "SELECT",
+    "Row",
+    "explaining_errors",
+    "has_recipe_table",
+    "inodes",
+    "lock_file",
+    "open_database",
+    "pragma",
+]
 
 APPLICATION_ID: Final = int.from_bytes(b"BrOb")
 FORMAT_VERSION: Final = 1
@@ -74,13 +85,21 @@ class Row(NamedTuple):
         return self.checksum == zlib.crc32(self.frame())
 
 
-def open_database(path: Path) -> sqlite3.Connection:
-    """Open or create an outbox, and lock it until it is closed. Any other file is left as it is."""
+def lock_file(path: Path) -> FileLock:
+    """Lock an outbox's file, which is created if necessary."""
     if _has_content(Path(f"{path}-wal")) and not _has_content(path):  # SQLite would delete the log
         raise _damaged(path, "it is empty or missing, but its write-ahead log is not")
     with suppress(FileExistsError):
         path.touch(mode=0o600, exist_ok=False)
-    database = sqlite3.connect(path, timeout=0, check_same_thread=False)
+    try:
+        return FileLock(path)
+    except BlockingIOError as error:
+        raise _already_open(path) from error
+
+
+def open_database(path: Path, lock: FileLock) -> sqlite3.Connection:
+    """Open an outbox, or make one of an empty file. Any other file is left as it is."""
+    database = sqlite3.connect(lock.uri, uri=True, timeout=0, check_same_thread=False)
     try:
         database.text_factory = lambda text: text.decode(errors="replace")
         database.executescript(
@@ -100,6 +119,14 @@ def open_database(path: Path) -> sqlite3.Connection:
         database.close()
         raise
     return database
+
+
+def inodes(path: Path) -> tuple[int, int] | None:
+    """Return the inodes of an outbox and of its write-ahead log, or None if either is missing."""
+    try:
+        return path.stat().st_ino, Path(f"{path}-wal").stat().st_ino
+    except FileNotFoundError:
+        return None
 
 
 def pragma(database: sqlite3.Connection, name: str) -> int:
@@ -122,7 +149,7 @@ def explaining_errors(path: Path) -> Iterator[None]:
     except sqlite3.Error as error:
         match getattr(error, "sqlite_errorcode", 0) & PRIMARY_CODE_MASK:
             case sqlite3.SQLITE_BUSY:
-                raise OutboxError(f"the outbox {path} is already open; give each process its own file") from error
+                raise _already_open(path) from error
             case sqlite3.SQLITE_FULL:
                 raise OutboxFull(f"the disk of the outbox {path} is full; free some space") from error
             case sqlite3.SQLITE_CORRUPT | sqlite3.SQLITE_NOTADB:
@@ -155,6 +182,10 @@ def _check_or_create(database: sqlite3.Connection, path: Path) -> None:
 
 def _has_content(path: Path) -> bool:
     return path.exists() and path.stat().st_size > 0
+
+
+def _already_open(path: Path) -> OutboxError:
+    return OutboxError(f"the outbox {path} is already open; give each process its own file")
 
 
 def _damaged(path: Path, finding: str) -> OutboxDamaged:

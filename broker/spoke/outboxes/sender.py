@@ -218,7 +218,9 @@ class OutboxSender:
                         reached = self.progress.oldest_open
                         limit.reschedule(loop.time() + timeout)
         except TimeoutError:
-            cause = self.runtime.not_ready() or "the link is slow, or the hub makes publishers wait"
+            cause = (
+                self.runtime.not_ready() or "the link is slow, or the hub makes publishers wait, as for its rate limit"
+            )
             raise CallTimeout(
                 f"the hub has not acknowledged {format_count(self.file.events, 'event')} within {timeout} s: {cause}\n"
                 f"the outbox {self.file.path} keeps them, and goes on sending",

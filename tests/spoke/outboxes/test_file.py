@@ -125,6 +125,31 @@ async def test_an_open_outbox_is_refused_to_this_process_and_to_another(path):
         assert "already open" in run_program(OPENING, path).stderr
 
 
+async def test_copying_an_open_outbox_does_not_unlock_it(path):
+    async with offline(path):
+        path.read_bytes()
+        query = "import sqlite3, sys; sqlite3.connect(sys.argv[1], timeout=0).execute('select * from events')"
+        assert "database is locked" in run_program(query, path).stderr
+
+
+@pytest.mark.parametrize("suffix", ["", "-wal"])
+async def test_an_outbox_whose_file_is_deleted_takes_no_more_events_and_sends_the_earlier_ones(hub, path, suffix):
+    async with online(hub.ticket, path) as (_, outbox):
+        outbox.add("sales.a", 0)
+        path.with_name(path.name + suffix).unlink()
+        with pytest.raises(OutboxError, match="deleted or replaced"):
+            outbox.add("sales.a", 1)
+        await outbox.flush()
+    assert details(await logged(hub.ticket)) == [0]
+
+
+async def test_a_path_is_not_read_as_a_uri(hub, tmp_path):
+    path = tmp_path / "till 1 %41#?mode=memory"
+    await fill(path, [0])
+    await drain(hub.ticket, path)
+    assert details(await logged(hub.ticket)) == [0]
+
+
 @pytest.mark.slow
 async def test_a_forked_child_neither_adds_nor_harms_the_file(hub, path):
     assert "before a fork" in run_program(OPENING + FORKING, path).stdout
