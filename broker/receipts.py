@@ -70,7 +70,8 @@ class Receipts:
     subscribers: tuple[Receipt, ...]
     partial: str | None = None
     """The reason why the list of receipts may lack subscribers: ``cluster`` (it lacks those of another hub),
-    ``restarted`` (a hub crashed recently) or ``forgotten`` (a hub has dropped offline ones). None if it is whole."""
+    ``restarted`` (a hub crashed recently), ``forgotten`` (a hub has dropped offline ones) or ``restored`` (a hub's
+    list may be from a backup, and nobody has accepted that loss). None if it is whole."""
     unanswered: tuple[str, ...] = ()
     """The names of the cluster's hubs that did not answer, and whose subscribers the list therefore lacks."""
     left_out: Mapping[str, int] = field(default_factory=dict, compare=False)

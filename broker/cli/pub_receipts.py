@@ -34,6 +34,10 @@ PARTIAL: Final = {
     "cluster": "not every hub of the cluster has listed its subscribers",
     "restarted": "the hub has just restarted without a complete list, so subscribers may still be reconnecting",
     "forgotten": "a hub has forgotten offline subscribers that may have had this topic; try a shorter --max-offline",
+    "restored": (
+        "a hub's store was restored or has lost data, so the hub may not know offline devices that subscribed after "
+        "the backup. Once they have connected again, run `broker group TICKET --accept-loss`"
+    ),
 }
 NOTHING: Final = "has no whole file or event; if a purge or retention has deleted it, send it again"
 LEFT_OUT: Final = {
@@ -60,7 +64,7 @@ def receipts(
     async def main() -> int:
         async with common.connect(ticket, "broker receipts") as spoke:
             found = await spoke.receipts(topic, timeout=wait, max_offline=max_offline)
-        is_file = bool(found.newest and found.newest.sha256)
+        is_file = bool(found.newest and found.newest.sha256) or any(one.step for one in found.subscribers)
         if common.plain(writer := LineWriter()):
             received = [receipt_to_json(one, is_file=is_file) for one in found.received]
             await _print_receipts(writer, found, plain=True, is_file=is_file, newest=found.newest, received=received)

@@ -56,6 +56,7 @@ _Heads = list[tuple[int, Origin]]
 _Read = Callable[[Origin], Found | None]
 _ReadFrom = Callable[[StoreReader | None, Origin], Found | None]
 _Key = tuple[str, str]
+_IsEndOfFile = Callable[[tuple[str, str, str], int], bool]
 
 
 class _FilesQuery(Schema):
@@ -191,17 +192,31 @@ class FileSearch:
 
         self._find(state, finish, expects_files=True)
 
-    def find_newest(self, topic: str) -> Future[Row]:
+    def find_newest(self, topic: str, is_end_of_file: _IsEndOfFile) -> Future[Row]:
         """Return a topic's ``newest`` file or event, or ``partial`` if another hub may have a newer one."""
+
+        def finish(answer: Future[Row]) -> None:
+            newest = self.newest(topic) or self._end_of_deleted_file(topic, is_end_of_file)
+            answer.set_result({"newest": newest, "partial": None})
 
         def search(answer: Future[Row], was_behind: bool) -> None:
             state = self._topics.get(topic)
             if was_behind or self._is_behind(topic) or (state and state.is_replaced):
                 answer.set_result({"newest": None, "partial": "cluster"})
             else:
-                self._find(state, lambda *_: answer.set_result({"newest": self.newest(topic), "partial": None}))
+                self._find(state, lambda *_: finish(answer))
 
         return self._when_stored(topic, search)
+
+    def _end_of_deleted_file(self, topic: str, is_end_of_file: _IsEndOfFile) -> Newest | None:
+        """Return a topic's last event if it is deleted and has ended a file. A restart leaves no more of that file."""
+        state = self._topics.get(topic)
+        if state is None or (last := state.ring.origin_before(state.ring.next_index)) is None:
+            return None
+        event = Newest(*last, last.seq, is_deleted=True)
+        if self.is_deleted(topic, event._send) and is_end_of_file((topic, event.author, event.epoch), event.last):
+            return event
+        return None
 
     def newest(self, topic: str, *, or_sending: bool = False) -> Newest | None:
         """Return a topic's newest file as of the last search or, if it is no topic of files, its newest event.

@@ -415,7 +415,7 @@ class HubRouter(Router):
         )  # fmt: skip
         receipts: ReceiptService = ReceiptService(
             sessions, subscriptions, followers, files, admission, queries, operations, listings, metrics, scheduler,
-            clock, restarted=saved_state.port is not None, last_loss=topic_store.last_loss, file=roster,
+            clock, restarted=saved_state.port is not None, store=topic_store, losses=losses, file=roster,
             shared=shared_roster,
         )  # fmt: skip
         self.receipts = receipts

@@ -14,7 +14,9 @@ from broker.hub.reports import shared_roster
 from broker.protocol.reports.departures import FORGOTTEN, Departures
 from broker.protocol.ticket import Ticket
 from broker.spoke.files import failure
+from tests.hub.reports.test_restored import ADMINS, accept_loss, delivered
 from tests.hub.reports.test_steps import boot, reaches
+from tests.redis.servers import DURABLE, RedisServer
 from tests.redis.test_membership import SECRET, ask, at, hubs, linked, others  # noqa: F401 - hubs is a fixture
 from tests.rig import TIMEOUT, take, until
 from tests.spoke.test_follow_file import TOPIC, booted, status, until_status
@@ -214,3 +216,17 @@ async def test_the_step_and_the_installed_version_outlast_their_hub(hubs, tmp_pa
         await hubs.stop(b)
         failed = await reaches(operator, "failed")
         assert (failed.status, failed.installed.label, failed.error) == ("offline", "good", None)
+
+
+async def test_after_a_loss_in_redis_receipts_are_partial_also_at_a_later_hub(hubs, tmp_path):
+    first = await hubs.start(data=tmp_path / "data")
+    assert (await delivered(first)).complete
+    await hubs.stop(first)
+    with RedisServer(tmp_path / "empty", *DURABLE) as empty:
+        store = {"engine": empty.url}
+        await hubs.stop(await hubs.start(data=tmp_path / "data", store=store))
+        later = await hubs.start(store=store, **ADMINS)
+        assert (await delivered(later)).partial == "restored"
+        await accept_loss(later)
+        assert (await delivered(later)).complete
+        await hubs.stop(later)

@@ -118,6 +118,11 @@ class PositionTable:
         nodes = held if only is None else (one for one in only if one in held)
         return {one: tuple(state.receipt for state in held[one].values()) for one in nodes}
 
+    def is_end_of_file(self, key: SequenceKey, seq: int) -> bool:
+        """Return whether some receiver's receipt names this event as the last one of a file."""
+        receipts = (self.file(node_id, key[0]) for node_id in self._files)
+        return any(one is not None and one.key == key and one.last == seq for one in receipts)
+
     def forget_file(self, node_id: str, topic: str) -> None:
         del self._files[node_id][topic]
 

@@ -61,8 +61,8 @@ class Context:
 
     def not_retained(self, files: FileList) -> Unavailable:
         return Unavailable(
-            f"the hub no longer has a whole file of {self.topic}, so {self.path} is unchanged\n"
-            f"send the file again; unless it was purged, first raise its limit\n{files.retention}"
+            f"the hub no longer has a whole file of {self.topic}, so {self.path} is unchanged; send the file again\n"
+            f"unless it was purged, first raise its limit\n{files.retention}"
         )
 
 

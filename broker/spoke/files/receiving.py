@@ -205,9 +205,9 @@ class Receiver:
             except Unavailable as error:
                 if not until_changed:
                     raise FileError(str(error)) from None
-                message = str(error).replace("\n", ". ")
-                self._log_once(logging.ERROR, message)
-                self._status.on_unavailable(message)
+                lines = str(error).splitlines()
+                self._log_once(logging.ERROR, ". ".join(lines))
+                self._status.on_unavailable(lines[0])  # a receipt has no room for the details
                 wanted = []
                 awaited.clear()
             if not wanted and not until_changed:

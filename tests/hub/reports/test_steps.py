@@ -1,6 +1,7 @@
 """The step, share, installed version and error in the receipts of files."""
 
 import asyncio
+import os
 import shutil
 import subprocess
 import sys
@@ -174,11 +175,12 @@ async def test_a_full_disk_has_its_line(tmp_path, monkeypatch, by_events):
         assert failed.installed.label == "one"
 
 
-async def test_a_file_that_is_not_retained_is_unavailable(tmp_path):
+async def test_a_file_that_is_not_retained_is_unavailable(tmp_path, caplog):
     async with administered(tmp_path, topics={"ring_events": 16}) as rig:
         await publish(rig.sender, pieces(content(1)))
         async with booted(rig.hub, rig.path):
-            await reaches(rig.admin, "unavailable", where=lambda one: "topics.ring_bytes" in one.error)
+            await reaches(rig.admin, "unavailable", where=lambda one: one.error.endswith("send the file again"))
+            assert "topics.ring_bytes" in caplog.text
             assert "Send it again" in (await reaches(rig.sender, "unavailable")).error
 
 
@@ -218,6 +220,20 @@ async def test_a_purged_file_is_unavailable_to_those_that_lack_it(tmp_path):
     async with administered(tmp_path, data=tmp_path / "data") as rig:
         assert (await rig.sender.receipts(TOPIC)).newest.is_deleted
         await reaches(rig.sender, "unavailable")
+        await rig.device.call("hub.files", {"topic": TOPIC})  # as a receiver does when it returns
+        assert (await reaches(rig.sender, "installed", "other")).installed
+        assert "installed" in (await shown(rig.hub))[1]
+
+
+@pytest.mark.slow
+async def test_the_error_of_a_download_that_a_purge_has_ended_is_whole(tmp_path):
+    async with administered(tmp_path, data=tmp_path / "data") as rig:
+        await rig.send(os.urandom(2_000_000))
+        async with in_background(rig.device.follow_file(TOPIC, rig.path, limit_rate=100_000)):
+            await reaches(rig.admin, "downloading", "device")
+            await Admin(rig.admin).purge(TOPIC)
+            receipt = await reaches(rig.admin, "unavailable", "device", lambda one: "whole file" in one.error)
+        assert receipt.error.endswith("is unchanged; send the file again")
 
 
 @pytest.mark.slow

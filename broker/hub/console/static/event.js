@@ -23,6 +23,7 @@ export const STEPS = { // of a device that receives a file, in the order of the 
 export const steps = { title: "Step", value: row => row.step, tone: row => STEPS[row.step]?.[0], width: 1.2 };
 export const PARTIAL = {
   restarted: "The hub has just restarted, so subscribers may be missing from this list.",
+  restored: "The store was restored or has lost data, so offline subscribers may be missing from this list. Once they have connected again, run: broker group TICKET --accept-loss",
   forgotten: "The hub has forgotten offline subscribers, so some may be missing from this list.",
 };
 
