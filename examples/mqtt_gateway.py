@@ -11,6 +11,7 @@ A receipt means that the gateway has a price, not the MQTT devices. Readings wit
 the hub or the gateway is down, up to its limit (max_queued_messages in Mosquitto), and can then arrive twice.
 
 The gateway owns prices/# at the MQTT broker, and clears each retained message there of which the hub has no last value.
+While the hub reports that last values are missing, as when its store was full, the gateway keeps those messages.
 It counts a ttl from the publisher's timestamp, so keep their clocks in step.
 
 In a reading's topic, each byte that the hub does not allow becomes _ and two hex digits, as in a4_3Ac1 for a4:c1, and
@@ -38,6 +39,7 @@ from broker.errors import AccessDenied, BrokerError, EventTooLarge, NotJson, Top
 SITE = os.environ.get("SITE", "shop-1")
 MAX_WAITING_BYTES = 16 * 1024 * 1024
 RETRY_SECONDS = 5
+MAX_RETRY_SECONDS = 600
 NUMBER = re.compile(rb"[-+.eE0-9]{1,100}")
 
 log = logging.getLogger("gateway")
@@ -85,6 +87,7 @@ async def list_prices() -> set[str]:
         async for event in events:
             topics.add(event.topic.replace(".", "/"))
 
+    delay = RETRY_SECONDS
     while True:
         topics.clear()
         try:
@@ -95,9 +98,10 @@ async def list_prices() -> set[str]:
             if verdict.startswith(("complete", "repaired")):
                 return topics
             log.warning("old prices are not cleared yet: the hub's list is %s", verdict)
+            delay = min(2 * delay, MAX_RETRY_SECONDS)  # this can last, and each attempt reads all prices
         except BrokerError as error:
             log.warning("old prices are not cleared yet: %s", error)
-        await asyncio.sleep(RETRY_SECONDS)
+        await asyncio.sleep(delay)
 
 
 def seconds_left(event: Event) -> float | None:

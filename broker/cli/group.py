@@ -69,7 +69,7 @@ def group(
         typer.Option(
             "--accept-loss",
             help="End the verdicts `lost` and `unknown` for the losses reported so far; progress is unchanged. "
-            "Without NAME: for all groups, future ones included.",
+            "Without NAME: for all groups, future ones included, and for new replays and last values.",
         ),
     ] = False,
     *,

@@ -146,13 +146,13 @@ class StoreConfig(Table):
     """Storage engine: ``sqlite``, ``memory`` or a Redis URL. If unset, it is ``sqlite`` for a hub with ``data`` and
     ``memory`` otherwise."""
     bytes: Size = bounded(10_240 * MIB, ge=MIB)
-    """Maximum bytes of stored events in all topics. Above it, the largest topics lose their oldest events, first
-    those that no consumer group waits for."""
+    """Maximum bytes of stored events in all topics, at least 1 MiB. Above it, the largest topics lose their oldest
+    events, first those that no consumer group waits for."""
     free_bytes: Size = bounded(512 * MIB, ge=0)
     """Bytes to leave free on the disk. While less is free, events are deleted as for ``bytes``."""
     waiting_bytes: Size = bounded(256 * MIB, ge=MIB)
-    """Maximum bytes of events that wait to be stored. Beyond it, publishers of stored topics wait, and the hub holds
-    up to a quarter as much again for them. The default is lower under a cgroup memory limit."""
+    """Maximum bytes of events that wait to be stored, at least 1 MiB. Beyond it, publishers of stored topics wait, and
+    the hub holds up to a quarter as much again for them. The default is lower under a cgroup memory limit."""
     unsafe: bool = False
     """Accept a Redis server that confirms writes before they are on disk. Acknowledged events can then be lost."""
     replicas: Annotated[int | None, Field(ge=0, le=100)] = None

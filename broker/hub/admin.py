@@ -25,6 +25,7 @@ from broker.hub.calls.listings import Listings, concatenate_rows, rows_from_dict
 from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster_queries import Answers, ClusterQueries, KeyedRows, Row
 from broker.hub.cluster_state import Cluster
+from broker.hub.history.losses import Losses
 from broker.hub.sessions import Sessions
 from broker.hub.spokes.dialling import Dialler
 from broker.hub.store.purge import PURGE_INPUT, Progress, Purge, PurgeRequest
@@ -95,6 +96,7 @@ def add_admin_operations(
     queries: ClusterQueries,
     topics: Topics,
     store: TopicStore,
+    losses: Losses,
     read_progress: Callable[[Callable[[Progress], object]], None],
     *,
     disconnect: Callable[[str, str], int],
@@ -259,7 +261,7 @@ def add_admin_operations(
         def stored() -> list[StoredTopic]:
             return [state.stored for state in topics.matching([request.topic]) if state.stored]
 
-        return Purge(store, request, stored, read_progress).result
+        return Purge(store, request, stored, read_progress, losses.waive_values).result
 
     def add(
         id: str,

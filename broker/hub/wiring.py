@@ -397,7 +397,7 @@ class HubRouter(Router):
             return receipts.forget(node_id)
 
         add_admin_operations(
-            operations, listings, sessions, admission, dialling, cluster, queries, topics, topic_store,
+            operations, listings, sessions, admission, dialling, cluster, queries, topics, topic_store, losses,
             groups.log.read_progress, disconnect=self.kick, forget=forget, ticket=ticket,
         )  # fmt: skip
         self.introductions = Introductions(

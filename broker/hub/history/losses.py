@@ -5,6 +5,7 @@ Each kind of reader has its own kind of position, and asks what was lost since:
 - A subscription holds a *watermark* (topics/watermarks.py), and counts its losses itself, by sequence number.
 - A log reader holds a *token* (protocol/log/token.py), or starts at an offset.
 - A consumer group stores its progress, and the retention rules under which it last ran.
+- A reader that starts at the last values asks whether the limits of the whole store have deleted any.
 
 Watermarks are valid within one *incarnation*. Without a persistent store a crash starts a new one, because nobody can
 say which events came last. With one, it survives any restart, and only the topics that were not stored are forgotten. A
@@ -20,7 +21,7 @@ leaves a *tombstone* with its share of the sum.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from random import Random
@@ -31,10 +32,10 @@ import orjson
 from broker.hub.cluster_state import Cluster
 from broker.hub.data_dir import HubState
 from broker.hub.store import FORMER_INCARNATION_RECORD, INCARNATION_RECORD, StoreState, log_history
-from broker.hub.store.log_history import ACCEPTED_LOSS, TOMBSTONE_RECORDS, Tombstone
+from broker.hub.store.log_history import ACCEPTED_LOSS, TOMBSTONE_RECORDS, WAIVER_RECORDS, Tombstone
 from broker.hub.store.shared_log import GROUP_RECORDS, MIGRATED_RECORD, Era, LogHead
 from broker.hub.store.shared_store import SharedStore
-from broker.hub.store.stored_topic import StoredTopic
+from broker.hub.store.stored_topic import WAIVED, StoredTopic
 from broker.hub.store.topic_store import StoreListener, TopicStore
 from broker.protocol.groups.durability import hides_events
 from broker.protocol.groups.group import ConsumerGroup
@@ -330,7 +331,7 @@ class Losses(StoreListener):
         if is_new := self.accepted < self._store.last_loss:
             self.accepted = self._store.last_loss
             self._store.put(*ACCEPTED_LOSS, self.accepted)
-        return is_new
+        return self.waive_values([">"], self._store.topics.values()) or is_new
 
     def record_gap(self, topic: str) -> None:
         """Record that an unknown number of a topic's events will never be in the log, so that all earlier tokens for it
@@ -365,6 +366,8 @@ class Losses(StoreListener):
     def on_topic_deleted(self, topic: str) -> None:
         one = self._store.topics[topic]
         self._bury(topic, one.next, (one.last_offset if one.next == one.stored else self._store.head) + 1)
+        if topic in self._tombstones and self._had_no_value(one):
+            self._store.put(WAIVER_RECORDS, topic, self._tombstones[topic].id)
         if one.next > one.stored:
             self._deleting += 1
             self._store.when_stored(self._on_deletion_committed)
@@ -386,10 +389,58 @@ class Losses(StoreListener):
                 self.floor, self._trusted_from = max(self.floor, dropped.end), max(self._trusted_from, dropped.gap)
                 self._complete_from = max(self._complete_from, dropped.gap)
                 self._store.put(TOMBSTONE_RECORDS, name, None)
+                self._drop_waiver(name)
             self.numbering = self._rng.getrandbits(63)
             self._save_log()
             for listener in self._listeners:
                 listener.on_renumbered()
+
+    # Last values. Those of the hub's own topics, such as presence, do not count.
+
+    def lacks_values(self, patterns: Sequence[str], topics: Iterable[StoredTopic]) -> bool:
+        """Return whether the store's limits have deleted a last value. ``topics`` are those that match the patterns."""
+        return any(self._emptied(topics)) or any(self._deleted_with_value(patterns))
+
+    def waive_values(self, patterns: Sequence[str], topics: Iterable[StoredTopic]) -> bool:
+        """Accept the losses that `lacks_values` finds, and return whether there were any."""
+        emptied = list(self._emptied(topics))
+        for topic in emptied:
+            topic.expires = WAIVED
+            self._store.mark_changed(topic)
+        deleted = list(self._deleted_with_value(patterns))
+        for name in deleted:
+            self._store.put(WAIVER_RECORDS, name, self._tombstones[name].id)
+        return bool(emptied or deleted)
+
+    def _emptied(self, topics: Iterable[StoredTopic]) -> Iterator[StoredTopic]:
+        now = self._store.now()
+        return (one for one in topics if one.has_lost_last(now) and not one.name.startswith(HUB_TOPIC_PREFIXES))
+
+    def _deleted_with_value(self, patterns: Sequence[str]) -> Iterator[str]:
+        """Yield the matching topics that were deleted with a last value, and have had no event or waiver since."""
+        for name, tombstone in self._tombstones.matching(patterns).items():
+            successor = self._store.topics.get(name)
+            if not tombstone.events or (successor and successor.next) or name.startswith(HUB_TOPIC_PREFIXES):
+                continue
+            if self._store.record((WAIVER_RECORDS, name)) != orjson.dumps(tombstone.id):
+                yield name
+
+    def _had_no_value(self, topic: StoredTopic) -> bool:
+        """Return whether a topic that is being deleted has had events, and needs a waiver because none is due."""
+        now = self._store.now()
+        has_value = topic.has_last(now) or topic.has_lost_last(now)
+        return topic.next > 0 and not has_value and not topic.name.startswith(HUB_TOPIC_PREFIXES)
+
+    def _drop_waiver(self, topic: str) -> None:
+        if self._store.record((WAIVER_RECORDS, topic)):
+            self._store.put(WAIVER_RECORDS, topic, None)
+
+    def _knows_value(self, topic: str) -> bool:
+        """Return whether `lacks_values` can judge an evicted topic, because all its events went through the store."""
+        tombstone = self._tombstones.get(topic)
+        if tombstone is None or tombstone.gap or topic.startswith(HUB_TOPIC_PREFIXES):
+            return False
+        return self._store.persistent and self._store.policy_for(topic) is not None
 
     # Other hubs.
 
@@ -446,17 +497,21 @@ class Losses(StoreListener):
             return min(number, self._forks[incarnation]) or None
         return number if incarnation == self.incarnation and number <= newest else None
 
-    def since_watermark(self, watermark: int, patterns: Sequence[str], *, fresh: bool = True) -> str:
+    def since_watermark(
+        self, watermark: int, patterns: Sequence[str], *, fresh: bool = True, only_values: bool = False
+    ) -> str:
         """Return "forgot" if the hub no longer knows of matching events after a watermark, or else an empty string.
 
         A loss that an operator has accepted does not count for a ``fresh`` reader, which has no saved positions.
+        For a reader of ``only_values``, neither do the evictions that `lacks_values` covers.
         """
         is_accepted = fresh and self._forgotten_through <= self._lost_through and self.accepted >= self._store.last_loss
         rule_sets = [rules for rules, forgot in self._rule_sets if forgot >= watermark]
+        evicted = (topic for topic, at in self._evicted.matching(patterns).items() if at >= watermark)
         has_forgotten = (
             (self._forgotten_through >= watermark and not is_accepted)
             or not all(all_durable(rules, one) for rules in rule_sets for one in patterns)
-            or any(at >= watermark for at in self._evicted.matching(patterns).values())
+            or any(not (only_values and self._knows_value(topic)) for topic in evicted)
         )
         return "forgot" if has_forgotten else ""
 
@@ -646,6 +701,8 @@ class SharedLosses(Losses):
                 self._tombstones.put(topic, new := Tombstone(*orjson.loads(text)))
                 if new.gap > old.gap:
                     self._announce_gap(topic)
+            else:
+                self._drop_waiver(topic)
         if trusted_from != self._trusted_from:
             self._announce_gap(None)
         for listener in self._listeners if numbering != self.numbering else ():
@@ -667,7 +724,11 @@ class SharedLosses(Losses):
         """Do nothing: the readers are told once the log has the loss."""
 
     def on_topic_deleted(self, topic: str) -> None:
-        """Do nothing: the log has made the tombstone."""
+        """Have the leader add a waiver, if one is due. The log has made the tombstone."""
+        one = self._store.topics[topic]
+        tombstone = Tombstone(*orjson.loads(self._store.record((TOMBSTONE_RECORDS, topic)) or b"[]"))
+        if self._store.term and tombstone.end == one.last_offset + 1 and self._had_no_value(one):
+            self._store.put(WAIVER_RECORDS, topic, tombstone.id)
 
     def _save_watermarks(self, evicted: Iterable[str] = ()) -> None:
         """Do nothing: what the log's hubs have in common is in the log."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Any, Final
@@ -39,6 +39,7 @@ from broker.protocol.log.messages import (
     batch_frames,
     batch_text,
 )
+from broker.protocol.topics.handshake import VALUES_DELETED
 from broker.protocol.topics.patterns import SubscriptionTable, check_pattern
 from broker.protocol.topics.retention import any_durable
 from broker.transport import TOPICS, Transport
@@ -371,7 +372,7 @@ class LogService(Component, StoreListener):
             wanted = {topic.name: index for _, topic, index in itertools.islice(reader.values, MAX_VALUES_PER_READ)}
             store.query(
                 lambda engine: engine.rows_at(wanted, PAGE_BYTES),
-                lambda rows: done(reader.take_values(rows, store.now())),
+                lambda rows: done(self._take_values(reader, rows)),
             )
         else:
             store.read_log(
@@ -381,6 +382,13 @@ class LogService(Component, StoreListener):
                 lambda page: done(reader.take_page(page, store.topics, store.now())),
             )
         return True
+
+    def _take_values(self, reader: LogReader, rows: Mapping[str, StoredRun | None]) -> list[Batch]:
+        """Return a reader's next last values, and report those that were deleted for space since it looked them up."""
+        batches = reader.take_values(rows, self._store.now())
+        if self._losses.lacks_values(list(rows), filter(None, map(self._store.topics.get, rows))):
+            batches[0].fields["gap"] = VALUES_DELETED
+        return batches
 
     def _end_turn(self, connection: _Connection, reader: LogReader, batches: Sequence[Batch] = ()) -> None:
         def send() -> None:

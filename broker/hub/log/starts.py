@@ -19,6 +19,7 @@ from broker.hub.topics.topics import Topics
 from broker.hub.topics.watermarks import Watermarks
 from broker.protocol.log.progress import LOG_KEY, is_log_position
 from broker.protocol.log.token import Token
+from broker.protocol.topics.handshake import VALUES_DELETED
 from broker.protocol.topics.positions import parse_since
 from broker.protocol.topics.times import StartTime
 from broker.protocol.wire import HUB_TOPIC_PREFIXES, CloseCode
@@ -214,6 +215,8 @@ class Starts:
                 for topic, index in wanted.items()
                 if (row := rows.get(topic.name)) and row.start <= index < row.end
             ]
+            if self._losses.lacks_values(reader.patterns, self._stored(reader.patterns)):
+                reader.fields["gap"] = reader.fields.get("gap") or VALUES_DELETED
             due = range(reader.token.values - 1, reader.token.offset)
             reader.values = deque(sorted((one for one in values if one[0] in due), key=lambda one: one[0]))
             done()

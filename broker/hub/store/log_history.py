@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-__all__ = ["ACCEPTED_LOSS", "TOMBSTONE_RECORDS", "Tombstone"]
+__all__ = ["ACCEPTED_LOSS", "TOMBSTONE_RECORDS", "WAIVER_RECORDS", "Tombstone"]
 
 ACCEPTED_LOSS: Final = "loss", "accepted"
 """The (kind, key) of the stored record with the time up to which an operator has accepted the store's losses."""
 TOMBSTONE_RECORDS: Final = "log.tombstone"
+WAIVER_RECORDS: Final = "log.waiver"
+"""Kind of the records which say that a deleted topic had no last value, or that its loss is accepted. Each holds
+`Tombstone.id`, so it does not cover a later deletion, and is dropped with the tombstone."""
 MAX_TOMBSTONES: Final = 4_096
 """Maximum number of tombstones. Beyond it the oldest quarter is dropped, and readers that had not passed their events
 get `unknown`."""
@@ -23,3 +26,8 @@ class Tombstone(NamedTuple):
     end: int = 0
     gap: int = 0
     watermark: int = -1
+
+    @property
+    def id(self) -> list[int]:
+        """A JSON value that changes whenever the topic is deleted again."""
+        return [self.events, self.end]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
@@ -79,6 +79,10 @@ class Purge:
 
     It deletes the committed events without waiting for a commit, because on a full disk none succeeds before that.
 
+    Args:
+        waive_values: Accepts the loss of the last values that the store's limits had deleted. Their times are gone, so
+            a purge with ``before`` does not call it.
+
     Attributes:
         result: The totals, once the deletion is committed; or ValidationFailed if nothing was deleted because that
             needs ``force``.
@@ -90,11 +94,13 @@ class Purge:
         request: PurgeRequest,
         topics: Callable[[], list[StoredTopic]],
         read_progress: Callable[[Callable[[Progress], object]], None],
+        waive_values: Callable[[Sequence[str], list[StoredTopic]], object],
     ) -> None:
         self._store, self._retention, self._request = store, store.retention, request
         store.now()
         self._before = request.before - store.now.jump
         self._read_progress = read_progress
+        self._waive_values = waive_values
         self._pending: deque[tuple[StoredTopic, int]] = deque()
         """The topics that are still to be purged, each with the index at which the purge ends."""
         self._uncommitted: list[tuple[StoredTopic, int]] = []
@@ -115,10 +121,10 @@ class Purge:
         is_protected = topic.policy.until_acked and not self._request.force
         return min(end, self._retention.consumption.first_needed(topic)) if is_protected else end
 
-    def _check(self, topics: list[StoredTopic]) -> None:
+    def _check(self, matching: list[StoredTopic]) -> None:
         """Refuse the whole purge if it would reach a protected event, and otherwise begin it."""
         includes_own = self._request.topic.startswith("hub.")
-        topics = [one for one in topics if one.first < one.next and (includes_own or not one.name.startswith("hub."))]
+        topics = [one for one in matching if one.first < one.next and (includes_own or not one.name.startswith("hub."))]
         self._pending.extend((one, one.stored) for one in topics)
         self._uncommitted = [(one, one.next) for one in topics if one.stored < one.next]
         needed = {one.name: limit for one in topics if (limit := self._limit(one, one.next)) < one.next}
@@ -127,6 +133,8 @@ class Purge:
         def on_read(rows: dict[str, StoredRun | None]) -> None:
             arrivals.update((name, run.at) for name, run in rows.items() if run)
             if not (names := sorted(name for name, at in arrivals.items() if at < self._before)):
+                if self._before == math.inf:
+                    self._waive_values([self._request.topic], matching)
                 self._read_progress(self._step)
                 return
             others = f" and {len(names) - 1} more topic(s)" if len(names) > 1 else ""

@@ -14,6 +14,7 @@ from broker.protocol.topics.retention import RetentionPolicy, ttl_of
 __all__ = [
     "MAX_RUN_BYTES",
     "REPLACED",
+    "WAIVED",
     "SequenceChanges",
     "StoredTopic",
     "Tail",
@@ -30,6 +31,8 @@ MAX_EXPIRY_ERROR: Final = 1.0
 """Seconds by which a row with ``ttl=0`` may expire after its commit, because a hub estimates a shared log's clock."""
 REPLACED: Final = 1.0
 """A topic's ``expires`` if its newest event is no last value, because another hub had one after it."""
+WAIVED: Final = 0.5
+"""A topic's ``expires`` if an operator has accepted the loss of its last value. The next event overwrites it."""
 
 SequenceChanges = dict[tuple[str, str, str], SequenceRow | int]
 """By topic, publisher and epoch, a sequence's new row or, if it is forgotten, the index of its newest event."""
@@ -160,6 +163,10 @@ class StoredTopic:
         if self.stored < self.next:  # a ttl starts at the commit, so only one of 0 has passed
             return all(ttl != 0 for *_, ttl in by_ttl([self.tail.newest_frame()]))
         return self.first < self.next and not 0 < self.expires <= now
+
+    def has_lost_last(self, now: float) -> bool:
+        """Return whether the topic would have a last value if the store had not run out of space."""
+        return self.removal_reason == "room" and self.first == self.next and not 0 < self.expires <= now
 
 
 def may_have_clears(run: StoredRun) -> bool:

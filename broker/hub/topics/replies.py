@@ -36,6 +36,7 @@ from broker.hub.topics.watermarks import Listed, StartPosition, Watermarks
 from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import encode
 from broker.protocol.topics.cursor import RingSequence
+from broker.protocol.topics.handshake import VALUES_DELETED
 from broker.protocol.topics.positions import UNREAD_LAST_VALUES, SequenceStart, compact_entry
 from broker.protocol.topics.sequence_table import SequenceTable
 from broker.protocol.topics.times import StartTime
@@ -126,6 +127,10 @@ class Replies:
                 lagging.send_now(peer, frames)
             return starts
         listed = self._abridge(request, starts)
+        if since == "last" and self._losses.lacks_values(
+            request.patterns, (one.stored for one in states if one.stored)
+        ):
+            request.gap = VALUES_DELETED
         if gap := self._missing.reason(request.patterns) or request.gap:  # sent as the first chunk of the reply
             lagging.queue_reply(peer, [encode("topic.begin", {"gap": gap, "tag": tag or "", "more": True})])
         if is_time:

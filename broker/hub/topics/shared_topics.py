@@ -307,6 +307,7 @@ class SharedTopics(Topics, StoreListener):
         if (begin := topic.stored) < end:
             _ring(state).skip_to(end)
             topic.last_offset = last_offset
+            topic.expires = 0.0  # this hub has not seen the newest event
             self._store.report_skipped(topic, begin, self._store.head)
             self._missing.notify_subscribers([name], "forgot")
         self._send_final_acks(state)

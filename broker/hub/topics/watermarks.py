@@ -281,7 +281,7 @@ class Watermarks:
             checked = [state for state in checked if not unlisted.get(state)]
         if request.refused:  # the hub.error travels in another lane, and may arrive later
             detail["gap"] = "refused"
-        elif since is not None and (gap := self._gap(known, patterns, checked, fresh=not isinstance(since, Mapping))):
+        elif since is not None and (gap := self._gap(known, patterns, checked, since)):
             detail["gap"] = gap
         elif expired:
             detail["gap"] = "expired"
@@ -300,13 +300,14 @@ class Watermarks:
             peer, split_message("topic.begin", detail, self._max_frame_bytes, cut=("at",), first=MORE)
         )
 
-    def _gap(self, watermark: int | None, patterns: Sequence[str], states: Sequence[TopicState], *, fresh: bool) -> str:
+    def _gap(self, watermark: int | None, patterns: Sequence[str], states: Sequence[TopicState], since: Any) -> str:
         """Return why a subscriber may have missed events after its watermark that the hub cannot name, if it may."""
         if watermark is None:
             return "life"
         if any(one.ring.sequences.newest_evicted_index >= one.ring.index_after_watermark(watermark) for one in states):
             return "forgot"
-        forgot = self._losses.since_watermark(watermark, patterns, fresh=fresh)
+        fresh = not isinstance(since, Mapping)
+        forgot = self._losses.since_watermark(watermark, patterns, fresh=fresh, only_values=since == "last")
         return forgot or ("" if watermark else self._losses.at_other_hubs(patterns))
 
     def _unlisted_events(self, states: Sequence[TopicState], watermark: int) -> dict[TopicState, bool]:

@@ -45,7 +45,18 @@ from broker.protocol.topics.sequence import MAX_TRACKERS, Key, Sequences
 from broker.protocol.topics.times import StartTime
 from broker.protocol.topics.verdict import Verdict, combined_status
 
-__all__ = ["CONFIRMED", "UNKNOWN_HISTORY_REASONS", "Handshake", "HubWatermark", "Phase", "ReplyOutcome"]
+__all__ = [
+    "CONFIRMED",
+    "UNKNOWN_HISTORY_REASONS",
+    "VALUES_DELETED",
+    "Handshake",
+    "HubWatermark",
+    "Phase",
+    "ReplyOutcome",
+]
+
+VALUES_DELETED: Final = "values_deleted"
+"""The reason code for a start at the last values, of which the limits of the hub's store have deleted some."""
 
 UNKNOWN_HISTORY_REASONS: Final = {
     "life": (
@@ -55,6 +66,7 @@ UNKNOWN_HISTORY_REASONS: Final = {
     "forgot": "the hub lacks part of its history: it was restarted or restored, or had too many publishers or topics",
     "removed": "events from after the time in since may have been removed, or were not stored",
     "trimmed": "retention has removed events, and the hub cannot tell which of them the saved positions had passed",
+    VALUES_DELETED: "the hub has deleted last values because its store was full or it had too many topics",
     "refused": "the hub has refused a pattern",
     "no_gossip": "the hubs of this cluster do not exchange events: gossip is disabled at one, or set up differently",
     "no_swarm": "events at another hub do not reach this hub: one of them has no swarm for a subscribed topic",
@@ -175,6 +187,8 @@ class Handshake(Generic[T]):
 
         Once it is set, the verdict is never ``complete`` again.
         """
+        self._values_reason = ""
+        """The explanation of `VALUES_DELETED`, if reported. It casts no doubt on where sequences start."""
         self.replayed_up_to: dict[Key, int] = {}
         """The sequence number of the last past event that the hub replays to this subscription, by (topic, publisher,
         epoch).
@@ -206,7 +220,7 @@ class Handshake(Generic[T]):
     @property
     def lasting_reason(self) -> str:
         """The reason why the verdict can never be ``complete`` again, or an empty string."""
-        return self.unknown_reason or _OWN_REASONS.get(self._sequences.doubt, "")
+        return self.unknown_reason or self._values_reason or _OWN_REASONS.get(self._sequences.doubt, "")
 
     def why(self, verdict: Callable[[], str]) -> str:
         """Return the reason for the verdict ``unknown``, also if that only lasts until parked gaps are repaired."""
@@ -350,7 +364,9 @@ class Handshake(Generic[T]):
 
         ``code`` is a key of `UNKNOWN_HISTORY_REASONS`. Only the first reason is kept.
         """
-        if not self.unknown_reason:
+        if code == VALUES_DELETED:
+            self._values_reason = UNKNOWN_HISTORY_REASONS[code]
+        elif not self.unknown_reason:
             self.unknown_reason = UNKNOWN_HISTORY_REASONS.get(code, UNKNOWN_HISTORY_REASONS["forgot"])
 
     def on_restored(self) -> None:

@@ -41,12 +41,14 @@ def start_hub(request, tmp_path):
             server = stack.enter_context(RedisServer(tmp_path / "redis", "appendonly yes", "appendfsync always"))
             engine = server.url
 
-        def start(keep=(), store=(), **config):
+        def start(keep=(), store=(), topics=(), **config):
             if request.param == "redis":  # time passes for the log's clock too
                 ahead = max(0, round(SystemClock.time() - time.time())) * 1000
                 server.client.hset("broker:log:head", mapping={"time": int(time.time() * 1000) + ahead, "jump": -ahead})
             store = {"engine": engine, **dict(store)}
-            return a_hub(data=tmp_path / "data", store=store, topics={"retention": dict(keep)}, **config)
+            return a_hub(
+                data=tmp_path / "data", store=store, topics={"retention": dict(keep), **dict(topics)}, **config
+            )
 
         yield start
 

@@ -281,6 +281,7 @@ const unknownReason = gap => ({
   restored: "the hub's store has lost events, was restored from a backup, or was down while other hubs ran",
   rules: "retention rules excluded some of the topics for a time",
   patterns: "the position was saved with other patterns",
+  values_deleted: "the hub has deleted last values because its store was full or it had too many topics",
 }[gap] ?? (["no_gossip", "no_swarm", "not_copied", "missed"].includes(gap) ? "events at another hub do not reach this one"
   : "the hub no longer knows which events were missed"));
 
@@ -441,7 +442,7 @@ class Subscription {
   _onBegin({ at, tag, mark, gap, topics, asked, more }, hub) {
     const answer = this.#pendingTags.has(tag), startConfirmed = !!this.#watermarks;
     if (gap && (answer || (!tag && (topics?.some(one => this.#match.test(one)) ?? true)))) {
-      this.#unknownHistory = true;
+      this.#unknownHistory ||= gap !== "values_deleted"; // that casts no doubt on where sequences start
       if (gap === "refused") this.why ||= "the hub has refused a pattern"; // its error follows
       doubt(this, unknownReason(gap));
     }
