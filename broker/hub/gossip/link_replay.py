@@ -60,13 +60,14 @@ class LinkReplay:
             (one.publisher, one.epoch, one.newest) for one in state.ring.sequences.all() if one.newest_index >= 0
         )
         last = state.ring.origin_before(self._end)
+        is_due = state.has_last(store.now()) or (state.stored and state.stored.has_lost_last(store.now()))
         self.ending = ReplayStep(
             state.topic,
             id,
             "end",
             had=had,
             last=last and last[:3],
-            value="kept" if state.has_last(store.now()) else "replaced" if state.is_replaced else "gone",
+            value="kept" if is_due else "replaced" if state.is_replaced else "gone",
         )
         self.wanted: dict[Key, range] = {}
         self.withheld: list[bytes] | None = []

@@ -8,9 +8,10 @@ import pytest
 from broker import Spoke, connect
 from broker import _gossip_ext as ext
 from tests.groups.test_consumer_groups import ADMIN
+from tests.hub.cluster.test_cluster import cluster_invite
 from tests.hub.store.test_no_silent_deletion import prompt_retention, start_hub
 from tests.hub.store.test_until_acked import retained
-from tests.rig import TIMEOUT, take, until
+from tests.rig import TIMEOUT, a_hub, take, until
 
 __all__ = ["prompt_retention", "start_hub"]
 
@@ -130,3 +131,15 @@ async def test_a_deleted_value_affects_neither_readiness_nor_receipts_nor_live_s
             await take(live, 1)
             assert await admin.receipts("t.new", event, timeout=TIMEOUT)
             assert await live.settle(TIMEOUT) == "complete"
+
+
+async def test_a_hub_that_joins_later_reports_the_deleted_value_as_lost(tmp_path):
+    async with a_hub(data=tmp_path / "one", store={"bytes": 1 << 20}) as one:
+        async with connect(one.ticket) as spoke:
+            await spoke.publish("t.kept", LARGE, confirm=True)
+            await overflow(one, spoke, "t.lost")
+        async with a_hub(data=tmp_path / "two", join=cluster_invite(one)) as two, connect(two.ticket) as spoke:
+            topics = two.router.topics.by_name
+            await until(lambda: "t.lost" in topics and topics["t.lost"].is_replaced)
+            async with spoke.subscribe("t.lost", since="last") as events:
+                assert await events.settle(TIMEOUT) == "lost([1, 1])"
