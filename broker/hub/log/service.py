@@ -388,6 +388,8 @@ class LogService(Component, StoreListener):
         batches = reader.take_values(rows, self._store.now())
         if self._losses.lacks_values(list(rows), filter(None, map(self._store.topics.get, rows))):
             batches[0].fields["gap"] = VALUES_DELETED
+        if reader.is_caught_up and reader.token.offset < self._store.head:  # the subscriber may wait for that offset
+            reader.fields.setdefault("gap", "")
         return batches
 
     def _end_turn(self, connection: _Connection, reader: LogReader, batches: Sequence[Batch] = ()) -> None:

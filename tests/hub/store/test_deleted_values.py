@@ -35,10 +35,6 @@ def small_hub(start_hub):
     return start
 
 
-async def read_all(events):
-    return [event async for event in events]
-
-
 async def doubted(spoke, *patterns):
     """Return the patterns that lack last values, after checking that both kinds of reader agree and say why."""
     found = []
@@ -46,10 +42,8 @@ async def doubted(spoke, *patterns):
         verdicts = set()
         for options in ({}, {"carrier": "log"}):
             async with spoke.subscribe(pattern, since="last", **options) as events:
-                reading = asyncio.create_task(read_all(events))
                 verdicts.add(await events.settle(TIMEOUT))
                 assert events.verdict == "complete" or "deleted last values" in events.why
-            await reading
         assert verdicts in ({"complete"}, {"unknown"})
         if "unknown" in verdicts:
             found.append(pattern)

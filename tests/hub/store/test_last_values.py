@@ -173,3 +173,17 @@ async def test_a_new_rule_that_deletes_a_spared_value_is_logged(tmp_path, set_cl
     set_clock(40 * DAY)
     async with a_hub(data=tmp_path, topics={"retention": {">": {"age": 30 * DAY}}}):
         await until(lambda: "deleted 1 event(s): 1 of t (age)" in caplog.text)
+
+
+@pytest.mark.slow
+async def test_a_log_reader_settles_if_another_topic_has_an_event_while_it_reads_the_last_values(tmp_path):
+    count = 24  # more than the reader's window holds
+    async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "log") as (spoke,):
+        for number in range(count):
+            await spoke.publish(f"t.{number}", "x" * 600_000, confirm=True)
+        async with spoke.subscribe("t.*", since="last", carrier="log") as events:
+            await until(lambda: events.paused)
+            await spoke.publish("other", 1, confirm=True)
+            assert await events.settle(0.2) == "pending"
+            await take(events, count)
+            await until(lambda: events.verdict == "complete")
