@@ -4,7 +4,7 @@ import pytest
 
 from benchmarks.delivery import describe_errors
 from benchmarks.realistic import ROWS, Row, run
-from benchmarks.thousand.lines import MOBILE
+from benchmarks.thousand.lines import MOBILE, Line, Nat
 
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(600)]
 
@@ -30,6 +30,23 @@ async def test_a_fast_hub_leaves_the_uplinks_of_the_devices_alone(tmp_path):
     _, second = await run(ROWS["1-gbit"]._replace(devices=40), "ours", SEED, tmp_path)
     assert describe_errors(second) == ""
     assert second["most_uploaded"] < 200_000
+
+
+async def test_a_second_burst_enters_a_shop_with_a_fast_line_once(tmp_path):
+    shops = [Line(100, 40, 15, nat=Nat.KEEPS_PORT, devices=6)] * 4
+    _, second = await run(Row(24, 1_000, lines=shops, bursts=2), "ours", SEED, tmp_path)
+    copy = 750_000  # random base64 compresses to three quarters
+    assert describe_errors(second) == ""
+    assert second["hub_bytes"] <= 1.5 * copy * len(shops)
+
+
+@pytest.mark.parametrize("network", ["carrier-grade NAT", "isolated"])
+async def test_a_fast_hub_waits_for_no_swarm_behind_a_shared_address(tmp_path, network):
+    row = Row(24, 1_000, 500, network=network)
+    (ours,) = await run(row, "ours", SEED, tmp_path)
+    (stream,) = await run(row, "stream", SEED, tmp_path)
+    assert describe_errors(ours) == ""
+    assert ours["p50"] <= stream["p50"] + 0.7
 
 
 @pytest.mark.parametrize(("outages", "events_per_second", "pause"), [(1, 0, 30), (2, 1, 5), (2, 20, 0)])
