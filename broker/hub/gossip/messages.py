@@ -125,7 +125,8 @@ class SwarmMessages(Component):
         swarm.membership.on_report(session.peer, message, now)
         if message.parent and (parent := swarms.directory.newest_connection(message.parent)) is not None:
             peers = swarms.directory.peers
-            peers.sites.on_link(session.peer, parent, message.parent_ms / 1_000, peers.round_trip(session.peer))
+            round_trip = (message.parent_ms or 0) / 1_000  # spokes before 0.6.0 report none
+            peers.sites.on_link(session.peer, parent, round_trip, peers.round_trip(session.peer))
         if joined and session.is_hub:
             self._lagging.send_heads(swarm.state, session.peer)
 
