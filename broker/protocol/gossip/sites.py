@@ -7,9 +7,8 @@ lasts as long as their connections, so it serves every topic and outlives the sw
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from statistics import median_low
 from typing import Final
 
 __all__ = ["Sites"]
@@ -57,8 +56,13 @@ class Sites:
 
     def typical_size(self, sites: Sequence[str]) -> int:
         """Return the median number of spokes at these sites."""
-        return median_low(self._sites[site].size if site in self._sites else 1 for site in sites)
+        return _median(self._sites[site].size if site in self._sites else 1 for site in sites)
 
     def typical_sharing(self, sites: Sequence[str]) -> int:
         """Return the median number of spokes that are known to share the line of these sites, and at least 1."""
-        return median_low(len(self._sites[site].sharing) if site in self._sites else 0 for site in sites) or 1
+        return _median(len(self._sites[site].sharing) if site in self._sites else 0 for site in sites) or 1
+
+
+def _median(counts: Iterable[int]) -> int:
+    ordered = sorted(counts)
+    return ordered[(len(ordered) - 1) // 2]
