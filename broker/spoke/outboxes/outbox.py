@@ -30,7 +30,7 @@ FLUSH_TIMEOUT: Final = ProgressTimeout(30.0)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OutboxBacklog:
-    """What waits in an outbox.
+    """A snapshot of the events that wait in an outbox.
 
     Attributes:
         events: The number of this key's events that the hub has not acknowledged, including refused ones.
