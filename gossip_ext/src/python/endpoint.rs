@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::os::fd::RawFd;
 use std::str::FromStr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -38,6 +37,7 @@ use crate::relay::tls::TrustRoots;
 use crate::runtime::error::{Error, Result};
 use crate::runtime::executor;
 use crate::runtime::inbox::EventFormat;
+use crate::runtime::pipe::Fileno;
 use crate::runtime::spin;
 use crate::wire::close::{self, Close};
 use crate::wire::outbox::{CALLS, SharedFrames, TOPICS};
@@ -286,7 +286,7 @@ impl Endpoint {
         Some((probed.kind, probed.seconds, probed.message))
     }
 
-    fn fileno(&self) -> RawFd {
+    fn fileno(&self) -> Fileno {
         self.core.inbox.fileno()
     }
 

@@ -1,7 +1,6 @@
 //! The functions with which Python runs and inspects the tokio runtime, and the hook that resets it after a fork.
 
 use std::collections::HashMap;
-use std::os::fd::RawFd;
 use std::time::Duration;
 
 use pyo3::prelude::*;
@@ -9,6 +8,7 @@ use tokio::runtime::Runtime;
 
 use crate::python::signal;
 use crate::runtime::error::{Error, Result};
+use crate::runtime::fd::RawFd;
 use crate::runtime::{executor, mode, process, writers};
 
 /// Returns tokio's statistics for the runtime, which all endpoints share.
@@ -94,11 +94,13 @@ fn on_fork(py: Python<'_>) {
     signal::on_fork(py);
 }
 
-/// Registers [`on_fork`] with `os.register_at_fork`.
+/// Registers [`on_fork`] with `os.register_at_fork`, on systems that can fork.
 pub fn register_fork_hook(py: Python<'_>) -> PyResult<()> {
+    let Some(register) = py.import("os")?.getattr_opt("register_at_fork")? else {
+        return Ok(());
+    };
     let options = pyo3::types::PyDict::new(py);
     options.set_item("after_in_child", wrap_pyfunction!(on_fork, py)?)?;
-    py.import("os")?
-        .call_method("register_at_fork", (), Some(&options))?;
+    register.call((), Some(&options))?;
     Ok(())
 }

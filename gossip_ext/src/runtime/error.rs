@@ -45,9 +45,3 @@ impl From<std::io::Error> for Error {
         Self::Os(error)
     }
 }
-
-impl From<rustix::io::Errno> for Error {
-    fn from(error: rustix::io::Errno) -> Self {
-        Self::Os(error.into())
-    }
-}

@@ -5,19 +5,16 @@
 //! (`process.rs`).
 
 use std::collections::HashMap;
-use std::os::fd::{AsRawFd, RawFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use tokio::io::Interest;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::runtime::error::{Error, Result};
-use crate::runtime::fd::{self, Watch};
+use crate::runtime::fd::{RawFd, Watch};
 use crate::runtime::mode;
 use crate::runtime::process::PerProcess;
 use crate::runtime::signal;
@@ -115,7 +112,7 @@ fn retained_watch() -> MutexGuard<'static, Option<Watch>> {
 
 /// Stops watching a descriptor that `drive` was asked to keep. Call it before the descriptor is closed.
 pub fn forget(fd: RawFd) {
-    retained_watch().take_if(|watch| watch.as_raw_fd() == fd);
+    retained_watch().take_if(|watch| watch.fd() == fd);
 }
 
 /// Runs the runtime until an inbox has items, `fd` is readable, a signal arrives or the timeout expires. Returns
@@ -124,37 +121,24 @@ pub async fn run_turn(fd: RawFd, timeout: Option<Duration>, keep: bool) -> Resul
     writers::wake_listed();
     let before = retained_watch()
         .take()
-        .filter(|watch| keep && watch.as_raw_fd() == fd);
+        .filter(|watch| keep && watch.fd() == fd);
     let watch = match before {
         Some(watch) => watch,
-        None => fd::watch(fd)?,
+        None => Watch::new(fd)?,
     };
-    is_readable(&watch); // clears stale readiness, so that data the program has already read does not end this wait
+    watch.is_readable(); // clears stale readiness, so that data the program has already read does not end this wait
     wait(&watch, timeout).await?;
     for _ in 0..EXTRA_PASSES {
         if STATE.sending_bursts.load(Ordering::Relaxed) {
             tokio::task::yield_now().await;
         }
     }
-    let readable = is_readable(&watch);
+    let readable = watch.is_readable();
     if keep {
         // Registering an epoll instance makes the kernel walk all its descriptors: 0.1 ms per 1,000 sockets.
         *retained_watch() = Some(watch);
     }
     Ok(readable)
-}
-
-/// Returns whether the descriptor is readable. tokio only sees edges, and remembers one until a poll here finds
-/// nothing.
-fn is_readable(watch: &Watch) -> bool {
-    let look = |_: &_| {
-        let mut fds = [PollFd::new(watch, PollFlags::IN)];
-        match poll(&mut fds, Some(&Timespec::default())) {
-            Ok(0) => Err(std::io::ErrorKind::WouldBlock.into()),
-            _ => Ok(()),
-        }
-    };
-    watch.try_io(Interest::READABLE, look).is_ok()
 }
 
 async fn wait(watch: &Watch, timeout: Option<Duration>) -> Result<()> {
@@ -166,7 +150,7 @@ async fn wait(watch: &Watch, timeout: Option<Duration>) -> Result<()> {
         return Ok(());
     }
     let began = Instant::now();
-    let inbox_ready = || STATE.inbox_ready.swap(false, Ordering::AcqRel) || is_readable(watch);
+    let inbox_ready = || STATE.inbox_ready.swap(false, Ordering::AcqRel) || watch.is_readable();
     if spin::wait(timeout, inbox_ready).await {
         return Ok(());
     }
@@ -182,7 +166,7 @@ async fn wait(watch: &Watch, timeout: Option<Duration>) -> Result<()> {
             STATE.inbox_ready.store(false, Ordering::Release);
             Ok(())
         }
-        ready = watch.readable() => ready.map(|_| ()).map_err(Error::from),
+        ready = watch.readable() => ready.map_err(Error::from),
         signal = signal::wait_for_signal() => signal,
         () = limit => Ok(()),
     }

@@ -2,8 +2,6 @@
 //! wake-up covers all queued items.
 
 use std::collections::VecDeque;
-use std::io::{PipeReader, PipeWriter, pipe};
-use std::os::fd::{AsRawFd, RawFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -15,6 +13,7 @@ use crate::runtime::counters::Counters;
 use crate::runtime::error::Result;
 use crate::runtime::executor;
 use crate::runtime::lock;
+use crate::runtime::pipe::{Fileno, WakePipe};
 use crate::wire::close::CloseInfo;
 use crate::wire::verify::Opened;
 
@@ -232,22 +231,18 @@ pub struct Inbox {
     /// system calls.
     pipe_enabled: AtomicBool,
     /// The wake-up pipe. Once enabled, it holds one byte while the inbox has items, and none otherwise.
-    reader: PipeReader,
-    writer: PipeWriter,
+    pipe: WakePipe,
     counters: Arc<Counters>,
 }
 
 impl Inbox {
     /// Creates an empty inbox.
     pub fn new(counters: Arc<Counters>) -> Result<Self> {
-        let (reader, writer) = pipe()?;
-        rustix::io::ioctl_fionbio(&reader, true)?;
         Ok(Self {
             state: Mutex::default(),
             non_empty: AtomicBool::new(false),
             pipe_enabled: AtomicBool::new(false),
-            reader,
-            writer,
+            pipe: WakePipe::new()?,
             counters,
         })
     }
@@ -310,27 +305,25 @@ impl Inbox {
 
     fn fill_pipe(&self) {
         if self.pipe_enabled.load(Ordering::Acquire) {
-            // The write neither blocks nor fails: the pipe is empty, and its reader is open.
-            let _ = rustix::io::write(&self.writer, &[0]);
+            self.pipe.fill();
         }
     }
 
     fn mark_empty(&self) {
         if self.non_empty.swap(false, Ordering::AcqRel) && self.pipe_enabled.load(Ordering::Acquire)
         {
-            // The read fails only when the pipe is already empty.
-            let _ = rustix::io::read(&self.reader, &mut [0u8; 1]);
+            self.pipe.empty();
         }
     }
 
     /// Returns the wake-up pipe's reading end. From now on it is readable whenever the inbox has items.
-    pub fn fileno(&self) -> RawFd {
+    pub fn fileno(&self) -> Fileno {
         let _state = lock(&self.state);
         if !self.pipe_enabled.swap(true, Ordering::AcqRel) && self.non_empty.load(Ordering::Acquire)
         {
             self.fill_pipe();
         }
-        self.reader.as_raw_fd()
+        self.pipe.fileno()
     }
 
     /// Returns whether the inbox has items.

@@ -5,13 +5,22 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub mod counters;
 pub mod error;
 pub mod executor;
+#[cfg(unix)]
 pub mod fd;
 pub mod inbox;
 pub mod mode;
+#[cfg(unix)]
+pub mod pipe;
 pub mod process;
+#[cfg(unix)]
 pub mod signal;
 pub mod spin;
+#[cfg(windows)]
+mod windows;
 pub mod writers;
+
+#[cfg(windows)]
+pub use windows::{fd, pipe, signal};
 
 /// Locks a mutex, ignoring poisoning.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
