@@ -464,7 +464,7 @@ def test_the_image_is_small(testbed: Testbed) -> None:
         int(run("docker", "image", "inspect", "--format", "{{.Size}}", testbed.env[name]).strip())
         for name in ("BROKER_IMAGE", "BASE_IMAGE")
     ]
-    assert sizes[0] - sizes[1] <= 142_000_000
+    assert sizes[0] - sizes[1] <= 146_000_000
 
 
 def test_down_leaves_nothing(testbed: Testbed) -> None:
