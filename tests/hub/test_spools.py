@@ -61,13 +61,18 @@ async def test_the_store_is_read_once_for_receivers_that_come_one_after_the_othe
     assert spooled(fleet) == pytest.approx(len(DATA), rel=0.02)
 
 
-async def test_a_hub_without_a_data_directory_reads_at_most_one_copy_for_a_further_receiver(tmp_path, reads):
+@pytest.mark.parametrize("is_cached", [True, False])
+async def test_a_hub_without_a_data_directory_reads_a_file_again_only_if_it_exceeds_the_cache(
+    tmp_path, reads, monkeypatch, is_cached
+):
+    if is_cached:
+        monkeypatch.setattr(sources, "CACHE_BYTES", 2 * len(DATA))
     async with a_fleet(tmp_path, data=None) as fleet:
         await fleet.send(DATA)
         await download(fleet)
         reads.clear()
         await download(fleet)
-        assert 0 < len(reads) < 1.5 * COUNT
+        assert (reads == []) == is_cached
         assert spooled(fleet) == 0
 
 
