@@ -7,6 +7,9 @@ Held events are released in order once there is capacity, and forgotten with the
 
 Beyond a memory limit the events are discarded instead. Their publisher still has them, and is asked to send them again
 when there is capacity: with ``topic.rewind`` or, if it does not support that, by closing its connection.
+
+The same is done with events that follow a denied one when the permission returns. Their acknowledgement would cover the
+denied event, and a publisher that is cut off before it reads the denial would delete that.
 """
 
 from __future__ import annotations
@@ -152,6 +155,8 @@ class Holding(Component, Collector):
         self._queues: dict[int, _Queue] = {}
         self.blocked = self._queues.keys()
         """The connections with held events. While there are any, all events must be passed to `admit`."""
+        self._denied: dict[int, dict[str, None]] = {}
+        """For each connection, the topics on which it has a sequence with a denied event."""
         self._bytes = self._discarded = 0
         self._admitted_bytes = 0
         """Bytes of the events admitted in this batch, which the store has not counted yet."""
@@ -242,10 +247,7 @@ class Holding(Component, Collector):
             self._count_admitted(topic, len(event.frame))
             return True
         check_topic(topic)
-        if queue is None:
-            queue = self._queues[session.peer] = _Queue(session, now := self._clock.monotonic())
-            self._interval, self._due = MIN_POLL_INTERVAL, now + MIN_POLL_INTERVAL
-            self._scheduler.schedule_flush(self)
+        queue = self._queue_of(session)
         if self._bytes + event.cost <= self._max_bytes and not queue.follows_discarded(event):
             queue.append(event)
             self._bytes += event.cost
@@ -256,6 +258,22 @@ class Holding(Component, Collector):
             if event.key is not None:
                 queue.discarded_keys.add(event.key)
         return False
+
+    def _queue_of(self, session: Session) -> _Queue:
+        if session.peer not in self._queues:
+            now = self._clock.monotonic()
+            self._queues[session.peer] = _Queue(session, now)
+            self._interval = MIN_POLL_INTERVAL
+            self._due = now + MIN_POLL_INTERVAL
+            self._scheduler.schedule_flush(self)
+        return self._queues[session.peer]
+
+    def on_denied(self, session: Session, topic: str, epoch: str) -> None:
+        """Note that an event was denied, if it leaves a gap in a sequence that the hub follows."""
+        state = self._topics.by_name.get(topic)
+        is_followed = state is not None and (session.node_id, epoch) in state.publishers
+        if is_followed and REWIND in session.registration.capabilities:
+            self._denied.setdefault(session.peer, {})[topic] = None
 
     def _is_known(self, session: Session, event: HeldEvent) -> bool:
         """Return whether an event is a duplicate, or fills a gap that the topic's gossip swarm would give up on."""
@@ -289,20 +307,33 @@ class Holding(Component, Collector):
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         self._forget(session.peer)
+        self._denied.pop(session.peer, None)
 
     def on_access_changed(self, change: AccessChange) -> None:
-        """Refuse the held events of the topics on which their connection may no longer publish."""
         for session in change.sessions:
-            if (queue := self._queues.get(session.peer)) is None:
-                continue
-            denied = [topic for topic in queue.topics() if not session.permissions.may("publish", topic)]
-            for topic in denied:
-                self._sessions.deny(session, "publish", topic)
-            for event in queue.take() if denied else ():
-                if session.permissions.may("publish", event.topic):
-                    queue.append(event)
-                else:
-                    self._bytes -= event.cost
+            self._deny_held(session)
+            self._discard_after_denied(session)
+
+    def _deny_held(self, session: Session) -> None:
+        """Refuse the held events of the topics on which their connection may no longer publish."""
+        if (queue := self._queues.get(session.peer)) is None:
+            return
+        denied = [topic for topic in queue.topics() if not session.permissions.may("publish", topic)]
+        for topic in denied:
+            self._sessions.deny(session, "publish", topic)
+        for event in queue.take() if denied else ():
+            if session.permissions.may("publish", event.topic):
+                queue.append(event)
+            else:
+                self._bytes -= event.cost
+                self.on_denied(session, event.topic, event.epoch)
+
+    def _discard_after_denied(self, session: Session) -> None:
+        """Take no event of a topic that is allowed again, until a rewind shows that its denial has arrived."""
+        denied = self._denied.get(session.peer, {})
+        for topic in [one for one in denied if session.permissions.may("publish", one)]:
+            del denied[topic]
+            self._queue_of(session).discarded.setdefault(topic, False)
 
     def _forget(self, peer: int) -> None:
         if (queue := self._queues.pop(peer, None)) is not None:

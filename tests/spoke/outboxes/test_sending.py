@@ -2,8 +2,9 @@
 
 import asyncio
 import shutil
+import sqlite3
 import time
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -13,9 +14,10 @@ from broker.errors import AccessDenied, CallTimeout, Closed, EventTooLarge, Outb
 from broker.protocol.topics import outbox_queue
 from broker.protocol.topics.verdict import Repair
 from broker.runtime.clock import SystemClock
+from broker.spoke.outboxes.format import Row
 from tests import releases
 from tests.cli.conftest import start  # noqa: F401 - a fixture
-from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, details, take, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, cut, details, take, until
 from tests.spoke.outboxes.rig import KEY, OTHER_KEY, a_scripted_hub, drain, fill, logged, offline, online
 
 MIB = 1024 * 1024
@@ -129,6 +131,26 @@ async def test_events_that_are_denied_on_their_way_are_sent_again_in_a_new_seque
         allow(hub, "sales.a")
         await until(lambda: not outbox.backlog().events)
     assert [(event.detail, event.seq) for event in await logged(hub.ticket)] == [(0, 1), (1, 1), (2, 2), (3, 1)]
+
+
+async def test_a_device_that_crashes_before_it_reads_a_denial_loses_nothing(hub, path):
+    """A raw peer plays the run that crashes. The permission ends and returns while its events are on their way."""
+    await fill(path, [0, 1, 2])
+    with closing(sqlite3.connect(path)) as database:
+        accepted, denied, following = map(Row._make, database.execute("select * from events"))
+    async with a_peer(hub.ticket, hello=False, secret=KEY) as run:
+        run.send("hub.register", {"operations": [], "protocol": 1, "capabilities": ["topic.ack", "topic.rewind"]})
+        run.send_frames(accepted.frame())
+        await run.receive("topic.ack")
+        allow(hub)
+        run.send_frames(denied.frame())
+        await run.receive("hub.error", code="ACCESS_DENIED")
+        allow(hub, "sales.a")
+        run.send_frames(following.frame())
+        run.send("other.topic", None)
+        await run.receive("hub.error", about="other.topic")
+    await drain(hub.ticket, path)
+    assert details(await logged(hub.ticket)) == [0, 1, 2]
 
 
 async def test_only_a_refused_topic_can_be_discarded(hub, path):
