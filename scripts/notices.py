@@ -16,9 +16,11 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
+from scripts.toolchains import TOOLCHAINS
+
 ROOT = Path(__file__).resolve().parent.parent
 NOTICES = ROOT / "LICENSE-CRATES"
-TARGETS = "x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu"
+TARGETS = [toolchain.target for toolchain in TOOLCHAINS.values()]
 """The platforms of the wheels and the image."""
 LICENCE_FILE = re.compile(r"(?!.*\.rs$)(licen[sc]e|copying|copyright|notice)", re.IGNORECASE)
 

@@ -1,7 +1,7 @@
-"""``make wheels`` builds an sdist and manylinux wheels for PyPI, checks them and copies them to dist/.
+"""``make wheels`` builds an sdist and the wheels for PyPI, checks them and copies them to dist/.
 
-The wheel for this machine is also installed and run. The one for 64-bit ARM is cross-built with tools from conda-forge,
-and is left out if they cannot be installed.
+Each wheel is built with its tools from toolchains.py, and is left out if they cannot be installed. This machine always
+gets one, if necessary from its own compilers and for its own glibc. That wheel is also installed and run.
 
 PyPI shows the README without the repository's files, so the packages get a README whose links point to this commit in
 the public repository. If no repository is known, such links become plain text and such images are removed.
@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import platform
 import re
 import shutil
 import subprocess
@@ -22,13 +21,12 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 from urllib.parse import unquote
 
+from scripts.toolchains import TOOLCHAINS, X86
+
 ROOT = Path(__file__).resolve().parent.parent
 TOOLS = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
-
-ARM_TARGET = "aarch64-unknown-linux-gnu"
-ARM_PACKAGES = "rust=1.94", f"rust-std-{ARM_TARGET}=1.94", "gcc_impl_linux-aarch64=14", "sysroot_linux-aarch64=2.28"
-"""The cross-compilers. The sysroot's version is the oldest glibc that the wheel runs on."""
-ARM_HOME = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "iroh-broker/arm"
+NATIVE = "native"
+"""The name of the wheel that this machine's own compilers build."""
 
 ADDRESS = re.compile(r"(https://[\w.:-]+(?:/[\w.-]+?)+)(?:\.git)?/?")
 PUBLIC_REMOTE = re.compile(r"(?:\w+://)?(?:[^/]*@)?(git(?:hub|lab)\.com)(?::\d+(?=/.+/))?[:/](.+)")
@@ -119,45 +117,14 @@ def source(folder: Path, repository: Repository | None) -> Path:
     return tree
 
 
-def install_arm_tools() -> str | None:
-    """Install the cross-compilers unless they are there already. Return the reason if that is not possible."""
-    if (sys.platform, platform.machine()) != ("linux", "x86_64"):
-        return "it is cross-built only on x86-64 Linux"
-    stamp, wanted = ARM_HOME / "tools/installed", " ".join(ARM_PACKAGES)
-    if stamp.exists() and stamp.read_text() == wanted:
-        return None
-    if shutil.which("micromamba") is None:
-        return "its compilers come from conda-forge; put micromamba on PATH (no root is needed)"
-    print(f"Installing {wanted} into {stamp.parent}", flush=True)
-    create = ["micromamba", "create", "--quiet", "--yes", "--override-channels", "--channel", "conda-forge"]
-    if subprocess.run([*create, "--prefix", stamp.parent, *ARM_PACKAGES], check=False).returncode:
-        return "micromamba could not install its compilers from conda-forge; see the error above"
-    for specs in stamp.parent.glob("lib/gcc/aarch64-*/*/specs"):
-        specs.unlink()  # it only adds an RPATH, with which the wheel would load libraries from this directory's path
-    stamp.write_text(wanted)
-    return None
-
-
-def arm_environment() -> dict[str, str]:
-    """Return the variables with which maturin builds for ARM."""
-    return TOOLS | {
-        "PATH": f"{ARM_HOME / 'tools/bin'}{os.pathsep}{TOOLS['PATH']}",
-        "CARGO_BUILD_TARGET": ARM_TARGET,
-        # The Makefile reads pyo3's configuration from the usual directory, and must not find the one for ARM there.
-        "CARGO_TARGET_DIR": str(ARM_HOME / "target"),
-        "CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER": "aarch64-conda-linux-gnu-gcc",
-        "CC_aarch64_unknown_linux_gnu": "aarch64-conda-linux-gnu-gcc",
-        "AR_aarch64_unknown_linux_gnu": "aarch64-conda-linux-gnu-ar",
-    }
-
-
 def build_wheel(tree: Path, built: Path, profile: str, env: dict[str, str]) -> Path:
     """Build a wheel from ``tree`` into the new directory ``built``, and check it."""
     checks = "--compatibility=pypi", "--auditwheel=check"
     run("maturin", "build", "--profile", profile, *checks, "--out", built, cwd=tree, env=env)
     [wheel] = built.glob("*.whl")
     run("twine", "check", "--strict", wheel, cwd=built)
-    run("auditwheel", "show", wheel, cwd=built)
+    if "linux" in wheel.name:
+        run("auditwheel", "show", wheel, cwd=built)
     return wheel
 
 
@@ -168,26 +135,46 @@ def run_demo(wheel: Path, folder: Path) -> None:
     run(venv / "bin/broker", "demo", "--spokes", "1", "--seconds", "1", cwd=folder)
 
 
+def build_sdist(tree: Path, built: Path) -> Path:
+    run("maturin", "sdist", "--out", built, cwd=tree)
+    [sdist] = built.iterdir()
+    run("twine", "check", "--strict", sdist, cwd=built)
+    return sdist
+
+
+def choose_builds(only: str | None) -> tuple[dict[str, dict[str, str]], list[str]]:
+    """Return the environment of each wheel that can be built, by name, and a sentence on each of the others."""
+    builds = {}
+    left_out = []
+    for name, toolchain in TOOLCHAINS.items():
+        if only not in (None, name):
+            continue
+        if obstacle := toolchain.install():
+            left_out.append(f"The wheel for {toolchain.title} was left out: {obstacle}.")
+        else:
+            builds[name] = toolchain.environment(TOOLS)
+    if only in (None, NATIVE) and X86.name not in builds:
+        builds = {NATIVE: TOOLS, **builds}
+    return builds, left_out
+
+
 def build(out: Path, repository: Repository | None, profile: str, only: str | None) -> None:
     """Build the packages. Each is copied as soon as it is checked, so a failed cross-build leaves the others."""
     out.mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory() as name:
-        folder = Path(name)
-        tree, copied, obstacle = source(folder, repository), [], None
-        if only != "arm":
-            wheel = build_wheel(tree, folder / "native", profile, TOOLS)
-            run_demo(wheel, folder)
-            run("maturin", "sdist", "--out", folder / "sdist", cwd=tree)
-            [sdist] = (folder / "sdist").iterdir()
-            run("twine", "check", "--strict", sdist, cwd=folder)
-            copied += [shutil.copy(sdist, out), shutil.copy(wheel, out)]
-        if only == "arm" or (only is None and platform.machine() != "aarch64"):
-            obstacle = install_arm_tools()
-            if obstacle is None:
-                copied.append(shutil.copy(build_wheel(tree, folder / "arm", profile, arm_environment()), out))
+    builds, left_out = choose_builds(only)
+    copied = []
+    with TemporaryDirectory() as temporary:
+        folder = Path(temporary)
+        tree = source(folder, repository)
+        for name, env in builds.items():
+            wheel = build_wheel(tree, folder / name, profile, env)
+            if name in (NATIVE, X86.name):
+                run_demo(wheel, folder)
+                copied.append(shutil.copy(build_sdist(tree, folder / "sdist"), out))
+            copied.append(shutil.copy(wheel, out))
     print(*copied, sep="\n")
-    if obstacle is not None:
-        print(f"The wheel for 64-bit ARM was left out: {obstacle}.", file=sys.stderr)
+    for sentence in left_out:
+        print(sentence, file=sys.stderr)
     if not copied:
         sys.exit(1)
 
@@ -197,7 +184,9 @@ def main() -> None:
     parser.add_argument("--repository", default="", help="public URL of the repository; default: the remote origin")
     parser.add_argument("--out", type=Path, default=ROOT / "dist")
     parser.add_argument("--profile", default="release", help="cargo's profile; publish only the default, release")
-    parser.add_argument("--only", choices=("native", "arm"), help="build only this wheel; native includes the sdist")
+    parser.add_argument(
+        "--only", choices=(NATIVE, *TOOLCHAINS), help="build only this wheel; native and x86 include the sdist"
+    )
     args = parser.parse_args()
     address = address_of(args.repository, git("remote", "get-url", "origin"))
     repository = Repository(address, git("rev-parse", "HEAD") or "HEAD") if address else None

@@ -18,11 +18,11 @@ from scripts.wheels import Repository, address_of, description
 from tests.cli.processes import Running
 from tests.install.environments import (
     check_installation,
+    conda_python,
     install,
     is_oldest_python,
     lowest_versions,
     new_venv,
-    newest_python,
     pinned_test_tools,
     run_interpreter_tests,
 )
@@ -80,16 +80,16 @@ def test_sdist_holds_what_a_build_needs_and_no_more(sdist: Path) -> None:
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The script builds from the sdist, checks with twine and auditwheel, and runs the demo in a new environment.
 
-    With the development profile, it reuses the compiled dependencies. It must succeed without the wheel for ARM.
+    With the development profile, it reuses the compiled dependencies. It must succeed without conda-forge's tools.
     """
     out = tmp_path_factory.mktemp("dist")
     command = [sys.executable, "-m", "scripts.wheels", "--repository", REPOSITORY_URL, "--profile=quick", "--out", out]
-    subprocess.run(command, cwd=ROOT, env=without_arm_tools(tmp_path_factory.mktemp("cache")), check=True)
+    subprocess.run(command, cwd=ROOT, env=without_toolchains(tmp_path_factory.mktemp("cache")), check=True)
     [built] = out.glob("*.whl")
     return built
 
 
-def without_arm_tools(folder: Path) -> dict[str, str]:
+def without_toolchains(folder: Path) -> dict[str, str]:
     """Return an environment with an empty cache and a micromamba that fails, so that nothing is cross-built."""
     (folder / "micromamba").write_text("#!/bin/sh\nexit 1\n")
     (folder / "micromamba").chmod(0o755)
@@ -99,7 +99,7 @@ def without_arm_tools(folder: Path) -> dict[str, str]:
 @pytest.mark.slow
 def test_asking_for_only_the_arm_wheel_fails_without_its_compilers(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "scripts.wheels", "--only=arm", "--out", tmp_path]
-    done = subprocess.run(command, cwd=ROOT, env=without_arm_tools(tmp_path), capture_output=True, text=True)
+    done = subprocess.run(command, cwd=ROOT, env=without_toolchains(tmp_path), capture_output=True, text=True)
     assert done.returncode == 1
     assert "The wheel for 64-bit ARM was left out: " in done.stderr
 
@@ -152,7 +152,7 @@ def test_the_wheel_works_with_the_lowest_versions_of_its_dependencies(wheel: Pat
 @pytest.mark.timeout(BUILD_TIMEOUT)
 @pytest.mark.extended
 def test_the_wheel_works_on_the_newest_python_with_the_newest_dependencies(wheel: Path, tmp_path: Path) -> None:
-    python = newest_python(tmp_path / "environment")
+    python = conda_python(tmp_path / "environment")
     install(python, wheel.as_uri(), *pinned_test_tools())
     check_installation(python, tmp_path)
     run_interpreter_tests(python, tmp_path / "tests")

@@ -61,12 +61,14 @@ def new_venv(folder):
     return folder / "bin/python"
 
 
-def newest_python(folder):
-    """Install the newest Python of conda-forge, and return its interpreter."""
+def conda_python(folder, version="*"):
+    """Install a Python of conda-forge, by default the newest, and return its interpreter."""
     if shutil.which("micromamba") is None:
-        pytest.fail("micromamba must be on PATH to install the newest Python; it is the conda-forge package micromamba")
+        pytest.fail("micromamba must be on PATH to install another Python; it is the conda-forge package micromamba")
     channel = ["--override-channels", "--channel", "conda-forge"]
-    subprocess.run(["micromamba", "create", "--quiet", "--yes", "--prefix", folder, *channel, "python"], check=True)
+    subprocess.run(
+        ["micromamba", "create", "--quiet", "--yes", "--prefix", folder, *channel, f"python={version}"], check=True
+    )
     return folder / "bin/python"
 
 
