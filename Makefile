@@ -30,6 +30,8 @@ unexport CONDA_PREFIX PYTHONHOME PYTHONPATH
 unexport PYTHONDONTWRITEBYTECODE
 
 CODE := $(wildcard broker tests benchmarks docs examples grafana scripts)
+# The modules that Windows never imports.
+UNPORTED := broker/(lab/(?!host)|cli/lab|monitoring/acceptor)
 EXTENSION := broker/_gossip_ext.abi3.so
 CRATE := gossip_ext/Cargo.toml
 CRATE_SOURCES := $(CRATE) gossip_ext/Cargo.lock gossip_ext/build.rs $(shell find gossip_ext/src -type d -o -name '*.rs')
@@ -46,7 +48,7 @@ CLIPPY = RUSTC_WORKSPACE_WRAPPER=clippy-driver $(CARGO) rustc $(CARGO_FLAGS) --c
 # The simulator replays a seed exactly only with a fixed hash seed.
 PYTEST := PYTHONHASHSEED=0 .venv/bin/python -m pytest
 # What pytest selects by default (pyproject.toml). The targets test, test-slow, lint-text and release-check divide it.
-DEFAULT_TESTS := not system and not soak and not large and not wasm
+DEFAULT_TESTS := not system and not soak and not large and not wasm and not wine
 
 # Debian packages that the tests marked `system` and the benchmarks start or call.
 SYSTEM_PACKAGES := chromium curl e2fsprogs esbuild faketime iproute2 mosquitto mosquitto-clients nats-server nftables nginx node-typescript node-ws nodejs openssl prometheus prometheus-alertmanager prometheus-node-exporter redis-sentinel redis-server rsync systemd
@@ -188,6 +190,11 @@ test-arm: setup  ## Install and run the ARM wheel of make wheels under qemu-user
 	$(MAKE) system-packages SYSTEM_PACKAGES="mmdebstrap qemu-user"
 	.venv/bin/python -m tests.install.arm
 
+.PHONY: test-windows
+test-windows: setup  ## Install and run the Windows wheel of make wheels under Wine, which is too slow for CI
+	$(MAKE) system-packages SYSTEM_PACKAGES="wine wine64"
+	$(PYTEST) -m wine tests/install $(ARGS)
+
 .PHONY: prepare
 prepare: setup base-images more-tools  ## Build and install all that the tests need (faster with -j2)
 
@@ -236,6 +243,7 @@ lint-style: setup
 lint-types: setup
 	.venv/bin/mypy
 	.venv/bin/mypy --platform darwin --cache-dir .mypy_cache/darwin broker
+	.venv/bin/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent --exclude '$(UNPORTED)' broker
 	.venv/bin/python -m mypy.stubtest broker._gossip_ext --mypy-config-file pyproject.toml
 lint-api: setup
 	.venv/bin/python -m tests.public_api
@@ -288,7 +296,7 @@ docs: setup $(DOCS_STAMP)  ## Build the documentation site: build/site/index.htm
 	.venv/bin/python -m sphinx --quiet --fail-on-warning --conf-dir docs . build/site
 
 .PHONY: wheels
-wheels: $(WHEELS_STAMP)  ## Build and check an sdist, and wheels for this machine and for 64-bit ARM, in dist/ (REPOSITORY=https://...)
+wheels: $(WHEELS_STAMP)  ## Build and check an sdist, and wheels for x86-64 Linux, 64-bit ARM and Windows, in dist/ (REPOSITORY=https://...)
 	MAKEFLAGS= .venv/bin/python -m scripts.wheels --repository '$(REPOSITORY)' $(ARGS)
 
 .PHONY: pictures

@@ -25,7 +25,7 @@ from benchmarks.processes import READY_TIMEOUT, CpuMeter, Process, Worker, Worke
 from benchmarks.servers import certificates, free_port
 from broker import Spoke, SpokeOptions, connect, keys, run
 from broker import _gossip_ext as ext
-from broker.runtime.descriptors import raise_open_file_limit
+from broker.runtime.system import raise_open_file_limit
 
 HUB = """
 data = "{directory}/hub"

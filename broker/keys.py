@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 from broker.protocol.access.login import secret_of
 from broker.runtime.files import FileWatcher as Watched
-from broker.runtime.files import sync_directory, write_atomically
+from broker.runtime.files import write_atomically
 from broker.runtime.identity import check_node_ids, create, load, load_or_create, save
+from broker.runtime.system import sync_directory
 
 if TYPE_CHECKING:
     from broker.hub.data_dir import (

@@ -37,6 +37,7 @@ TARGETS = {
     "sim": [["sim"]],
     "wasm": [["test-wasm"]],
     "arm": [["wheels", "ARGS=--only=arm"], ["test-arm"]],
+    "windows": [["wheels", "ARGS=--only=windows"], ["test-windows"]],
 }
 """The further steps of an area, as arguments of make."""
 

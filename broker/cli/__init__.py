@@ -19,8 +19,10 @@ def main(args: Sequence[str] | None = None) -> int:
     if owns_process:  # modules are never garbage, so no collection needs to visit them, now or at the exit
         gc.disable()
     from broker.cli import app
+    from broker.runtime import system
 
     if owns_process:
+        system.use_utf8_output()
         app.build_app(*args[:1])  # imports the command
         gc.freeze()
         gc.enable()

@@ -25,7 +25,7 @@ from broker.cli.image import Command
 from broker.cli.output import error_lines, print_stderr
 from broker.cli.parsing import ConvertingCommand
 from broker.cli.running import INTERRUPTED
-from broker.errors import BrokerError, CallError, CallTimeout, HubAway, Refused
+from broker.errors import BrokerError, CallError, CallTimeout, HubAway, Refused, UsageError
 
 __all__ = ["build_app", "main"]
 
@@ -57,6 +57,8 @@ MODULES = {
     "receipts": "pub_receipts",
 }
 """The modules that do not have the name of their command."""
+UNPORTED = ("lab", "relay", "store", "testbed") if sys.platform == "win32" else ()
+"""The commands that do not run on this system."""
 
 ParserError: Any = next(base for base in typer.BadParameter.__mro__ if Exception in base.__bases__)
 """The base class of typer's usage errors. Older versions of typer do not export it."""
@@ -92,6 +94,8 @@ def build_app(command: str | None = None) -> typer.Typer:
         context_settings={"obj": build_app, **HELP},  # settings.py needs the options of all commands
     )
     for name in [command] if command in PANELS else PANELS:
+        if name in UNPORTED:
+            continue
         module, panel = import_module(f"broker.cli.{MODULES.get(name, name)}"), PANELS[name]
         if name in ("key", "ticket", "lab"):
             for registered in module.app.registered_commands:
@@ -119,6 +123,8 @@ def main(args: Sequence[str] | None = None) -> int:
     """Run a ``broker`` command line, by default that of this process, and return its exit status."""
     args = list(sys.argv[1:] if args is None else args)
     try:
+        if args and args[0] in UNPORTED:
+            raise UsageError(f"`broker {args[0]}` is not supported on Windows; run it on Linux")
         status = build_app(*args[:1])(args=list(args), prog_name="broker", standalone_mode=False)
         sys.stdout.flush()
         return status if isinstance(status, int) else 0

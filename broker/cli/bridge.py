@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 from contextlib import aclosing, nullcontext, suppress
 from typing import Annotated
 
@@ -24,6 +23,7 @@ from broker.redis.channels import check_channel_prefix
 from broker.redis.server import Server
 from broker.redis.stream import KEY
 from broker.runtime.signals import stop_on_hangup
+from broker.runtime.system import HANG_UP_SIGNAL
 from broker.targets.redis_bridge import RedisBridge
 
 __all__ = ["bridge"]
@@ -132,9 +132,9 @@ def bridge(
                 finally:
                     work.cancel()
                     await asyncio.wait([work])  # asyncio logs a failure during the drain
-            with suppress(OSError) if stopped is signal.SIGHUP else nullcontext():  # the terminal may be gone
+            with suppress(OSError) if stopped is HANG_UP_SIGNAL else nullcontext():  # the terminal may be gone
                 await tell("stopped")
-        return 128 + signal.SIGHUP if stopped is signal.SIGHUP else 0
+        return 128 + HANG_UP_SIGNAL if stopped is HANG_UP_SIGNAL else 0
 
     stop_on_hangup()
     return run(main())

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import os
 import shlex
 import shutil
 import signal
+import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager
@@ -28,6 +28,9 @@ from broker.errors import ExecutionFailed, UsageError
 from broker.protocol.values import loads
 from broker.runtime.tasks import cancel_and_wait
 from broker.spoke.files.failure import CommandFailed
+
+if sys.platform == "linux":
+    import fcntl
 
 __all__ = ["Command", "offer_commands"]
 
@@ -71,6 +74,8 @@ class Command:
         ``where`` is the option that error messages name. ``before`` is a prefix, such as ``NAME=``, for the example
         command in those messages.
         """
+        if sys.platform == "win32":
+            raise UsageError(f"{where} is not supported on Windows; start the program from a Python handler")
         try:
             argv = tuple(shlex.split(line))
         except ValueError as error:
@@ -191,22 +196,23 @@ def _killed_with_this_process(group: int) -> Iterator[None]:
     Closing one end of a pipe signals the owner of the other end if that has O_ASYNC. Both ends are armed because the
     kernel may close them in either order. PR_SET_PDEATHSIG would not reach the command's own children."""
     with contextlib.ExitStack() as stack:
-        set_signal = getattr(fcntl, "F_SETSIG", 0)  # Linux only
-        ends = os.pipe() if set_signal else ()
-        for end in ends:
-            stack.callback(os.close, end)
-        for end in ends:
-            with contextlib.suppress(ProcessLookupError):  # the command has ended already
-                fcntl.fcntl(end, fcntl.F_SETOWN, -group)
-                fcntl.fcntl(end, set_signal, signal.SIGKILL)
-                fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
+        if sys.platform == "linux" and hasattr(fcntl, "F_SETSIG"):
+            ends = os.pipe()
+            for end in ends:
+                stack.callback(os.close, end)
+            for end in ends:
+                with contextlib.suppress(ProcessLookupError):  # the command has ended already
+                    fcntl.fcntl(end, fcntl.F_SETOWN, -group)
+                    fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+                    fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
         yield
 
 
 async def _kill(process: Process, *helpers: asyncio.Task[Any]) -> None:
     """Kill a process group and drain its pipes, because asyncio reports a process's exit only once they are closed."""
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(process.pid, signal.SIGKILL)
+    if sys.platform != "win32":
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, signal.SIGKILL)
     await cancel_and_wait(*helpers)
     with contextlib.suppress(TimeoutError):  # a child in another process group may hold a pipe open indefinitely
         async with asyncio.timeout(KILL_SECONDS):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import atexit
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -23,7 +24,7 @@ _wake: Callable[[], object] | None = None
 
 def catch_hangups() -> None:
     """Keep SIGHUP from ending this process. The signal is remembered until `reloading` acts on it."""
-    if threading.current_thread() is threading.main_thread():
+    if sys.platform != "win32" and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGHUP, partial(_on_hangup, [fd for fd in (1, 2) if os.isatty(fd)]))
         atexit.register(signal.signal, signal.SIGHUP, signal.SIG_IGN)  # Python restores the default while it exits
 

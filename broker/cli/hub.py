@@ -18,7 +18,7 @@ from broker.config import ENVIRONMENT_PREFIX, HubConfig
 from broker.errors import ExecutionFailed
 from broker.runtime.binding import join_flags
 from broker.runtime.container import no_health_endpoint
-from broker.runtime.descriptors import raise_open_file_limit
+from broker.runtime.system import raise_open_file_limit
 
 if TYPE_CHECKING:
     from broker import Hub

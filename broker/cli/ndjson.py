@@ -23,6 +23,7 @@ from broker.cli.output import read_chunks
 from broker.errors import EventTooLarge, UsageError
 from broker.protocol.values import loads
 from broker.protocol.wire import MAX_HUB_FRAME_BYTES
+from broker.runtime import system
 
 __all__ = ["EARLIER_LINES_PUBLISHED", "Lines", "ProgressBar", "json_lines", "stdin_is_redirected"]
 
@@ -77,7 +78,7 @@ def json_lines(file: str, progress: ProgressBar) -> Lines:
     if file == "-":
         return _values(0, "<stdin>", progress, close=False)
     try:
-        fd = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
+        fd = os.open(file, os.O_RDONLY | system.O_BINARY)
     except OSError as error:
         raise UsageError(f"{file} cannot be read: {error.strerror}\n{FILE_ADVICE}") from None
     if stat.S_ISDIR(os.fstat(fd).st_mode):

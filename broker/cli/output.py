@@ -11,8 +11,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import select
-import stat
 import sys
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -20,13 +18,14 @@ from typing import TYPE_CHECKING, Any, Final
 import orjson
 from rich.box import HEAVY_HEAD
 from rich.cells import cell_len
-from rich.console import Console, ConsoleOptions
+from rich.console import Console, ConsoleOptions, detect_legacy_windows
 from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
 from broker.cli.logs import JsonFormatter
 from broker.protocol.text import escape_unprintable
+from broker.runtime import system
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -53,15 +52,12 @@ MAX_ERROR_LINE_CHARACTERS: Final = 500
 """Maximum length of one line of an error message. A remote error can be longer; the rest is in the remote log."""
 MAX_LOCAL_ERROR_LINE_CHARACTERS: Final = 2_000
 """Maximum characters in one line of an error that no peer has sent. A failed dial lists every address and relay."""
-PIPE_SAFE_BYTES: Final = select.PIPE_BUF
-"""The number of bytes that a pipe accepts without blocking once poll reports it as writable."""
 UNWRAPPED_WIDTH: Final = 10_000
 """The line width used when stdout is not a terminal, where rich would otherwise wrap and cut at 80 columns."""
 MAX_WRAPPED_ROWS: Final = 200
 """The most rows of a table that is fitted to the terminal's width, which takes rich about 1 ms for each."""
 READER_CHECK_INTERVAL: Final = 0.2
 """Seconds between two checks that stdout still has a reader. An event loop has no portable way to wait for that."""
-FILE_BYTES: Final = 1 << 20
 READ_BYTES: Final = 1 << 18
 JSON_OPTIONS: Final = orjson.OPT_NON_STR_KEYS
 
@@ -84,13 +80,9 @@ class LineWriter:
     """Writes to stdout without blocking the event loop."""
 
     def __init__(self, fd: int | None = None) -> None:
-        self._fd = sys.stdout.fileno() if fd is None else fd
-        self.terminal = os.isatty(self._fd)
-        self._poll: select.poll | None = None
-        mode = os.fstat(self._fd).st_mode
-        if self.terminal or stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode):  # files and /dev/null do not block
-            self._poll = select.poll()
-            self._poll.register(self._fd, select.POLLOUT)
+        fd = sys.stdout.fileno() if fd is None else fd
+        self.terminal = os.isatty(fd)
+        self._output = system.Output(fd)
 
     async def json(self, value: Any) -> None:
         """Write a value to stdout as one line of JSON."""
@@ -105,10 +97,16 @@ class LineWriter:
 
         Pass ``wrap=False`` for text that users copy. Output that is not for a terminal is never wrapped.
         """
-        console = Console(highlight=False, markup=False, emoji=False, width=None if self.terminal else UNWRAPPED_WIDTH)
+        console = Console(
+            highlight=False,
+            markup=False,
+            emoji=False,
+            width=None if self.terminal else UNWRAPPED_WIDTH,
+            color_system=None if detect_legacy_windows() else "auto",  # such a console would show the escape codes
+        )
         with console.capture() as capture:
             console.print(value if isinstance(value, str) else Sanitized(value), soft_wrap=not wrap)
-        await self._write(capture.get().encode())
+        await self._output.write(capture.get().encode())
 
     async def table(self, title: str, columns: Columns, rows: Sequence[dict[str, Any]]) -> None:
         """Write a table that may be long."""
@@ -122,15 +120,7 @@ class LineWriter:
         reader is gone."""
         if self.terminal:
             content = escape_unprintable(content.decode(errors="replace"), "\n", json=True).encode()
-        await self._write(content)
-
-    async def _write(self, content: bytes) -> None:
-        rest = memoryview(content)
-        step = FILE_BYTES if self._poll is None else PIPE_SAFE_BYTES
-        while rest:
-            if self._poll is not None and not self._poll.poll(0):
-                await _ready(self._fd, write=True)
-            rest = rest[os.write(self._fd, rest[:step]) :]
+        await self._output.write(content)
 
     @contextlib.asynccontextmanager
     async def watch_reader(self) -> AsyncIterator[None]:
@@ -143,38 +133,15 @@ class LineWriter:
                 watching.cancel()
 
     async def _raise_when_reader_closes(self) -> None:
-        if self._poll is None:
-            return
-        while True:
+        while self._output.can_watch_reader:
             await asyncio.sleep(READER_CHECK_INTERVAL)
-            if any(events & (select.POLLERR | select.POLLHUP) for _, events in self._poll.poll(0)):
+            if self._output.has_lost_reader():
                 raise BrokenPipeError
 
 
-async def read_chunks(fd: int) -> AsyncIterator[bytes]:
+def read_chunks(fd: int) -> AsyncIterator[bytes]:
     """Yield the bytes from a file descriptor as they arrive, without blocking the event loop."""
-    waits = not stat.S_ISREG(os.fstat(fd).st_mode)  # kqueue accepts a regular file, and would wait at its end
-    while True:
-        if waits:
-            try:
-                await _ready(fd, write=False)
-            except OSError:  # a device that cannot be waited for, such as /dev/null
-                waits = False
-        chunk = os.read(fd, READ_BYTES)
-        if not chunk:
-            return
-        yield chunk
-
-
-async def _ready(fd: int, *, write: bool) -> None:
-    loop = asyncio.get_running_loop()
-    ready: asyncio.Future[None] = loop.create_future()
-    add, remove = (loop.add_writer, loop.remove_writer) if write else (loop.add_reader, loop.remove_reader)
-    add(fd, lambda: None if ready.done() else ready.set_result(None))
-    try:
-        await ready
-    finally:
-        remove(fd)
+    return system.read_chunks(fd, READ_BYTES)
 
 
 class Sanitized:

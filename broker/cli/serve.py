@@ -49,6 +49,7 @@ from broker.protocol.address import bind_addresses
 from broker.protocol.url import is_url
 from broker.runtime.binding import join_flags
 from broker.runtime.signals import stop_on_hangup
+from broker.runtime.system import HANG_UP_SIGNAL
 from broker.runtime.tasks import cancel_and_wait
 from broker.spoke.listening import advertised
 from broker.spoke.options import SpokeOptions
@@ -326,7 +327,7 @@ class _Server:
             return INTERRUPTED
         if self.spoke._runtime.undelivered():
             return 1
-        return 128 + signal.SIGHUP if stopped is signal.SIGHUP else 0
+        return 128 + HANG_UP_SIGNAL if stopped is HANG_UP_SIGNAL else 0
 
     async def _listen(self) -> None:
         ticket = self.spoke.listen().encode()

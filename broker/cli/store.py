@@ -19,7 +19,7 @@ from broker.cli.options import Json
 from broker.cli.output import dumps, print_stderr, table
 from broker.errors import ConfigError, StoreError, UsageError
 from broker.protocol.text import format_count
-from broker.runtime.files import sync_directory
+from broker.runtime.system import sync_directory
 
 if TYPE_CHECKING:
     from broker.hub.store import StoreState, TopicRow

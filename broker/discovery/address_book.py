@@ -19,6 +19,7 @@ import orjson
 
 from broker.errors import TicketError
 from broker.protocol.ticket import MAX_ADDRS, MAX_HOSTS, MAX_RELAYS, Ticket
+from broker.runtime import system
 from broker.runtime.files import write_atomically
 
 __all__ = ["MAX_ADDRESSES", "MAX_PEERS", "AddressBook", "combine"]
@@ -127,7 +128,7 @@ class AddressBook:
             for row in _rows(orjson.loads(content)):
                 place = replace(Ticket.at(row), secret=_secret(row))
                 self._entries[place.node_id] = _Entry(place, pinned=row.get("kept") is True)
-            if mode & 0o077:
+            if system.shared_permissions(mode):
                 log.warning("others could read the address book %s (mode %04o), and the secrets in it", path, mode)
                 self._schedule_save()  # saving again restricts the file to its owner
         except FileNotFoundError:

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import socket
 import threading
 from typing import Final, TypeVar
+
+from broker.runtime import system
 
 __all__ = ["MAX_LOOKUPS", "RESOLVE_TIMEOUT", "ResolveError", "finish_from_thread", "last_answer", "resolve"]
 
@@ -76,7 +77,7 @@ class _Lookups:
 
 
 _lookups = _Lookups()
-os.register_at_fork(after_in_child=_lookups.reset)  # the child has none of the threads
+system.register_at_fork(after_in_child=_lookups.reset)  # the child has none of the threads
 
 
 async def resolve(host: str, timeout: float = RESOLVE_TIMEOUT) -> tuple[str, ...]:

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import socket
 import struct
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from broker.runtime.clock import Clock, SystemClock, Timer
+
+if sys.platform == "linux":
+    import fcntl
 
 __all__ = ["POLL_INTERVAL", "NetworkReader", "NetworkState", "NetworkWatch", "read_network_state"]
 
@@ -136,6 +139,7 @@ def _table(name: str, columns: int) -> list[list[str]]:
 
 def _ask_interface(interface: str, request: int) -> bytes:
     """Return the value that an ``ifreq`` request gives for an interface, or nothing if it fails."""
-    with contextlib.suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as udp:
-        return fcntl.ioctl(udp, request, struct.pack("16s24x", interface.encode(errors="surrogateescape")))[16:]
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as udp:
+            return fcntl.ioctl(udp, request, struct.pack("16s24x", interface.encode(errors="surrogateescape")))[16:]
     return b""

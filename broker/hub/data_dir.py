@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import socket
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
@@ -16,6 +16,9 @@ import orjson
 
 from broker.errors import ConfigError
 from broker.runtime.files import StrPath, describe_error, write_atomically
+
+if sys.platform != "win32":
+    import fcntl
 
 __all__ = ["HubState", "admin_key_path", "claim_data_dir", "claim_node_id", "key_path", "read_state", "write_state"]
 
@@ -55,6 +58,8 @@ def claim_data_dir(directory: StrPath) -> Iterator[Path]:
     Raises:
         ConfigError: The directory is not writable, or another running hub has locked it.
     """
+    if sys.platform == "win32":
+        raise ConfigError("a data directory is not supported on Windows; leave it out, or use Linux", key="data")
     directory = Path(directory)
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -73,17 +78,18 @@ def claim_data_dir(directory: StrPath) -> Iterator[Path]:
 
 
 def _lock(fd: int, directory: Path) -> None:
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        holder = os.pread(fd, 32, 0).decode("ascii", "replace").strip()
-        raise ConfigError(
-            f"{directory} is in use by another live hub (process {holder or 'unknown'})\n"
-            "stop that hub and any process that it has forked, or give this hub its own directory with --data",
-            key="data",
-        ) from None
-    os.ftruncate(fd, 0)
-    os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+    if sys.platform != "win32":
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            holder = os.pread(fd, 32, 0).decode("ascii", "replace").strip()
+            raise ConfigError(
+                f"{directory} is in use by another live hub (process {holder or 'unknown'})\n"
+                "stop that hub and any process that it has forked, or give this hub its own directory with --data",
+                key="data",
+            ) from None
+        os.ftruncate(fd, 0)
+        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
 
 
 @contextmanager
@@ -93,6 +99,9 @@ def claim_node_id(node_id: str) -> Iterator[bool]:
     This detects a hub started from a copy of a data directory. It uses an abstract socket name, which only Linux has;
     elsewhere it always yields True.
     """
+    if sys.platform != "linux":
+        yield True
+        return
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as claim:
         is_only_hub = True
         try:

@@ -25,8 +25,8 @@ from broker.hub.metrics.metrics import HubMetrics
 from broker.monitoring.http import beyond_limit
 from broker.protocol.reports.message import RECEIPTS
 from broker.receipts import FIRST_POLL, QUERY_TIMEOUT, SLOWEST_POLL, Receipts, poll_receipts, receipt_to_json
-from broker.runtime.descriptors import open_file_limit
 from broker.runtime.memory import memory_limit
+from broker.runtime.system import open_file_limit
 from broker.transport.websocket.server import TLS_SOCKET_BYTES
 
 __all__ = ["ReceiptWaits"]

@@ -27,7 +27,7 @@ from broker.monitoring.certificates import Certificate
 from broker.monitoring.http import serve_http
 from broker.protocol.url import HubUrl
 from broker.runtime.clock import Clock
-from broker.runtime.descriptors import open_file_limit
+from broker.runtime.system import open_file_limit
 from broker.transport.base import ConnectionLimits
 from broker.transport.websocket.server import Address, WebSocketServer
 

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from broker.runtime.descriptors import open_file_limit
+from broker.runtime.system import open_file_limit
 from broker.runtime.tasks import cancel_and_wait
 
 __all__ = ["Acceptor"]

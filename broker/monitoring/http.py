@@ -10,6 +10,7 @@ import asyncio
 import errno
 import logging
 import socket
+import sys
 import traceback
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, closing, contextmanager
@@ -23,11 +24,15 @@ from prometheus_client import CollectorRegistry
 
 from broker.config.values import join_address, split_address
 from broker.errors import BindError
-from broker.monitoring.acceptor import Acceptor
 from broker.monitoring.certificates import Certificate
 from broker.monitoring.exposition import content_type, encode
 from broker.runtime.container import health_endpoint
-from broker.runtime.descriptors import open_file_limit
+from broker.runtime.system import open_file_limit
+
+if sys.platform == "win32":
+    from broker.runtime.system import Acceptor
+else:
+    from broker.monitoring.acceptor import Acceptor
 
 __all__ = ["beyond_limit", "is_crowded", "keeping_open", "serve_http"]
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import os
 import threading
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
@@ -35,6 +34,7 @@ from broker.monitoring.extension import (
 )
 from broker.monitoring.process import LAG_BUCKETS, LAG_INTERVAL, process_families
 from broker.monitoring.swarms import swarm_families
+from broker.runtime import system
 from broker.runtime.batch_sizes import BatchSizes
 from broker.version import VERSION
 
@@ -352,4 +352,4 @@ class SpokeCollector(Collector):
             self._timed_loops.discard(loop)
 
 
-os.register_at_fork(after_in_child=SpokeCollector.on_fork)
+system.register_at_fork(after_in_child=SpokeCollector.on_fork)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 import time
 from collections.abc import Callable
 from typing import Any, Protocol
@@ -18,7 +19,9 @@ __all__ = ["Alarm", "Clock", "SystemClock", "Timer", "TimerGroup"]
 def _suspended() -> float:
     """Return how long the machine has been suspended since it booted, which monotonic time omits. 0 if unknown."""
     boot = getattr(time, "CLOCK_BOOTTIME", None)
-    return 0.0 if boot is None else time.clock_gettime(boot) - time.monotonic()
+    if sys.platform != "linux" or boot is None:
+        return 0.0
+    return time.clock_gettime(boot) - time.monotonic()
 
 
 class Timer(Protocol):

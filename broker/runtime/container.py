@@ -5,12 +5,15 @@ Outside the image, where ``BROKER_CONTAINER`` is not 1, nothing here has an effe
 
 from __future__ import annotations
 
-import fcntl
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
+
+if sys.platform == "linux":
+    import fcntl
 
 __all__ = ["health_endpoint", "in_image", "is_main_process", "no_health_endpoint", "on_host_network"]
 
@@ -31,7 +34,7 @@ def is_main_process() -> bool:
     Processes that a script or ``docker exec`` starts are not. An init program adopts the orphans of ``docker exec``,
     but those are in another session. ``broker lab supervise`` passes the role on to the command that it runs.
     """
-    if not in_image():
+    if sys.platform != "linux" or not in_image():
         return False
     own, parent = os.getpid(), os.getppid()
     try:
@@ -77,7 +80,7 @@ def _record(line: str | None) -> Iterator[None]:
     after the PID namespace. If it cannot be written, the check asks the exposed port.
     """
     with ExitStack() as stack:
-        if line is not None:
+        if sys.platform == "linux" and line is not None:
             with suppress(OSError):
                 path = Path(f"/dev/shm/broker-health-{os.stat('/proc/self/ns/pid').st_ino}")
                 file = stack.enter_context(path.open("ab", buffering=0))

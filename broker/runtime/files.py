@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import secrets
-import stat
 from pathlib import Path
 from typing import IO, Final
 
 from broker.protocol.wire import MAX_HUB_FRAME_BYTES
+from broker.runtime import system
 
 __all__ = [
     "MAX_FILE_BYTES",
@@ -19,8 +18,6 @@ __all__ = [
     "StrPath",
     "describe_error",
     "read_whole",
-    "sync_directory",
-    "sync_file",
     "write_atomically",
 ]
 
@@ -36,19 +33,9 @@ StrPath = str | os.PathLike[str]
 
 
 def describe_error(error: OSError, path: StrPath) -> str:
-    """Return the reason for a failed operation on a file or directory.
-
-    For a denied permission, add this process's uid and the owner and mode of ``path``, or of its nearest ancestor that
-    can be examined.
-    """
-    if isinstance(error, PermissionError):
-        for one in (Path(path), *Path(path).absolute().parents):
-            with contextlib.suppress(OSError):
-                status = one.stat()
-                return (
-                    f"{error.strerror} (this process has uid {os.geteuid()} and gid {os.getegid()}; {one} has owner "
-                    f"{status.st_uid}, group {status.st_gid} and mode {stat.S_IMODE(status.st_mode):04o})"
-                )
+    """Return the reason for a failed operation on a file or directory, with the owners if permission was denied."""
+    if isinstance(error, PermissionError) and (access := system.describe_access(Path(path))):
+        return f"{error.strerror} ({access})"
     return error.strerror or str(error)
 
 
@@ -74,7 +61,8 @@ def write_atomically(path: StrPath, content: bytes, *, mode: int = 0o644, overwr
     Args:
         path: The file to write.
         content: Its new content.
-        mode: The file's permissions, before the umask is applied.
+        mode: The file's permissions, before the umask is applied. On Windows, one that excludes the group and others
+            gives access to this user alone, and any other leaves it to the directory.
         overwrite: Whether an existing file may be replaced.
 
     Raises:
@@ -83,49 +71,25 @@ def write_atomically(path: StrPath, content: bytes, *, mode: int = 0o644, overwr
     """
     path = Path(path)
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+    fd = system.create_file(temporary, mode)
     try:
         with open(fd, "wb") as file:
             _write_through(file.fileno(), content)
         if overwrite:
-            temporary.replace(path)
+            system.replace(temporary, path)
         else:
-            path.hardlink_to(temporary)
-        sync_directory(path.parent)
+            system.link_or_move(temporary, path)
+        system.sync_directory(path.parent)
     finally:
         with contextlib.suppress(OSError):
             temporary.unlink()
-
-
-def sync_file(fd: int) -> None:
-    """Flush an open file to disk. On macOS, where fsync leaves the data in the drive's cache, flush that cache too."""
-    if (full_sync := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
-        with contextlib.suppress(OSError):  # some file systems do not support it
-            fcntl.fcntl(fd, full_sync)
-            return
-    os.fsync(fd)
-
-
-def sync_directory(directory: StrPath) -> None:
-    """Flush a directory to disk, so that files created or renamed in it survive a power cut.
-
-    Network shares and some disks do not support this and answer EINVAL, which is ignored.
-    """
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        sync_file(fd)
-    except OSError as error:
-        if error.errno != errno.EINVAL:
-            raise
-    finally:
-        os.close(fd)
 
 
 def _write_through(fd: int, content: bytes) -> None:
     rest = memoryview(content)
     while rest:
         rest = rest[os.write(fd, rest) :]
-    sync_file(fd)
+    system.sync_file(fd)
 
 
 class FileWatcher:

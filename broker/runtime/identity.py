@@ -2,6 +2,7 @@
 
 A key file that other users can read is refused, because whoever reads it can act as that NodeId. The exception is a
 read-only mount: that is how Docker and Kubernetes provide secrets, and the file's mode cannot be changed there.
+On Windows, a new key file is restricted to its user, and an existing one is not checked.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import os
 import re
 import secrets
 import stat
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -20,6 +22,7 @@ from broker import _gossip_ext as ext
 from broker.errors import KeyFileError
 from broker.protocol.access.login import secret_of
 from broker.protocol.values import as_utf8
+from broker.runtime import system
 from broker.runtime.files import StrPath, describe_error, write_atomically
 
 __all__ = ["check_node_ids", "create", "load", "load_or_create", "load_server_key", "save"]
@@ -46,7 +49,7 @@ def load(path: StrPath) -> bytes:
     """
     try:
         # O_NONBLOCK: a FIFO would block here before it can be refused.
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+        fd = os.open(path, os.O_RDONLY | system.O_BINARY | system.O_NONBLOCK)
     except FileNotFoundError:
         raise KeyFileError(f"no identity file at {path}\nmake one with `broker key new {path}`") from None
     except OSError as error:
@@ -62,14 +65,15 @@ def _check_mode(path: StrPath, fd: int) -> None:
     mode = os.fstat(fd).st_mode
     if not stat.S_ISREG(mode):
         raise KeyFileError(f"the identity file {path} is not a regular file")
-    if mode & 0o077 and not mode & 0o022 and os.fstatvfs(fd).f_flag & os.ST_RDONLY:
+    shared = system.shared_permissions(mode)
+    if shared and not shared & 0o022 and system.is_on_read_only_mount(fd):
         if mode & stat.S_IROTH:
             log.warning(
                 "every user can read the identity file %s (mode %04o); mount it with mode 0440 or 0400",
                 path,
                 stat.S_IMODE(mode),
             )
-    elif mode & 0o077:
+    elif shared:
         raise KeyFileError(
             f"other users can access the identity file {path} (mode {stat.S_IMODE(mode):04o}), so it is refused\n"
             f"restrict it with `chmod 600 {path}`; if anyone else may have read it, create a new one"
@@ -129,6 +133,8 @@ def load_server_key(path: Path, data: Path) -> bytes:
     Kubernetes gives a volume's group access to its files at each mount. That access is removed from a key in the
     directory, if this user owns the key and nobody else has access.
     """
+    if sys.platform == "win32":
+        return load_or_create(path)
     with contextlib.suppress(OSError):  # a missing file, or a read-only mount
         found = path.lstat()
         is_own = stat.S_ISREG(found.st_mode) and found.st_uid == os.geteuid() and path.parent.samefile(data)

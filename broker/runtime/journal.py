@@ -11,7 +11,7 @@ from typing import Any
 
 import orjson
 
-from broker.runtime.files import sync_directory, sync_file
+from broker.runtime.system import sync_directory, sync_file
 
 __all__ = ["Journal"]
 

@@ -23,6 +23,7 @@ from time import monotonic
 from typing import Any, Final, NoReturn, TypeVar
 
 from broker import _gossip_ext as ext
+from broker.runtime import system
 from broker.runtime.cpython import has_default_gc_threshold, limit_ready, wrap_loop_method
 from broker.runtime.signals import deliver, exit_exception, install_handlers, listening, restore_handlers
 
@@ -141,10 +142,9 @@ def watch(loop: asyncio.AbstractEventLoop, endpoint: ext.Endpoint, wake: Callabl
         A function that stops the calls.
     """
     run_network(loop)
-    if isinstance(loop, DrivingLoop):
-        loop.driving.inboxes[endpoint] = wake
-    else:
-        loop.add_reader(endpoint.fileno(), wake)
+    if not isinstance(loop, DrivingLoop):
+        return system.watch_readable(loop, endpoint.fileno(), wake)
+    loop.driving.inboxes[endpoint] = wake
     return lambda: _unwatch(loop, endpoint)
 
 
@@ -173,11 +173,8 @@ def push() -> None:
         ext.end_batch()
 
 
-def _unwatch(loop: asyncio.AbstractEventLoop, endpoint: ext.Endpoint) -> None:
-    if isinstance(loop, DrivingLoop):
-        loop.driving.inboxes.pop(endpoint, None)
-    elif not loop.is_closed():
-        loop.remove_reader(endpoint.fileno())
+def _unwatch(loop: DrivingLoop, endpoint: ext.Endpoint) -> None:
+    loop.driving.inboxes.pop(endpoint, None)
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
@@ -188,12 +185,12 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     a plain asyncio loop.
     """
     if _EpollSelector is object:
-        return asyncio.SelectorEventLoop()
+        return system.new_plain_loop()
     loop = DrivingLoop()
     if loop.driving.drives:
         return loop
     loop.close()
-    return asyncio.SelectorEventLoop()
+    return system.new_plain_loop()
 
 
 def run(main: Coroutine[Any, Any, T], *, debug: bool | None = None) -> T:

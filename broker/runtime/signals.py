@@ -6,7 +6,6 @@ blocks.
 
 from __future__ import annotations
 
-import os
 import signal
 import sys
 import threading
@@ -15,6 +14,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType, TracebackType
 from typing import Any, Final
+
+from broker.runtime import system
 
 __all__ = [
     "DEFAULT_HANDLERS",
@@ -97,8 +98,8 @@ def install_handlers(*, force: bool = False) -> list[signal.Signals]:
 
 def stop_on_hangup() -> None:
     """Deliver SIGHUP like SIGTERM, unless the program handles it or ignores it, as under ``nohup``."""
-    if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:
-        signal.signal(signal.SIGHUP, on_signal)
+    if signal.getsignal(system.HANG_UP_SIGNAL) == signal.SIG_DFL:
+        signal.signal(system.HANG_UP_SIGNAL, on_signal)
 
 
 def restore_handlers(numbers: list[signal.Signals]) -> None:
@@ -142,4 +143,4 @@ def deliver(number: signal.Signals) -> None:
 
 
 # A signal must end a forked child.
-os.register_at_fork(after_in_child=lambda: restore_handlers([*DEFAULT_HANDLERS, signal.SIGHUP]))
+system.register_at_fork(after_in_child=lambda: restore_handlers([*DEFAULT_HANDLERS, system.HANG_UP_SIGNAL]))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging  # noqa: F401 - so that a fork takes its lock, which imports need, only after IMPORT_LOCK
-import os
 import threading
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from pydantic_core import ValidationError
 
 from broker.protocol.values import describe_validation_error, validate_value
+from broker.runtime import system
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -25,7 +25,9 @@ IMPORT_LOCK: Final = threading.RLock()
 A fork waits for this lock. Otherwise the child would wait for ever for a half-imported module, or for a constant that
 pydantic-core was initialising.
 """
-os.register_at_fork(before=IMPORT_LOCK.acquire, after_in_parent=IMPORT_LOCK.release, after_in_child=IMPORT_LOCK.release)
+system.register_at_fork(
+    before=IMPORT_LOCK.acquire, after_in_parent=IMPORT_LOCK.release, after_in_child=IMPORT_LOCK.release
+)
 
 
 def convert_to(kind: type[T], value: Any) -> T:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import os
 import sys
 import threading
 import weakref
@@ -24,6 +23,7 @@ from broker.discovery.ticket_file import TicketFile, default_ticket
 from broker.errors import Closed
 from broker.protocol.ticket import Ticket
 from broker.protocol.timeouts import StepTimeout, time_left
+from broker.runtime import system
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.blocking.methods import AsyncSpoke, Blocking
 from broker.spoke.groups.presence import is_crash
@@ -148,7 +148,7 @@ def _on_exit() -> None:
         thread.join()
 
 
-os.register_at_fork(after_in_child=_on_fork)
+system.register_at_fork(after_in_child=_on_fork)
 atexit.register(_on_exit)
 
 

@@ -7,7 +7,7 @@ The hub prints its ticket, and runs until its input closes. The spokes print wha
 
 import asyncio
 import json
-import os
+import mmap
 import platform
 import sys
 from contextlib import AsyncExitStack
@@ -40,7 +40,7 @@ async def run_spokes(ticket):
             assert [(await anext(one)).detail for one in subscriptions] == [CONFIG] * len(devices)
             if all(one.gossip_counts().get("events_in") for one in devices):
                 break
-    print(json.dumps({"hub": hub, "spokes": platform.machine(), "page": os.sysconf("SC_PAGESIZE")}))
+    print(json.dumps({"hub": hub, "spokes": platform.machine(), "page": mmap.PAGESIZE}))
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from contextlib import suppress
 from io import BytesIO
 from itertools import pairwise
 from pathlib import Path
-from typing import BinaryIO, Final, TypeVar
+from typing import IO, Final, TypeVar
 
 from broker.config.values import MIB
 from broker.hub.store import StoreError
@@ -57,7 +57,7 @@ class Spools:
     def open(self) -> Spool | None:
         """Return a new spool, or None if there can be none."""
         if self._directory is None:
-            file: BinaryIO = BytesIO()
+            file: IO[bytes] = BytesIO()
         elif len(self._open) >= MAX_DISK_SPOOLS or self._is_disk_short():
             return None
         else:
@@ -118,7 +118,7 @@ class Spools:
 class Spool:
     """The first pieces of one file or patch."""
 
-    def __init__(self, spools: Spools, file: BinaryIO) -> None:
+    def __init__(self, spools: Spools, file: IO[bytes]) -> None:
         self._spools = spools
         self._file = file
         self._lock = threading.Lock()

@@ -30,7 +30,7 @@ from broker.monitoring.http import NO_STORE, beyond_limit, keeping_open
 from broker.protocol.address import NODE_ID
 from broker.protocol.scrape import OWN, SOURCE_LABEL, unpack
 from broker.protocol.wire import SCRAPE_PREFIX
-from broker.runtime.descriptors import open_file_limit
+from broker.runtime.system import open_file_limit
 
 __all__ = ["ScrapeRoutes"]
 

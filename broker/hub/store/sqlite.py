@@ -33,7 +33,7 @@ from broker.hub.store.sqlite_format import (
 from broker.hub.store.sqlite_reader import SqliteReader
 from broker.hub.store.sqlite_space import Ballast, empty_wal
 from broker.hub.store.sqlite_writer import SqliteWriter
-from broker.runtime.files import sync_directory, sync_file
+from broker.runtime.system import sync_directory, sync_file
 
 __all__ = ["FILE", "FORMAT", "SqliteStore", "move_records"]
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from broker.hub.store.sqlite_format import pragma
-from broker.runtime.files import sync_file
+from broker.runtime.system import sync_file
 
 __all__ = ["KEPT_WAL_BYTES", "BackgroundCheckpoint"]
 

@@ -6,7 +6,6 @@ All methods block, and run in a thread.
 
 from __future__ import annotations
 
-import os
 from contextlib import nullcontext
 from itertools import takewhile
 from typing import BinaryIO, Final
@@ -14,6 +13,7 @@ from typing import BinaryIO, Final
 from broker.protocol.exchange.download import Unpacked
 from broker.protocol.exchange.messages import HASH_BYTES, SPAN, count_pieces, hash_piece
 from broker.protocol.files import Transfer
+from broker.runtime import system
 from broker.spoke.files.target import Target
 
 __all__ = ["PIECES_PER_WRITE", "Assembly", "Vanished"]
@@ -53,7 +53,7 @@ class Assembly:
         if self._ahead_name in self._target.parts and not self.is_whole:
             with self._target.reader(self._ahead_name) as file:
                 for index in range(self._next, min(self._next + SPAN, self.count)):
-                    slot = os.pread(file.fileno(), HASH_BYTES + self._length(index), self._slot_at(index))
+                    slot = system.read_at(file, HASH_BYTES + self._length(index), self._slot_at(index))
                     if slot[:HASH_BYTES] == hash_piece(index, slot[HASH_BYTES:]):
                         self._ahead.add(index)
             self.write({})
@@ -89,7 +89,7 @@ class Assembly:
             return {}
         try:
             with nullcontext(self._patch) if self._patch else self._target.reader(name) as file:
-                return {index: os.pread(file.fileno(), self._length(index), at) for index, at in offsets.items()}
+                return {index: system.read_at(file, self._length(index), at) for index, at in offsets.items()}
         except OSError:
             raise Vanished from None
 

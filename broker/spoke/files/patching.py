@@ -20,6 +20,7 @@ from broker.protocol.exchange.segments import (
     Segment,
 )
 from broker.protocol.files import Transfer
+from broker.runtime import system
 from broker.runtime.memory import has_memory_for
 from broker.spoke.files.target import Target
 
@@ -153,7 +154,7 @@ class Patching:
 
     def _read(self, name: str, extents: list[Extent]) -> bytes:
         with self._target.reader(name) as file:
-            return b"".join(os.pread(file.fileno(), one.size, one.offset) for one in extents)
+            return b"".join(system.read_at(file, one.size, one.offset) for one in extents)
 
     def _on_wrong(self, error: Exception) -> bool | None:
         target = self._target

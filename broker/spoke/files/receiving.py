@@ -34,7 +34,7 @@ from broker.spoke.files.results import Installer, Progress, ReceivedFile
 from broker.spoke.files.search import list_files
 from broker.spoke.files.stalled import StalledPart
 from broker.spoke.files.status import StatusReporter
-from broker.spoke.files.target import PathInUse, Target
+from broker.spoke.files.target import PathHeld, PathInUse, Target
 from broker.spoke.runtime import SpokeRuntime
 
 __all__ = ["Receiver", "follow", "receiving"]
@@ -45,6 +45,8 @@ BEHIND_INTERVAL: Final = 1.0
 """Seconds without a piece after which a hub that was catching up is asked again."""
 RESTORED_INTERVAL: Final = 30.0
 """Seconds after which a hub is asked again whether an operator has accepted its loss of events."""
+HELD_INTERVAL: Final = 5.0
+"""Seconds between a follower's attempts at a path that another program holds open."""
 MAX_PAST_GOALS: Final = 64
 LAST_QUERY_TIMEOUT: Final = 5.0
 """Seconds for which a failing receiver waits to learn from the hub which send it has failed to get."""
@@ -129,7 +131,8 @@ class Receiver:
 
     async def start(self, *, follows: bool) -> None:
         try:
-            await self._target.run(self._fetcher.refresh)
+            with suppress(PathHeld):  # `receive` tries again
+                await self._target.run(self._fetcher.refresh)
         except PathInUse as error:  # the other receiver's receipt must stay
             raise FileError(str(error)) from None
         except (FileError, UsageError) as error:
@@ -157,7 +160,7 @@ class Receiver:
         limit = asyncio.timeout(timeout)
         try:
             async with limit:
-                return await self._receive(until_changed, progress)
+                return await self._receive_when_free(until_changed, progress)
         except (FileError, UsageError) as error:
             await self._report_error(str(error), limit.when())
             raise
@@ -172,6 +175,21 @@ class Receiver:
             if self._installer and self._goal and self._attempted != _origin(self._goal):
                 self._status.on_failed(self._goal, message)
             raise CallTimeout(message) from None
+
+    async def _receive_when_free(self, until_changed: bool, progress: Progress | None) -> ReceivedFile:
+        """Receive a file. A follower reports a path that is held, and outlasts the program that holds it."""
+        while True:
+            try:
+                return await self._receive(until_changed, progress)
+            except PathHeld as error:
+                if not until_changed:
+                    raise
+                message = f"{error}; still trying"
+            if self._replaced:
+                return self._replaced
+            self._log_once(logging.WARNING, message)
+            await self._report_error(message, None)
+            await asyncio.sleep(HELD_INTERVAL)
 
     async def _receive(self, until_changed: bool, progress: Progress | None) -> ReceivedFile:
         # A transfer that ran beside the newest file will replace it. One that began later need not be waited for.
@@ -371,7 +389,7 @@ class Receiver:
         return self._fetcher.subscribed()
 
     async def _report_error(self, message: str, deadline: float | None) -> None:
-        """Tell the hub why this receiver ends. A piece can fail to be written before the hub has named its send."""
+        """Tell the hub why this receiver fails. A piece can fail to be written before the hub has named its send."""
         files = self._files
         latest = asyncio.get_running_loop().time() + LAST_QUERY_TIMEOUT
         with suppress(BrokerError, TimeoutError):

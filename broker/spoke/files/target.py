@@ -9,12 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import fcntl
 import hashlib
 import os
 import shutil
-import stat
-import sys
 import threading
 from collections.abc import Callable, Container
 from contextlib import suppress
@@ -23,9 +20,10 @@ from typing import Any, BinaryIO, Final, TypeVar
 
 from broker.errors import FileError, UsageError
 from broker.protocol.files import MAX_SENDING, Transfer
-from broker.runtime.files import describe_error, sync_directory, sync_file
+from broker.runtime import system
+from broker.runtime.files import describe_error
 
-__all__ = ["PathInUse", "Target"]
+__all__ = ["PathHeld", "PathInUse", "Target"]
 
 T = TypeVar("T")
 
@@ -37,6 +35,10 @@ class PathInUse(FileError):
     """Another receiver has the path."""
 
 
+class PathHeld(FileError):
+    """Another program has the path open, which on Windows keeps it from being replaced. A later attempt may work."""
+
+
 class Target:
     """Assembles files, and replaces a path with them. A symbolic link is followed."""
 
@@ -44,7 +46,9 @@ class Target:
         self.given = self._path = self._directory = path.absolute()
         """The path before its links are resolved."""
         self._shown, self._thread_lock = path, threading.Lock()
-        self._lock: int | None = None
+        self._lock: system.DirectoryLock | None = None
+        self._verified: tuple[str, tuple[int, ...]] | None = None
+        """The name and stamp of a part that matches its hash, while it waits for a path that is held."""
         self._stamp: tuple[int, ...] | None = None
         self.sha256 = ""
         """The hash of the file at the path, as of the last `refresh` or `replace`; empty if there is none."""
@@ -62,7 +66,8 @@ class Target:
         try:
             return await asyncio.to_thread(self._locked, work, *args)
         except OSError as error:
-            raise FileError(f"{self._shown} cannot be replaced: {describe_error(error, self._shown)}") from None
+            kind = PathHeld if isinstance(error, system.FileInUse) else FileError
+            raise kind(f"{self._shown} cannot be replaced: {describe_error(error, self._shown)}") from None
 
     async def release(self) -> None:
         """Leave the path to other receivers, even if the caller is cancelled before a thread is free."""
@@ -79,7 +84,7 @@ class Target:
         """
         path = Path(os.path.realpath(self.given))
         with suppress(FileNotFoundError):
-            if self._lock is not None and path == self._path and os.path.samefile(self._lock, self._directory):
+            if self._lock is not None and path == self._path and self._lock.is_in_place():
                 return False
         self.close()
         if path.exists() and not path.is_file():
@@ -87,35 +92,39 @@ class Target:
         name = os.fsdecode(os.fsencode(path.name)[:MAX_NAME_BYTES])
         self._path, self._directory = path, path.with_name(f".{name}.parts")
         try:
-            self._directory.mkdir(mode=0o700, exist_ok=True)
+            system.make_private_directory(self._directory)
         except OSError:
             if to_write or not path.exists():  # a read-only path may have the newest file already
                 raise
             return True
-        lock = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
-        try:
-            if os.fstat(lock).st_uid != os.geteuid():  # its owner could exchange a part after it was verified
-                raise FileError(f"{self._directory} belongs to another user; remove it")
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            self._lock = os.dup(lock)
-        except BlockingIOError:
-            raise PathInUse(f"another receiver is already writing to {self._path}") from None
-        finally:
-            os.close(lock)
+        self._lock = self._lock_directory()
         self.parts = {part.name: part.stat().st_size for part in self._directory.iterdir()}
         return True
+
+    def _lock_directory(self) -> system.DirectoryLock:
+        try:
+            lock = system.DirectoryLock(self._directory)
+        except BlockingIOError:
+            raise PathInUse(f"another receiver is already writing to {self._path}") from None
+        try:
+            if not lock.is_own():  # its owner could exchange a part after it was verified
+                raise FileError(f"{self._directory} belongs to another user; remove it")
+        except BaseException:
+            lock.close()
+            raise
+        return lock
 
     def close(self) -> None:
         if self._lock is not None:
             with suppress(OSError):  # it stays if it has parts
                 self._directory.rmdir()
-            os.close(self._lock)
+            self._lock.close()
         self._lock, self.parts = None, {}
 
     def refresh(self) -> None:
         """Update `sha256` if the file at the path has changed."""
         try:
-            with self._path.open("rb") as file:
+            with system.open_reader(self._path) as file:
                 if (stamp := _stamp(os.fstat(file.fileno()))) != self._stamp:
                     self._stamp, self.sha256 = stamp, hashlib.file_digest(file, "sha256").hexdigest()
         except FileNotFoundError:
@@ -156,8 +165,8 @@ class Target:
     def reader(self, name: str) -> BinaryIO:
         """Open a part, or the path if it still has the file with this hash."""
         if name != self.sha256:
-            return (self._directory / name).open("rb")
-        if _stamp(os.fstat((file := self._path.open("rb")).fileno())) != self._stamp:
+            return system.open_reader(self._directory / name)
+        if _stamp(os.fstat((file := system.open_reader(self._path)).fileno())) != self._stamp:
             file.close()
             raise FileNotFoundError(self._path)
         return file
@@ -168,26 +177,32 @@ class Target:
 
     def replace(self, sha256: str) -> bool:
         """Replace the path with a finished part and return True, or delete the part if it does not match its hash."""
-        part = self._directory / sha256
-        self.discard(f"{sha256}.")
+        self._remove_all(f"{sha256}.")
         try:
-            with part.open("rb") as file:
-                if hashlib.file_digest(file, "sha256").hexdigest() != sha256:
-                    part.unlink()
-                    return False
-                with suppress(FileNotFoundError):
-                    _copy_attributes(self._path, file.fileno())
-                sync_file(file.fileno())
-                part.replace(self._path)
-                self._stamp, self.sha256 = _stamp(os.fstat(file.fileno())), sha256
+            if not self._verify(sha256):
+                self.remove(sha256)
+                return False
+            status = system.move_into_place(self._directory / sha256, self._path)
+        except system.FileInUse:
+            raise  # the part stays for the next attempt
         except OSError as error:
-            if error.errno == errno.EBUSY:  # the part stays for the next attempt
+            if error.errno == errno.EBUSY:  # here too
                 raise OSError(errno.EBUSY, "it is a mount point; mount its directory instead") from None
-            part.unlink(missing_ok=True)
+            self.remove(sha256)
             raise
-        finally:
-            del self.parts[sha256]
-        sync_directory(self._path.parent)
+        self._verified = None
+        self._stamp = _stamp(status)
+        self.sha256 = sha256
+        del self.parts[sha256]
+        system.sync_directory(self._path.parent)
+        return True
+
+    def _verify(self, sha256: str) -> bool:
+        with system.open_reader(self._directory / sha256) as file:
+            part = sha256, _stamp(os.fstat(file.fileno()))
+            if part != self._verified and hashlib.file_digest(file, "sha256").hexdigest() != sha256:
+                return False
+        self._verified = part
         return True
 
     def keep(self, hashes: Container[str]) -> None:
@@ -196,9 +211,13 @@ class Target:
             del self.parts[name]
             (self._directory / name).unlink(missing_ok=True)
 
-    def discard(self, prefix: str) -> None:
-        """Delete the parts whose names begin so."""
-        for name in {prefix, *(one for one in self.parts if one.startswith(prefix))}:
+    def discard(self, name: str) -> None:
+        """Delete a part and those that belong to it."""
+        self.remove(name)
+        self._remove_all(name)
+
+    def _remove_all(self, prefix: str) -> None:
+        for name in [one for one in self.parts if one.startswith(prefix)]:
             self.remove(name)
 
     def remove(self, name: str) -> None:
@@ -211,19 +230,5 @@ def _file_of(name: str) -> str:
     return name.partition(".")[0]
 
 
-def _copy_attributes(old: Path, new: int) -> None:
-    """Copy a file's permissions and, as far as that is allowed, its owner, ACL and other extended attributes."""
-    status = old.stat()
-    for owner in (status.st_uid, -1), (-1, status.st_gid):
-        with suppress(OSError):  # also EINVAL, for an id that a user namespace does not map
-            os.fchown(new, *owner)
-    if sys.platform == "linux":
-        with suppress(OSError):
-            for name in set(os.listxattr(old)) - {"security.ima", "security.evm"}:  # these two sign the old content
-                with suppress(OSError):
-                    os.setxattr(new, name, os.getxattr(old, name))
-    os.fchmod(new, stat.S_IMODE(status.st_mode))
-
-
 def _stamp(status: os.stat_result) -> tuple[int, ...]:
-    return status.st_ino, status.st_size, status.st_ctime_ns
+    return status.st_ino, status.st_size, system.changed_at(status)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
-import os
 import secrets
 import shutil
 import sqlite3
@@ -27,6 +26,7 @@ from broker.protocol.text import format_count
 from broker.protocol.topics.outbox_queue import RefusedEvents, StoredEvent
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.values import dumps
+from broker.runtime import system
 from broker.spoke.outboxes.format import (
     INSERT,
     SELECT,
@@ -326,5 +326,4 @@ def _on_fork() -> None:
         file.on_fork()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_on_fork)
+system.register_at_fork(after_in_child=_on_fork)

@@ -21,7 +21,7 @@ from broker.protocol.access.login import authenticate
 from broker.protocol.codec import Message, encode
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
-from broker.runtime.descriptors import open_file_limit
+from broker.runtime.system import open_file_limit
 from broker.transport.base import ConnectionLimits
 from broker.transport.websocket.connection import SUBPROTOCOL, WebSocketConnection, WebSocketTransport
 from broker.transport.websocket.framing import PICOWS_LOGGER, FramedSocket, server_frames
