@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
 import zlib
 from collections.abc import Iterator
@@ -12,8 +13,10 @@ from typing import Final, NamedTuple
 import orjson
 
 from broker.errors import OutboxDamaged, OutboxError, OutboxFull
+from broker.runtime import system
 from broker.runtime.files import describe_error
 from broker.spoke.outboxes.lock import FileLock
+from broker.spoke.outboxes.wal import hides_commits
 
 __all__ = [
     "INSERT",
@@ -31,6 +34,8 @@ APPLICATION_ID: Final = int.from_bytes(b"BrOb")
 FORMAT_VERSION: Final = 1
 PAGE_BYTES: Final = 2_048
 """Half of SQLite's default, because a commit writes whole pages."""
+RECIPE_PAGE_BYTES: Final = 4_096
+"""The page size of a file that was taken over from ``outbox.py``."""
 CHECKPOINT_PAGES: Final = 100
 """The length of the write-ahead log. A short one is soon overwritten in place, which spares the file system work."""
 KEPT_LOG_BYTES: Final = 1024 * 1024
@@ -90,7 +95,7 @@ def lock_file(path: Path) -> FileLock:
     if _has_content(Path(f"{path}-wal")) and not _has_content(path):  # SQLite would delete the log
         raise _damaged(path, "it is empty or missing, but its write-ahead log is not")
     with suppress(FileExistsError):
-        path.touch(mode=0o600, exist_ok=False)
+        os.close(system.create_file(path, 0o600))
     try:
         return FileLock(path)
     except BlockingIOError as error:
@@ -99,6 +104,7 @@ def lock_file(path: Path) -> FileLock:
 
 def open_database(path: Path, lock: FileLock) -> sqlite3.Connection:
     """Open an outbox, or make one of an empty file. Any other file is left as it is."""
+    _check_log(path)
     database = sqlite3.connect(lock.uri, uri=True, timeout=0, check_same_thread=False)
     try:
         database.text_factory = lambda text: text.decode(errors="replace")
@@ -156,6 +162,14 @@ def explaining_errors(path: Path) -> Iterator[None]:
                 raise _damaged(path, str(error)) from error
             case _:
                 raise OutboxError(f"cannot use the outbox {path}: {error}") from error
+
+
+def _check_log(path: Path) -> None:
+    with suppress(FileNotFoundError), open(f"{path}-wal", "r+b") as log:
+        # A killed process may have left its last commit unflushed. A power cut must not tear that one later.
+        system.sync_file(log.fileno())
+        if any(hides_commits(log, size) for size in (PAGE_BYTES, RECIPE_PAGE_BYTES)):
+            raise _damaged(path, "its write-ahead log has events behind an invalid part")
 
 
 def _check_or_create(database: sqlite3.Connection, path: Path) -> None:

@@ -97,6 +97,36 @@ async def test_a_damaged_file_is_named_and_kept(path, damage):
     assert path.read_bytes() == damaged
 
 
+async def crash_with_a_changed_log(path, sales, find):
+    """Leave the files of a crashed outbox, with one byte changed in the log. ``find`` returns its offset."""
+    log = path.with_name("outbox.db-wal")
+    async with offline(path) as outbox:
+        for sale in sales:
+            outbox.add("sales.a", sale)
+        database = path.read_bytes()
+        content = bytearray(log.read_bytes())
+    content[find(content)] ^= 1
+    path.write_bytes(database)
+    log.write_bytes(content)
+    return log
+
+
+@pytest.mark.parametrize("find", [lambda _: 17, lambda log: log.index(b"second")], ids=["header", "commit"])
+async def test_a_damaged_log_is_named_and_kept(path, find):
+    log = await crash_with_a_changed_log(path, ["first", "second", "third"], find)
+    before = log.read_bytes()
+    with pytest.raises(OutboxDamaged, match="write-ahead log"):
+        await fill(path, [])
+    assert log.read_bytes() == before
+
+
+@pytest.mark.parametrize("earlier", [1, 30], ids=["new log", "reused log"])
+async def test_an_interrupted_write_is_no_damage(path, earlier):
+    await crash_with_a_changed_log(path, ["x" * 3_000] * earlier + ["torn" * 2_000], lambda log: log.index(b"torn"))
+    async with offline(path) as outbox:
+        assert outbox.backlog().events == earlier
+
+
 async def test_a_log_without_its_database_is_kept(path):
     log = path.with_name("outbox.db-wal")
     log.write_bytes(b"sales")
