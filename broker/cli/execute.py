@@ -75,7 +75,7 @@ class Command:
         command in those messages.
         """
         if sys.platform == "win32":
-            raise UsageError(f"{where} is not supported on Windows; start the program from a Python handler")
+            raise UsageError(f"{where} is not supported on Windows; start the program from a handler or installer")
         try:
             argv = tuple(shlex.split(line))
         except ValueError as error:

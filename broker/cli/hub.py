@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -18,7 +17,7 @@ from broker.config import ENVIRONMENT_PREFIX, HubConfig
 from broker.errors import ExecutionFailed
 from broker.runtime.binding import join_flags
 from broker.runtime.container import no_health_endpoint
-from broker.runtime.system import raise_open_file_limit
+from broker.runtime.system import quote, raise_open_file_limit
 
 if TYPE_CHECKING:
     from broker import Hub
@@ -187,11 +186,11 @@ async def _announce(hub: Hub, writer: LineWriter, json: bool) -> None:
         await writer.write(f"{hub.ticket}\n".encode())
         return
     file = hub.config.ticket_file
-    ticket = f"@{file}" if file else hub.ticket
+    ticket = quote(f"@{file}") if file else hub.ticket
     if not hub.config.open and hub.config.data:
         from broker.hub.data_dir import admin_key_path
 
-        ticket += f" --key {shlex.quote(str(admin_key_path(hub.config.data)))}"
+        ticket += f" --key {quote(str(admin_key_path(hub.config.data)))}"
     lines: list[str | Text] = [
         Text("The hub accepts connections.", "bold green"),
         "",
@@ -205,8 +204,8 @@ async def _announce(hub: Hub, writer: LineWriter, json: bool) -> None:
         *_console_lines(hub),
         "Next, in other terminals:",
         f"  broker ls {ticket}",
-        f"  broker sub {ticket} 'demo.>'",
-        f"  broker pub {ticket} demo.hello '{{\"n\": 1}}'",
+        f"  broker sub {ticket} {quote('demo.>')}",
+        f"  broker pub {ticket} demo.hello " + quote('{"n": 1}'),
     ]
     await writer.text(join_lines(lines), wrap=False)
 

@@ -13,6 +13,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from broker.runtime.system import TIMER_SLACK
+
 __all__ = ["Alarm", "Clock", "SystemClock", "Timer", "TimerGroup"]
 
 
@@ -52,7 +54,7 @@ class SystemClock:
     suspended = staticmethod(_suspended)
 
     def call_later(self, delay: float, action: Callable[..., object], /, *args: Any) -> Timer:
-        return asyncio.get_running_loop().call_later(delay, action, *args)
+        return asyncio.get_running_loop().call_later(delay + TIMER_SLACK, action, *args)
 
     def call_soon(self, action: Callable[..., object], /, *args: Any) -> Timer:
         return asyncio.get_running_loop().call_soon(action, *args)

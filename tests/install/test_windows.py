@@ -135,7 +135,7 @@ def start(python, tmp_path):
 
 
 def start_hub(start):
-    options = "--open", "--http", "127.0.0.1:0", "--data", "hub", "--ticket-file", "hub.ticket"
+    options = "--open", "--json", "--http", "127.0.0.1:0", "--data", "hub", "--ticket-file", "hub.ticket"
     start("hub", *options, command=COMMAND).row()
 
 
@@ -186,7 +186,7 @@ def test_a_file_that_is_held_open_is_reported_and_replaced_later(run, start, tmp
     holder.row()
     receive = *BROKER, "receive", "@hub.ticket", "files.image", "image.bin"
     assert "another program has it open" in run(*receive, status=1).stderr
-    follower = start(*receive, "--follow", "--key", "till.key")
+    follower = start(*receive, "--follow")
     receipts = "receipts", "@hub.ticket", "files.image", "--key", "hub/admin.key"
     while "still trying" not in broker(*receipts).stdout:
         assert follower.process.poll() is None
@@ -197,11 +197,11 @@ def test_a_file_that_is_held_open_is_reported_and_replaced_later(run, start, tmp
 
 
 def test_only_its_owner_can_read_a_new_key(run, tmp_path):
-    """Wine turns an access control list into the file's mode."""
+    """Wine turns an access control list into the file's mode, and always gives the group what the user has."""
     run(*BROKER, "key", "new", "till.key")
     run("-c", "from broker import keys; keys.write_atomically('other', b'\\n')")
-    assert (tmp_path / "till.key").stat().st_mode & 0o077 == 0
-    assert (tmp_path / "other").stat().st_mode & 0o044
+    assert (tmp_path / "till.key").stat().st_mode & 0o007 == 0
+    assert (tmp_path / "other").stat().st_mode & 0o004
     assert (tmp_path / "other").read_bytes() == b"\n"
     assert "already exists" in run(*BROKER, "key", "new", "till.key", status=2).stderr
 
@@ -223,25 +223,25 @@ def test_the_client_commands(run, start, tmp_path):
     run(*BROKER, "pub", "@hub.ticket", "news", line)
     run(*BROKER, "pub", "@hub.ticket", "news", "--file", "lines")
     run(*BROKER, "pub", "@hub.ticket", "news", "--file", "-", input=line)
-    news = run(*BROKER, "sub", "@hub.ticket", "news", "--since", "start", "--count", 3, "--check")
+    news = run(*BROKER, "sub", "@hub.ticket", "news", "--since", "start", "--count", 3)
     assert [row["detail"] for row in rows(news.stdout)] == [TEXT] * 3
     assert "news" in run(*BROKER, "ls", "@hub.ticket", "topics").stdout
 
     (tmp_path / "shop.py").write_text(SERVICE.partition("def fetch")[0])
-    start(*BROKER, "serve", "@hub.ticket", "shop:app").row()
+    start(*BROKER, "serve", "@hub.ticket", "shop:app", "--json").row()
     assert run(*BROKER, "call", "@hub.ticket", "double", '{"n": 4}').stdout == "8\n"
 
     (tmp_path / "sent.bin").write_bytes(IMAGE)
     run(*BROKER, "send", "@hub.ticket", "files.image", "sent.bin")
     run(*BROKER, "receive", "@hub.ticket", "files.image", "image.bin")
     assert (tmp_path / "image.bin").read_bytes() == IMAGE
-    assert (tmp_path / "image.bin").stat().st_mode & 0o044, "the file has kept the private ACL of its part"
+    assert (tmp_path / "image.bin").stat().st_mode & 0o004, "the file has kept the private ACL of its part"
     assert not list(tmp_path.glob(".*"))
     assert "receipts" in run(*BROKER, "--help").stdout
 
 
 def test_the_hub_command_serves_a_client_on_linux(start):
-    ready = start(*BROKER, "hub", "--open", "--http", "127.0.0.1:0").row()
+    ready = start(*BROKER, "hub", "--open", "--json", "--http", "127.0.0.1:0").row()
     with Client(ready["ticket"]) as client:
         assert client.publish("news", 1).seq == 1
 

@@ -1,6 +1,7 @@
 """``follow_file``: installers and their receipts, restored hubs, and slow or returning devices."""
 
 import asyncio
+import errno
 import os
 import shutil
 import subprocess
@@ -19,6 +20,7 @@ from broker.hub.spokes import registrations
 from broker.protocol.files import FileList
 from broker.protocol.reports.files import FILE_RECEIPTS
 from broker.protocol.wire import EXCHANGE
+from broker.runtime import system
 from broker.runtime.tasks import in_background
 from broker.spoke.files import fetcher, receiving
 from broker.spoke.files.events import EventFetcher
@@ -418,3 +420,23 @@ async def test_at_a_hub_without_file_receipts_the_receipt_waits_for_the_installe
     monkeypatch.setattr(registrations, "CAPABILITIES", as_in_0_4_0)
     async with a_hub() as hub:
         await assert_receipt_waits_for_installer(hub.ticket, tmp_path / "copy")
+
+
+@pytest.mark.slow
+async def test_a_path_that_was_held_open_gets_only_the_newest_file(tmp_path, monkeypatch):
+    attempts = []
+
+    def held(part, path):
+        attempts.append(part.read_bytes())
+        raise system.FileInUse(errno.EACCES, "another program has it open")
+
+    monkeypatch.setattr(receiving, "HELD_INTERVAL", 0.05)
+    async with a_rig(tmp_path) as rig, booted(rig.hub, rig.path) as installer:
+        with monkeypatch.context() as holding:
+            holding.setattr(system, "move_into_place", held)
+            await rig.send(content(1))
+            await until(lambda: attempts)
+            newest = await rig.send(content(2))
+            await until(lambda: attempts[-1] == content(2))
+            assert rig.path.read_bytes() == OLD
+        assert (await installer.started.get()).sha256 == newest.sha256

@@ -19,12 +19,14 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from os import O_NONBLOCK, register_at_fork
 from pathlib import Path
+from shlex import quote
 from typing import BinaryIO, Final
 
 __all__ = [
     "HANG_UP_SIGNAL",
     "O_BINARY",
     "O_NONBLOCK",
+    "TIMER_SLACK",
     "DirectoryLock",
     "FileInUse",
     "Output",
@@ -38,6 +40,7 @@ __all__ = [
     "new_plain_loop",
     "open_file_limit",
     "open_reader",
+    "quote",
     "raise_open_file_limit",
     "read_at",
     "read_chunks",
@@ -54,6 +57,8 @@ HANG_UP_SIGNAL: Final = signal.SIGHUP
 """The signal that a process gets when its terminal closes."""
 O_BINARY: Final = 0
 """The flag of ``os.open`` that keeps line ends unchanged."""
+TIMER_SLACK: Final = 0
+"""Seconds to add to a delay, because asyncio runs a timer up to one tick of the clock early."""
 AMPLE: Final = 1_048_576
 """The number of open files that stands for no limit."""
 FILE_BYTES: Final = 1 << 20

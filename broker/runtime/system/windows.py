@@ -36,6 +36,7 @@ __all__ = [
     "HANG_UP_SIGNAL",
     "O_BINARY",
     "O_NONBLOCK",
+    "TIMER_SLACK",
     "Acceptor",
     "DirectoryLock",
     "FileInUse",
@@ -50,6 +51,7 @@ __all__ = [
     "new_plain_loop",
     "open_file_limit",
     "open_reader",
+    "quote",
     "raise_open_file_limit",
     "read_at",
     "read_chunks",
@@ -68,6 +70,7 @@ T = TypeVar("T")
 
 HANG_UP_SIGNAL: Final = signal.SIGBREAK
 O_NONBLOCK: Final = 0
+TIMER_SLACK: Final = time.get_clock_info("monotonic").resolution
 MAX_HANDLES: Final = 1 << 24
 IN_USE_SECONDS: Final = 2.0
 """Seconds for which a file that is in use is tried again. Virus scanners and indexers hold one briefly."""
@@ -321,6 +324,12 @@ def open_file_limit() -> int:
 
 def raise_open_file_limit() -> None:
     """Do nothing, because the limit is fixed."""
+
+
+def quote(argument: str) -> str:
+    """Quote an argument of a command that is shown as an example, for cmd."""
+    escaped = argument.replace('"', '\\"')
+    return f'"{escaped}"'
 
 
 def use_utf8_output() -> None:

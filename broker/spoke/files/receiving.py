@@ -187,6 +187,7 @@ class Receiver:
                 message = f"{error}; still trying"
             if self._replaced:
                 return self._replaced
+            self._goal = None  # a newer file takes its place, or a withdrawn build would still be installed
             self._log_once(logging.WARNING, message)
             await self._report_error(message, None)
             await asyncio.sleep(HELD_INTERVAL)
