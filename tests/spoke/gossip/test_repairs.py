@@ -71,7 +71,10 @@ async def test_a_publisher_responds_with_its_events_and_reports_unknown_ones_as_
 
 async def test_a_member_responds_with_valid_signed_batches_and_reports_the_rest_as_lost() -> None:
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
-        await publish(a, [*range(30), "x" * 40_000, *range(31, 40)])
+        await publish(a, [*range(30), "x" * 40_000])
+        # A repair of the large event could otherwise bring the later ones by stream, without their batch.
+        await until(lambda: len(rb.details) == len(rc.details) == 31)
+        await publish(a, range(31, 40))
         await until(lambda: len(rb.details) == len(rc.details) == 40)
         epoch, said = rb.events.verdicts[0].epoch, Said(b)
         responder_of(b).on_hub_request(ask(a.node_id, epoch, 5, 45))
