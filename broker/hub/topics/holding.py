@@ -8,8 +8,8 @@ Held events are released in order once there is capacity, and forgotten with the
 Beyond a memory limit the events are discarded instead. Their publisher still has them, and is asked to send them again
 when there is capacity: with ``topic.rewind`` or, if it does not support that, by closing its connection.
 
-The same is done with events that follow a denied one when the permission returns. Their acknowledgement would cover the
-denied event, and a publisher that is cut off before it reads the denial would delete that.
+A rewind also repeats the events that follow a denied one when the permission returns. Their acknowledgement would cover
+the denied event, and a publisher that is cut off before it reads the denial would delete that.
 """
 
 from __future__ import annotations
