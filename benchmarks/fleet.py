@@ -1,5 +1,5 @@
 """Broadcast to a fleet over an emulated wide-area network: the time until every subscriber has every event, and the
-bytes that the hub sent. README.md describes the method; fleet_report.py prints the results."""
+bytes that the hub sent. methods.md describes the method; fleet_report.py prints the results."""
 
 from __future__ import annotations
 

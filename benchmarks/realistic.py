@@ -1,6 +1,6 @@
 """The command ``python -m benchmarks.realistic``: broadcast to fleets with mixed lines, NAT, loss and outages.
 
-It runs on the emulated clock of ``thousand``. README.md describes the method.
+It runs on the emulated clock of ``thousand``. methods.md describes the method.
 """
 
 from __future__ import annotations

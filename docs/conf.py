@@ -18,7 +18,7 @@ project = html_title = "broker"
 html_theme = "furo"
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 root_doc = "README"
-include_patterns = ["*.md", "**/README.md", "docs/**"]
+include_patterns = ["*.md", "**/README.md", "benchmarks/*.md", "docs/**"]
 exclude_patterns = [".*", "build", "dist"]
 suppress_warnings = ["myst.header", "ref.python", "toc.not_included"]
 myst_heading_anchors = 4

@@ -1,7 +1,7 @@
 /* A library for LD_PRELOAD that models a small cloud volume under the SQLite file VOLUME_FILE and its write-ahead log.
  *
  * All processes that map VOLUME_STATE share the volume's queue, its page cache and its counters. The model sees
- * pread64, pwrite64, fsync and fdatasync, which are the calls that SQLite makes. benchmarks/README.md has its rules.
+ * pread64, pwrite64, fsync and fdatasync, which are the calls that SQLite makes. benchmarks/methods.md has its rules.
  */
 #define _GNU_SOURCE
 #include <errno.h>

@@ -1,4 +1,4 @@
-"""The access lines of a fleet: equal ones, or a seeded mix as on the internet. ../README.md gives the assumptions."""
+"""The access lines of a fleet: equal ones, or a seeded mix as on the internet. ../methods.md has the assumptions."""
 
 from __future__ import annotations
 

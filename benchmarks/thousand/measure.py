@@ -1,4 +1,4 @@
-"""The rows of the benchmark ``thousand``, and which of them share a fleet. ../README.md describes the method."""
+"""The rows of the benchmark ``thousand``, and which of them share a fleet. ../methods.md describes the method."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""The benchmark ``transfer``: a file goes to a fleet, beside libtorrent. ../README.md describes the method."""
+"""The benchmark ``transfer``: a file goes to a fleet, beside libtorrent. ../methods.md describes the method."""
