@@ -31,7 +31,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 CODE := $(wildcard broker tests benchmarks docs examples grafana scripts)
 # The modules that Windows never imports.
-UNPORTED := broker/(lab/(?!host)|cli/lab|monitoring/acceptor)
+UNPORTED := broker/(lab/(?!host)|cli/lab|http_server/acceptor)
 EXTENSION := broker/_gossip_ext.abi3.so
 CRATE := gossip_ext/Cargo.toml
 CRATE_SOURCES := $(CRATE) gossip_ext/Cargo.lock gossip_ext/build.rs $(shell find gossip_ext/src -type d -o -name '*.rs')

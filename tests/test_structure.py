@@ -63,8 +63,10 @@ def test_components_get_clock_and_rng_injected():
         ("hub", "spoke|cli|lab"),
         ("spoke", "hub|cli|lab"),
         ("transport", "hub|spoke"),
-        ("monitoring", "hub"),
-        ("hub/topics", "hub.gossip"),
+        ("monitoring", "hub|http_server"),
+        ("http_server", "hub|spoke"),
+        ("hub/topics", "hub.gossip|hub.replication|hub.ordering"),
+        ("hub/replication", "hub.gossip"),
         ("hub/store", "hub.topics|hub.history|protocol.topics.(shared_)?ring"),
         ("hub/history", "hub.topics|hub.log|hub.groups"),
     ],
@@ -82,8 +84,8 @@ def test_no_hook_of_the_hub_is_assigned_from_outside():
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
         if node.attr.startswith(("on_", "before_", "after_")) and ast.unparse(node.value) != "self"
     ]
-    records = {"hub/gossip/linked.py: link.on_announced", "hub/spokes/dialling.py: dialled.on_failure"}  # their own
-    assert set(found) == records
+    records = {"hub/replication/linked.py: link.on_announced", "hub/spokes/dialling.py: dialled.on_failure"}
+    assert set(found) == records  # each belongs to the module that assigns it
 
 
 def test_topics_exposes_none_of_its_parts():

@@ -17,7 +17,7 @@ from broker.config import ENVIRONMENT_PREFIX, HubConfig, KeyDescription, Table, 
 from broker.config.loading import describe_old_keys, load_with_defaults
 from broker.discovery.relays import read_authorities
 from broker.errors import UsageError
-from broker.monitoring.certificates import check_certificate
+from broker.http_server.certificate import check_certificate
 from broker.runtime.identity import load as read_identity
 
 __all__ = ["check"]

@@ -457,9 +457,9 @@ async def _run_havoc(
 ) -> int:
     """Take part in ``count`` fault injection scenarios (0: without end) while serving metrics, and return the exit
     status: 1 if any failed."""
+    from broker.http_server.server import serve_http
     from broker.lab.rounds import HUBS, Results, register_scrape_target
     from broker.lab.summary import Summary
-    from broker.monitoring.http import serve_http
 
     with (
         Results.join(shared, rounds.team) as results,

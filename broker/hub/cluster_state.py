@@ -167,7 +167,7 @@ class Cluster:
     def crosses_by_link(self, topic: str, *, is_stored: bool) -> bool:
         """Return whether other hubs need a topic's events, and no shared log has them.
 
-        Such events cross the links or a swarm, and each hub orders them (gossip/linked.py). A shared log orders its
+        Such events cross the links or a swarm, and each hub orders them (ordering/). A shared log orders its
         own, and the links only make their delivery quick (cluster/forwarding.py).
         """
         return self.has_other_hubs and not ((is_stored and self.has_one_log) or topic.startswith(HUB_TOPIC_PREFIXES))

@@ -19,6 +19,7 @@ from aiohttp.http import HttpProcessingError
 
 from broker import _gossip_ext as ext
 from broker import errors
+from broker.http_server.server import is_crowded, keeping_open
 from broker.hub.access.admission import Admission
 from broker.hub.access.gate import REASONS
 from broker.hub.access.limits import NodeLimits
@@ -27,7 +28,6 @@ from broker.hub.http_receipts import ReceiptWaits
 from broker.hub.http_shares import Shares
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.web import Refusal, Web
-from broker.monitoring.http import is_crowded, keeping_open
 from broker.protocol.access.login import secret_of
 from broker.protocol.topics.retention import MAX_KEY_CHARS, MAX_TTL
 from broker.protocol.units import DURATION_FORMS, parse_duration

@@ -20,11 +20,11 @@ from prometheus_client.registry import Collector
 from broker.config import HubConfig
 from broker.config.origins import Patterns, is_http, normalize_origin
 from broker.config.values import join_address, split_address
+from broker.http_server.certificate import Certificate
+from broker.http_server.server import serve_http
 from broker.hub.console import files
 from broker.hub.log_limit import LimitedLog
 from broker.hub.metrics.metrics import HubMetrics
-from broker.monitoring.certificates import Certificate
-from broker.monitoring.http import serve_http
 from broker.protocol.url import HubUrl
 from broker.runtime.clock import Clock
 from broker.runtime.system import open_file_limit

@@ -1,1 +1,1 @@
-"""Prometheus metrics and the HTTP server that hubs, spokes and relays share."""
+"""The Prometheus metrics that hubs, spokes and relays share."""

@@ -1,14 +1,11 @@
-"""Loads and reloads a server's TLS certificate, and reports its expiry as a metric and as a warning in the log."""
+"""Reports the expiry of a server's TLS certificate as a metric and as a warning in the log."""
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import logging
 import math
 import re
-import ssl
-import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -17,72 +14,14 @@ from typing import Final
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from broker.errors import ConfigError
-from broker.runtime.files import FileWatcher
+__all__ = ["CertificateExpiry", "earliest_expiry", "not_after"]
 
-__all__ = ["Certificate", "CertificateExpiry", "check_certificate", "earliest_expiry", "not_after"]
-
-log = logging.getLogger("broker.hub")
-
-CERTIFICATE_POLL_INTERVAL: Final = 1.0
-"""Seconds between checks whether the TLS certificate was replaced or expires soon. A new connection also checks the
-files."""
 WARNING_PERIOD: Final = 14 * 86_400
 """Seconds before a certificate expires from which the log warns. ACME clients renew a 90-day one 30 days before."""
 WARNING_INTERVAL: Final = 86_400
 """Seconds between two warnings about the same certificate."""
 PEM_CERTIFICATE: Final = re.compile(rb"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----([^-]*)-----END")
 SEQUENCE_TAG, UTC_TIME_TAG = 0x30, 0x17
-
-
-class Certificate:
-    """A hub's TLS certificate and its key, reloaded when their files change. New connections use the renewed one."""
-
-    context: ssl.SSLContext
-    """The context for new connections. A context keeps one certificate for each type of key and cannot forget one, so
-    each certificate gets a new context."""
-
-    def __init__(self, cert: Path, key: Path) -> None:
-        self.load(cert, key)
-
-    def load(self, cert: Path, key: Path) -> None:
-        """Use and watch these files from now on. Raise ConfigError, and change nothing, if they cannot be used."""
-        files = FileWatcher(cert, key)
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        pem = _load_into(context, cert, key, "web.cert")
-        self.context = context
-        self._cert, self._key, self._files, self.expiry = cert, key, files, CertificateExpiry(cert, log)
-        self.expiry.on_loaded(pem)
-
-    def reload_if_changed(self) -> None:
-        if self._files.changed():
-            try:
-                self.load(self._cert, self._key)
-            except ConfigError as error:
-                log.error("cannot load the new TLS certificate, still using the previous one: %s", error)
-
-    async def watch(self) -> None:
-        """Reload the certificate when it changes, and warn when it is about to expire, until cancelled."""
-        while True:
-            self.reload_if_changed()
-            self.expiry.warn_if_due(time.time())
-            await asyncio.sleep(CERTIFICATE_POLL_INTERVAL)
-
-
-def check_certificate(cert: Path, key: Path, config_key: str = "web.cert") -> None:
-    """Raise ConfigError for ``config_key`` unless the files hold a certificate chain and its private key."""
-    _load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), cert, key, config_key)
-
-
-def _load_into(context: ssl.SSLContext, cert: Path, key: Path, config_key: str) -> bytes:
-    """Load a certificate and its key into a context, and return the content of the certificate's file."""
-    try:
-        pem = cert.read_bytes()
-        context.load_cert_chain(cert, key, password="")
-    except OSError as error:
-        problem = f"{cert} and {key} must be a PEM certificate and its key without a password"
-        raise ConfigError(f"{problem}: {error.strerror}", key=config_key) from None
-    return pem
 
 
 class CertificateExpiry(Collector):

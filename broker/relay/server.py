@@ -27,9 +27,10 @@ from broker.config.paths import ConfigPath
 from broker.config.quantities import Duration, bounded
 from broker.config.values import HttpAddress, LogFormat, LogLevel, NodeId, UdpAddress, join_address
 from broker.errors import ConfigError
-from broker.monitoring.certificates import CertificateExpiry, check_certificate
+from broker.http_server.certificate import check_certificate
+from broker.http_server.server import serve_http
+from broker.monitoring.certificates import CertificateExpiry
 from broker.monitoring.extension import DIRECTIONS, labelled_counter
-from broker.monitoring.http import serve_http
 from broker.monitoring.process import process_families
 from broker.monitoring.reloads import Reloader
 from broker.protocol.address import NODE_ID

@@ -63,7 +63,7 @@ def spoke_http(
     """
     from prometheus_client import REGISTRY, CollectorRegistry, ProcessCollector
 
-    from broker.monitoring.http import serve_http
+    from broker.http_server.server import serve_http
 
     registry = CollectorRegistry()
     spoke.export_metrics(registry)

@@ -295,7 +295,7 @@ async def test_a_collector_that_hangs_takes_one_thread_and_counts_as_no_failed_c
 async def test_hundreds_of_waiting_scrapes_keep_no_other_request_out(monkeypatch):
     waiting = 200
     monkeypatch.setattr(routes, "MAX_WAITING_SCRAPES", waiting)
-    monkeypatch.setattr("broker.monitoring.http.MAX_CONNECTIONS", 100)
+    monkeypatch.setattr("broker.http_server.server.MAX_CONNECTIONS", 100)
     release = asyncio.Event()
 
     async def hang():

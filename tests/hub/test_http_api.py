@@ -13,9 +13,9 @@ import pytest
 from broker import HubConfig, connect, keys
 from broker import _gossip_ext as ext
 from broker.errors import CallError
+from broker.http_server import server as http
 from broker.hub import http_api, http_connection
 from broker.hub.hub import Hub
-from broker.monitoring import http
 from tests.cli.processes import Running
 from tests.hub.cluster.rig import invite_ticket
 from tests.ports import free_port

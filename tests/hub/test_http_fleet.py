@@ -10,8 +10,8 @@ import pytest
 
 from broker import _gossip_ext as ext
 from broker import connect, keys
+from broker.http_server import server as http
 from broker.hub import http_api, http_connection, http_receipts
-from broker.monitoring import http
 from broker.runtime.tasks import cancel_and_wait, in_background
 from tests.hub.test_http_api import CONFIG, NODE_ID, STRANGER, TOKEN, post, status, subscribed
 from tests.rig import TIMEOUT, MetricValues, a_hub, details, take, until

@@ -8,7 +8,7 @@ import aiohttp
 import pytest
 from aiohttp import http_parser, web
 
-from broker.monitoring.http import serve_http
+from broker.http_server.server import serve_http
 from tests.hub.test_http_api import CONFIG, NODE_ID, TOKEN
 from tests.rig import TIMEOUT, a_hub
 

@@ -43,7 +43,7 @@ async def days_left(url):
 
 @pytest.mark.parametrize("server", [hub, relay])
 async def test_the_metric_and_the_log_follow_the_certificate_in_use(server, tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr("broker.monitoring.certificates.CERTIFICATE_POLL_INTERVAL", 0.01)
+    monkeypatch.setattr("broker.http_server.certificate.CERTIFICATE_POLL_INTERVAL", 0.01)
     monkeypatch.setattr("broker.relay.server.FILE_POLL_INTERVAL", 0.01)
     authority = Authority(tmp_path)
 

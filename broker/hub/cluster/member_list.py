@@ -13,8 +13,8 @@ from broker.config import HubConfig
 from broker.config.origins import public_origin
 from broker.config.values import join_address, split_address
 from broker.discovery.relays import all_on_loopback
+from broker.http_server.server import NO_STORE
 from broker.hub.cluster.secret import ClusterSecret
-from broker.monitoring.http import NO_STORE
 from broker.protocol.member_list import NONCE_BYTES, is_nonce, list_path, sign_list
 from broker.protocol.ticket import MAX_URLS, ClusterAddress, Ticket
 

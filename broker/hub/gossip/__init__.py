@@ -3,19 +3,14 @@
 Each module imports only those above it:
 
 forwarding   the queue of events, and the head timers, that the hub sends into a swarm for publishers
-repairs      the hub's requests for events that it lacks
 peers        the NodeIds that may gossip, and their addresses
 directory    queries about connections: who can gossip, join or publish
 uplink       what the hub knows of its uplink's bandwidth, and of failed moves to gossip
 context      the services and counters that all swarms share
 membership   one swarm's members, invitations and generations
 feed         what the hub sends into one swarm, and the members' progress
-ordering     the ordering and repair of one topic's incoming events
 swarm        one swarm's lifecycle and incoming events
 metrics      the Prometheus metrics of all swarms
-link_replay  the events that another hub lacks, read in this hub's order
-catch_up     the replays by which this hub gets what it lacks
-linked       the events that cross the links between hubs
 members      connection, subscription and access changes, applied to all swarms
 unshared     the reports between hubs of topics without a swarm
 swarms       which topics have a swarm, and the timer that serves them

@@ -6,22 +6,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 from broker import _gossip_ext as ext
-from broker.hub.cluster_state import Cluster
 from broker.hub.gossip.directory import GossipDirectory
 from broker.hub.gossip.uplink import HubUplink
-from broker.hub.sessions import Sessions
-from broker.hub.store.topic_store import TopicStore
-from broker.hub.topics.lagging import LaggingSubscribers
-from broker.hub.topics.state import TopicState
-from broker.hub.topics.topics import Topics
-from broker.protocol.messages import AckMessage
+from broker.hub.ordering.context import OrderingContext, RepairTotals
 from broker.protocol.registration import GossipAddress
 from broker.protocol.topics.patterns import SubscriptionTable
-from broker.protocol.topics.sequence import Sequences
-from broker.runtime.clock import Clock
 
 __all__ = ["SwarmContext", "SwarmTotals"]
 
@@ -30,11 +22,12 @@ GAUGE_COUNTERS: Final = ("neighbours", "queued_events", "kept_bytes", "chunk_byt
 swarm closes."""
 
 
-class SwarmTotals:
+class SwarmTotals(RepairTotals):
     """One hub's gossip counters, including the final counts of swarms that it has left."""
 
     def __init__(self) -> None:
-        self.repairs_asked = self.repairs_served = self.repairs_merged = self.left_out = self.contradicted = 0
+        super().__init__()
+        self.left_out = self.contradicted = 0
         self.left_behind = 0
         """Number of times that publishers stopped waiting for a slow gossip swarm member, because it had delayed them
         for the maximum time allowed."""
@@ -60,8 +53,8 @@ class SwarmTotals:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SwarmContext:
-    """The hub services that every gossip swarm uses, with helpers for the control messages that a swarm sends."""
+class SwarmContext(OrderingContext):
+    """The hub services that every gossip swarm uses."""
 
     endpoint: ext.Endpoint
     node_id: str
@@ -73,28 +66,8 @@ class SwarmContext:
     """The largest gossip message, in bytes."""
     acquaintances: Callable[[int], Iterable[str]]
     """Yields the NodeIds that may link with a connection in any swarm."""
-    send_head_to_hubs: Callable[[str, str, str, int], None]
-    """Sends the newest sequence number of a topic, publisher and epoch to the other hubs, which may have missed it."""
-    is_catching_up: Callable[[TopicState], bool]
-    """Returns whether another hub replays a topic to this one, or may be about to."""
-    sessions: Sessions
-    topics: Topics
     subscriptions: SubscriptionTable
-    lagging: LaggingSubscribers
-    store: TopicStore
-    cluster: Cluster
     directory: GossipDirectory
     uplink: HubUplink
     totals: SwarmTotals
-    clock: Clock
     rng: Random
-    make_sequences: Callable[..., Sequences[Any]]
-
-    def send_ack(self, peer: int, topic: str, epoch: str, seq: int) -> None:
-        """Acknowledge a publisher's events up to ``seq``, so that it neither waits for nor resends them."""
-        self.sessions.queue(peer, AckMessage(topic, epoch, seq).frame())
-
-    def send_repair_request(self, peer: int, detail: dict[str, Any]) -> None:
-        """Send a ``topic.repair`` request for missing events to a connection, and count it."""
-        self.totals.repairs_asked += 1
-        self.sessions.send(peer, "topic.repair", detail)

@@ -15,21 +15,19 @@ from broker.hub.component import earliest
 from broker.hub.gossip.context import SwarmContext
 from broker.hub.gossip.forwarding import ForwardQueue, HeadTimers
 from broker.hub.gossip.membership import SwarmMembership
-from broker.hub.gossip.repairs import Key
+from broker.hub.ordering.ingress import Item
+from broker.hub.ordering.repairs import Key
 from broker.hub.topics.state import TopicState
 from broker.protocol.gossip.mode import ModeSelector
 from broker.protocol.gossip.policy import MAX_SWARM_FIRST
 from broker.protocol.gossip.progress import WINDOW_BYTES
 
-__all__ = ["Item", "SwarmFeed"]
+__all__ = ["SwarmFeed"]
 
 log = logging.getLogger("broker.hub")
 
 BURST_BYTES: Final = 65_536
 """The number of bytes waiting to be delivered by a gossip swarm above which the hub treats them as a burst."""
-
-Item = tuple[Key, int, bytes]
-"""One event of a gossip topic, as ((publisher, epoch), sequence number, encoded frame)."""
 
 
 class SwarmFeed:

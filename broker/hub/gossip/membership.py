@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from broker import _gossip_ext as ext
 from broker.hub.gossip.context import SwarmContext
-from broker.hub.gossip.repairs import Key
+from broker.hub.ordering.repairs import Key
 from broker.hub.topics.ordered import ask_to_replay
 from broker.hub.topics.state import TopicState
 from broker.protocol.chunks import split_message

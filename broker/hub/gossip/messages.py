@@ -17,14 +17,14 @@ from typing import Any, Final
 
 from broker.errors import FrameError, TopicError
 from broker.hub.component import Component
-from broker.hub.gossip.link_replay import ReplayStep
-from broker.hub.gossip.ordering import OrderedIngress
 from broker.hub.gossip.peers import MAX_REMOTE_PEERS
-from broker.hub.gossip.repairs import DENIALS_UNTIL_LOST
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.gossip.throttle import IngressThrottle
 from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.ordering.ingress import OrderedIngress
+from broker.hub.ordering.repairs import DENIALS_UNTIL_LOST
+from broker.hub.replication.link_replay import ReplayStep
 from broker.hub.session import Session
 from broker.hub.topics.missing import MissingTopics
 from broker.protocol.codec import Message

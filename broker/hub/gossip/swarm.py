@@ -1,6 +1,6 @@
 """One gossip topic at the hub: the lifecycle of its swarm, and its incoming events.
 
-Every event of such a topic, whether it came by gossip or by stream, is put in order by ordering.py. A standby swarm is
+Every event of such a topic, whether it came by gossip or by stream, is put in order in ordering/. A standby swarm is
 only kept ready: the topic's events bypass this module until the swarm is active.
 
 The swarm's members are managed in membership.py, and what the hub sends into the swarm in feed.py.
@@ -17,11 +17,11 @@ from broker import _gossip_ext as ext
 from broker.errors import FrameError, TopicError
 from broker.hub.component import earliest
 from broker.hub.gossip.context import SwarmContext
-from broker.hub.gossip.feed import Item, SwarmFeed
+from broker.hub.gossip.feed import SwarmFeed
 from broker.hub.gossip.forwarding import MAX_RUN_BYTES, MAX_RUN_EVENTS
 from broker.hub.gossip.membership import SwarmMembership
-from broker.hub.gossip.ordering import REPAIR_DELAY, OrderedIngress
-from broker.hub.gossip.repairs import Key
+from broker.hub.ordering.ingress import REPAIR_DELAY, Item, OrderedIngress
+from broker.hub.ordering.repairs import Key
 from broker.hub.topics.state import TopicState
 from broker.protocol.codec import check_batch
 from broker.protocol.gossip.mode import Cause, ModeSelector

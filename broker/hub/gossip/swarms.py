@@ -5,7 +5,7 @@ A topic gets a swarm when the configuration says so, when a spoke asks for one, 
 much (protocol/gossip/mode.py, bursts.py). A few topics with many distant subscribers keep a standby swarm, since
 forming one takes seconds. One timer serves all swarms.
 
-In a cluster each hub decides for its own spokes, and the links carry the events between hubs (linked.py). Hubs share a
+In a cluster each hub decides for its own spokes, and links carry the events between hubs (replication/). Hubs share a
 swarm only where gossip is requested or configured, or where a hub cannot get the events otherwise.
 """
 
@@ -27,18 +27,18 @@ from broker.hub.access.limits import NodeLimits
 from broker.hub.calls.starting import HOLD_SECONDS
 from broker.hub.cluster_state import Cluster
 from broker.hub.component import Component, Scheduler, earliest
-from broker.hub.gossip.catch_up import CatchUps
 from broker.hub.gossip.context import SwarmContext, SwarmTotals
 from broker.hub.gossip.directory import GossipDirectory
-from broker.hub.gossip.linked import LinkedTopic, LinkedTopics
 from broker.hub.gossip.members import SwarmMembers
 from broker.hub.gossip.membership import too_many_publishers
-from broker.hub.gossip.ordering import OrderedIngress
 from broker.hub.gossip.peers import GossipPeers
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.gossip.unshared import UnsharedTopics
 from broker.hub.gossip.uplink import HubUplink
 from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.ordering.ingress import OrderedIngress
+from broker.hub.replication.catch_up import CatchUps
+from broker.hub.replication.linked import LinkedTopic, LinkedTopics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.store.topic_store import TopicStore

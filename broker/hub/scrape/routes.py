@@ -19,6 +19,7 @@ from prometheus_client.registry import Collector
 
 from broker import errors
 from broker.config import HubConfig
+from broker.http_server.server import NO_STORE, beyond_limit, keeping_open
 from broker.hub.access.admission import Admission
 from broker.hub.calls.messages import CallRouter
 from broker.hub.http_api import MAX_HTTP_REQUESTS, MAX_SECONDS, HttpApi
@@ -26,7 +27,6 @@ from broker.hub.http_connection import HttpConnection, LimitReached
 from broker.hub.scrape.targets import Device, ScrapeTargets
 from broker.monitoring.exposition import PLAIN_CONTENT_TYPE
 from broker.monitoring.extension import labelled_counter
-from broker.monitoring.http import NO_STORE, beyond_limit, keeping_open
 from broker.protocol.address import NODE_ID
 from broker.protocol.scrape import OWN, SOURCE_LABEL, unpack
 from broker.protocol.wire import SCRAPE_PREFIX

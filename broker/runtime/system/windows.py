@@ -418,7 +418,7 @@ async def _in_daemon_thread(work: Callable[[], T]) -> T:
 
 
 class Acceptor:
-    """The counterpart of monitoring/acceptor.py. It serves connections in the order of their arrival."""
+    """The counterpart of http_server/acceptor.py. It serves connections in the order of their arrival."""
 
     def __init__(
         self, listeners: Sequence[socket.socket], serve: Callable[[socket.socket], Awaitable[object]], batch: int

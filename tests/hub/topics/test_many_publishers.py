@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from broker import SpokeOptions, connect
-from broker.hub.gossip.ordering import OrderedIngress
+from broker.hub.ordering.ingress import OrderedIngress
 from broker.protocol.topics import sequence_table
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import TIMEOUT, a_hub, a_peer, cut, details, spokes, take, until

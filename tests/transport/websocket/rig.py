@@ -4,9 +4,9 @@ from contextlib import asynccontextmanager
 
 from broker import HubConfig
 from broker import _gossip_ext as ext
+from broker.http_server.server import serve_http
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.web import Web
-from broker.monitoring.http import serve_http
 from broker.runtime.clock import SystemClock
 from broker.transport.base import ConnectionLimits
 from broker.transport.websocket.client import WebSocketClient

@@ -15,12 +15,12 @@ from itertools import count
 from typing import Final
 
 from broker.hub.component import Component, Scheduler
-from broker.hub.gossip.catch_up import TIMEOUT
-from broker.hub.gossip.context import SwarmContext
-from broker.hub.gossip.link_replay import LinkReplay, ReplayStep
-from broker.hub.gossip.ordering import OrderedIngress
-from broker.hub.gossip.repairs import Key
 from broker.hub.metrics.forwarding import ForwardedEvents
+from broker.hub.ordering.context import OrderingContext
+from broker.hub.ordering.ingress import OrderedIngress
+from broker.hub.ordering.repairs import Key
+from broker.hub.replication.catch_up import TIMEOUT
+from broker.hub.replication.link_replay import LinkReplay, ReplayStep
 from broker.hub.session import Session
 from broker.hub.topics.state import TopicState
 from broker.protocol.messages import HeadMessage
@@ -36,7 +36,7 @@ MIN_TICK_INTERVAL: Final = 0.05
 class LinkedTopic(OrderedIngress):
     """Handles the incoming events of a topic that the cluster's hubs share, and that no gossip swarm carries here."""
 
-    def __init__(self, context: SwarmContext, owner: LinkedTopics, state: TopicState) -> None:
+    def __init__(self, context: OrderingContext, owner: LinkedTopics, state: TopicState) -> None:
         super().__init__(context, state, partial(owner.touch, self))
         self._forward = owner.forward
 
@@ -92,7 +92,7 @@ class _Link:
 class LinkedTopics(Component):
     """Sends events and heads over the links to other hubs, and runs the repairs of topics without a swarm."""
 
-    def __init__(self, context: SwarmContext, scheduler: Scheduler) -> None:
+    def __init__(self, context: OrderingContext, scheduler: Scheduler) -> None:
         self._context, self._topics, self._scheduler = context, context.topics, scheduler
         self.counts = ForwardedEvents()
         self._links: dict[int, _Link] = {}

@@ -11,9 +11,9 @@ import aiohttp
 import pytest
 
 from broker.errors import BindError
+from broker.http_server import server as http
+from broker.http_server.server import serve_http
 from broker.hub.metrics.metrics import HubMetrics
-from broker.monitoring import http
-from broker.monitoring.http import serve_http
 from tests.rig import TIMEOUT, until
 
 REQUEST = b"GET /healthz HTTP/1.1\r\nHost: hub\r\n\r\n"

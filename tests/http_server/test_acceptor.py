@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import web
 
-from broker.monitoring import acceptor
-from broker.monitoring.http import ACCEPT_BATCH, serve_http
+from broker.http_server import acceptor
+from broker.http_server.server import ACCEPT_BATCH, serve_http
 from tests.rig import TIMEOUT, until
 
 CROWD = 6 * ACCEPT_BATCH

@@ -24,7 +24,7 @@ from prometheus_client import CollectorRegistry
 
 from broker.config.values import join_address, split_address
 from broker.errors import BindError
-from broker.monitoring.certificates import Certificate
+from broker.http_server.certificate import Certificate
 from broker.monitoring.exposition import content_type, encode
 from broker.runtime.container import health_endpoint
 from broker.runtime.system import open_file_limit
@@ -32,7 +32,7 @@ from broker.runtime.system import open_file_limit
 if sys.platform == "win32":
     from broker.runtime.system import Acceptor
 else:
-    from broker.monitoring.acceptor import Acceptor
+    from broker.http_server.acceptor import Acceptor
 
 __all__ = ["beyond_limit", "is_crowded", "keeping_open", "serve_http"]
 

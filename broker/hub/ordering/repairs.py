@@ -1,8 +1,8 @@
-"""Chooses whom the hub asks for the events that it lacks of a gossip topic, and tracks the responses.
+"""Chooses whom the hub asks for the events that it lacks of a topic, and tracks the responses.
 
-A gap is requested from its publisher while that is connected. Otherwise members are asked in turn, and respond with the
-signed batches that they have cached. A range is lost if `DENIALS_UNTIL_LOST` members lack it and the publisher is not
-expected back.
+A gap is requested from its publisher while that is connected. Otherwise a swarm's members are asked in turn, and
+respond with the signed batches that they have cached. A range is lost if `DENIALS_UNTIL_LOST` members lack it and the
+publisher is not expected back.
 
 After a hub restart, members also report how far they have received. Such a report is unsigned, so it leads only to a
 request to that member (a *refill*). Gap detection and repair delays are in protocol/topics/sequence.py.

@@ -1,7 +1,7 @@
 """Restores the order of a topic's events that reach the hub over several paths, and repairs the gaps among them.
 
 Every such event passes through one `Sequences`, which also drops duplicates. From there on it is handled like any other
-event (topics/topics.py). The paths are a gossip swarm (swarm.py) or the links between hubs (linked.py).
+event (topics/topics.py). The paths are a swarm (gossip/swarm.py) or the links between hubs (replication/linked.py).
 """
 
 from __future__ import annotations
@@ -9,16 +9,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from broker.hub.gossip.context import SwarmContext
-from broker.hub.gossip.feed import Item
-from broker.hub.gossip.repairs import Key, RepairRequests
+from broker.hub.ordering.context import OrderingContext
+from broker.hub.ordering.repairs import Key, RepairRequests
 from broker.hub.store.early import EarlyEvents
 from broker.hub.topics.lagging import Span
 from broker.hub.topics.state import IngressHandler, RangeResult, TopicState, lost_frame
 from broker.protocol.topics.positions import check_seq
 from broker.protocol.topics.sequence import MAX_TRACKERS, Sequences
 
-__all__ = ["REPAIR_DELAY", "OrderedIngress"]
+__all__ = ["REPAIR_DELAY", "Item", "OrderedIngress"]
+
+Item = tuple[Key, int, bytes]
+"""One event, as ((publisher, epoch), sequence number, encoded frame)."""
 
 REPAIR_DELAY: Final = 0.25
 """Seconds that the hub waits before it requests events that are missing from a topic. Events have several paths, so
@@ -34,7 +36,7 @@ class OrderedIngress(IngressHandler):
     ``touch`` schedules a `flush`, after which the owner must call `repair_gaps` when ``sequences`` is next due.
     """
 
-    def __init__(self, context: SwarmContext, state: TopicState, touch: Callable[[], None]) -> None:
+    def __init__(self, context: OrderingContext, state: TopicState, touch: Callable[[], None]) -> None:
         self._context, self.state, self._touch = context, state, touch
         self._topics, self._cluster, self._clock = context.topics, context.cluster, context.clock
         self.topic = state.topic

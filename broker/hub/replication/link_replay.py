@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final, Literal
 
-from broker.hub.gossip.repairs import Key
 from broker.hub.history.cursor import sift
+from broker.hub.ordering.repairs import Key
 from broker.hub.store import StoredRun, StoreReader
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.lagging import MAX_READ_BYTES, MAX_READ_EVENTS, Span

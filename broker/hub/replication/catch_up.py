@@ -16,9 +16,9 @@ from itertools import islice
 from typing import Final
 
 from broker.hub.component import Component, Scheduler
-from broker.hub.gossip.context import SwarmContext
-from broker.hub.gossip.link_replay import ReplayStep
-from broker.hub.gossip.ordering import OrderedIngress
+from broker.hub.ordering.context import OrderingContext
+from broker.hub.ordering.ingress import OrderedIngress
+from broker.hub.replication.link_replay import ReplayStep
 from broker.hub.session import Session
 from broker.hub.store.stored_topic import REPLACED
 from broker.hub.topics.lagging import MAX_READ_BYTES, Span
@@ -77,7 +77,7 @@ class _End:
 class CatchUps(Component):
     """Answers other hubs' offers to replay a topic, and follows those replays."""
 
-    def __init__(self, context: SwarmContext, scheduler: Scheduler) -> None:
+    def __init__(self, context: OrderingContext, scheduler: Scheduler) -> None:
         self._context, self._sessions, self._scheduler = context, context.sessions, scheduler
         self._topics: dict[str, _CatchUp] = {}
         self._ends: dict[tuple[int, str], _End] = {}

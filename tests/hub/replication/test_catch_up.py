@@ -6,8 +6,8 @@ from contextlib import AsyncExitStack
 import pytest
 
 from broker import connect
-from broker.hub.gossip.catch_up import TIMEOUT as REPLAY_TIMEOUT
-from broker.hub.gossip.linked import LinkedTopics
+from broker.hub.replication.catch_up import TIMEOUT as REPLAY_TIMEOUT
+from broker.hub.replication.linked import LinkedTopics
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CLUSTER_CAPABILITY, GOSSIP, HUB_REPLAY, LINKED_TOPICS, MANAGED_GOSSIP
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, Fleet, node
@@ -195,7 +195,7 @@ def test_the_gap_of_a_publisher_that_has_moved_here_waits_for_a_replay_until_it_
 
 @pytest.mark.parametrize("room", [1_000, 0])
 def test_after_a_full_link_new_events_follow_the_replay_of_what_is_retained(room, monkeypatch):
-    monkeypatch.setattr("broker.hub.gossip.link_replay.MAX_WITHHELD_BYTES", room)
+    monkeypatch.setattr("broker.hub.replication.link_replay.MAX_WITHHELD_BYTES", room)
     hub, p, q = Linked(topics={"ring_events": 16}), node(PUBLISHER), node(PUBLISHER + 1)
     hub.connect(PUBLISHER + 1)
     hub.endpoint.full.add(FIRST)
@@ -215,7 +215,7 @@ def test_after_a_full_link_new_events_follow_the_replay_of_what_is_retained(room
 
 
 def test_a_hub_that_offers_and_never_reads_is_disconnected(monkeypatch):
-    monkeypatch.setattr("broker.hub.gossip.catch_up.MAX_ANSWER_BYTES", 2_000)
+    monkeypatch.setattr("broker.hub.replication.catch_up.MAX_ANSWER_BYTES", 2_000)
     hub = Linked()
     monkeypatch.setattr(hub.router.sessions, "is_congested", lambda peer, _: peer == FIRST)
     for id in range(100):

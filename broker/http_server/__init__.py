@@ -1,0 +1,1 @@
+"""The HTTP server that hubs, spokes and relays share."""
