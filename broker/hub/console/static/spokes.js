@@ -16,7 +16,7 @@ export function spokes(page) {
     numbers("Silent", "silent_for", seconds => (seconds ? `${Math.round(seconds)} s` : ""), "warn"),
     numbers("Operations", "operations"),
     numbers("Queued", "queued_bytes", bytes),
-    numbers("Behind", "lagging", count, "warn"),
+    numbers("Backlog", "lagging", count, "warn"),
     numbers("Lost", "dropped", count, "bad"),
   ], { search, empty: "No spoke is connected.", rank: row => 4 * !!row.silent_for + 2 * !!row.lagging + !!row.dropped });
   watch("spokes", { show: all => [picture, here].forEach(view => view.show(all)), fail: here.fail });
