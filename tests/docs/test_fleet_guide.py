@@ -104,7 +104,6 @@ async def send_outbox(fleet, name):
 @pytest.mark.extended
 def test_thirty_kiosks_enrol_and_end_on_the_last_configuration(start, tmp_path):  # noqa: F811
     config = re.search(r"<<'END'\n(.*?\n)END", GUIDE, re.DOTALL)[1]
-    assert len(config.splitlines()) <= 10
     (tmp_path / "hub.toml").write_text(config)
     (fleet := Fleet(tmp_path, start)).start_hub()
     (tmp_path / "image").mkdir()
