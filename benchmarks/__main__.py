@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import importlib.util
 import os
 import subprocess
 import sys
@@ -16,9 +15,8 @@ from typing import Annotated, Any
 import orjson
 import typer
 
-from benchmarks import fleet, fleet_plot, selection
+from benchmarks import fleet, selection
 from benchmarks.build import check_same_build, warn_of_development_build
-from benchmarks.console import measure as measure_console
 from benchmarks.delivery import describe_errors
 from benchmarks.files import measure as measure_files
 from benchmarks.fleet_rows import BASIC_ROWS, FLEET_ROWS, REALISTIC_ROWS
@@ -36,8 +34,6 @@ from benchmarks.thousand import measure as thousand
 from benchmarks.transfer import measure as transfer
 from benchmarks.transfer.rows import LARGE_ROWS
 from benchmarks.tuned import rows as tuned
-from benchmarks.tuned.gossip import build_bare
-from benchmarks.tuned.rows import GOSSIP_PARTS
 from broker.errors import UsageError
 from broker.lab.wan import check_requirements
 
@@ -54,6 +50,7 @@ FLEET_MODULES = {"fleet": fleet, "brokers": fleet, "transfer": transfer, "thousa
 ALWAYS_SAVED = (HEADLINE, "thousand", "sweep")
 VERIFIED = (*TITLES, "many", *FLEET_MODULES, "files")
 """The results whose delivery errors fail the run."""
+RETIRED_OPTIONS = ("--gossip-spokes", "--gossip-cost", "--gossip-parts", "--plot")
 LOG_TAIL_CHARS = 6_000
 log = partial(print, file=sys.stderr, flush=True)
 
@@ -104,22 +101,12 @@ def main(
         typer.Option(
             min=2,
             max=19_000,
-            help="Number of spokes for many (default: 10,000, and 5,000 over iroh), and for memory, scrape "
-            "and console (default: 1,000).",
+            help="Number of spokes for many (default: 10,000, and 5,000 over iroh), and for memory (default: 1,000).",
         ),
     ] = None,
     many_rounds: Annotated[
         int | None, typer.Option(min=1, max=20, help="Rounds of many (default: --rounds, and 1 in headline).")
     ] = None,
-    gossip_spokes: Annotated[
-        str, typer.Option(help="Numbers of spokes for comparing gossip with bare iroh-gossip.")
-    ] = "10,50",
-    gossip_cost: Annotated[
-        str, typer.Option(help="Numbers of spokes for measuring the hub's cost of gossip.")
-    ] = "10,50,200",
-    gossip_parts: Annotated[str, typer.Option(help="Comma-separated parts of the gossip benchmark.")] = ",".join(
-        GOSSIP_PARTS
-    ),
     fleet_rows: Annotated[
         str,
         typer.Option(
@@ -143,30 +130,29 @@ def main(
     fleet_parallel: Annotated[
         int, typer.Option(min=1, max=16, help="Runs of stream and of other products at a time.")
     ] = 1,
-    plot: Annotated[Path, typer.Option(help="Where sweep writes its picture.")] = fleet_plot.PICTURE,
     against: Annotated[
         str, typer.Option(help="Directory of another checkout with a built extension; it is the system `before`.")
     ] = "",
     keep: Annotated[str, typer.Option(help="Save the results under this name in benchmarks/results.")] = "",
+    retired_option: Annotated[str, typer.Option(*RETIRED_OPTIONS, hidden=True)] = "",
 ) -> None:
     """Compare the hub with NATS, JetStream and Redis Streams in the same run. The benchmarks use loopback, except
     fleet, brokers, transfer, files, thousand and sweep, which use an emulated wide-area network and need root."""
-    parts, names = gossip_parts.split(","), systems.split(",")
+    for warning in selection.describe_retired(figures or ()):
+        log(warning)
+    if retired_option:
+        log(f"The options {', '.join(RETIRED_OPTIONS)} have no effect after 0.5.0.")
+    names = systems.split(",")
     try:
         rows = make_rows(_numbers(inflight), _numbers(subscribers or "100"), processes)
-        rows.update(tuned.hub_rows(_numbers(subscribers or "10,100"), processes, spokes or 1_000))
-        rows.update([*tuned.transport_rows(), *tuned.store_rows()])
-        for name, row in tuned.gossip_rows(_numbers(gossip_spokes), _numbers(gossip_cost)):
-            if name.removeprefix("gossip-").startswith(tuple(parts)):
-                rows[name] = row
+        rows.update(tuned.native_rows(_numbers(subscribers or "10,100"), processes))
+        rows.update(tuned.transport_rows())
         chosen = selection.select(figures or selection.DEFAULT, rows)
         rows = {name: row for name, row in rows.items() if name in chosen}
         selection.ordinary_systems(names)  # rejects unknown names
         plan = ordinary.Plan(rows, names, rounds, scale, loop)
         if loop not in ordinary.LOOPS:
             raise ValueError(f"unknown loop {loop!r}; choose from {', '.join(ordinary.LOOPS)}")
-        if wrong := set(parts) - set(GOSSIP_PARTS):
-            raise ValueError(f"unknown gossip part {', '.join(wrong)}; choose from {', '.join(GOSSIP_PARTS)}")
         if older := transfer.OLD_EVERY.keys() & {*names, *fleet_systems.split(",")}:
             if not (against and Path(against, "broker").is_dir()):
                 raise ValueError(f"the system `{min(older)}` needs --against with the directory of another checkout")
@@ -196,11 +182,8 @@ def main(
     compared = {system for row in rows.values() for system in selection.systems_of(row, names)}
     check_installed(SYSTEMS[system].server for system in compared)
     check_installed(case.variant for case in cases)
-    if "sweep" in chosen and importlib.util.find_spec("matplotlib") is None:
-        raise SystemExit("sweep needs matplotlib: .venv/bin/python -m pip install --group pictures")
     if against:
         os.environ[AGAINST_VARIABLE] = str(Path(against).resolve())
-    programs = {"bare_gossip": str(build_bare())} if "bare-gossip" in compared else {}
     results = Results(keep or next((name for name in ALWAYS_SAVED if name in chosen), ""))
     emit = results.emit
     warn_of_development_build()
@@ -210,7 +193,7 @@ def main(
     with tempfile.TemporaryDirectory(prefix="broker-bench-") as name:
         directory = Path(name)
         (log_file := directory / "log").touch()
-        files = certificates(directory) | programs
+        files = certificates(directory)
         failed = ["an interrupted run"]
         try:
             if rows:
@@ -220,8 +203,6 @@ def main(
                 asyncio.run(many.measure(case, count, scale, files, directory, emit))
             if "many-year" in chosen:
                 asyncio.run(year.measure(scale, directory, emit))
-            if "console" in chosen:
-                asyncio.run(measure_console(spokes or 1_000, rounds, emit))
             if "files" in chosen:
                 asyncio.run(measure_files(rounds, scale, directory, emit))
             if "instructions" in chosen:
@@ -240,8 +221,6 @@ def main(
             log(markdown(results.lines))
             if results.stem is not None:
                 log(f"Saved as {results.stem}.md and .json")
-    if "sweep" in chosen:
-        fleet_plot.draw(results.lines, plot)
     if failed:
         raise SystemExit("\n".join(["Not every message arrived exactly once and in order:", *failed]))
 

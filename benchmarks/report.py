@@ -13,16 +13,16 @@ from typing import Any
 
 import psutil
 
-from benchmarks import brokers, build, console, files, fleet_report
+from benchmarks import brokers, build, files, fleet_report
 from benchmarks.delivery import ERRORS
 from benchmarks.many import report as many_report
 from benchmarks.ordinary import report as ordinary_report
 from benchmarks.ordinary.systems import SYSTEMS
-from benchmarks.table import COLUMNS, SummaryRow, Table
+from benchmarks.table import Table
 from benchmarks.thousand import report as thousand_report
 from benchmarks.transfer import report as transfer_report
 
-__all__ = ["break_even", "details", "machine", "markdown", "summary_rows"]
+__all__ = ["details", "machine", "markdown"]
 
 Figures = list[dict[str, Any]]
 OURS = [name for name, system in SYSTEMS.items() if system.server == "hub" and name != "before"]
@@ -89,32 +89,6 @@ def _busy_processes() -> list[str]:
     return [f"{name} {percent:.0f} %" for percent, name in sorted(busy, reverse=True)[:8]]
 
 
-def summary_rows(figures: Figures) -> list[SummaryRow]:
-    """Return the results that have no table of their own. The last row counts our delivery errors in all benchmarks."""
-    rows = list(console.summary_rows(figures))
-    costs = [one for one in figures if "event_bytes" in one]
-    for key, name in (("event_bytes", "bytes sent by the hub"), ("event_us", "hub CPU time")) if costs else ():
-        gossip, stream = ({one["spokes"]: one[key] for one in costs if one["system"] == s} for s in ("ours", "stream"))
-        rows.append(SummaryRow(f"{name}: gossip is cheaper from", break_even(gossip, stream)))
-    errors = sum(one.get(name, 0) for one in figures if one.get("system") in OURS for name in ERRORS)
-    return [*rows, SummaryRow("events lost, duplicated or out of order in any run", str(errors))]
-
-
-def break_even(gossip: dict[int, float], stream: dict[int, float]) -> str:
-    """Describe the number of spokes from which streams cost more than gossip, by linear interpolation."""
-    counts = sorted(gossip.keys() & stream.keys())
-    previous = None
-    for count in counts:
-        excess = stream[count] - gossip[count]
-        if excess > 0:
-            if previous is None:
-                return f"{count} spokes or fewer"
-            last_count, last_excess = previous
-            return f"{last_count + (count - last_count) * -last_excess / (excess - last_excess):.0f} spokes"
-        previous = count, excess
-    return f"more than {counts[-1]} spokes" if counts else "nothing measured"
-
-
 def markdown(figures: Figures) -> str:
     """Format a run as a Markdown page: the machine, and the tables of the benchmarks that have run."""
     head = figures[0]
@@ -127,6 +101,7 @@ def markdown(figures: Figures) -> str:
         f"{head['nats-server']}, nats-py {head['nats-py']}; {head['redis-server'].split(' sha')[0]}, "
         f"redis-py {head['redis']} with "
         f"hiredis {head['hiredis']}; uvloop {head['uvloop']}.",
+        f"TCP's congestion control is {head['tcp_congestion_control']}.",
         *([head["warning"]] if head.get("warning") else []),
         "",
     ]
@@ -136,9 +111,10 @@ def markdown(figures: Figures) -> str:
         *brokers.tables(figures),
         *transfer_report.tables(figures),
         *files.tables(figures),
-        Table("Summary", COLUMNS, summary_rows(figures)),
     ]
-    return "\n".join([*lines, *(table.markdown() for table in tables)])
+    errors = sum(one.get(name, 0) for one in figures if one.get("system") in OURS for name in ERRORS)
+    summary = f"Events that our systems lost, duplicated or reordered: {errors}\n"
+    return "\n".join([*lines, *(table.markdown() for table in tables), summary])
 
 
 def details(figures: Figures) -> str:

@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 
 from benchmarks.ordinary.rows import ORDINARY, Row
 from benchmarks.ordinary.systems import PEERS, VARIANTS
 
-__all__ = ["DEFAULT", "HEADLINE", "ON_REQUEST", "ordinary_systems", "select", "systems_of"]
+__all__ = ["DEFAULT", "HEADLINE", "ON_REQUEST", "describe_retired", "ordinary_systems", "select", "systems_of"]
 
 HEADLINE = "headline"
 """The ordinary rows, many and a shortened fleet."""
 MANY = ("many-websocket", "many-iroh")
 MANY_MORE = ("many-mosquitto", "many-jetstream", "many-year")
-DEFAULT = ("ordinary", "many", "native", "cost", "scrape", "store", "transports", "console", "instructions", "fleet")
-ON_REQUEST = (HEADLINE, "gossip", "thousand", "sweep", "files", "brokers", "transfer")
-"""gossip builds a Rust program, thousand and sweep need 4 GB, files writes gigabytes, and the rest need root."""
-TUNED = ("native", "cost", "scrape", "store", "transports", "gossip")
+DEFAULT = ("ordinary", "many", "native", "transports", "instructions", "fleet")
+ON_REQUEST = (HEADLINE, "thousand", "sweep", "files", "brokers", "transfer")
+"""thousand and sweep need 4 GB, files writes gigabytes, and the rest need root."""
+TUNED = ("native", "transports")
+RETIRED = {
+    r"cost(10|100|1000)?": ("native",),
+    r"store(-delay|-lag|-start)?": ("one-paced", "replay"),
+    r"gossip(-(flat|latency|cost|auto|repair).*)?": ("broadcast", "broadcast-paced"),
+    r"scrape(-few|-all)?|console": (),
+}
+"""Patterns for the benchmarks and rows that only earlier releases have, each with what runs in their place."""
 SYSTEMS = (*VARIANTS, *PEERS)
 SYSTEM_ALIASES = {
     "driven": "ours",
@@ -25,7 +34,7 @@ SYSTEM_ALIASES = {
     "nats-asyncio": "nats",
     "redis-asyncio": "redis",
 }
-"""Names that also choose an event loop. That applies only to native, cost and scrape."""
+"""Names that also choose an event loop. That applies only to native."""
 
 
 def select(names: Iterable[str], rows: Mapping[str, Row]) -> set[str]:
@@ -44,15 +53,31 @@ def select(names: Iterable[str], rows: Mapping[str, Row]) -> set[str]:
         "direct": starting("call"),
         "fanout": starting("fanout"),
         "memory": ("many-iroh",),
-        "kept": (*starting("store"), *starting("ack")),
+        "kept": (*_replace_retired("store"), *starting("ack")),
     }
     known = dict.fromkeys([*DEFAULT, *ON_REQUEST, *rows, *MANY, *MANY_MORE, *groups])
     chosen: set[str] = set()
-    for name in names:
+    for name in chain.from_iterable(map(_replace_retired, names)):
         if name not in known:
             raise ValueError(f"unknown benchmark {name!r}; choose from {', '.join(known)}")
         chosen.update(groups.get(name, (name,)))
     return chosen
+
+
+def _replace_retired(name: str) -> tuple[str, ...]:
+    for pattern, replacements in RETIRED.items():
+        if re.fullmatch(pattern, name):
+            return replacements
+    return (name,)
+
+
+def describe_retired(names: Iterable[str]) -> Iterator[str]:
+    """Yield a warning for each of ``names`` that only earlier releases have."""
+    for name in names:
+        replacements = _replace_retired(name)
+        if name not in replacements:
+            action = f"Running {' and '.join(replacements)} instead" if replacements else "Skipping it"
+            yield f"The benchmark {name} needs a checkout of 0.5.0. {action}."
 
 
 def ordinary_systems(names: Sequence[str]) -> list[str]:

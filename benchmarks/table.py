@@ -1,13 +1,11 @@
-"""The types of tables and rows, shared by report.py and the benchmarks that contribute them."""
+"""Markdown tables, shared by report.py and the benchmarks that contribute them."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-__all__ = ["COLUMNS", "SummaryRow", "Table", "format_cell", "format_ratio"]
-
-COLUMNS = ("measurement", "result", "baseline", "ratio")
+__all__ = ["Table", "format_cell", "format_ratio"]
 
 
 class Table(NamedTuple):
@@ -22,15 +20,6 @@ class Table(NamedTuple):
 
 def _escape(cell: str) -> str:
     return " ".join(cell.split()).replace("|", "\\|")
-
-
-class SummaryRow(NamedTuple):
-    """One row of the summary table. ``ratio`` is the result divided by the baseline, if there is a baseline."""
-
-    measurement: str
-    result: str
-    baseline: str = ""
-    ratio: str = ""
 
 
 def format_cell(template: str, result: Mapping[str, object]) -> str:

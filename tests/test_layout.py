@@ -35,9 +35,7 @@ REGISTRIES = re.compile("|".join(rf"\b{a}\.{b}\b" for a, b in [
     ("docker", "io"), ("ghcr", "io"), ("quay", "io"),
 ]))  # fmt: skip
 MACHINE_PATHS = re.compile(r"(?<![\w.~$}*-])/(home/\w|Users/\w|root/|work/)")
-GENERATED = {
-    f"{crate}/Cargo.lock" for crate in ("benchmarks/bare_gossip", "gossip_ext", "gossip_ext/fuzz", "gossip_ext/wasm")
-}
+GENERATED = {f"{crate}/Cargo.lock" for crate in ("gossip_ext", "gossip_ext/fuzz", "gossip_ext/wasm")}
 
 
 def project_files() -> list[str]:

@@ -55,8 +55,6 @@ class Context:
         self._client_class, self.address, self._counters = client_class, address, counters
         self.records = Records()
         self.started = asyncio.Event()
-        self.probe: Any = None
-        """The object that answers ``Participant.ask``."""
         self._clients: list[Client] = []  # keeps idle connections from being collected
 
     async def connect(self, *, direct: bool = True) -> Client:
@@ -144,15 +142,11 @@ class Participant:
         self._pipe.send("start")
 
     def collect(self, timeout: float) -> Records:
-        records: Records = self.ask("collect", timeout)
-        return records
-
-    def ask(self, question: str | Callable[[Any], Any], timeout: float) -> Any:
-        """Call a method of the participant's probe in its process, and return the result."""
-        self._pipe.send(question)
+        self._pipe.send("collect")
         if not self._pipe.poll(timeout):
             raise TimeoutError(f"a {self.name} did not answer within {timeout} s")
-        return self._pipe.recv()
+        records: Records = self._pipe.recv()
+        return records
 
     def kill(self) -> None:
         self._process.kill()
@@ -169,10 +163,10 @@ def _run(role: Role, context: Context, settings: Settings, pipe: Connection, cou
     gc.collect()  # touches every object, so that pages shared with the parent are copied before the measurement
 
     def on_request() -> None:
-        if (request := pipe.recv()) == "start":
+        if pipe.recv() == "start":
             context.started.set()
         else:
-            pipe.send(context.records if request == "collect" else request(context.probe))
+            pipe.send(context.records)
 
     async def main() -> None:
         asyncio.get_running_loop().add_reader(pipe.fileno(), on_request)

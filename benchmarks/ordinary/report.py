@@ -15,25 +15,14 @@ __all__ = ["TITLES", "tables"]
 TITLES = {
     ORDINARY: "Ordinary use on {loop}",
     "native": "Native subscribers",
-    "cost": "The hub's cost per event",
-    "scrape": "Metrics scrapes",
     "transports": "Transports",
     "websocket": "Bare WebSocket hubs",
-    "store": "Durable topics",
-    "gossip": "Gossip",
 }
 DETAILS = {
     "p99_ms": "Its 99th percentile",
     "server_us": "The server's CPU time for each",
-    "python_thread_us": "Of that, in Python's thread",
-    "answer_ms": "Its response time",
-    "empty_ms": "With an empty store",
-    "delivered_percent": "Delivered in the worst round",
-    "event_bytes": "Sent by the hub per event",
-    "repairs": "Requests for repair",
-    "merged": "Of those, answered from another's look-up",
 }
-UNITS = {"second": "per s", "ms": "ms", "us": "µs", "kib": "KiB", "bytes": "B", "percent": "%"}
+UNITS = {"second": "per s", "ms": "ms", "us": "µs", "kib": "KiB"}
 """The unit of a value, by the last word of its key."""
 
 Figure = dict[str, Any]
@@ -76,8 +65,6 @@ def _result(key: str, figure: Figure, ours: Figure | None) -> str:
     if key not in figure:
         return "failed"
     text, turns = _number(figure[key]), figure[f"{key}_turns"]
-    if key == "delivered_percent":
-        return f"{min(turns):g}"
     if figure is ours and len(turns) > 1:
         return f"{text} ({_number(min(turns))} to {_number(max(turns))})"
     if (

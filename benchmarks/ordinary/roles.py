@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
 
-from benchmarks.ordinary.client import BATCH, Client, Message, order_message
+from benchmarks.ordinary.client import BATCH, Message, order_message
 from benchmarks.ordinary.participant import Context
 
-__all__ = ["call", "prepare", "publish", "publish_acknowledged", "replay", "send_events", "serve", "subscribe", "work"]
+__all__ = ["call", "prepare", "publish", "publish_acknowledged", "replay", "serve", "subscribe", "work"]
 
 WARM_UP_MESSAGES = 200
 """Messages before the measurement of calls and acknowledged publishes. They fill the connection pools."""
@@ -21,30 +20,24 @@ async def prepare(context: Context, *, group: bool) -> None:
     context.report_ready()
 
 
-async def publish(context: Context, **load: Any) -> None:
-    client = await context.connect()
-    await context.wait_for_start()
-    await send_events(client, **load)
-
-
-async def send_events(
-    client: Client,
+async def publish(
+    context: Context,
     *,
     ids: range,
     topics: Sequence[str],
     padding: int = 0,
     rate: float = 0,
-    burst: int = 1,
     make_message: Callable[[int, int], Message] = order_message,
 ) -> None:
-    """Publish on ``topics`` in turn, ``rate`` events a second in groups of ``burst``, or at full speed."""
+    """Publish on ``topics`` in turn, ``rate`` events a second or at full speed."""
+    client = await context.connect()
+    await context.wait_for_start()
     began = time.monotonic()
     for count, id in enumerate(ids, 1):
         topic, message = topics[(count - 1) % len(topics)], make_message(id, padding)
         if rate:
             await client.publish_alone(topic, message)
-            if count % burst == 0:
-                await asyncio.sleep(began + count / rate - time.monotonic())
+            await asyncio.sleep(began + count / rate - time.monotonic())
         else:
             await client.publish(topic, message)
             if count % BATCH == 0:

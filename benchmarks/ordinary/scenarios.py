@@ -124,7 +124,7 @@ def first(turn: Turn, messages: int) -> Result:
         "server": turn.count_switches()["server"] - server_switches,
         "program": after.ru_nvcsw - before.ru_nvcsw,
     }
-    measured = Measurement(sum(delays), messages, cpu_seconds, switches, {}, delays, True, [], {})
+    measured = Measurement(sum(delays), messages, cpu_seconds, switches, {}, delays, True, [])
     return result(measured, count_errors(_read_back(turn, messages, 1).inboxes["subscriber"], 1, messages, 1))
 
 

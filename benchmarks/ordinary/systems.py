@@ -21,7 +21,6 @@ class System(NamedTuple):
     transport: str = "iroh"
     carrier: str = ""
     """The hub's ``topics.carrier``. It overrides that of the row."""
-    durable: bool = True
     loop: str = "driven"
     """The event loop in tuned rows: ``driven`` (that of ``broker.run``), ``uvloop`` or ``asyncio``."""
 
@@ -31,16 +30,12 @@ SYSTEMS = {
     "websocket": System("Ours over WebSocket", transport="websocket"),
     "stream": System("Ours by stream", carrier="stream"),
     "gossip": System("Ours by gossip", carrier="gossip"),
-    "memory": System("Ours in memory", durable=False),
     "threaded": System("Ours on uvloop", loop="uvloop"),
     "threaded-asyncio": System("Ours on asyncio", loop="asyncio"),
-    "nats": System("Core NATS", "nats", "nats_client:NatsClient", loop="uvloop"),
-    "nats-asyncio": System("Core NATS on asyncio", "nats", "nats_client:NatsClient", loop="asyncio"),
+    "nats": System("Core NATS", "nats", "nats_client:NatsClient"),
     "jetstream": System("JetStream", "jetstream", "nats_client:JetStreamClient"),
     "redis": System("Redis Streams", "redis", "redis_client:RedisClient"),
     "before": System("Before"),
-    "bare": System("The extension alone", "native:bare_extension"),
-    "bare-gossip": System("Bare iroh-gossip"),
     "bare-aiohttp": System("Bare aiohttp", "websocket:bare_aiohttp", transport="websocket"),
     "bare-picows": System("Bare picows", "websocket:bare_picows", transport="websocket"),
     "bare-websockets": System("Bare websockets", "websocket:bare_websockets", transport="websocket"),

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from multiprocessing.connection import wait
@@ -33,9 +33,6 @@ VOLUNTARY_SWITCHES = re.compile(r"^voluntary_ctxt_switches:\s+(\d+)", re.MULTILI
 READY_LINES = ("Server is ready", "Ready to accept connections")
 """What nats-server and redis-server log once they have loaded their data."""
 
-Question = Callable[[Any], Any]
-"""A method of the embedded hub's probe (benchmarks.tuned.hub.Probe)."""
-
 
 class Measurement(NamedTuple):
     """What happened between the start signal and the last message."""
@@ -52,8 +49,6 @@ class Measurement(NamedTuple):
     is_complete: bool
     counts: list[int]
     """The number of events at each subscriber that decodes nothing."""
-    hub: dict[str, float]
-    """The server's ``main_thread_seconds``, and the growth of the counters that the scenario asked for."""
 
 
 class Turn:
@@ -68,7 +63,8 @@ class Turn:
         deadline: float,
         stack: ExitStack,
     ) -> None:
-        self.system_name, self.system, self.deadline = system, SYSTEMS[system], deadline
+        self.system = SYSTEMS[system]
+        self.deadline = deadline
         self.client_class: type[Client] = pkgutil.resolve_name(f"benchmarks.ordinary.{self.system.client}")
         self.files, self.directory, self._settings = files, directory, settings
         self.server: subprocess.Popen[bytes] | Participant
@@ -84,14 +80,10 @@ class Turn:
     def seconds_left(self) -> float:
         return max(self.deadline - time.monotonic(), POLL_SECONDS)
 
-    def start_server(self, *, durable: bool = True, group: bool = False, topics: Mapping[str, int] = {}) -> None:
-        """Start an empty server, and create its stream and ``group`` where the system needs it.
-
-        ``topics`` adds to that section of a hub's configuration.
-        """
-        self._data = self.directory / "data" if durable and self.system.durable else None
-        self._hub_config["topics"].update(topics)
-        if self._settings.embeds_hub and self.system.server not in PEERS:
+    def start_server(self, *, durable: bool = True, group: bool = False) -> None:
+        """Start an empty server, and create its stream and ``group`` where the system needs it."""
+        self._data = self.directory / "data" if durable else None
+        if self._settings.embeds_hub:
             self._embed_server()
             return
         self.launch_server(self._data)
@@ -131,7 +123,7 @@ class Turn:
     def _embed_server(self) -> None:
         """Fork a participant that runs our hub or a bare one. Bare WebSocket hubs are fastest on uvloop."""
         self.port, is_bare, settings = free_port(), self.system.server != "hub", self._settings
-        if is_bare and self.system.transport == "websocket":
+        if is_bare:
             settings = settings._replace(loop="uvloop")
         serve = pkgutil.resolve_name(f"benchmarks.tuned.{self.system.server if is_bare else 'hub:serve'}")
         role = partial(serve, config={"http": f"127.0.0.1:{self.port}", "data": self._data, **self._hub_config})
@@ -146,10 +138,6 @@ class Turn:
         server = f"wss://127.0.0.1:{self.port}/ws" if self.system.transport == "websocket" else ticket_or_port
         self.address = Address(server, self.files["ca"])
 
-    def ask_hub(self, question: Question) -> Any:
-        assert isinstance(self.server, Participant)
-        return self.server.ask(question, COLLECT_TIMEOUT)
-
     def spawn(self, name: str, role: Role, loop: str = "") -> Participant:
         """Start a participant of the next measurement, on ``loop`` or on that of the row."""
         settings = self._settings._replace(loop=loop or self._settings.loop)
@@ -160,18 +148,11 @@ class Turn:
         if not self._wait(lambda: all(one.is_ready for one in self._participants)):
             raise TimeoutError("the clients did not connect in time")
 
-    def measure(
-        self,
-        senders: Sequence[Participant],
-        receivers: Sequence[Participant],
-        due: int,
-        counters: Question | None = None,
-    ) -> Measurement:
+    def measure(self, senders: Sequence[Participant], receivers: Sequence[Participant], due: int) -> Measurement:
         """Run the participants until the senders have finished and the receivers have ``due`` messages."""
         self.wait_until_ready()
         time.sleep(SETTLE_SECONDS)
         everyone = self._participants
-        hub_before = self.ask_hub(counters) if counters else {}
         switches_before = self.count_switches()
         meters = [("server", CpuMeter(self.server.pid)), *((one.name, CpuMeter(one.pid)) for one in everyone)]
         began = time.monotonic()
@@ -183,12 +164,9 @@ class Turn:
         ended = max(one.last_time for one in everyone) if is_complete else time.monotonic()
         received = sum(one.received for one in receivers)
         cpu_seconds: dict[str, float] = {}
-        laps = [(name, meter.lap()) for name, meter in meters]
-        for name, lap in laps:
-            cpu_seconds[name] = cpu_seconds.get(name, 0) + lap["all"]
+        for name, meter in meters:
+            cpu_seconds[name] = cpu_seconds.get(name, 0) + meter.lap()["all"]
         switches = {name: count - switches_before[name] for name, count in self.count_switches().items()}
-        hub = {name: value - hub_before[name] for name, value in self.ask_hub(counters).items()} if counters else {}
-        hub["main_thread_seconds"] = dict(laps)["server"]["main"]
         time.sleep(SETTLE_SECONDS)
         inboxes: dict[str, list[list[int]]] = {}
         delays: list[float] = []
@@ -199,7 +177,7 @@ class Turn:
             delays += records.delays
             counts += records.counts
         self._kill_participants()
-        return Measurement(ended - began, received, cpu_seconds, switches, inboxes, delays, is_complete, counts, hub)
+        return Measurement(ended - began, received, cpu_seconds, switches, inboxes, delays, is_complete, counts)
 
     def count_switches(self) -> Counter[str]:
         """Return the voluntary context switches of all living threads so far, by role."""

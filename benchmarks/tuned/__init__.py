@@ -1,5 +1,4 @@
 """Rows that examine one part of the hub. They run on the harness of benchmarks.ordinary.
 
-Unlike in the ordinary rows, each system has its fastest event loop, and the hub is embedded in a participant that
-answers questions about its state.
+Unlike in the ordinary rows, each system has its fastest event loop, and the hub is embedded in a participant.
 """

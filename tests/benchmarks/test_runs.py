@@ -58,14 +58,10 @@ def test_every_system_calls_and_works_off_a_backlog():
     assert "### Ordinary use on uvloop" in tables
 
 
-def test_tuned_rows_still_fit_the_hub_s_metrics_transports_store_and_gossip():
-    rows = "scrape-all", "transports-connect", "store-start", "gossip-repair1"
-    (scrape, *_, start, repair), tables = run(*rows, "--scale", "0.01", "--spokes", "2", "--gossip-spokes", "1")
-    assert scrape["series"] > 1_000
+def test_iroh_is_compared_with_websocket_and_the_hub_with_bare_ones():
+    _, tables = run("transports-connect", "transports-bare-call", "--scale", "0.01")
     assert "| Row | Workload | Unit | Ours | Ours over WebSocket |" in tables
-    assert start["full_ms"] > 0
-    assert repair["gossip_percent"] == 100
-    assert repair["repairs"] >= 1
+    assert "| Ours over WebSocket | Bare aiohttp | Bare picows |" in tables
 
 
 def test_a_missing_message_fails_the_run_whether_subscribers_decode_or_count(tmp_path):

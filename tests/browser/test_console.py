@@ -12,7 +12,7 @@ import orjson
 import pytest
 from playwright.async_api import expect
 
-from benchmarks.console import CROWDED, crowd
+from tests.browser.crowd import CROWDED, crowd
 from tests.browser.pages import IN_A_BROWSER, run
 from tests.cli.processes import COMMAND, environment
 from tests.hub.cluster.rig import invite_ticket

@@ -9,11 +9,11 @@ from random import Random
 import orjson
 from playwright.async_api import expect
 
-from benchmarks.console import CROWDED, crowd
 from broker.lab.wan import spoke_hosts
 from broker.protocol.gossip.topology import Node, Topology
 from broker.protocol.reports.message import REPORTS
 from scripts.console_fleet import broadcast, emulated_hub, start_devices, wait_for_swarm
+from tests.browser.crowd import CROWDED, crowd
 from tests.browser.pages import IN_A_BROWSER, run
 from tests.browser.test_console import HTML, console, go, rows, shows
 from tests.hub.cluster.rig import invite_ticket

@@ -9,7 +9,6 @@ from dataclasses import replace
 import pytest
 from playwright.async_api import expect
 
-from benchmarks.console import CROWDED, crowd
 from broker import connect, keys
 from broker.admin import Admin
 from broker.hub.console.watch import MAX_ROWS
@@ -17,6 +16,7 @@ from broker.protocol.codec import encode
 from broker.protocol.reports.files import FileReceipt
 from broker.runtime.tasks import in_background
 from broker.version import VERSION
+from tests.browser.crowd import CROWDED, crowd
 from tests.browser.pages import IN_A_BROWSER
 from tests.browser.test_console import HTML, console, go, press, rows, shows
 from tests.hub.access.rig import identity
