@@ -46,7 +46,7 @@ def check(plan: Plan) -> None:
     for name in LARGE_ROWS.keys() & set(plan.rows):
         if set(plan.systems) - set(SYSTEMS):
             raise ValueError(f"the row {name} runs only the systems {', '.join(SYSTEMS)}")
-        if LARGE_ROWS[name].is_update:
+        if LARGE_ROWS[name].is_image:
             if plan.scale > 1:
                 raise ValueError(f"the row {name} needs a --scale of at most 1, not {plan.scale:g}")
             check_requirements({"mkfs.ext4": "e2fsprogs", "rsync": "rsync"})
@@ -59,7 +59,7 @@ async def measure(plan: Plan, directory: Path, emit: Callable[[Figure], None], l
         for name in plan.rows
         if (row := LARGE_ROWS.get(name))
         for count in plan.subscribers or [row.receivers]
-        for system in ([*plan.systems, "rsync"] if row.is_update else plan.systems)
+        for system in ([*plan.systems, "rsync"] if row.is_image else plan.systems)
     }
 
     async def run(case: Case, seed: int) -> None:
@@ -105,8 +105,9 @@ def _write_files(directory: Path, hosts: Sequence[int], row: LargeRow, scale: fl
     for host in (HUB, *hosts):
         (directory / path_of(host)).parent.mkdir()
     original = directory / path_of(HUB)
-    if row.is_update:
-        for host in (HUB, *hosts):
+    if row.is_image:
+        holders = [HUB, *hosts] if row.is_update else [HUB]
+        for host in holders:
             image = images.image_of(images.NEW if host == HUB else images.OLD)
             with image.open("rb") as source:
                 (directory / path_of(host)).write_bytes(source.read(round(scale * image.stat().st_size)))

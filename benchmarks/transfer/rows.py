@@ -79,14 +79,17 @@ class LargeRow(NamedTuple):
     receivers: int = 1
     has_further: bool = False
     """Whether one more receiver asks when the others have left."""
+    is_image: bool = False
+    """Whether the file is a disk image instead of random bytes. Such a row also runs rsync."""
     is_update: bool = False
-    """Whether the file is an image whose previous version the receivers have."""
+    """Whether the receivers have the image's previous version."""
 
 
 LARGE_ROWS = {
     "gigabit": LargeRow(1_000, piece_bytes=1 << 20, requests=1_500, has_further=True),
     "eight": LargeRow(100, piece_bytes=16 << 10, requests=12, receivers=8),
-    "image": LargeRow(1_000, piece_bytes=16 << 10, requests=1_500, is_update=True),
+    "whole-image": LargeRow(1_000, piece_bytes=1 << 20, requests=1_500, is_image=True),
+    "image": LargeRow(1_000, piece_bytes=16 << 10, requests=1_500, is_image=True, is_update=True),
 }
 
 

@@ -40,7 +40,8 @@ async def test_a_further_receiver_gets_its_copy_from_the_hub(tmp_path):
     assert "| exchange | hub 95% | ok |" in table
 
 
-async def test_an_image_is_made_from_a_wheel_and_updated_beside_rsync(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("row", "least_mb", "most_mb"), [("whole-image", 1, 2), ("image", 0, 0.5)])
+async def test_an_image_is_made_from_a_wheel_and_sent_beside_rsync(tmp_path, monkeypatch, row, least_mb, most_mb):
     for version in ("1", "2"):
         with zipfile.ZipFile(tmp_path / f"sample-{version}-py3-none-any.whl", "w") as wheel:
             wheel.writestr("data", random.Random(0).randbytes(1_000_000))
@@ -54,9 +55,9 @@ async def test_an_image_is_made_from_a_wheel_and_updated_beside_rsync(tmp_path, 
     monkeypatch.setattr(images, "OLD", "sample==1")
     monkeypatch.setattr(images, "NEW", "sample==2")
     monkeypatch.setattr(images, "IMAGE_BYTES", 4 << 20)
-    figures = await measure(tmp_path, "image", "ours", scale=1)
+    figures = await measure(tmp_path, row, "ours", scale=1)
     assert [(one["system"], describe_errors(one)) for one in figures] == [("ours", ""), ("rsync", "")]
-    assert all(0 < one["down_mb"] < 0.5 for one in figures)
+    assert all(least_mb < one["down_mb"] < most_mb for one in figures)
     assert read_from_image(images.image_of(images.NEW), "version") == b"2"
 
 
