@@ -1,12 +1,16 @@
-"""Administration of consumer groups and stored topics from Python. ``broker group``, ``broker purge`` and
-``broker store --restored`` do the same on the command line."""
+"""Administration of consumer groups, stored topics and clusters from Python.
+
+``broker group``, ``broker purge``, ``broker rebalance`` and ``broker store --restored`` do the same as commands.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import math
 import os
 import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -14,7 +18,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from broker.errors import CallError, ExecutionFailed, OperationNotFound, ValidationFailed
 from broker.events import Event
+from broker.protocol.balance import is_even
 from broker.protocol.topics.times import StartTime
+from broker.protocol.wire import MAX_REBALANCE_BATCH, REBALANCE
 
 if TYPE_CHECKING:
     from broker.spoke import Spoke
@@ -27,6 +33,8 @@ RELEASED_USAGE: Final = "the input has name, and one of"
 """The start of the error message with which an older hub refuses a change of a group that it does not know."""
 PURGE_TIMEOUT: Final = 300.0
 """Seconds to wait for a purge, which takes longer the more it deletes."""
+REBALANCE_RATE: Final = 50
+"""The most spokes that a rebalance moves in a second by default."""
 
 When = Literal["start", "now"] | datetime | timedelta
 
@@ -52,7 +60,7 @@ class DeadLetter(NamedTuple):
 
 
 class Admin:
-    """Changes a hub's consumer groups and stored topics. A method returns once its change is stored.
+    """Changes a hub's consumer groups and stored topics, and moves spokes. A method returns once that is done.
 
     All methods raise AccessDenied unless the spoke is an administrator, ValidationFailed if the hub refuses the request
     (the message says why), and OperationNotFound if the hub is too old for it.
@@ -176,9 +184,105 @@ class Admin:
             raise OperationNotFound("this hub is too old to purge topics: upgrade it") from None
         return dict(answer)
 
+    async def rebalance(
+        self, *, rate: int = REBALANCE_RATE, force: bool = False, progress: Callable[[int, int], object] | None = None
+    ) -> dict[str, Any]:
+        """Spread the spokes of a cluster evenly over its hubs. Cancelling the call stops further moves.
+
+        Args:
+            rate: The most spokes to move in a second, from 1 to 500.
+            force: Also move spokes between hubs without a shared Redis, which makes their verdicts ``unknown``.
+            progress: Called after each batch with the number of spokes moved, and an estimate of the total.
+        Returns:
+            ``moved``: the number of moves. ``is_even``: whether the hubs that took part now have about equally many
+            spokes. ``hubs``: each hub's ``node_id``, ``name``, number of spokes ``before`` and now (``spokes``), those
+            ``staying`` by reason, and ``not_ready``, which is None or says why it was left out. ``unanswered``: the
+            ``node_id``, ``name`` and ``reason`` of each hub that did not answer.
+        Raises:
+            ValueError: ``rate`` is out of range.
+        """
+        if type(rate) is not int or not 1 <= rate <= MAX_REBALANCE_BATCH:
+            raise ValueError(f"rate must be a whole number from 1 to {MAX_REBALANCE_BATCH}; got {rate!r:.40}")
+        return await _Rebalance(self._spoke, force=force).run(rate, progress)
+
     async def _change(self, group: str | None, **change: Any) -> dict[str, Any]:
         answer = await change_group(self._spoke, change if group is None else {"name": group, **change})
         return {key: value for key, value in answer.items() if key != "name"}
+
+
+class _Rebalance:
+    """One run of `Admin.rebalance`: asks for a batch of moves, waits for its end, and repeats."""
+
+    def __init__(self, spoke: Spoke, *, force: bool) -> None:
+        self._spoke = spoke
+        self._force = force
+        self._began = time.monotonic()
+        self._first: dict[str, dict[str, Any]] = {}
+        self._latest: dict[str, dict[str, Any]] = {}
+        """With ``_first``, a row of each hub by NodeId."""
+        self._moved = 0
+
+    async def run(self, rate: int, progress: Callable[[int, int], object] | None) -> dict[str, Any]:
+        state = await self._step(rate)
+        while state["asked"] or _is_moving(state):
+            state = await self._wait_for_batch()
+            if progress is not None:
+                progress(self._moved, self._moved + _count_surplus(state))
+            # Spokes that keep restarting at their first hub must not make the run endless.
+            if self._moved > 2 * sum(hub["spokes"] for hub in self._first.values()):
+                break
+            state = await self._step(rate)
+        hubs = [self._describe(hub) for hub in sorted(state["hubs"], key=lambda hub: hub["name"])]
+        return {
+            "moved": self._moved,
+            "is_even": is_even(_counts(state)),
+            "hubs": hubs,
+            "unanswered": state["unanswered"],
+        }
+
+    async def _wait_for_batch(self) -> dict[str, Any]:
+        while True:
+            await asyncio.sleep(1)  # which makes the size of a batch a rate
+            state = await self._step(0)
+            if not _is_moving(state):
+                return state
+
+    async def _step(self, limit: int) -> dict[str, Any]:
+        """Count the spokes of all hubs, and start up to ``limit`` moves."""
+        input = {"limit": limit, "elapsed": time.monotonic() - self._began, "force": self._force}
+        try:
+            state = await self._spoke.call(REBALANCE, input)
+        except OperationNotFound:
+            raise OperationNotFound("this hub is too old to rebalance spokes: upgrade it") from None
+        for hub in state["hubs"]:
+            node_id = hub["node_id"]
+            previous = self._latest.get(node_id, hub)
+            self._moved += max(hub["moved"] - previous["moved"], 0)  # a restart resets a hub's count
+            self._first.setdefault(node_id, hub)
+            self._latest[node_id] = hub
+        return dict(state)
+
+    def _describe(self, hub: dict[str, Any]) -> dict[str, Any]:
+        row = {key: hub[key] for key in ("node_id", "name", "spokes", "staying", "not_ready")}
+        return row | {"before": self._first[hub["node_id"]]["spokes"]}
+
+
+def _is_moving(state: dict[str, Any]) -> bool:
+    return any(hub["moving"] for hub in state["hubs"])
+
+
+def _counts(state: dict[str, Any]) -> list[int]:
+    """Return the number of spokes at each hub that takes part in a rebalance."""
+    return [hub["spokes"] for hub in state["hubs"] if not hub["not_ready"]]
+
+
+def _count_surplus(state: dict[str, Any]) -> int:
+    """Return the number of spokes that hubs have beyond their share."""
+    counts = _counts(state)
+    if is_even(counts):
+        return 0
+    share = math.ceil(sum(counts) / len(counts))
+    return sum(max(count - share, 0) for count in counts)
 
 
 def mark_restored(directory: str | os.PathLike[str]) -> None:

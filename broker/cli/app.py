@@ -48,6 +48,7 @@ PANELS = {
     **dict.fromkeys(("hub", "relay", "demo", "serve", "bridge"), "Run"),
     **dict.fromkeys(("call", "pub", "sub", "send", "receive", "receipts", "ls"), "Use"),
     **dict.fromkeys(("group", "purge", "invite", "withdraw", "assign", "ban", "unban", "kick", "forget"), "Administer"),
+    "rebalance": "Administer",
     **dict.fromkeys(("bench", "check", "doctor", "monitoring", "testbed", "store", "key", "ticket", "lab"), "Tools"),
 }
 """The commands, each with its section of the help."""

@@ -28,6 +28,7 @@ from broker.hub.cluster.forwarding import EventForwarding
 from broker.hub.cluster.history import HistoryExchange
 from broker.hub.cluster.leaving import LeavingNotice
 from broker.hub.cluster.links import ClusterLinks
+from broker.hub.cluster.rebalancing import Rebalancer
 from broker.hub.cluster.storing import StoreWatch
 from broker.hub.cluster_queries import ClusterQueries
 from broker.hub.cluster_state import Cluster
@@ -363,6 +364,7 @@ class HubRouter(Router):
             intercept=lambda *message: self.leaving.turns_away(*message) or self.links.on_register(*message),
             on_registered=partial(self.notify, Component.on_registered),
             on_hub_registered=on_hub_registered,
+            on_moved=lambda session: rebalancer.on_moved(session),
         )  # fmt: skip
         hosts = tuple(dict.fromkeys(filter(is_host, config.advertise)))
         storing = StoreWatch(shared_store, sessions, self.coordinator, clock) if shared_store else None
@@ -375,8 +377,9 @@ class HubRouter(Router):
         )  # fmt: skip
         metrics.registry.register(self.links.status)
         self.leaving: LeavingNotice = LeavingNotice(
-            sessions, scheduler, clock, storing, self.links.status.expected_names, presence.expect
-        )
+            sessions, scheduler, clock, storing, self.links.status.expected_names, presence.expect,
+            on_stayed=lambda session: rebalancer.on_stayed(session),
+        )  # fmt: skip
         silence = SilenceWatch(
             transport, sessions, clock,
             absent_after=config.limits.idle_timeout, is_draining=lambda: not_ready() == "draining",
@@ -436,6 +439,20 @@ class HubRouter(Router):
             scheduler, clock,
         )  # fmt: skip
 
+        def end_subscriptions(session: Session) -> None:
+            for component in (receipts, self.followers, log, swarms.members):
+                scheduler.schedule_flush(component)
+                component.on_disconnected(session, CloseCode.NORMAL, "the spoke has moved")
+            topics.unsubscribe(session.peer, subscriptions.patterns(session.peer))
+            scheduler.schedule_flush(topics)
+
+        rebalancer: Rebalancer = Rebalancer(
+            transport, sessions, cluster, admission, queries, operations, clock, rng,
+            not_ready=lambda: not_ready() or ("cannot store" if storing and storing.is_failing else None),
+            has_calls=lambda peer: bool(calls.in_flight(peer) or calls.outgoing_legs(peer)),
+            end_subscriptions=end_subscriptions,
+        )  # fmt: skip
+
         components = (
             admission,
             gate,
@@ -469,6 +486,7 @@ class HubRouter(Router):
             *filter(None, [forwarding, storing]),
             self.links,
             self.leaving,
+            rebalancer,
             self.introductions,
             cluster_calls,  # must announce a disconnect before the calls to that spoke fail
             call_messages,

@@ -20,7 +20,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 import orjson
@@ -118,6 +118,7 @@ class Ticket:
             ``addrs``.
         cluster: The cluster's key and URLs if this is a cluster ticket, with which a spoke connects to any of the
             cluster's present hubs. Otherwise None.
+        is_pinned: Whether a rebalance leaves the spoke where it is, as for ``NODE_ID@HOST:PORT``. It is not encoded.
 
     Raises:
         TicketError: A field is invalid or exceeds its limit.
@@ -131,6 +132,7 @@ class Ticket:
     message_bytes: int | None = None
     hosts: tuple[str, ...] = ()
     cluster: ClusterAddress | None = None
+    is_pinned: bool = field(default=False, repr=False, compare=False, kw_only=True)
 
     def __post_init__(self) -> None:
         if problem := _find_problem(self.node_id, self.addrs, self.relays, self.secret, self.hosts):
@@ -322,7 +324,7 @@ def _read_short_form(text: str) -> Ticket:
     try:
         if any(mark in address for mark in ("@", ",", "://")):
             raise TicketError("it must have one NodeId and one address; `broker ticket new` takes more, and relays")
-        return make_ticket(node_id, [address])
+        return replace(make_ticket(node_id, [address]), is_pinned=True)
     except TicketError as error:
         raise TicketError(f"not a ticket of the form NODE_ID@HOST:PORT: {error}") from None
 

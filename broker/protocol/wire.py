@@ -89,6 +89,13 @@ SCRAPE_PREFIX: Final = "broker.scrape."
 """The start of the operations that return a spoke's metrics (scrape.py)."""
 LEAVING: Final = "hub.leaving"
 """The message with which a hub sends its spokes to other hubs, and the capability of a peer that understands it."""
+MOVED_PING: Final = -1
+"""The number of the first ``hub.ping`` that a spoke sends to its former hub after a move."""
+PINNED: Final = "pinned"
+"""The capability of a spoke that was given one particular hub, and that a rebalance therefore does not move."""
+REBALANCE: Final = "hub.rebalance"
+MAX_REBALANCE_BATCH: Final = 500
+"""The most spokes that one call of that operation moves."""
 STORING: Final = "hub.storing"
 """The message with which hubs compare their stores, and the capability of a peer that supports ``needsStore``."""
 REMOVED: Final = "hub.removed"

@@ -1,4 +1,4 @@
-"""Moves a spoke to another hub when its own is about to stop or cannot store (``hub.leaving``).
+"""Moves a spoke to another hub when its own is about to stop, cannot store or has too many spokes (``hub.leaving``).
 
 The two connections overlap. The spoke registers at the new hub while it still works at the old one, and switches in one
 step when the new hub has answered. So no call finds it without a hub, and its operations always have a provider. The
@@ -210,7 +210,8 @@ class _FormerHub:
             self._is_withdrawn = True
             self._sender.send_or_queue(self._withdrawal)
         self._pongs.append(pong := asyncio.Event())
-        self._sender.send_or_queue(encode("hub.ping", {"n": -len(self._pongs)}))  # other pings have no negative number
+        # Other pings have no negative number, so the first one (`MOVED_PING`) also tells the hub of the move.
+        self._sender.send_or_queue(encode("hub.ping", {"n": -len(self._pongs)}))
         await pong.wait()
 
     def close(self, code: int = CloseCode.NORMAL, reason: str = "the spoke has moved to another hub") -> None:

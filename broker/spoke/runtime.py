@@ -31,6 +31,7 @@ from broker.protocol.wire import (
     LEAVING,
     MANAGED_GOSSIP,
     PENDING,
+    PINNED,
     PROTOCOL_VERSION,
     REWIND,
     SCRAPE_PREFIX,
@@ -376,6 +377,7 @@ class SpokeRuntime:
         chosen = dict.fromkeys(GOSSIP_CAPABILITIES, options.gossip)
         chosen |= {DIRECT: options.introduced, KEYLESS: self._is_keyless(), OBSERVER: self.is_observer}
         gossip, endpoint = None, link.endpoint
+        chosen[PINNED] = link.hubs.ticket is not None and link.hubs.ticket.is_pinned
         chosen[COMPRESSED_STREAMS] = endpoint is not None
         addrs = () if endpoint is None else tuple(endpoint.addrs())[:MAX_ADDRS]
         if options.gossip and endpoint is not None:

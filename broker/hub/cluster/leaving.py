@@ -39,6 +39,7 @@ class LeavingNotice(Component):
     """The hub component that sends spokes to other hubs, and tracks which are still moving.
 
     ``store`` is None without a shared log. ``members`` returns the NodeIds of the other hubs that should be connected.
+    ``on_stayed`` is called for each spoke that answers that it cannot move.
     """
 
     def __init__(
@@ -49,7 +50,9 @@ class LeavingNotice(Component):
         store: StoreWatch | None,
         members: Callable[[], Iterable[str]],
         on_turned_away: Callable[[str], None],
+        on_stayed: Callable[[Session], None],
     ) -> None:
+        self._on_stayed = on_stayed
         self._sessions, self._scheduler, self._clock = sessions, scheduler, clock
         self._store, self._members, self._on_turned_away = store, members, on_turned_away
         self.not_ready_reason: str | None = None
@@ -153,6 +156,10 @@ class LeavingNotice(Component):
     def _on_message(self, session: Session, detail: Any) -> None:
         LeavingMessage.read(detail)
         session.may_move_unseen = False
+        if not session.is_hub:
+            self._on_stayed(session)
+            if session.peer not in self._notified:  # it answers a rebalance, which named only one hub
+                return
         if self._is_leaving or session.is_hub or STORING not in session.registration.capabilities:
             self._unavailable.add(session.peer)  # a spoke of 0.3.0 tries only once on each connection
         else:

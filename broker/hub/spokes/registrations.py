@@ -102,7 +102,8 @@ class Registrations(Component):
 
     ``addrs`` returns the hub's addresses. ``intercept`` sees each registration first and returns True if it has
     refused it or handled it as another hub's. ``on_registered`` is called after each registration of a spoke, and
-    ``on_hub_registered`` after each of another hub, with that hub's name if it has one.
+    ``on_hub_registered`` after each of another hub, with that hub's name if it has one. ``on_moved`` is called when a
+    spoke's ping shows that it has moved to another hub.
     """
 
     def __init__(
@@ -123,7 +124,9 @@ class Registrations(Component):
         intercept: Callable[[Session, Any], bool],
         on_registered: Callable[[Session], None],
         on_hub_registered: Callable[[Session, str | None], None],
+        on_moved: Callable[[Session], None],
     ) -> None:
+        self._on_moved = on_moved
         self._store = store
         self._endpoint, self._sessions, self._calls, self._admission = endpoint, sessions, calls, admission
         self._limits, self._dialler, self._swarms, self._transport = limits, dialler, swarms, transport
@@ -136,7 +139,10 @@ class Registrations(Component):
 
     def _on_ping(self, session: Session, detail: Any) -> None:
         """Reply to ``hub.ping``. Browsers need it because JavaScript cannot see WebSocket pings."""
-        self._sessions.send(session.peer, "hub.pong", {"n": PingMessage.read_leniently(detail).n})
+        number = PingMessage.read_leniently(detail).n
+        self._sessions.send(session.peer, "hub.pong", {"n": number})
+        if number == wire.MOVED_PING:
+            self._on_moved(session)
 
     def on_connected(self, session: Session) -> None:
         if not session.incoming:
