@@ -31,11 +31,14 @@ def plan_moves(
     """
     counts = dict(counts)
     moves = {hub: Counter[str]() for hub in counts}
+    # No hub both gives and takes in one batch. So each move narrows a gap even if all the others fail.
+    sources = set(counts)
+    targets = set(counts)
     for _ in range(limit):
         gaps = [
             (counts[source] - counts[target], source, target)
-            for source in counts
-            for target in counts
+            for source in sources
+            for target in targets
             if movable[source].get(target, 0) > moves[source].total()  # the same spokes count for several targets
             if counts[source] > counts[target] and not is_even((counts[source], counts[target]))
         ]
@@ -45,6 +48,8 @@ def plan_moves(
         moves[source][target] += 1
         counts[source] -= 1
         counts[target] += 1
+        sources.discard(target)
+        targets.discard(source)
     return moves
 
 

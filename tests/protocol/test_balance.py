@@ -28,6 +28,11 @@ def test_the_other_hubs_share_the_spokes_that_cannot_reach_one():
     assert moves["a"] == {"b": 15}
 
 
+def test_no_spoke_takes_the_place_of_one_that_may_fail_to_move():
+    moves = plan_moves({"a": 5, "b": 5, "c": 0}, {"a": {"b": 5, "c": 5}, "b": {"a": 5}, "c": {}}, 100)
+    assert moves == {"a": {"c": 2}, "b": {}, "c": {}}
+
+
 def test_a_large_fleet_need_not_be_exactly_even():
     assert is_even([10_000, 9_850])
     assert not is_even([10_000, 9_700])

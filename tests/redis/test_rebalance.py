@@ -174,7 +174,9 @@ async def test_spokes_that_name_one_hub_or_cannot_move_stay(hubs, stack):
     named = await fleet(stack, short_form(full), 2) + await fleet(stack, full.url, 2)
     free = await fleet(stack, own_ticket(full), 1)
     await stack.enter_async_context(a_peer(own_ticket(full)))
+    broken_before = count_broken(cluster)
     result = await rebalance(empty)
+    assert count_broken(cluster) == broken_before
     assert (shares(named, cluster), shares(free, cluster)) == ([4, 0], [0, 1])
     assert (result["moved"], result["is_even"]) == (1, False)
     assert row_of(full, result)["staying"] == {"pinned": 2, "failed": 2, "unsupported": 1}
@@ -188,9 +190,10 @@ async def test_websocket_spokes_spread_over_the_hubs_that_they_can_reach(hubs, s
     spokes = []
     turns = (hub if spokes else cluster[0] for hub in cycle(cluster[:2]))
     await stack.enter_async_context(a_load_balancer(unused_tcp_port, turns))
-    spokes += await fleet(stack, f"ws://127.0.0.1:{unused_tcp_port}/ws", 2)
-    result = await rebalance(cluster[0], rate=1)
-    assert (shares(spokes, cluster), result["moved"]) == ([1, 1, 0], 1)
+    spokes += await fleet(stack, f"ws://127.0.0.1:{unused_tcp_port}/ws", 6)
+    for moved in (3, 0):
+        result = await rebalance(cluster[0], rate=1)  # singly, so that the balancer's turns are predictable
+        assert (shares(spokes, cluster), result["moved"]) == ([3, 3, 0], moved)
 
 
 async def test_a_fleet_that_reaches_no_other_hub_is_not_all_asked_until_the_next_run(hubs, stack, monkeypatch):
