@@ -52,13 +52,15 @@ MAX_CONNECTIONS: Final = 256
 they never get more than a quarter of those."""
 ACCEPT_BATCH: Final = 16
 """The connections that are started together. A WebSocket counts as an HTTP connection for about three batches."""
+TLS_BUFFER_BYTES: Final = 16_384 + 128
+"""Room for one TLS record. A connection keeps such a buffer for each direction (docs/decisions/0074)."""
 TLS_OPTIONS: Final = {
     "ssl_handshake_timeout": 5.0,
     "ssl_shutdown_timeout": SHUTDOWN_SECONDS,
-    "ssl_incoming_bio_size": 33_000,
-    "ssl_outgoing_bio_size": 33_000,
+    "ssl_incoming_bio_size": TLS_BUFFER_BYTES,
+    "ssl_outgoing_bio_size": TLS_BUFFER_BYTES,
 }
-"""TLS settings for aiofastnet, with buffers for two records in each direction.
+"""TLS settings for aiofastnet.
 
 The server uses aiofastnet because asyncio's own TLS allocates 256 KiB per connection.
 """

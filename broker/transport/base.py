@@ -12,7 +12,6 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from functools import reduce
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
@@ -78,10 +77,14 @@ class Traffic(NamedTuple):
     frames_in: int = 0
     frames_out: int = 0
 
-    def plus(self, stats: StatsSnapshot) -> Traffic:
-        """Return the totals with one connection's traffic added."""
-        more = stats.bytes_received, stats.bytes_sent, stats.frames_received, stats.frames_sent
-        return Traffic._make(map(int.__add__, self, more))
+    def plus(self, connections: Sequence[StatsSnapshot]) -> Traffic:
+        """Return the totals with the traffic of some connections added."""
+        return Traffic(
+            self.bytes_in + sum(one.bytes_received for one in connections),
+            self.bytes_out + sum(one.bytes_sent for one in connections),
+            self.frames_in + sum(one.frames_received for one in connections),
+            self.frames_out + sum(one.frames_sent for one in connections),
+        )
 
 
 class BaseConnection:
@@ -182,7 +185,7 @@ class BaseConnection:
         for group in list(self.groups):
             group.remove(self.number)
         if self.owner.connections.pop(self.number, None) is not None:
-            self.owner.past_traffic = self.owner.past_traffic.plus(self.stats)
+            self.owner.past_traffic = self.owner.past_traffic.plus([self.stats])
             self.owner._post_closed(self.node_id, ("closed", self.number, code, reason, remote))
 
 
@@ -320,7 +323,7 @@ class BaseTransport(ABC):
 
     def traffic(self) -> Traffic:
         """Return the traffic of all connections, including those that have ended."""
-        return reduce(Traffic.plus, (one.stats for one in self.connections.values()), self.past_traffic)
+        return self.past_traffic.plus([one.stats for one in self.connections.values()])
 
     def queued(self) -> list[tuple[int, int]]:
         return [(conn, size) for conn, one in self.connections.items() if (size := one.queued_bytes())]

@@ -20,6 +20,8 @@ __all__ = ["PICOWS_LOGGER", "FramedSocket", "client_frames", "read_server_frames
 PING_SECONDS: Final = 20.0
 """Seconds between pings; proxies close connections that are idle for 60 s. A peer that neither sends nor reads any
 bytes between two pings is considered dead."""
+LATE_PING_SECONDS: Final = 1.0
+"""Seconds by which the peer's ping may be late before an end that relies on it sends its own."""
 CLOSE_SECONDS: Final = 1.0
 """Seconds to wait for the peer's reply to a close frame before aborting the connection."""
 MAX_CONTROL_FRAMES: Final = 1_000
@@ -101,7 +103,10 @@ class FramedSocket(WSListener):
         """The close code, the reason and whether the peer closed, once the connection is closing."""
         self._unanswered_ping: bytes | None = None
         self._pinged_at: float | None = None
+        self._answer_seconds = PING_SECONDS
+        """The time that the peer gets to answer our next ping."""
         self._control_frames = 0
+        self._counting_until = 0.0
         self._alive = True
         self._read_space = self._unsent = 0
         """The free bytes of the WebSocket's read buffer at the last ping, to detect that part of a frame has arrived
@@ -118,6 +123,10 @@ class FramedSocket(WSListener):
 
     def on_disconnected(self, code: int | None, reason: str, remote: bool) -> None:
         """Handle the end of the connection; no callback follows. ``code`` is None if neither side sent a close code."""
+
+    def may_skip_ping(self) -> bool:
+        """Return whether the ping that the peer has just sent may replace our next one."""
+        return False
 
     def ping(self) -> None:
         self._pinged_at = self._clock.monotonic()
@@ -186,7 +195,8 @@ class FramedSocket(WSListener):
 
     def _on_other_frame(self, kind: WSMsgType, data: bytes, last: bool) -> None:
         """Handle any frame other than an unfragmented text message: a close, ping, pong, fragment or binary message."""
-        self._control_frames += kind in (WSMsgType.PING, WSMsgType.PONG) or not (data or last)
+        if kind in (WSMsgType.PING, WSMsgType.PONG) or not (data or last):
+            self._count_control_frame()
         self._alive = True
         if self._control_frames > MAX_CONTROL_FRAMES:
             self.send_close_frame(
@@ -199,15 +209,32 @@ class FramedSocket(WSListener):
             )
             self.ws.disconnect()
         elif kind is WSMsgType.PING:
-            if self.paused:
-                self._unanswered_ping = data
-            else:
-                self.ws.send_pong(data)
+            self._on_ping(data)
         elif kind is not WSMsgType.PONG:
             self._on_fragment(kind, data, last)
         elif self._pinged_at is not None:
             self.on_round_trip(self._clock.monotonic() - self._pinged_at)
             self._pinged_at = None
+
+    def _count_control_frame(self) -> None:
+        now = self._clock.monotonic()
+        if now >= self._counting_until:
+            self._counting_until = now + PING_SECONDS
+            self._control_frames = 0
+        self._control_frames += 1
+
+    def _on_ping(self, data: bytes) -> None:
+        now = self._clock.monotonic()
+        if self.paused:
+            self._unanswered_ping = data
+        else:
+            self.ws.send_pong(data)
+            if self.may_skip_ping():
+                self._alarm.cancel()
+                self._alarm.set(now + PING_SECONDS + LATE_PING_SECONDS)
+        # Waiting for a late ping must not keep a dead peer for more than two intervals.
+        dead_at = now + 2 * PING_SECONDS
+        self._answer_seconds = min(PING_SECONDS, dead_at - self._alarm.due)
 
     def _on_fragment(self, kind: WSMsgType, data: bytes, last: bool) -> None:
         if (kind is WSMsgType.CONTINUATION) == (self._fragments is None):
@@ -229,13 +256,14 @@ class FramedSocket(WSListener):
             self._close_info = self._close_info or (None, "idle timeout", False)
             self.abort()
             return
-        self._alive, self._control_frames = False, 0
+        self._alive = False
         self.ping()
         now, read_space = self._clock.monotonic(), self._free_read_space()
         if read_space != self._read_space:
             self._heartbeat.set(now + PING_SECONDS / 2)
         self._read_space, self._unsent = read_space, wire.get_write_buffer_size()
-        self._alarm.set(now + PING_SECONDS)
+        self._alarm.set(now + self._answer_seconds)
+        self._answer_seconds = PING_SECONDS
 
     def _has_progressed(self) -> bool:
         """Return whether part of a WebSocket frame was received or sent since the last ping. That shows a live peer

@@ -9,6 +9,7 @@ import secrets
 import socket
 from collections import Counter
 from collections.abc import Callable, Container, Hashable, Sequence
+from contextlib import suppress
 from typing import Any, Final, Generic, TypeVar, cast
 
 from aiohttp import web
@@ -43,6 +44,11 @@ MAX_REFUSED: Final = 64
 only counted."""
 RECEIVE_BUFFER_BYTES: Final = 262_144
 """Size of a socket's receive buffer in the kernel. It limits how much input one peer can add to one batch."""
+TLS_RECORD_BYTES: Final = 16_384
+TCP_CORK: Final[int | None] = getattr(socket, "TCP_CORK", None)
+"""The socket option that makes Linux hold back partly filled packets, or None on other systems."""
+ROUND_TRIP_SECONDS: Final = 300.0
+"""Seconds after which the hub measures an idle connection's round-trip time again."""
 UPGRADE_HEADERS: Final = ("Upgrade", "Connection", "Sec-WebSocket-Version", "Sec-WebSocket-Key")
 
 
@@ -170,6 +176,8 @@ class _ServerConnection(WebSocketConnection):
     def __init__(self, owner: WebSocketServer, address: Address, hosts: Container[str]) -> None:
         super().__init__(owner, str(address))
         self.address_key, self._hosts, self._nonce = _address_key(address), hosts, secrets.token_hex(32)
+        self._frames_at_ping = 0
+        self._round_trip_due = 0.0
 
     def on_ws_connected(self, transport: WSTransport) -> None:
         owner, timeout_reason = self.owner, f"no login within {LOGIN_SECONDS:g} s"
@@ -210,8 +218,36 @@ class _ServerConnection(WebSocketConnection):
         owner.register(self, node_id, None)
         self.on_frame(registration)
 
+    def ping(self) -> None:
+        super().ping()
+        self._frames_at_ping = self._frames()
+        self._round_trip_due = self.owner.clock.monotonic() + ROUND_TRIP_SECONDS
+
+    def may_skip_ping(self) -> bool:
+        # After any message we ping too. Receipts and presence read the new round-trip time, and a client whose own
+        # pings wait behind an upload needs ours.
+        is_idle = self._frames() == self._frames_at_ping
+        return is_idle and self.owner.clock.monotonic() < self._round_trip_due
+
+    def _frames(self) -> int:
+        return self.stats.frames_sent + self.stats.frames_received
+
     def write(self, data: list[bytes]) -> None:
-        self.write_framed(b"".join(data))
+        joined = b"".join(data)
+        if len(joined) <= TLS_RECORD_BYTES:
+            self.write_framed(joined)
+            return
+        # Each TLS record is a separate write to the socket. The kernel needs less CPU time if it sends them together.
+        self._cork_tls(True)
+        self.write_framed(joined)
+        self._cork_tls(False)
+
+    def _cork_tls(self, corked: bool) -> None:
+        wire = self.ws.underlying_transport
+        if TCP_CORK is None or wire.is_closing() or wire.get_extra_info("sslcontext") is None:
+            return
+        with suppress(OSError):  # not every kernel has the option
+            wire.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, TCP_CORK, corked)
 
     def on_closed(self, code: int | None, reason: str, remote: bool) -> None:
         owner = self.owner

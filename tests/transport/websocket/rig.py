@@ -17,9 +17,10 @@ def a_port(routes):
 
 
 @asynccontextmanager
-async def a_server(node_id=None, **limits):
+async def a_server(node_id=None, clock=None, **limits):
     """Yield a server transport that admits every client, and its URL."""
-    web = Web(HubConfig(limits=limits), node_id or ext.node_id(ext.generate_secret()), HubMetrics(), SystemClock())
+    node_id = node_id or ext.node_id(ext.generate_secret())
+    web = Web(HubConfig(limits=limits), node_id, HubMetrics(), clock or SystemClock())
     web.transport.admit(open=True, allow=[], deny=[])
     async with a_port(web.routes(str)) as address:
         try:
@@ -28,8 +29,8 @@ async def a_server(node_id=None, **limits):
             await web.transport.aclose()
 
 
-def a_client():
-    return WebSocketClient(ext.generate_secret(), SystemClock(), ConnectionLimits())
+def a_client(clock=None):
+    return WebSocketClient(ext.generate_secret(), clock or SystemClock(), ConnectionLimits())
 
 
 def end_ping_interval(socket):
