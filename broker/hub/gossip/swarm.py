@@ -73,6 +73,8 @@ class TopicSwarm(OrderedIngress):
 
     name = "gossip"
 
+    _context: SwarmContext
+
     def __init__(
         self,
         context: SwarmContext,
