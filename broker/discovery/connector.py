@@ -6,6 +6,13 @@ iroh sends one handshake to every address that its socket has ever had for a Nod
 former address where another node answers can therefore fail every dial. The remedy is a *search*: move to a new socket,
 which knows no addresses, add the candidates one at a time, and rule out the one that brings the wrong answer. A new
 socket interrupts other connections (`ext.Endpoint.rebuild`), so what a search has found is kept for a growing time.
+
+Whenever something has changed for a dial, `Connector._try_candidates` takes the first step that applies:
+
+1. *Wait*, if all candidates are ruled out and this dial has had a wrong answer. Only a lookup can still help.
+2. *Start a search*, if the socket is tainted and a candidate is not ruled out. Each wrong answer taints the socket.
+3. *Continue the search* with the next candidate, once the previous one has failed or has had `SEARCH_STEP`.
+4. Outside a search, *dial all candidates together*, if any is new.
 """
 
 from __future__ import annotations
@@ -35,8 +42,10 @@ SEARCH_STEP: Final = 0.25
 SEARCH_GRACE: Final = 2.0
 """Seconds that a search waits after adding its last address, before it reports the wrong answer that started it,
 unless the peer may be elsewhere (`_Dial.may_be_elsewhere`)."""
-FIRST_EXCLUSION, MAX_EXCLUSION = 30.0, 3_600.0
+FIRST_EXCLUSION: Final = 30.0
 """Seconds for which the addresses that a search has ruled out are left out. The time doubles at each expiry."""
+MAX_EXCLUSION: Final = 3_600.0
+"""The seconds at which that doubling stops."""
 MAX_CONFLICTS: Final = 64
 """Maximum number of peers for which the result of a search is remembered."""
 MIN_TIMEOUT: Final = 1.0
@@ -72,6 +81,10 @@ class _Conflict:
     tainted: bool = True
     """Whether the current socket knows an address where another node answers."""
 
+    def set_newest(self, addresses: frozenset[str]) -> None:
+        self.wrong -= addresses - self.newest
+        self.newest = addresses
+
 
 @dataclass(slots=True, eq=False)
 class _Dial:
@@ -89,10 +102,14 @@ class _Dial:
     attempts: set[int] = field(default_factory=set)
     """The tokens of the attempts whose failure still matters."""
     tried: list[str] = field(default_factory=list)
+    """The candidates that this dial has given to the current socket, in order."""
     searching: bool = False
     timer: Timer | None = None
+    """Runs while a search waits for an answer."""
     failure: _Failure | None = None
+    """The latest failure in which nobody answered."""
     wrong_answer: _Failure | None = None
+    """The first failure in which another node answered."""
 
     @property
     def named(self) -> list[str]:
@@ -102,14 +119,16 @@ class _Dial:
     @property
     def candidates(self) -> list[str]:
         """Everything to try, with the most likely first."""
-        return list(dict.fromkeys((*self.named, *self.ticket.addrs, *([RELAYS] if self.ticket.relays else ()))))
+        relays = [RELAYS] if self.ticket.relays else []
+        return list(dict.fromkeys((*self.named, *self.ticket.addrs, *relays)))
 
     def may_be_elsewhere(self, wrong: Collection[str]) -> bool:
         """Return whether wrong answers at these addresses leave a way to the peer that may work later: a relay, a host
         name, or a public address beside private ones, which every site has."""
         if self.ticket.relays or self.problems or any(one not in wrong for one in self.named):
             return True
-        return bool(wrong) and all(map(is_private, wrong)) and not all(map(is_private, self.ticket.addrs))
+        only_private_are_wrong = bool(wrong) and all(map(is_private, wrong))
+        return only_private_are_wrong and not all(map(is_private, self.ticket.addrs))
 
 
 class Connector:
@@ -127,7 +146,10 @@ class Connector:
         clock: Clock,
         on_failed: Callable[[int, str, int | None, str], None],
     ) -> None:
-        self._transport, self._endpoint, self._clock, self._on_failed = transport, endpoint, clock, on_failed
+        self._transport = transport
+        self._endpoint = endpoint
+        self._clock = clock
+        self._on_failed = on_failed
         self._dials: dict[int, _Dial] = {}
         self._attempts: dict[int, _Dial] = {}
         """The dial of each attempt that the transport has not reported yet, even if that dial is over."""
@@ -145,8 +167,10 @@ class Connector:
         """
         now = self._clock.monotonic()
         resolved = {host: last_answer(host) for host in ticket.hosts}
-        dial = _Dial(token, ticket, timeout, now + timeout, search and self._endpoint is not None, hub_link, resolved)
-        if (conflict := self._conflicts.get(ticket.node_id)) is not None and now >= conflict.expires:
+        may_search = search and self._endpoint is not None
+        dial = _Dial(token, ticket, timeout, now + timeout, may_search, hub_link, resolved)
+        conflict = self._conflicts.get(ticket.node_id)
+        if conflict is not None and now >= conflict.expires:
             conflict.exclusion = min(2 * conflict.exclusion, MAX_EXCLUSION)
             conflict.expires = now + conflict.exclusion
             if len(dial.candidates) > 1:  # a single address is dialled even if it is ruled out
@@ -242,37 +266,51 @@ class Connector:
             self._fail(dial, self._explain(dial))
 
     def _try_candidates(self, dial: _Dial) -> None:
-        """Make an attempt with the candidates that have not been tried: all together, or in a search the next one."""
-        candidates, conflict = dial.candidates, self._conflicts.get(dial.ticket.node_id)
-        if conflict is not None and dial.may_search:
-            newest = frozenset((*dial.named, *dial.ticket.addrs[:1]))
-            conflict.wrong -= newest - conflict.newest
-            conflict.newest = newest
-            if usable := [one for one in candidates if one not in conflict.wrong]:
-                candidates = usable
-                if conflict.tainted:
-                    conflict.tainted = False
-                    self._end_attempts(dial)
-                    dial.searching, dial.tried = True, []
-                    self._search(dial, usable[0], new_socket=True)
-                    return
-            elif dial.wrong_answer is not None:
-                return
-            elif candidates:
-                conflict.tainted = True  # with nothing else left, see whether the peer is back at one of them
-        if untried := [one for one in candidates if one not in dial.tried]:
-            if not dial.searching:
-                dial.tried += untried
-                self._attempt(dial, candidates)
-            elif dial.timer is None or not dial.attempts:
+        """Take a dial's next step. The module's docstring lists them."""
+        candidates = dial.candidates
+        conflict = self._conflicts.get(dial.ticket.node_id)
+        if conflict is None or not dial.may_search:
+            self._try_untried(dial, candidates)
+            return
+        conflict.set_newest(frozenset((*dial.named, *dial.ticket.addrs[:1])))
+        usable = [one for one in candidates if one not in conflict.wrong]
+        if usable and conflict.tainted:
+            self._start_search(dial, conflict, usable[0])
+        elif usable:
+            self._try_untried(dial, usable)
+        elif candidates and dial.wrong_answer is None:
+            # All are ruled out, so see whether the peer is back at one of them. The socket then knows them again.
+            conflict.tainted = True
+            self._try_untried(dial, candidates)
+
+    def _try_untried(self, dial: _Dial, candidates: list[str]) -> None:
+        """Make an attempt if a candidate has not been tried: with all together, or in a search with the next one."""
+        untried = [one for one in candidates if one not in dial.tried]
+        if not untried:
+            return
+        if dial.searching:
+            # A wrong answer is blamed on the address that was added last, so each needs its own turn.
+            awaits_answer = dial.timer is not None and bool(dial.attempts)
+            if not awaits_answer:
                 self._search(dial, untried[0])
+        else:
+            dial.tried += untried
+            self._attempt(dial, candidates)
+
+    def _start_search(self, dial: _Dial, conflict: _Conflict, address: str) -> None:
+        """Give up a dial's attempts, and begin again with one address on a new socket."""
+        conflict.tainted = False
+        self._end_attempts(dial)
+        dial.searching = True
+        dial.tried = []
+        self._search(dial, address, new_socket=True)
 
     def _search(self, dial: _Dial, address: str, *, new_socket: bool = False) -> None:
         """Add one address to a search, and give it time to answer."""
         assert self._endpoint is not None
         dial.tried.append(address)
         # Gossip has a list of addresses too, which every socket consults.
-        self._endpoint.learn(dial.ticket.node_id, [one for one in dial.tried if one], dial.ticket.relays)
+        self._endpoint.learn(dial.ticket.node_id, _addresses(dial.tried), dial.ticket.relays)
         self._attempt(dial, dial.tried, new_socket=new_socket)
         self._set_timer(dial, SEARCH_STEP, self._on_step_ended)
 
@@ -309,10 +347,17 @@ class Connector:
         self._end_attempts(dial)
 
     def _attempt(self, dial: _Dial, candidates: list[str], *, new_socket: bool = False) -> None:
-        ticket, first = dial.ticket, dial.token not in self._dials
-        token = dial.token if first else next(_spare_tokens)
-        timeout = dial.timeout if first else max(round(dial.deadline - self._clock.monotonic(), 1), MIN_TIMEOUT)
-        addrs, relays = [one for one in candidates if one != RELAYS], list(ticket.relays)
+        is_first = dial.token not in self._dials
+        if is_first:
+            token = dial.token
+            timeout = dial.timeout
+        else:
+            token = next(_spare_tokens)
+            remaining = round(dial.deadline - self._clock.monotonic(), 1)
+            timeout = max(remaining, MIN_TIMEOUT)
+        ticket = dial.ticket
+        addrs = _addresses(candidates)
+        relays = list(ticket.relays)
         if self._endpoint is not None and (new_socket or dial.hub_link):
             self._endpoint.dial(
                 token, ticket.node_id, addrs, relays, timeout, new_socket=new_socket, hub_link=dial.hub_link
@@ -338,15 +383,19 @@ class Connector:
 
     def _ruled_out(self, dial: _Dial) -> list[str]:
         conflict = self._conflicts.get(dial.ticket.node_id)
-        return [one for one in dial.candidates if one and conflict is not None and one in conflict.wrong]
+        if conflict is None:
+            return []
+        return [one for one in _addresses(dial.candidates) if one in conflict.wrong]
 
     def _explain(self, dial: _Dial) -> _Failure:
         """Return the reason why a dial has reached its peer nowhere."""
         wrong = self._ruled_out(dial)
         if dial.wrong_answer is not None and not dial.may_be_elsewhere(wrong):
             return dial.wrong_answer
-        findings = [*dial.problems, *(findings_of(dial.failure.message) if dial.failure is not None else ())]
-        others = [one for one in dial.tried if one and one not in wrong]
+        findings = list(dial.problems)
+        if dial.failure is not None:
+            findings += findings_of(dial.failure.message)
+        others = [one for one in _addresses(dial.tried) if one not in wrong]
         if dial.wrong_answer is not None and not wrong:
             findings.append(DialFinding(Fact.ADDRESS_TAKEN, f"one of {', '.join(others)}"))
         elif dial.failure is None and others:
@@ -358,3 +407,7 @@ class Connector:
     def _fail(self, dial: _Dial, failure: _Failure) -> None:
         self.cancel(dial.token)
         self._on_failed(dial.token, *failure)
+
+
+def _addresses(candidates: list[str]) -> list[str]:
+    return [one for one in candidates if one != RELAYS]

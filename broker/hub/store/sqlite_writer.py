@@ -2,6 +2,10 @@
 
 Python releases the GIL for each step of a statement, and next to a busy event loop waits up to 5 ms to get it back. So
 one statement writes or deletes many rows.
+
+The table ``sequence`` has two kinds of rows. Those under a topic's name are loaded when the hub starts. Those under
+`FORGOTTEN_PREFIX` and that name are sequences that the hub has dropped from memory. Only `StoreReader.newest_seq` reads
+them, so that a publisher which returns with an unacknowledged event does not have it stored twice.
 """
 
 from __future__ import annotations
@@ -10,7 +14,7 @@ import logging
 import sqlite3
 import struct
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cache
 from itertools import chain
 from operator import itemgetter
@@ -34,10 +38,16 @@ STATEMENT_BYTES: Final = 16 * BLOCK_BYTES
 """Bytes of events at which an SQL statement takes no further row. They are copied twice while it runs."""
 SMALL_STEP: Final = 128
 """The most rows or pages that a transaction deletes on a full disk. Each can add several pages to the log."""
+SMALL_RUN_BYTES: Final = 4_096
+"""The size below which a run's events are copied into a bytearray, which sqlite3 binds faster."""
+FORGOTTEN_PREFIX: Final = "~"
+"""Precedes the topic in the row of a forgotten sequence. It sorts after every topic, so one comparison leaves these
+rows out of a load. It is part of the stored format: the queries of sqlite.py and sqlite_reader.py have it too."""
 _CUT: Final = """
     json_each(?) CROSS JOIN run INDEXED BY run_by_place
     ON topic = key AND next > json_extract(value, '$[0]') AND next <= json_extract(value, '$[1]')
 """
+"""The SQL source of the runs that `Cuts` delete. Its parameter is the cuts as JSON."""
 _ALL_INDEXES: Final = 0, 2**63 - 1
 
 Cuts = Mapping[str, tuple[int, int]]
@@ -77,9 +87,10 @@ class SqliteWriter:
 
         A topic's row changes first, which hides the events that an interruption would leave behind.
         """
-        added, removed = Counter[str](), dict[str, list[tuple[Any, ...]]]()
+        added = Counter[str]()  # the batch's topic sizes include these bytes, which are not written here
         for run in batch.runs:
             added[run.topic] += run.size
+        removed: dict[str, list[tuple[Any, ...]]] = {}
         for key, sequence in batch.sequences.items():
             if sequence:
                 removed.setdefault(key[0], []).append((sequence.removed, *key))
@@ -96,35 +107,32 @@ class SqliteWriter:
                 "UPDATE sequence SET removed = ? WHERE topic = ? AND author = ? AND epoch = ?", removed.get(topic, ())
             )
             db.execute("COMMIT")
-            values = (orjson.dumps({topic: (self._undeletable.get(topic, 0), end)}).decode(),)
-            step = f"DELETE FROM run WHERE offset IN (SELECT offset FROM {_CUT} LIMIT {SMALL_STEP})"
-            with self.compactor.deleting(db, _CUT, values):
-                while db.execute(step, values).rowcount:
-                    empty_wal(db)
+            start = self._undeletable.get(topic, 0)
+            self._cut_in_steps(db, {topic: (start, end)})
         while shrink(db, SMALL_STEP):
             empty_wal(db)
 
     def _commit(self, db: sqlite3.Connection, batch: WriteBatch, cuts: Cuts) -> None:
-        stored_head, self._head = read_head(db) if self._head is None else self._head, None
+        stored_head = read_head(db) if self._head is None else self._head
+        self._head = None  # if this commit fails, the next one reads it again
         head = max(stored_head, batch.head)
         runs = sorted(batch.runs, key=lambda run: run.offsets[-1])  # appending fills the pages
         db.execute("BEGIN IMMEDIATE")
         if batch.deleted:
-            self._cut(db, dict.fromkeys(batch.deleted, _ALL_INDEXES))
-            for table in ("sequence", "topic"):
-                _delete(db, table, ["topic"], [(topic,) for topic in batch.deleted])
-            _delete(db, "sequence", ["topic"], [(f"~{topic}",) for topic in batch.deleted])
+            self._delete_topics(db, batch.deleted)
         self._cut(db, cuts)
-        implied = block_end(batch.topics[runs[-1].topic].last_offset) if runs else 0
-        if batch.deleted or batch.cuts or head > max(stored_head, implied):
+        # `read_head` infers the head from the topics' last offsets, so most commits that only append need not write it.
+        implied_head = block_end(batch.topics[runs[-1].topic].last_offset) if runs else 0
+        if batch.deleted or batch.cuts or head > max(stored_head, implied_head):
             db.execute("UPDATE head SET head = ?", (head,))
         _replace(db, "topic", [(name, *topic) for name, topic in batch.topics.items()])
         for some in _by_size(runs):
             _replace(db, "run", list(map(_row, some)))
         sequences = batch.sequences.items()
-        _replace(db, "sequence", kept := [key + one for key, one in sequences if one])
+        kept = [key + one for key, one in sequences if one]
+        _replace(db, "sequence", kept)
         if len(kept) < len(sequences):
-            _forget(db, [key for key, one in sequences if not one])
+            _forget_sequences(db, [key for key, one in sequences if not one])
         if records := batch.records.items():
             _replace(db, "record", [(*key, one) for key, one in records if one is not None])
             _delete(db, "record", ["kind", "key"], [key for key, one in records if one is None])
@@ -132,11 +140,24 @@ class SqliteWriter:
         self._head = head
         self.compactor.written_bytes += sum(map(_SIZE, runs))
 
+    def _delete_topics(self, db: sqlite3.Connection, topics: Collection[str]) -> None:
+        self._cut(db, dict.fromkeys(topics, _ALL_INDEXES))
+        for table in ("sequence", "topic"):
+            _delete(db, table, ["topic"], [(topic,) for topic in topics])
+        _delete(db, "sequence", ["topic"], [(FORGOTTEN_PREFIX + topic,) for topic in topics])
+
     def _cut(self, db: sqlite3.Connection, cuts: Cuts) -> None:
         if cuts:
             values = (orjson.dumps(cuts).decode(),)
             with self.compactor.deleting(db, _CUT, values):
                 db.execute(f"DELETE FROM run WHERE offset IN (SELECT offset FROM {_CUT})", values)
+
+    def _cut_in_steps(self, db: sqlite3.Connection, cuts: Cuts) -> None:
+        values = (orjson.dumps(cuts).decode(),)
+        step = f"DELETE FROM run WHERE offset IN (SELECT offset FROM {_CUT} LIMIT {SMALL_STEP})"
+        with self.compactor.deleting(db, _CUT, values):
+            while db.execute(step, values).rowcount:
+                empty_wal(db)
 
     def _cut_unless_damaged(self, db: sqlite3.Connection, topic: str, indexes: tuple[int, int]) -> None:
         try:
@@ -152,12 +173,13 @@ _SIZE: Final = itemgetter(StoredRun._fields.index("size"))
 
 
 def _row(run: StoredRun) -> tuple[Any, ...]:
+    """Return a run's row in the table ``run``, which locates it by its end."""
     topic, start, publisher, epoch, first, events, size, watermark, at, expires, _, offsets = run
     # sqlite3 binds bytes and None several times more slowly than a string or a bytearray.
     slots: str | bytearray = ""
-    if offsets[-1] - offsets[0] >= events:
+    if offsets[-1] - offsets[0] >= events:  # they are not consecutive, so the last does not imply the others
         slots = bytearray(struct.pack(f"<{events}H", *[offset % BLOCK_OFFSETS for offset in offsets]))
-    packed = bytearray(pack(run)) if size < 4_096 else pack(run)
+    packed = bytearray(pack(run)) if size < SMALL_RUN_BYTES else pack(run)
     where = offsets[-1], topic, start + events, publisher, epoch, first + events - 1
     return *where, events, size, watermark, at, expires, slots, packed
 
@@ -169,7 +191,8 @@ def _by_size(runs: list[StoredRun]) -> Iterator[list[StoredRun]]:
         size += run.size
         if size >= STATEMENT_BYTES or end - begin == STATEMENT_ROWS[-1] or end == len(runs):
             yield runs[begin:end]
-            begin, size = end, 0
+            begin = end
+            size = 0
 
 
 def _replace(db: sqlite3.Connection, table: str, rows: list[tuple[Any, ...]]) -> None:
@@ -187,18 +210,22 @@ def _replace(db: sqlite3.Connection, table: str, rows: list[tuple[Any, ...]]) ->
 def _replace_statement(table: str, width: int, rows: int) -> tuple[str, Iterable[int | None]]:
     """Return the statement that writes a number of rows, and the values for its spare slots."""
     count = next(count for count in STATEMENT_ROWS if count >= rows)
-    slots = ",".join([f"({','.join('?' * width)})"] * count)
-    source = f"VALUES {slots}" if count == rows else f"SELECT * FROM (VALUES {slots}) WHERE column1 IS NOT NULL"
-    return f"REPLACE INTO {table} {source}", (None, *[0] * (width - 1)) * (count - rows)
+    slot = f"({','.join('?' * width)})"
+    source = f"VALUES {','.join([slot] * count)}"
+    if count > rows:
+        source = f"SELECT * FROM ({source}) WHERE column1 IS NOT NULL"
+    spare_row = (None, *[0] * (width - 1))
+    return f"REPLACE INTO {table} {source}", spare_row * (count - rows)
 
 
-def _forget(db: sqlite3.Connection, keys: list[tuple[str, str, str]]) -> None:
-    """Move the rows of sequences to the name ``~TOPIC``, which sorts after every topic and is not loaded."""
-    move = "UPDATE OR REPLACE sequence SET topic = '~' || topic WHERE topic = ? AND author = ? AND epoch = ?"
-    db.executemany(move, keys)
-    end = f"SELECT place FROM sequence WHERE topic = ? ORDER BY place DESC LIMIT 1 OFFSET {MAX_FORGOTTEN_SEQUENCES}"
-    for name in {f"~{key[0]}" for key in keys}:
-        db.execute(f"DELETE FROM sequence WHERE topic = ? AND place <= ({end})", (name, name))
+def _forget_sequences(db: sqlite3.Connection, keys: list[tuple[str, str, str]]) -> None:
+    """Mark the rows of sequences as forgotten, and keep only the newest `MAX_FORGOTTEN_SEQUENCES` of each topic."""
+    mark = f"UPDATE OR REPLACE sequence SET topic = '{FORGOTTEN_PREFIX}' || topic"
+    db.executemany(f"{mark} WHERE topic = ? AND author = ? AND epoch = ?", keys)
+    newest_first = "SELECT place FROM sequence WHERE topic = ? ORDER BY place DESC"
+    first_surplus = f"{newest_first} LIMIT 1 OFFSET {MAX_FORGOTTEN_SEQUENCES}"
+    for name in {FORGOTTEN_PREFIX + topic for topic, _, _ in keys}:
+        db.execute(f"DELETE FROM sequence WHERE topic = ? AND place <= ({first_surplus})", (name, name))
 
 
 def _delete(db: sqlite3.Connection, table: str, columns: list[str], keys: list[tuple[str, ...]]) -> None:

@@ -1,12 +1,17 @@
 """The coverage of broadcast topics: which of a hub's subscribers have each topic's newest event, and which lack it.
 
-A subscriber's status is that of its receipt for the topic's *target*. On a quiet topic that is the newest event. On a
-busy one, whose newest event nobody has reported yet, it is an event that is some seconds old. On a topic of files it is
-the newest file.
+`CoverageTable.judge` compares each subscriber with the topic's *target*. On a quiet topic that is the newest event. On
+a busy one, whose newest event nobody has reported yet, it is an event that is some seconds old. On a topic of files it
+is the newest file. Four terms describe a subscriber:
 
-Three *states* add what a status does not tell. A subscriber is *gone* if it is not missing but has lost its connection,
-*stalled* if it is behind and receives nothing, and *shut down* if it has closed normally and so has no status.
-One that keeps losing its connection, as in a crash loop, is *flapping*, and stays gone during its brief returns.
+- A `Listing` is the input: what it subscribes to, and whether it is connected.
+- Its *status* is the result, as in its receipt for the target: ``received``, ``behind`` and so on.
+- A `Standing` is the saved form of a status, with the history that the next judgement needs.
+- A *state* adds what a status does not tell. A subscriber is *gone* if it is not missing but has lost its connection,
+  *stalled* if it is behind and receives nothing, and *shut down* if it has closed normally and so has no status.
+
+One that keeps losing its connection, as in a crash loop, is *flapping*. It stays gone during its returns, because it
+would otherwise look healthy at most scrapes.
 
 Only the subscribers for which something has changed are judged again, so a quiet fleet costs nothing. Times are Unix
 seconds, because they outlast the process.
@@ -18,7 +23,6 @@ import math
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import takewhile
 from typing import Final, NamedTuple
 
 from broker.protocol.files import FileVersion, Newest
@@ -37,8 +41,10 @@ STALL_SECONDS: Final = 60.0
 """Seconds without progress after which a subscriber that is behind is stalled."""
 INSTALL_SECONDS: Final = 1_800.0
 """Replaces `STALL_SECONDS` while a subscriber's installer runs."""
-FLAP_LOSSES, FLAP_SECONDS = 3, 600.0
-"""A subscriber flaps after this many lost connections within this time, and for as long again as they took."""
+FLAP_LOSSES: Final = 3
+"""The number of lost connections after which a subscriber flaps, for as long again as they took."""
+FLAP_SECONDS: Final = 600.0
+"""The most seconds from the first of those losses to the last."""
 MISSING: Final = ("behind", "offline", "missed")
 """The statuses of a subscriber that is known to lack an event that it should have."""
 CLOSED: Final = "closed"
@@ -84,7 +90,7 @@ class Standing:
     """Whether the subscriber is so new that it may have come after the event."""
 
 
-class _Mark(NamedTuple):
+class _Target(NamedTuple):
     """An event, with its topic index, the time at which the hub noticed it, and the standing of those who have it."""
 
     events: Newest
@@ -98,22 +104,28 @@ class Broadcast:
     """The coverage of one topic. Subscribers are given by NodeId."""
 
     members: dict[str, Listing] = field(default_factory=dict)
+    """The counted subscribers, each with its listing that applies to this topic."""
     counts: Counter[str] = field(default_factory=Counter)
+    """The number of members with each status."""
     statuses: dict[str, str] = field(default_factory=dict)
     steps: dict[str, str] = field(default_factory=dict)
+    """How far each receiver is, if the target is a file."""
     step_counts: Counter[str] = field(default_factory=Counter)
     missing: dict[str, float] = field(default_factory=dict)
+    """The time since which each missing member has lacked an event."""
     gone: dict[str, float] = field(default_factory=dict)
+    """The time at which each member that is gone was last heard or, if it flaps, last lost."""
     shut_down: dict[str, float] = field(default_factory=dict)
-    """Like ``missing`` and ``gone``, the time since which that holds for each subscriber."""
+    """The time at which each subscriber that has shut down was last heard."""
     advancing: dict[str, float] = field(default_factory=dict)
     """The subscribers that are behind and not stalled, each with the time of its last progress."""
     expires: float = math.inf
     """When the target's ttl ends."""
-    target: _Mark | None = None
+    target: _Target | None = None
     is_deleted: bool = False
     """Whether the target is a file that the hub no longer has."""
-    next_target: _Mark | None = None
+    next_target: _Target | None = None
+    """On a busy topic, the event that becomes the target once the subscribers have had time to report it."""
     stale: set[str] = field(default_factory=set)
     """The NodeIds that must be judged again."""
 
@@ -159,14 +171,14 @@ class Broadcast:
         if before := self.statuses.pop(node_id, None):
             self.counts[before] -= 1
         self.gone.pop(node_id, None)
-        since = self.missing.pop(node_id, None)
+        was_missing = self.missing.pop(node_id, None) is not None
         if standing is None:
             return
         self.statuses[node_id] = standing.status
         self.counts[standing.status] += 1
         if standing.since:
             self.missing[node_id] = standing.since
-            if since is None:
+            if not was_missing:  # a further event is no progress
                 self.advancing[node_id] = standing.since
         elif not self.members[node_id].is_connected:
             self.gone[node_id] = self.members[node_id].heard
@@ -185,11 +197,12 @@ class Broadcast:
         if self.next_target and not 0 <= now - self.next_target.at < grace:
             self.target, self.next_target = self.next_target, None
         if self.target is None or (self.target.events != newest and not self.next_target):
-            mark = _Mark(newest, topic_index, now, _received(newest))
-            if self.target and 0 <= now - self.target.at < 2 * grace:
-                self.next_target = mark
+            target = _Target(newest, topic_index, now, _received(newest))
+            is_busy = self.target and 0 <= now - self.target.at < 2 * grace
+            if is_busy:
+                self.next_target = target
             else:
-                self.target = mark
+                self.target = target
         if self.target is not before:
             self.stale.update(self.members)
 
@@ -212,6 +225,7 @@ class CoverageTable:
         self.patterns: dict[str, set[str]] = {}
         """The NodeIds of the counted subscribers, by pattern."""
         self.standings: dict[str, dict[str, Standing]] = {}
+        """By NodeId, and then by topic."""
         self.closed: dict[str, None] = {}
         """The NodeIds that have standings and are not counted, oldest first."""
         self.changed: set[str] = set()
@@ -224,6 +238,7 @@ class CoverageTable:
         self._losses: dict[str, list[float]] = {}
         """The times at which each subscriber has last lost a connection, with the latest loss last."""
         self._just_lost: set[str] = set()
+        """The NodeIds that have lost a connection since the last `update_flapping`."""
         self._flapping: set[str] = set()
 
     def on_lost(self, node_id: str, now: float) -> None:
@@ -233,14 +248,28 @@ class CoverageTable:
 
     def update_flapping(self, known: Container[str], now: float) -> None:
         """Find the subscribers that flap, and forget the losses that are old or whose NodeId is not ``known``."""
-        losses, recent, self._just_lost = self._losses, self._just_lost | self._flapping, set()
-        old = takewhile(lambda one: not (0 <= now - losses[one][-1] < FLAP_SECONDS and one in known), losses)
-        for one in [*old, *(one for one in recent | self.changed if one not in known)]:
-            losses.pop(one, None)
-        repeated = ((one, at[0], at[-1]) for one in recent if len(at := losses.get(one, [])) == FLAP_LOSSES)
-        flapping = {one for one, first, last in repeated if 0 <= now - last < last - first <= FLAP_SECONDS}
-        self.changed |= flapping ^ self._flapping
+        # Nobody else can start or stop flapping, and after an outage the whole fleet has a loss.
+        candidates = self._just_lost | self._flapping
+        self._just_lost = set()
+        self._forget_oldest_losses(known, now)
+        for node_id in candidates | self.changed:
+            if node_id not in known:
+                self._losses.pop(node_id, None)
+        flapping = {node_id for node_id in candidates if _is_flapping(self._losses.get(node_id, ()), now)}
+        started_or_stopped = flapping ^ self._flapping
+        self.changed |= started_or_stopped
         self._flapping = flapping
+
+    def _forget_oldest_losses(self, known: Container[str], now: float) -> None:
+        """Forget the losses before the first that is recent and belongs to a ``known`` NodeId."""
+        outdated = []
+        for node_id, times in self._losses.items():
+            is_recent = 0 <= now - times[-1] < FLAP_SECONDS
+            if is_recent and node_id in known:
+                break
+            outdated.append(node_id)
+        for node_id in outdated:
+            del self._losses[node_id]
 
     def patience(self, topic: str, node_id: str) -> float:
         """Return the seconds without progress after which a subscriber is stalled."""
@@ -250,34 +279,52 @@ class CoverageTable:
     def set_listings(self, node_id: str, listings: list[Listing]) -> None:
         """Replace what a subscriber is counted for."""
         self.version += 1
+        self._remove_listings(node_id)
+        counted = _counted(listings)
+        for pattern in counted:
+            self.patterns.setdefault(pattern, set()).add(node_id)
+        is_shut_down = bool(listings) and listings[-1].is_shut_down
+        if counted or is_shut_down:
+            latest = listings[-1]
+            self.listings[node_id] = listings
+            self.heard[node_id] = latest.heard
+            if not latest.is_connected:
+                lost = (one for one in reversed(listings) if one.status == "offline")
+                self.offline[node_id] = next(lost, latest)
+        if not counted and node_id in self.standings:
+            self._keep_for_return(node_id)
+        self._join(node_id, self._names)
+
+    def _remove_listings(self, node_id: str) -> None:
+        """Remove a subscriber's listings, and all that is derived from them. Its standings stay."""
         for pattern in _counted(self.listings.pop(node_id, ())):
             self.patterns[pattern].remove(node_id)
             if not self.patterns[pattern]:
                 del self.patterns[pattern]
-        for pattern in (counted := _counted(listings)):
-            self.patterns.setdefault(pattern, set()).add(node_id)
         self.closed.pop(node_id, None)
         self.offline.pop(node_id, None)
         self.heard.pop(node_id, None)
-        if counted or (listings and listings[-1].is_shut_down):
-            self.listings[node_id], self.heard[node_id] = listings, listings[-1].heard
-            if not listings[-1].is_connected:
-                self.offline[node_id] = max(reversed(listings), key=lambda one: one.status == "offline")
-        if not counted and node_id in self.standings:
-            self.closed[node_id] = None
-            if len(self.closed) > MAX_CLOSED:
-                del self.closed[oldest := next(iter(self.closed))]
-                self.standings.pop(oldest, None)
         for broadcast in self.topics.values():
             broadcast.shut_down.pop(node_id, None)
             if broadcast.members.pop(node_id, None):
                 broadcast.stale.add(node_id)
-        self._join(node_id, self._names)
+
+    def _keep_for_return(self, node_id: str) -> None:
+        """Keep the standings of a subscriber that is no longer counted, in place of the oldest if there is no room."""
+        self.closed[node_id] = None
+        if len(self.closed) > MAX_CLOSED:
+            oldest = next(iter(self.closed))
+            del self.closed[oldest]
+            self.standings.pop(oldest, None)
 
     def _join(self, node_id: str, topics: TopicTrie) -> None:
+        """Add a subscriber to the coverage of those ``topics`` that its listings match."""
         listings = self.listings.get(node_id, [])
-        last = {topic: one for one in listings for pattern in one.patterns for topic in topics.topics_matching(pattern)}
-        for topic, listing in last.items():
+        last_matching: dict[str, Listing] = {}
+        for listing in listings:
+            for pattern in listing.patterns:
+                last_matching |= dict.fromkeys(topics.topics_matching(pattern), listing)
+        for topic, listing in last_matching.items():
             if listing.status != CLOSED:
                 self.topics[topic].members[node_id] = listing
                 self.topics[topic].stale.add(node_id)
@@ -286,20 +333,25 @@ class CoverageTable:
 
     def set_topics(self, topics: Iterable[str]) -> None:
         """Replace the set of broadcast topics."""
-        before, added = self.topics, TopicTrie()
-        self.topics, self._names = {topic: before.get(topic) or Broadcast() for topic in topics}, TopicTrie()
+        before = self.topics
+        self.topics = {topic: before.get(topic) or Broadcast() for topic in topics}
+        self._names = TopicTrie()
+        added = TopicTrie()
         for topic in self.topics:
             self._names.add(topic)
             if topic not in before:
                 added.add(topic)
-        for node_id in self.listings if self.topics.keys() - before.keys() else ():
-            self._join(node_id, added)
+        if self.topics.keys() - before.keys():
+            for node_id in self.listings:
+                self._join(node_id, added)
 
     def on_report(self, node_id: str, row: SequenceReport, *, is_confirmed: bool) -> None:
         """Take note of a report. Its new events are confirmed if the subscriber's position has advanced."""
         if row.counts.stream_events or row.counts.gossip_events:
-            (self.confirmed if is_confirmed else self.unconfirmed).setdefault(row.topic, set()).add(node_id)
-        if (broadcast := self.topics.get(row.topic)) and broadcast.statuses.get(node_id) != "received":
+            reporters = self.confirmed if is_confirmed else self.unconfirmed
+            reporters.setdefault(row.topic, set()).add(node_id)
+        broadcast = self.topics.get(row.topic)
+        if broadcast and broadcast.statuses.get(node_id) != "received":
             broadcast.stale.add(node_id)
 
     def has_received(self, node_id: str, topic: str, events: Newest) -> bool:
@@ -323,8 +375,10 @@ class CoverageTable:
         """Add the standings that a subscriber had at another hub, in an earlier run, or under another NodeId."""
         self.changed.add(node_id)
         for topic, standing in standings.items():
-            own, broadcast = self.standings.setdefault(node_id, {}), self.topics.get(topic)
-            if not (broadcast and broadcast.target and own.get(topic) == broadcast.target.received):
+            own = self.standings.setdefault(node_id, {})
+            broadcast = self.topics.get(topic)
+            has_target = broadcast and broadcast.target and own.get(topic) == broadcast.target.received
+            if not has_target:
                 own[topic] = standing
             if standing.since is not None:
                 self.inherited.add(topic)
@@ -334,62 +388,87 @@ class CoverageTable:
 
         ``is_omitted`` returns whether a NodeId was not told of the event at a topic index, because it came later.
         """
-        broadcast, changed = self.topics[topic], list[str]()
+        broadcast = self.topics[topic]
+        target = broadcast.target
         stale, broadcast.stale = broadcast.stale, set()
-        if not stale or (target := broadcast.target) is None:
-            return changed
+        if not stale or target is None:
+            return []
+        changed = []
         key = topic, target.events.author, target.events.epoch
         has_steps = bool(target.events.sha256 or broadcast.steps)
         for node_id in stale:
-            if (listing := broadcast.members.get(node_id)) is None:
+            listing = broadcast.members.get(node_id)
+            if listing is None:
                 broadcast.set_standing(node_id, None)
                 broadcast.set_step(node_id, None)
                 continue
             standings = self.standings.setdefault(node_id, {})
-            position, before = self._positions.get(node_id, key), standings.get(topic)
+            before = standings.get(topic)
+            position = self._positions.get(node_id, key)
             outcome = position.outcome(target.events.first, target.events.last) if position else None
             if not position and is_omitted(node_id, target.topic_index):
                 outcome = "late"
             if outcome is None and before and before.event and self._positions.file(node_id, topic):
-                before = Standing(before.status, since=before.since)  # a file receipt is never final
+                # A file's receipt can be withdrawn, so its status is never final.
+                before = Standing(before.status, since=before.since)
             if outcome == "received":
                 standing = target.received
             elif listing.visit.began > broadcast.expires and _was_shut_down(before, self.listings[node_id], target):
-                standing = Standing("late", target.received.event)
+                standing = Standing("late", target.received.event)  # it was shut down until the event had expired
             else:
                 standing = _standing(before, outcome, listing, target)
-            broadcast.set_standing(node_id, standing, self._losses[node_id][-1] if node_id in self._flapping else None)
+            flapped_at = self._losses[node_id][-1] if node_id in self._flapping else None
+            broadcast.set_standing(node_id, standing, flapped_at)
             if has_steps:
                 broadcast.set_step(node_id, self._step(node_id, topic, target.events, standing.status, now))
             if standing is not before:
                 standings[topic] = standing
                 changed.append(node_id)
-                if len(standings) > 2 * MAX_TOPICS:
+                if len(standings) > 2 * MAX_TOPICS:  # most are of topics that are no longer broadcasts
                     self.standings[node_id] = {name: one for name, one in standings.items() if name in self.topics}
         return changed
 
 
+def _is_flapping(losses: Sequence[float], now: float) -> bool:
+    """Return whether a subscriber flaps, given the times of its latest lost connections."""
+    if len(losses) < FLAP_LOSSES:
+        return False
+    duration = losses[-1] - losses[0]
+    since_last = now - losses[-1]
+    return duration <= FLAP_SECONDS and 0 <= since_last < duration
+
+
 def _received(events: Newest) -> Standing:
+    """Return the standing of a subscriber that has these events."""
     return Standing("received", f"{events.author[:8]} {events.epoch} {events.last}")
 
 
 def _counted(listings: Iterable[Listing]) -> set[str]:
+    """Return the patterns for which a subscriber is counted."""
     return {pattern for one in listings if one.status != CLOSED for pattern in one.patterns}
 
 
-def _was_shut_down(before: Standing | None, listings: list[Listing], target: _Mark) -> bool:
+def _was_shut_down(before: Standing | None, listings: list[Listing], target: _Target) -> bool:
     """Return whether a subscriber that has returned after the target was never expected to get it."""
     was_judged = before is not None and (before.since or before.event == target.received.event)
     return not was_judged and all(one.status in (CLOSED, "behind") for one in listings[-2:])
 
 
-def _standing(before: Standing | None, outcome: str | None, listing: Listing, target: _Mark) -> Standing:
+def _standing(before: Standing | None, outcome: str | None, listing: Listing, target: _Target) -> Standing:
     """Return the standing of a subscriber that has not reported the target as received to this run of the hub."""
     if before and before.event == target.received.event:
-        return before
+        return before  # it is final
+    status = outcome or listing.status
     may_be_late = before is None or before.is_new
-    status = "missed" if outcome == "late" and not may_be_late else outcome or listing.status
-    since = (before and before.since) or max(target.at, listing.visit.began)
+    if outcome == "late" and not may_be_late:
+        status = "missed"  # it was a subscriber before, and has returned without the event
+    since = None
+    if status in MISSING:
+        # A further event does not reset the time for which the subscriber has been missing.
+        since = before.since if before and before.since else max(target.at, listing.visit.began)
+    final_for = target.received.event if outcome else ""
     is_new = may_be_late and status not in ("offline", "missed")
-    standing = Standing(status, target.received.event if outcome else "", since if status in MISSING else None, is_new)
-    return before if before and before == standing else standing
+    standing = Standing(status, final_for, since, is_new)
+    if before and before == standing:
+        return before  # `judge` detects a change by identity
+    return standing

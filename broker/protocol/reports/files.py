@@ -54,7 +54,8 @@ def _shorten(text: str) -> str:
     if len(text) <= MAX_ERROR_CHARS:
         return text
     start = text[:ERROR_START_CHARS] + "…"
-    return start + text[len(start) - MAX_ERROR_CHARS :]
+    end_chars = MAX_ERROR_CHARS - len(start)
+    return start + text[-end_chars:]
 
 
 class Installed(Record):
@@ -99,8 +100,14 @@ class _Statement(Schema):
 
     def replaces(self, earlier: FileReceipt) -> bool:
         """Return whether this message counts instead of an earlier receipt of the same NodeId and topic."""
-        is_mere_copy = earlier.has_installer and not self.has_installer and self.receiver != earlier.receiver
-        return bool(self.last) and not is_mere_copy
+        if not self.last:
+            return False  # the receiver only announces itself
+        # A second program with the device's key may download the file to another path. Its receipt would say that the
+        # file is installed, even if the installer has failed. A device that has moved to another path and dropped its
+        # installer looks the same, so it stays behind, with the step ``copied``.
+        is_other_path = self.receiver != earlier.receiver
+        is_mere_copy = is_other_path and earlier.has_installer and not self.has_installer
+        return not is_mere_copy
 
 
 class FileReceipt(_Statement):
@@ -121,16 +128,20 @@ class FileReceipt(_Statement):
     def step_at(self, now: float) -> Step | None:
         """Return the step at a Unix time. A guessed reboot from which the device has not returned was a failure."""
         is_guessed_reboot = self.step == "rebooting" and not self.is_installing
-        return "failed" if is_guessed_reboot and now - self.at >= REBOOT_SECONDS else self.step
+        if is_guessed_reboot and now - self.at >= REBOOT_SECONDS:
+            return "failed"
+        return self.step
 
     def inherit(self, known: Installed | None) -> FileReceipt:
         """Return this receipt with another record of the installed version, unless its own is later."""
         if known is None:
             return self
+        # An install can be undone, as by a fallback to the old firmware. The device's version is then unknown.
         is_withdrawn = known.send == self.send and not self.is_installed and known.at <= self.at
         if is_withdrawn:
             known = Installed(at=self.at)
-        return replace(self, installed=self.installed.merged(known) if self.installed else known)
+        installed = self.installed.merged(known) if self.installed else known
+        return replace(self, installed=installed)
 
 
 class FileProgress(_Statement):

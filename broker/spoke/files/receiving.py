@@ -6,6 +6,9 @@ it fetches the pieces that it lacks. So all receivers of a hub end with the same
 reach them. A goal whose pieces are on their way is finished first, or a slow device might never get any file.
 
 A fetcher (fetcher.py) brings the pieces: from an exchange or, where that is not possible or has failed, as events.
+
+A receiver *follows* a topic if it goes on to each later file, as with ``--follow``. `Follower` is something else: the
+side of an exchange that every receiver has, also for a single download.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ BEHIND_INTERVAL: Final = 1.0
 RESTORED_INTERVAL: Final = 30.0
 """Seconds after which a hub is asked again whether an operator has accepted its loss of events."""
 HELD_INTERVAL: Final = 5.0
-"""Seconds between a follower's attempts at a path that another program holds open."""
+"""Seconds between a following receiver's attempts at a path that another program holds open."""
 MAX_PAST_GOALS: Final = 64
 LAST_QUERY_TIMEOUT: Final = 5.0
 """Seconds for which a failing receiver waits to learn from the hub which send it has failed to get."""
@@ -115,6 +118,7 @@ class Receiver:
         self._is_following = False
         self._goal: Transfer | None = None
         self._past_goals = deque[Origin](maxlen=MAX_PAST_GOALS)
+        """The goals so far, with the latest last. A hub that names an earlier one has only an older file."""
         self._last_goal_at = 0.0
         self._attempted: Origin | None = None
         """The transfer for which the installer has run last."""
@@ -177,7 +181,7 @@ class Receiver:
             raise CallTimeout(message) from None
 
     async def _receive_when_free(self, until_changed: bool, progress: Progress | None) -> ReceivedFile:
-        """Receive a file. A follower reports a path that is held, and outlasts the program that holds it."""
+        """Receive a file. A following receiver reports a path that is held, and outlasts the program that holds it."""
         while True:
             try:
                 return await self._receive(until_changed, progress)
@@ -193,6 +197,7 @@ class Receiver:
             await asyncio.sleep(HELD_INTERVAL)
 
     async def _receive(self, until_changed: bool, progress: Progress | None) -> ReceivedFile:
+        """Ask the hub, install what is whole, request what is lacking and wait, until `receive` may return."""
         # A transfer that ran beside the newest file will replace it. One that began later need not be waited for.
         awaited = set[str]()
         while True:
@@ -212,7 +217,8 @@ class Receiver:
             if must_ask:
                 continue
             wanted = self._wanted(files)
-            is_final = not (until_changed or self._lacking() or awaited & sending)
+            awaits_overlapping = bool(awaited & sending)
+            is_final = not (until_changed or self._lacking() or awaits_overlapping)
             try:
                 if not wanted:
                     self._check_stalled(files, set() if self._replaced else awaited)
@@ -224,9 +230,7 @@ class Receiver:
             except Unavailable as error:
                 if not until_changed:
                     raise FileError(str(error)) from None
-                lines = str(error).splitlines()
-                self._log_once(logging.ERROR, ". ".join(lines))
-                self._status.on_unavailable(lines[0])  # a receipt has no room for the details
+                self._report_unavailable(error)
                 wanted = []
                 awaited.clear()
             if not wanted and not until_changed:
@@ -284,7 +288,7 @@ class Receiver:
         return self._has(transfer) or self._target.has(transfer)
 
     def _is_coming(self, transfer: Transfer) -> bool:
-        """Return whether all pieces of a followed file have arrived or are on their way."""
+        """Return whether all pieces of a requested file have arrived or are on their way."""
         if transfer.sha256 not in self._fetcher.coming:
             return False
         # The losses come last, because counting them visits every sequence of a subscription.
@@ -402,6 +406,11 @@ class Receiver:
             self._status.on_failed(lacking[0], message)
         else:
             self._status.on_unavailable(message)
+
+    def _report_unavailable(self, error: Unavailable) -> None:
+        lines = str(error).splitlines()
+        self._log_once(logging.ERROR, ". ".join(lines))
+        self._status.on_unavailable(lines[0])  # a receipt has no room for the details
 
     def _log_failure(self, error: BaseException, failure: Failure) -> None:
         if failure.is_reboot:
