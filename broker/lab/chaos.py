@@ -259,25 +259,39 @@ class Chaos:
 
         ``before`` is the time at which the fault began. Until then, there are no warnings about the user's services.
         """
-        began, mark = time.time(), None
-        deadline = time.monotonic() + RECOVERY_TIMEOUT + DIRECT_PATH_TIMEOUT * self._scenario.nat
-        while True:
-            found = self._find(before or time.time(), mark or began)
-            found = [one for one in found if before or one.fails or not one.is_guest]
-            if (mark and all(one.check.is_final for one in found)) or time.monotonic() > deadline:
-                break
-            if not mark and all(one.check is not checks.ALL_SCRAPED for one in found):
-                mark = time.time()
-            self._wait(POLL_INTERVAL)
-        for text, fails in {one.text: one.fails for one in sorted(found, key=attrgetter("fails"))}.items():
+        found = self._await_recovery(before)
+        # Each text is reported once, and as a failure if any finding with that text is one.
+        fails_by_text = {one.text: one.fails for one in sorted(found, key=attrgetter("fails"))}
+        for text, fails in fails_by_text.items():
             if fails:
                 self._fail(text)
             else:
                 self._result.warnings.append(text)
                 self.note(f"WARNING: {text}")
         if not found:
-            but = f", but {count} had nothing to check" if (count := len(self._result.not_checked)) else ""
-            self.note(f"all checks pass {'afterwards' if before else 'before'}{but}")
+            when = "afterwards" if before else "before"
+            unchecked = len(self._result.not_checked)
+            but = f", but {unchecked} had nothing to check" if unchecked else ""
+            self.note(f"all checks pass {when}{but}")
+
+    def _await_recovery(self, before: float | None) -> list[checks.Finding]:
+        """Repeat the checks until waiting can cure no finding or the time is up, and return the last findings."""
+        began = time.time()
+        deadline = time.monotonic() + RECOVERY_TIMEOUT
+        if self._scenario.nat:
+            deadline += DIRECT_PATH_TIMEOUT
+        all_scraped_at: float | None = None  # only progress since then counts as recovery
+        while True:
+            found = self._find(before or time.time(), all_scraped_at or began)
+            if not before:
+                found = [one for one in found if one.fails or not one.is_guest]
+            is_settled = all_scraped_at and all(one.check.is_final for one in found)
+            if is_settled or time.monotonic() > deadline:
+                return found
+            lacks_scrape = any(one.check is checks.ALL_SCRAPED for one in found)
+            if not all_scraped_at and not lacks_scrape:
+                all_scraped_at = time.time()
+            self._wait(POLL_INTERVAL)
 
     def _find(self, before: float, mark: float) -> list[checks.Finding]:
         """Run all checks once, record what they leave out, and return what they find."""

@@ -251,32 +251,52 @@ def find_transfers(
     # Newest first. The index of an event that has not been read is an upper bound.
     heap = sorted((-index, origin) for index, origin in heads)
     read = cached = cache(read)
-    unfinished, finished = list[Transfer](), list[Transfer]()
-    began = 0  # the index of the newest file's first piece; a transfer that ended before that was given up
-    while heap and -heap[0][0] >= began and cached.cache_info().currsize < MAX_READS:
-        place, origin = heap[0]
-        if (found := read(origin)) is None:
+    newest: Transfer | None = None
+    unfinished: list[Transfer] = []
+    began = 0  # the index of the newest file's first piece
+    while heap and cached.cache_info().currsize < MAX_READS:
+        negated_index, origin = heap[0]
+        index = -negated_index
+        if index < began:
+            break  # a transfer that ended before the newest file began was given up
+        found = read(origin)
+        if found is None:
             break
-        if found.topic_index < -place:
+        if found.topic_index < index:  # another sequence may have a newer event
             heapq.heapreplace(heap, (-found.topic_index, origin))
             continue
         heapq.heappop(heap)
         piece = Piece.of(found.detail)
-        first = origin.seq - (0 if piece is None else piece.offset // piece.step)
+        earlier_pieces = 0 if piece is None else piece.offset // piece.step
+        first = origin.seq - earlier_pieces
         if piece is not None and first > 0:
-            state: Any = "finished" if piece.is_last else "sending" if found.age < STALL_TIMEOUT else "stalled"
-            content = piece.sha256, piece.size, piece.step
-            transfer = Transfer(*content, *origin[:2], first, found.oldest, state, found.at, piece.label, piece.sent_at)
+            transfer = _transfer_up_to(piece, found, origin._replace(seq=first))
             if piece.is_last:
                 start = read(transfer.origin(first))
-                if not finished or (start and _is_overtaken(finished[0], start, found, read)):
-                    finished, began = [transfer], start.topic_index if start else 0
-                place = -start.topic_index if start else 0
-            elif state == "sending" or not finished:
+                index = start.topic_index if start else 0
+                if newest is None or (start and _is_overtaken(newest, start, found, read)):
+                    newest = transfer
+                    began = index
+            elif transfer.state == "sending" or newest is None:  # a newer file makes a stalled transfer irrelevant
                 unfinished.append(transfer)
-        if first > 1:
-            heapq.heappush(heap, (place + 1, origin._replace(seq=first - 1)))
-    return [*finished, *unfinished[:MAX_SENDING]], bool(heap) and not finished
+        if first > 1:  # go on with the sequence's event before this transfer
+            heapq.heappush(heap, (-(index - 1), origin._replace(seq=first - 1)))
+    finished = [] if newest is None else [newest]
+    is_cut = newest is None and bool(heap)
+    return [*finished, *unfinished[:MAX_SENDING]], is_cut
+
+
+def _transfer_up_to(piece: Piece, found: Found, first: Origin) -> Transfer:
+    """Return the transfer that began at ``first``, and whose newest piece is in the event ``found``."""
+    state: Literal["finished", "sending", "stalled"]
+    if piece.is_last:
+        state = "finished"
+    elif found.age < STALL_TIMEOUT:
+        state = "sending"
+    else:
+        state = "stalled"
+    content = piece.sha256, piece.size, piece.step
+    return Transfer(*content, *first, found.oldest, state, found.at, piece.label, piece.sent_at)
 
 
 def _is_overtaken(transfer: Transfer, start: Found, end: Found, read: Callable[[Origin], Found | None]) -> bool:

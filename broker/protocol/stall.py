@@ -127,38 +127,57 @@ class StallDetector:
         Call this every POLL_INTERVAL seconds until it returns ``"leave"``. ``is_direct`` says whether the path in use
         bypasses relays.
         """
-        (then, last), self._last = self._last or (now, progress), (now, progress)
+        then, last = self._last or (now, progress)
+        self._last = now, progress
         flowing = progress.packets > last.packets
         if self._was_direct and progress.path != last.path:
-            if self._silence or not flowing:
-                self._lost_direct_path = True
-            else:
-                self._grace, self._waited, self._at_probe = max(self._grace, DIRECT_PATH_GRACE), 0.0, None
+            self._on_direct_path_lost(in_outage=bool(self._silence) or not flowing)
         self._was_direct = is_direct
         counted = self._count_time(min(now - then, MAX_COUNTED_INTERVAL), flowing)
-        if self._awaits_direct_path and is_direct:
-            self._grace, self._awaits_direct_path = min(self._grace, DIRECT_PATH_GRACE), False
+        if self._awaits_direct_path and is_direct:  # the check resumes early (rule 6)
+            self._grace = min(self._grace, DIRECT_PATH_GRACE)
+            self._awaits_direct_path = False
         self._note_signs(last, progress, counted)
         self._note_acks(last, progress, counted)
+
         wait = max(self._half_timeout, ROUND_TRIPS * progress.rtt)
-        if flowing and self.unheard >= 4 * wait:
+        timeout = 2 * wait  # once before the probe, and once after it
+        if flowing and self.unheard >= 2 * timeout:  # it works in one direction only (rule 4)
             return "leave"
         has_sign = progress.awaits_acknowledgement or self._unreadable or self._moved or self._at_probe
         may_be_stuck = self._doubts_sending or (has_sign and not self._has_advanced(last, progress))
-        if progress.is_only_path or not may_be_stuck:
-            self._waited, self._at_probe = 0.0, None
+        if progress.is_only_path or not may_be_stuck:  # rules 1 and 2
+            self._restart_check()
             return None
         self._waited += counted
         if not flowing or self._grace or self._waited < wait:
             return None
+        return self._on_sign_lasted(progress)
+
+    def _on_direct_path_lost(self, *, in_outage: bool) -> None:
+        if in_outage:
+            self._lost_direct_path = True  # `_end_outage` applies rule 6
+        else:  # a probe may have been lost with the path (rule 7)
+            self._grace = max(self._grace, DIRECT_PATH_GRACE)
+            self._restart_check()
+
+    def _restart_check(self) -> None:
+        self._waited = 0.0
+        self._at_probe = None
+
+    def _on_sign_lasted(self, progress: Progress) -> Effect | None:
+        """Ask for a probe or, if one has had its time, judge what has happened since (rule 3)."""
         if self._at_probe is None:
-            self._waited, self._at_probe = 0.0, progress
+            self._at_probe = progress
+            self._waited = 0.0
             self._unreadable = self._moved = False
             return "ask"
-        if self._unreadable or (progress.awaits_acknowledgement and progress.packet_acks > self._at_probe.packet_acks):
+        are_packets_acknowledged = progress.packet_acks > self._at_probe.packet_acks
+        is_sending_stuck = progress.awaits_acknowledgement and are_packets_acknowledged
+        if self._unreadable or is_sending_stuck:
             return "leave"
         if not progress.awaits_acknowledgement:
-            self._waited, self._at_probe = 0.0, None  # the hub is slow to answer, but nothing is stuck
+            self._restart_check()  # the hub is slow to answer, but nothing is stuck
         return None
 
     def _count_time(self, passed: float, flowing: bool) -> float:

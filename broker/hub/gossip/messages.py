@@ -85,49 +85,64 @@ class SwarmMessages(Component):
             self._on_invitation(session, InvitationMessage.read(detail))
             return
         message = SwarmStateMessage.read(detail)
-        topic, generation, joined, want = message.topic, message.generation, message.joined, message.want
-        swarms, now = self._swarms, self._clock.monotonic()
+        topic = message.topic
+        swarms = self._swarms
+        now = self._clock.monotonic()
         if message.place is None or not all(map(swarms.directory.admits, message.place.neighbours)):
             message = replace(message, place=None)
             swarms.directory.peers.allow(session.peer)  # its list may be from an earlier connection, and stale
         swarm = swarms.by_topic.get(topic)
         if session.peer in swarms.linked and (swarm is None or session.peer not in swarm.overlay):
             return  # a late reply to an invitation
-        if not (joined or want or message.linked):
+        takes_part = message.joined or message.want or message.linked
+        if not takes_part:
             if swarm is not None:
                 if not message.pin:
                     swarm.selector.change("withdrawal", session.peer)
                 swarm.membership.on_report(session.peer, message, now)
             return
-        wants_gossip = message.pin or (want and not generation)
-        if swarm is None and not wants_gossip and swarms.uplink.has_failed(topic, now):
-            self._dismiss(session, topic)  # the first dismissal is still on its way
-            return
-        if swarm is None and (swarm := self._open(session, topic, standby=message.mode == "standby")) is None:
-            return
+        # With a generation, ``want`` only asks for another invitation to a swarm that the spoke knows.
+        wants_gossip = message.pin or (message.want and not message.generation)
+        if swarm is None:
+            if not wants_gossip and swarms.uplink.has_failed(topic, now):
+                # The first dismissal is still on its way. Opening the swarm again would defeat the backoff.
+                self._dismiss(session, topic)
+                return
+            swarm = self._open(session, topic, standby=message.mode == "standby")
+            if swarm is None:
+                return
         if not swarms.directory.may_join(session.peer, topic):
             self._refuse(session, topic)
-            return
-        was_pinned = swarm.selector.is_pinned
-        if wants_gossip and swarm.selector.setting == "stream":
+        elif wants_gossip and swarm.selector.setting == "stream":
             self._refuse_no_swarm(session, topic)
-            return
+        else:
+            self._update_pin(session, swarm, now, wants_gossip=wants_gossip)
+            self._admit(session, swarm, message, now)
+
+    def _update_pin(self, session: Session, swarm: TopicSwarm, now: float, *, wants_gossip: bool) -> None:
+        """Record that a member asks for gossip, or no longer does."""
+        swarms = self._swarms
         if wants_gossip:
+            was_pinned = swarm.selector.is_pinned
             swarms.change_mode(swarm, "request", now, session.peer)
+            if not was_pinned:  # without a request, each hub decides on a swarm of its own
+                swarms.invite_hubs(swarm)
         elif not session.is_hub and swarms.directory.is_managed(session.peer):
             swarms.change_mode(swarm, "withdrawal", now, session.peer)
-        if wants_gossip and not was_pinned:
-            swarms.invite_hubs(swarm)
-        subscribes = self._subscriptions.matches(session.peer, topic)
+
+    def _admit(self, session: Session, swarm: TopicSwarm, message: SwarmStateMessage, now: float) -> None:
+        """Make a connection a member of a swarm, unless it is one, and apply its report."""
+        subscribes = self._subscriptions.matches(session.peer, message.topic)
         swarm.membership.admit(session.peer, subscribes=subscribes, now=now, requested=True)
         if message.lagged and session.peer in swarm.overlay:
             swarm.pacing.on_overrun(now)
         swarm.membership.on_report(session.peer, message, now)
-        if message.parent and (parent := swarms.directory.newest_connection(message.parent)) is not None:
-            peers = swarms.directory.peers
+        directory = self._swarms.directory
+        parent = directory.newest_connection(message.parent) if message.parent else None
+        if parent is not None:  # a local link shows that two spokes share a line; a shared address does not
             round_trip = (message.parent_ms or 0) / 1_000  # spokes before 0.6.0 report none
-            peers.sites.on_link(session.peer, parent, round_trip, peers.round_trip(session.peer))
-        if joined and session.is_hub:
+            directory.peers.sites.on_link(session.peer, parent, round_trip, directory.peers.round_trip(session.peer))
+        if message.joined and session.is_hub:
             self._lagging.send_heads(swarm.state, session.peer)
 
     def _open(self, session: Session, topic: str, *, standby: bool) -> TopicSwarm | None:

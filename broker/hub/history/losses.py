@@ -25,7 +25,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, field
 from itertools import pairwise
 from random import Random
-from typing import Annotated, Final, NamedTuple, Protocol, TypeVar
+from typing import Annotated, Any, Final, NamedTuple, Protocol, TypeVar
 
 import orjson
 
@@ -254,34 +254,60 @@ class Losses(StoreListener):
     def _restore_watermarks(self, saved_state: HubState, newest: int, *, alone: bool) -> None:
         """Continue the incarnation of a store whose events go up to the watermark ``newest``, or fork from it."""
         kind, key = INCARNATION_RECORD
-        records, rules = self._store.records(kind), self._store.rules
+        records = self._store.records(kind)
         record = records.get(key)
-        former = record or records.get(FORMER_INCARNATION_RECORD[1])
+        former = record or records.get(FORMER_INCARNATION_RECORD[1])  # a restore moves the record there
         self._evicted = _TopicTable(sorted(self._store.records(EVICTED_RECORDS).items(), key=lambda one: one[1]))
-        number = self.saved_watermark = max(newest, former["number"] if former else 0) + RESTART_INCREMENT
-        self._rule_sets = [(rules, -1)]
-        if record and (saved_state.port is None or saved_state.life == record["life"]):
-            self.incarnation, forgot = record["life"], (saved_state.mark[1] if saved_state.mark else number) - 1
-            self._lost_through, self._forks = record.get("lost", -1), record.get("forks", {})
-            self._forgotten_through = record["forgot"] if alone else max(forgot, record["forgot"])
-            rule_sets = [*record["eras"][:-1], (record["eras"][-1][0], forgot)]
-            self._rule_sets = [*((of, watermark) for of, watermark in rule_sets if of != rules), (rules, forgot)]
-            if len(self._rule_sets) > MAX_RULE_SETS:
-                self._forgotten_through = max(self._forgotten_through, self._rule_sets.pop(0)[1])
+        recorded = former["number"] if former else 0
+        self.saved_watermark = max(newest, recorded) + RESTART_INCREMENT
+        has_run_before = saved_state.port is not None
+        if record and (not has_run_before or saved_state.life == record["life"]):
+            self._continue_incarnation(record, saved_state, alone=alone)
         else:
-            if newest or saved_state.port is not None:
-                self._forgotten_through = number - 1
-            if newest and former:
-                self._forks = dict([*former.get("forks", {}).items(), (former["life"], newest + 1)][-MAX_FORKS:])
-            self._store.put(*FORMER_INCARNATION_RECORD, None)
-            has_groups = bool(self._store.records(GROUP_RECORDS))
-            if not record and (newest or has_groups):
-                self._report_loss("was restored from a backup")
-            elif not record and saved_state.life:
-                self._report_loss("is empty, although the hub has had one before")
-            elif saved_state.life or has_groups:  # otherwise this is the hub's first store, which is no loss
-                self._report_loss("is not the one that the hub last ran with")
+            self._begin_incarnation(former, newest, has_run_before=has_run_before)
+            self._report_other_store(has_record=bool(record), has_events=bool(newest), had_store=bool(saved_state.life))
         self._save_watermarks()
+
+    def _continue_incarnation(self, record: dict[str, Any], saved_state: HubState, *, alone: bool) -> None:
+        """Take over the stored incarnation, and note that the restart has lost the events that were not stored."""
+        self.incarnation = record["life"]
+        self._lost_through = record.get("lost", -1)
+        self._forks = record.get("forks", {})
+        # A subscriber with the watermark of a clean shutdown has missed nothing. After a crash, any may have.
+        first_complete = saved_state.mark[1] if saved_state.mark else self.saved_watermark
+        unstored_through = first_complete - 1
+        self._forgotten_through = record["forgot"]
+        if not alone:  # other hubs may have accepted events of any topic meanwhile
+            self._forgotten_through = max(self._forgotten_through, unstored_through)
+
+        *earlier, (last_rules, _) = record["eras"]
+        past = [*earlier, (last_rules, unstored_through)]
+        current = self._store.rules
+        self._rule_sets = [(rules, watermark) for rules, watermark in past if rules != current]
+        self._rule_sets.append((current, unstored_through))
+        if len(self._rule_sets) > MAX_RULE_SETS:
+            _, watermark = self._rule_sets.pop(0)  # without those rules, no topic is known to have been stored
+            self._forgotten_through = max(self._forgotten_through, watermark)
+
+    def _begin_incarnation(self, former: dict[str, Any] | None, newest: int, *, has_run_before: bool) -> None:
+        """Begin an incarnation that shares the events up to the watermark ``newest`` with the ``former`` one."""
+        self._rule_sets = [(self._store.rules, -1)]
+        if newest or has_run_before:
+            self._forgotten_through = self.saved_watermark - 1
+        if newest and former:
+            forks = [*former.get("forks", {}).items(), (former["life"], newest + 1)]
+            self._forks = dict(forks[-MAX_FORKS:])
+        self._store.put(*FORMER_INCARNATION_RECORD, None)
+
+    def _report_other_store(self, *, has_record: bool, has_events: bool, had_store: bool) -> None:
+        """Report why the store does not continue the hub's incarnation, if that is a loss."""
+        has_groups = bool(self._store.records(GROUP_RECORDS))
+        if not has_record and (has_events or has_groups):
+            self._report_loss("was restored from a backup")
+        elif not has_record and had_store:
+            self._report_loss("is empty, although the hub has had one before")
+        elif had_store or has_groups:  # otherwise this is the hub's first store, which is no loss
+            self._report_loss("is not the one that the hub last ran with")
 
     def _report_loss(self, cause: str) -> None:
         """Log and record that the store has lost events. One commit has this and the new incarnation, so no restart

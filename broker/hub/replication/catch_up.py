@@ -180,27 +180,49 @@ class CatchUps(Component):
     def _finish(self, peer: int, topic: str) -> None:
         """Give up on banned publishers, and withdraw the last value if an event that will not come has replaced it."""
         end = self._ends[peer, topic]
-        state, ring, ingress, last = end.state, end.state.ring, end.state.ingress, end.message.last
+        state = end.state
+        ingress = state.ingress
         if end.message.more or state.throttled or state.queued:
-            return
+            return  # the message is incomplete, or events have yet to reach the ring
         del self._ends[peer, topic]
-        if self._context.topics.by_name.get(topic) is not state or not isinstance(ingress, OrderedIngress):
-            return
-        directory = self._context.directory
+        is_open = self._context.topics.by_name.get(topic) is state
+        if is_open and isinstance(ingress, OrderedIngress):
+            self._give_up_on_banned(end, ingress)
+            self._withdraw_replaced_value(end, ingress)
+
+    def _give_up_on_banned(self, end: _End, ingress: OrderedIngress) -> None:
+        """Mark the missing events of banned publishers as lost. This hub refuses them, so waiting would not help."""
         for key in ingress.heads_beyond_ring():
-            if directory.is_banned(key[0]) and end.had.get(key, 0) > ring.newest(*key):
-                ingress.mark_lost(key, ring.newest(*key) + 1, end.had[key])
-        newest = ring.origin_before(ring.next_index)
-        if last is None or (ring.next_index and not (newest and newest.seq <= end.had.get(newest[:2], 0))):
+            own_newest = end.state.ring.newest(*key)
+            their_newest = end.had.get(key, 0)
+            if self._context.directory.is_banned(key[0]) and their_newest > own_newest:
+                ingress.mark_lost(key, own_newest + 1, their_newest)
+
+    def _withdraw_replaced_value(self, end: _End, ingress: OrderedIngress) -> None:
+        """Stop serving the newest event as the last value if the other hub knows a successor that will not come."""
+        state = end.state
+        ring = state.ring
+        their_last = end.message.last
+        if their_last is None:
             return
-        may_come = directory.may_publish(last[0], topic) and any(ingress.gaps_in((*last, last[2])))
-        is_lost = ring.newest(*last[:2]) < last[2] and not may_come
-        if is_lost or (newest == last and end.message.value == "replaced"):
-            if is_lost or state.replaced != ring.next_index:
-                state.lost_value = {last[:2]: last[2]} if end.message.value == "kept" else {}
-            state.replaced = ring.next_index
-            if state.stored and newest:  # the commit of the newest event sets ``expires``
-                self._context.store.when_stored(partial(self._store_replaced, state))
+        own_last = ring.origin_before(ring.next_index)
+        they_had_own_last = own_last and own_last.seq <= end.had.get(own_last[:2], 0)
+        if ring.next_index and not they_had_own_last:
+            return  # this hub's event may be the later one
+        publisher, epoch, seq = their_last
+        may_publish = self._context.directory.may_publish(publisher, state.topic)
+        may_come = may_publish and any(ingress.gaps_in((publisher, epoch, seq, seq)))
+        is_lost = ring.newest(publisher, epoch) < seq and not may_come
+        is_withdrawn_there = own_last == their_last and end.message.value == "replaced"
+        if not (is_lost or is_withdrawn_there):
+            return
+        was_withdrawn = state.replaced == ring.next_index
+        if is_lost or not was_withdrawn:
+            # A successor that is no last value any more, as after its ttl, is no loss to a reader of last values.
+            state.lost_value = {(publisher, epoch): seq} if end.message.value == "kept" else {}
+        state.replaced = ring.next_index
+        if state.stored and own_last:  # the commit of the newest event sets ``expires``
+            self._context.store.when_stored(partial(self._store_replaced, state))
 
     def _store_replaced(self, state: TopicState) -> None:
         if state.is_replaced and state.stored and self._context.store.topics.get(state.topic) is state.stored:

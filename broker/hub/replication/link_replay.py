@@ -120,30 +120,48 @@ class LinkReplay:
 
     def _make_page(self, then: Callable[[list[bytes], bool], None], end: int, runs: list[StoredRun]) -> None:
         """Build a page from the runs that were read. If there are none, the replay goes on at the index ``end``."""
-        ring, now = self.state.ring, self._store.now()
-        frames, lacking, expired = list[bytes](), list[Span](), list[Span]()
+        ring = self.state.ring
+        now = self._store.now()
+        frames: list[bytes] = []
+        lacking: list[Span] = []
+        expired: list[Span] = []
         expiring: list[tuple[str, str, int, int, int]] = []
-
-        def pass_to(key: Key, last: int, spans: list[Span]) -> range:
-            seqs = self.wanted.get(key, range(0))
-            if passed := seqs[: max(0, last + 1 - seqs.start)]:
-                spans.append((*key, passed[0], passed[-1]))
-                self.wanted[key] = seqs[len(passed) :]
-            return passed
-
         for key in self.wanted:
-            if one := ring.sequences.get(*key):
-                pass_to(key, one.removed if self.state.stored else ring.oldest_seq(one) - 1, lacking)
+            if sequence := ring.sequences.get(*key):
+                last_removed = sequence.removed if self.state.stored else ring.oldest_seq(sequence) - 1
+                lacking += self._skip_through(key, last_removed)
         for run in runs:
-            for part, reason in sift(run, now, self._max_frame_bytes) if run.start < self._end else ():
-                pass_to(key := (part.publisher, part.epoch), part.first - 1, lacking)
-                if reason:
-                    pass_to(key, part.last, expired if reason == "expired" else lacking)
-                elif seqs := pass_to(key, part.last, []):
+            if run.start >= self._end:
+                continue  # it came after the offer
+            for part, unsendable in sift(run, now, self._max_frame_bytes):
+                key = part.publisher, part.epoch
+                lacking += self._skip_through(key, part.first - 1)  # a sequence is read in order
+                if unsendable == "expired":
+                    expired += self._skip_through(key, part.last)
+                elif unsendable:
+                    lacking += self._skip_through(key, part.last)
+                elif seqs := self._take_through(key, part.last):
                     frames += part.frames[seqs.start - part.first : seqs.stop - part.first]
                     if part.expires:
-                        expiring.append((*key, seqs[0], seqs[-1], math.ceil(1000 * (part.expires - now))))
+                        left_ms = math.ceil(1000 * (part.expires - now))  # unlike a time, this needs no common clock
+                        expiring.append((*key, seqs[0], seqs[-1], left_ms))
         self._index = runs[-1].end if runs else end
-        self.wanted = {key: seqs for key, seqs in self.wanted.items() if seqs and self._index < self._end}
+        if self._index < self._end:
+            self.wanted = {key: seqs for key, seqs in self.wanted.items() if seqs}
+        else:
+            self.wanted = {}
         page = ReplayStep(self.state.topic, self.id, "page", tuple(lacking), tuple(expired), tuple(expiring))
         then([*page.chunks(self._max_frame_bytes), *frames], bool(lacking))
+
+    def _take_through(self, key: Key, last: int) -> range:
+        """Remove a sequence's numbers up to ``last`` from those that are wanted, and return them."""
+        wanted = self.wanted.get(key, range(0))
+        taken = range(wanted.start, min(last + 1, wanted.stop))
+        if taken:
+            self.wanted[key] = range(taken.stop, wanted.stop)
+        return taken
+
+    def _skip_through(self, key: Key, last: int) -> list[Span]:
+        """Give up a sequence's wanted events up to ``last``, and return their span if there are any."""
+        skipped = self._take_through(key, last)
+        return [(*key, skipped[0], skipped[-1])] if skipped else []

@@ -427,24 +427,36 @@ class Overlay:
             return
         is_current = report.generation == self.generation
         may_ask = member.version > 1 or not self._in_reserve(member)  # a legacy spoke cannot be told to wait
-        if may_ask and (report.want or (report.joined and not is_current)):
+        needs_invitation = report.want or (report.joined and not is_current)
+        if may_ask and needs_invitation:
             self._timers.by(max(member.invited_at + MIN_INVITATION_INTERVAL, now), self._reinvite, member)
         if self._in_reserve(member):
             return
-        member.linked, member.linked_parent = report.linked or (report.joined and member.version < 2), report.parent
-        if member in self._founders and (report.joined or member.linked > member.has_linked):
+        self._note_links(member, report, now)
+        if report.joined and is_current:
+            self._on_joined(member, report.place, now)
+        elif member in self._claims:  # a claim holds only while the member is joined
+            self._replace(member, now)
+        if (self._check, member) in self._timers.due:
+            # It has answered, so it no longer needs the whole ANSWER_TIMEOUT.
+            deadline = max(member.invited_at + LINK_TIMEOUT, now + STREAM_OVERLAP)
+            self._timers.by(deadline, self._check, member)
+        self._watch(member, now + LINK_TIMEOUT)
+
+    def _note_links(self, member: Member, report: SwarmStateMessage, now: float) -> None:
+        """Record the links that a member reports, by which `_check` later decides who is at fault."""
+        reports_links = member.version >= 2
+        member.linked = report.linked or (report.joined and not reports_links)
+        member.linked_parent = report.parent
+        is_first_link = member.linked and not member.has_linked
+        if member in self._founders and (report.joined or is_first_link):
             self._formed_at = now
         member.has_linked |= member.linked
         member.has_reported = True
-        if (parent := self._by_node.get(report.parent or "")) is not None and parent.site == member.site:
-            member.has_linked_at_site = parent.has_linked_at_site = True
-        if report.joined and is_current:
-            self._on_joined(member, report.place, now)
-        elif member in self._claims:
-            self._replace(member, now)
-        if (self._check, member) in self._timers.due:
-            self._timers.by(max(member.invited_at + LINK_TIMEOUT, now + STREAM_OVERLAP), self._check, member)
-        self._watch(member, now + LINK_TIMEOUT)
+        parent = self._by_node.get(report.parent or "")
+        if parent is not None and parent.site == member.site:
+            member.has_linked_at_site = True
+            parent.has_linked_at_site = True
 
     def on_located(self, peer: int, location: Location, now: float) -> None:
         """Move a member that was placed before it had a direct path to the hub, now that its site is known."""
@@ -460,22 +472,32 @@ class Overlay:
 
     def on_lagging(self, lagging: Iterable[Lagging], now: float) -> list[Lagging]:
         """Replace the parents that make members late, put other late members in reserve, and return the latter."""
-        members, nodes = self._members, self._topology.nodes
-        found = [] if self.ending else [one for one in lagging if one.peer in members]
-        late = {nodes[node_id] for one in found if (node_id := members[one.peer].node_id) in nodes}
+        if self.ending:
+            return []
+        members = self._members
+        nodes = self._topology.nodes
+        found = [one for one in lagging if one.peer in members]
+        late_ids = [members[one.peer].node_id for one in found]
+        late = {nodes[node_id] for node_id in late_ids if node_id in nodes}
         faulty: dict[Node, None] = {}
         demoted: list[tuple[int, Lagging]] = []
-        for one in (one for one in found if one.remedy != "wait"):
-            member, above = members[one.peer], list(_ancestors(nodes.get(members[one.peer].node_id)))
-            is_below_late = bool(above) and above[0] in late
-            siblings = above[0].children if len(above) > 1 and not is_below_late else []
-            is_parents_fault = len(siblings) > 1 and late.issuperset(siblings) and not member.was_late
+        for one in found:
+            if one.remedy == "wait":
+                continue
+            member = members[one.peer]
+            ancestors = list(_ancestors(nodes.get(member.node_id)))  # from its parent to the hub
+            depth = len(ancestors)
+            is_parent_late = depth > 0 and ancestors[0] in late
+            may_accuse = depth > 1 and not member.was_late  # never the hub, and only once
+            is_parents_fault = may_accuse and _delays_children(ancestors[0], late)
             if is_parents_fault:
-                faulty[above[0]], member.was_late = None, True
-            if self._topology.can_feed_site(member.node_id):
+                faulty[ancestors[0]] = None
+                member.was_late = True
+            is_own_fault = not (is_parents_fault or is_parent_late)
+            if self._topology.can_feed_site(member.node_id):  # rule 4
                 self._topology.feed_site(member.node_id)
-            elif one.remedy == "stream" or not (is_parents_fault or is_below_late):
-                demoted.append((-len(above), one))
+            elif one.remedy == "stream" or is_own_fault:
+                demoted.append((-depth, one))
         for _, one in sorted(demoted):  # from the leaves up, so that no healthy member inherits a place among them
             self._suspend(members[one.peer], now, slow=one.slow)
         for node in sorted(faulty, key=lambda node: len(node.children)):  # so that none takes another's place
@@ -758,33 +780,43 @@ class Overlay:
         """Act on a member that has missed its deadline."""
         node = self._topology.nodes[member.node_id]
         parent = node.parent or self._topology.hub
-        siblings = (self._by_node[child.id] for child in parent.children)
-        is_within_site = node.site == parent.site
-        is_credible = len(parent.children) > 1 or (is_within_site and self._site_has_linked(member))
-        may_accuse = member.linked and parent.id != self._hub and is_credible
+        # The tree has changed since its invitation, so it has had no chance to link with this parent.
         has_moved = member.linked and member.place is not None and member.place.parent != parent.id
+        # Behind carrier-grade NAT, spokes that share an address may be unable to reach each other (rule 8).
+        is_within_site = node.site == parent.site
         may_be_stranger = self.shares_site(member.peer) and (is_within_site or not member.linked)
         reaches_nobody = not (member.has_linked or may_be_stranger)
         fails_like_most = reaches_nobody and member in self._founders and self._is_nearly_empty
-        if fails_like_most and now < self._formed_at + STALLED_TIME:
+        if fails_like_most and now < self._formed_at + STALLED_TIME:  # another place would not help (rule 9)
             self._timers.set(self._formed_at + STALLED_TIME, self._check, member)
             return
-        # Unlinked behind such a router, it would fail with any parent but one with a public address, which come first.
+
+        # If its router changes ports, only a parent with a public address can work, and those were offered first.
         if fails_like_most or (reaches_nobody and member.changes_ports):
             member.attempts = MAX_JOIN_ATTEMPTS
         elif not has_moved:
             member.attempts += 1
         self._timers.set(now + LINK_TIMEOUT, self._check, member)
+
         if member.attempts >= MAX_JOIN_ATTEMPTS:
             self._suspend(member, now)
         elif has_moved or self._is_attached(member):
             return  # the fault is further up
-        elif may_accuse and not any(map(self._is_attached, siblings)):
+        elif self._is_parent_unreachable(member, parent, is_within_site=is_within_site):
             self._blame(self._by_node[parent.id], now)
         elif may_be_stranger:
             self._split_site(member, now)
         else:
             self._blame(member, now, parent.id)
+
+    def _is_parent_unreachable(self, member: Member, parent: Node, *, is_within_site: bool) -> bool:
+        """Return whether it is the parent's fault that a member has not linked with it (rule 3)."""
+        if not member.linked or parent.id == self._hub:
+            return False
+        # One failed link does not show which end is at fault, except in a site where other links have worked.
+        is_credible = len(parent.children) > 1 or (is_within_site and self._site_has_linked(member))
+        children = (self._by_node[child.id] for child in parent.children)
+        return is_credible and not any(map(self._is_attached, children))
 
     def _split_site(self, member: Member, now: float) -> None:
         """Take a member out of its site, and the others too if most have tried and no two have linked."""
@@ -883,37 +915,60 @@ class Overlay:
                 self._invite(member, now, is_owed=is_owed)
 
     def _invite(self, member: Member, now: float, *, is_owed: bool) -> None:
-        peer, before = member.peer, member.place
-        if not member.version:
+        """Tell a member who may link with it, and invite it if there is news for it or an invitation ``is_owed``."""
+        peer = member.peer
+        if not member.version:  # another hub has no place, and links with this hub and its first member
             member.invited_at = now
-            self._effects.append(Invite(peer, (self._hub, *filter(None, [self._topology.first]))))
+            first = [self._topology.first] if self._topology.first else []
+            self._effects.append(Invite(peer, (self._hub, *first)))
             return
-        place = self._topology.place(member.node_id) if self._has_place(member) else None
-        if place is not None and len(self) <= HUB_CHILDREN:
-            place = replace(place, small=True)
-        if place is not None and member.node_id == self._first:
-            foreign = (one for spokes in self._hubs.values() for one in spokes if one not in self._by_node)
-            place = replace(place, spares=(*place.spares, *islice(foreign, CONTACTS)))
-        member.place, is_new = place, place != before or not member.has_addresses
+        before = member.place
+        place = member.place = self._place_to_send(member)
         self._effects.append(AllowPeers(peer, self.acquaintances(peer)))
-        if not (is_new or is_owed):
+        has_news = place != before or not member.has_addresses
+        if not (has_news or is_owed):
             return
-        if member in self._founders and member.invited_at == -math.inf:
+        is_first_invitation = member.invited_at == -math.inf
+        if member in self._founders and is_first_invitation:
             self._formed_at = now
-        member.invited_at, member.has_addresses = now, True
+        member.invited_at = now
+        member.has_addresses = True
+
         contacts = tuple(other.node_id for other in member.contacts)
-        has_moved = place is not None and (before is None or before.parent != place.parent)
         if self._in_reserve(member):
-            self._effects += [Invite(peer, contacts, reserve=True)] if member.version > 1 else []
-        elif member.version == 3 and (place or member in self._claims):
-            patience = SITE_PATIENCE if self.shares_site(peer) else 0.0 if self.mode == "gossip" else PATIENCE
-            named = tuple(dict.fromkeys((*place.neighbours, *contacts))) if place and is_new else ()
-            self._effects.append(Invite(peer, named, place=place if is_new else None, patience=patience))
+            if member.version > 1:  # a legacy spoke cannot be told to wait
+                self._effects.append(Invite(peer, contacts, reserve=True))
+        elif member.version == 3 and place and has_news:
+            named = tuple(dict.fromkeys((*place.neighbours, *contacts)))
+            self._effects.append(Invite(peer, named, place=place, patience=self._patience(member)))
+        elif member.version == 3 and (place or member in self._claims):  # it keeps the place that it has
+            self._effects.append(Invite(peer, patience=self._patience(member)))
         elif place is not None:
             self._invite_older(member, place, before)
-        if has_moved and member.linked:
-            self._timers.cancel(self._check, member)
+
+        has_new_parent = place is not None and (before is None or before.parent != place.parent)
+        if has_new_parent and member.linked:
+            self._timers.cancel(self._check, member)  # that deadline was for the former parent
         self._watch(member, now + ANSWER_TIMEOUT)
+
+    def _place_to_send(self, member: Member) -> Place | None:
+        if not self._has_place(member):
+            return None
+        place = self._topology.place(member.node_id)
+        if len(self) <= HUB_CHILDREN:
+            place = replace(place, small=True)
+        if member.node_id == self._first:  # its links to other hubs' spokes keep the swarm whole without the hubs
+            foreign = (one for spokes in self._hubs.values() for one in spokes if one not in self._by_node)
+            place = replace(place, spares=(*place.spares, *islice(foreign, CONTACTS)))
+        return place
+
+    def _patience(self, member: Member) -> float:
+        """Return the seconds by which a member's parent may be behind a spare neighbour."""
+        if self.shares_site(member.peer):
+            return SITE_PATIENCE
+        if self.mode == "gossip":  # events can start at any member, and so need not come from the parent
+            return 0.0
+        return PATIENCE
 
     def _invite_older(self, member: Member, place: Place, before: Place | None) -> None:
         """Invite a spoke without ``gossip/3``, which dials up to four of the named peers, and only until it joins."""
@@ -930,6 +985,11 @@ class Overlay:
 def _ancestors(node: Node | None) -> Iterator[Node]:
     while node is not None and (node := node.parent) is not None:
         yield node
+
+
+def _delays_children(parent: Node, late: set[Node]) -> bool:
+    """Return whether a parent is on time itself, and has several children that are all late (rule 3)."""
+    return parent not in late and len(parent.children) > 1 and late.issuperset(parent.children)
 
 
 def _site(member: Member) -> str:

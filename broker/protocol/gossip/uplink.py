@@ -152,31 +152,52 @@ class Ramp:
 
     def update(self, acknowledged: int, now: float) -> Literal["full", "lines", "unknown"] | None:
         """Note the total bytes that distant peers have acknowledged, and return the result once there is one."""
-        has_paused, self._updated_at = now > self._updated_at + self._stage / 2, now
+        has_paused = now > self._updated_at + self._stage / 2
+        self._updated_at = now
         self._was_starved |= has_paused  # the hub was busy with something else
         if now < self._began + self._stage:
             return None
         rate = (acknowledged - self._total) / (now - self._began)
-        rate = rate if self._stages else min(rate, FIRST_WINDOW / self._stage)  # the rest was sent earlier
-        if self._stages == 1 and GROWTH * rate < self._best:  # the first stage included other subscribers' bytes
-            self._best, self._was_starved = 0.0, True
-        self.line_rate = max(self.line_rate, rate / self.members) if self._stages else 0.0
-        has_grown, is_valid = rate > GROWTH * self._best, self._stages and not self._was_starved
-        self._best, self._stages = max(self._best, rate), self._stages + 1
-        self._began, self._total, self._was_starved = now, acknowledged, False
+        if self._stages:
+            self.line_rate = max(self.line_rate, rate / self.members)
+        else:
+            rate = min(rate, FIRST_WINDOW / self._stage)  # the rest was sent earlier
         self._uplink.on_carried(rate)
-        was_flat, self._is_flat = self._is_flat, bool(is_valid and not has_grown and self._best)
-        serves_few = 2 * len(self._served) < self.members  # the window has room for only a few large events
-        if self._is_flat and serves_few and not self._has_been_congested:
-            self._widening = WIDENING
-        elif self._is_flat and (was_flat or self._is_congested):
-            self._uplink.on_full(max((self._best + rate) / 2, self._best / GROWTH), now)
-            return "full"
-        serves_all = not self._halvings and 2 * len(self._served) > self._subscribers  # large events go to few at once
-        if is_valid and has_grown and serves_all and (self._has_doubled or was_flat):
-            return "lines"
-        self._has_doubled, self._halvings = self._halvings > 0, max(self._halvings - 1, 0)
+        result = self._judge_stage(rate, now)
+        self._stages += 1
+        self._began = now
+        self._total = acknowledged
+        self._was_starved = False
+        if result is not None:
+            return result
+        self._has_doubled = self._halvings > 0
+        self._halvings = max(self._halvings - 1, 0)
         return "unknown" if self._stages >= MAX_STAGES else None
+
+    def _judge_stage(self, rate: float, now: float) -> Literal["full", "lines"] | None:
+        """Compare the rate of the stage that has ended with the best before it, and return what that proves."""
+        is_comparable = self._stages > 0 and not self._was_starved
+        if self._stages == 1 and GROWTH * rate < self._best:  # the first stage included other subscribers' bytes
+            self._best = 0.0
+            is_comparable = False
+        has_grown = rate > GROWTH * self._best
+        self._best = max(self._best, rate)
+        was_flat = self._is_flat
+        self._is_flat = is_comparable and not has_grown and self._best > 0
+        if self._is_flat:
+            serves_few = 2 * len(self._served) < self.members  # the window has room for only a few large events
+            if serves_few and not self._has_been_congested:
+                self._widening = WIDENING
+            elif was_flat or self._is_congested:  # new members start slowly, so one flat stage alone proves nothing
+                bandwidth = max((self._best + rate) / 2, self._best / GROWTH)
+                self._uplink.on_full(bandwidth, now)
+                return "full"
+        elif is_comparable and has_grown:
+            # A large event goes to few members at once, whose slow start also looks like growth.
+            serves_most = not self._halvings and 2 * len(self._served) > self._subscribers
+            if serves_most and (self._has_doubled or was_flat):
+                return "lines"
+        return None
 
 
 class ConnectionReading(NamedTuple):

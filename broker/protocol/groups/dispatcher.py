@@ -599,24 +599,30 @@ class Dispatcher:
     def _next_queue(self, member: MemberState, now: float, wall: float) -> KeyQueue | None:
         """Return the per-key queue with the oldest event that this consumer group member may receive, or None."""
         if member.suspects and any(member.suspects.values()):
-            return None
+            return None  # it holds an isolated suspect (rule 3)
         if self._has_idle_member and member.queue_count > member.concurrency:
-            return None
+            return None  # it must first free a key for the idle member (rule 8)
         can_prefetch = member.can_prefetch
         while can_prefetch or member.queue_count < member.concurrency:
-            own = next(iter(member.extendable), None) if can_prefetch and member.extendable else None
-            free = self._first_due(self._free, now)
-            if self._suspects and not member.suspects and (suspect := self._first_due(self._suspects, now)) is not None:
-                if not member.in_flight or not self._must_isolate(suspect.waiting[0]):
-                    return suspect
-                if not self._emptying:
-                    self._emptying = True
-                    return None
+            # A further event of a key that the member holds cannot start yet, so it counts as prefetched.
+            own = next(iter(member.extendable)) if can_prefetch and member.extendable else None
+            free = self._first_due(self._free, now)  # this can move events to the suspects, so it comes first
+            if self._suspects and not member.suspects:
+                suspect = self._first_due(self._suspects, now)
+                if suspect is not None:
+                    must_empty_first = member.in_flight and self._must_isolate(suspect.waiting[0])
+                    if not must_empty_first:
+                        return suspect
+                    if not self._emptying:  # one member runs empty for it, and the others go on working
+                        self._emptying = True
+                        return None
             if free is not None and (own is None or free.waiting[0] < own.waiting[0]):
                 return free
             if own is not None:
                 return own
-            if (self.in_order and len(self._open) > len(member.in_flight)) or not self._open_more(wall):
+            # Further events would only wait behind those that block the one queue.
+            is_blocked = self.in_order and len(self._open) > len(member.in_flight)
+            if is_blocked or not self._open_more(wall):
                 self._has_idle_member |= member.queue_count < member.concurrency
                 break
         return None
@@ -652,41 +658,53 @@ class Dispatcher:
         hand or memory is full."""
         if self._bytes >= MAX_OPEN_BYTES:
             return False
-        capacity = min(OPEN_AT_ONCE, MAX_OPEN_EVENTS - self._count_queues(), MAX_QUEUED_EVENTS - len(self._open))
-        runs = self.progress.take_runs(capacity)
+        room_for_queues = MAX_OPEN_EVENTS - self._count_queues()
+        room_for_events = MAX_QUEUED_EVENTS - len(self._open)
+        runs = self.progress.take_runs(min(OPEN_AT_ONCE, room_for_queues, room_for_events))
         for track, (start, at, expires, frames, offsets) in runs:
             if 0 < expires <= wall:
                 self.progress.lose(track, start, start + len(frames), "expired")
-            settled, index = track.settled.edges, start - 1
-            for frame in frames:
-                index += 1
-                if settled and index < settled[-1] and index in track.settled:
+            settled_edges = track.settled.edges
+            # This runs for each event, so its steps are inline, and a cheap test precedes each costly one.
+            for index, frame in enumerate(frames, start):
+                if settled_edges and index < settled_edges[-1] and index in track.settled:
                     continue
                 id = track.topic, track.generation, index
-                if (item := self._open.get(id)) is None:
-                    if (key := "" if self.in_order else _key_in(frame)) is None:
+                item = self._open.get(id)
+                if item is None:
+                    key = "" if self.in_order else _key_in(frame)
+                    if key is None:
                         queue = KeyQueue(None, deque())
                     else:
                         queue = self._queue_for(key)
                         self._keyed_count += 1
-                    redelivered = (index < track.dispatched and index not in track.unstarted) or is_resent(frame)
+                    may_have_started = index < track.dispatched and index not in track.unstarted
+                    redelivered = may_have_started or is_resent(frame)
                     item = self._open[id] = OpenEvent(id, track, queue, redelivered)
                 elif item.order:  # read a second time, because an earlier dead letter was retried
                     continue
+
                 self._counter += 1
                 self._bytes += len(frame)
-                item.frame, item.order, item.stored_at, item.expires = frame, self._counter, at, expires
+                item.frame = frame
+                item.order = self._counter
+                item.stored_at = at
+                item.expires = expires
                 item.offset = offsets[index - start]
-                if item.member is not None:
+                if item.member is not None:  # a member has reported that it holds the event already
                     continue
-                queue, has_failed = item.queue, index in track.attempts
-                if (has_failed or index < track.first) and self._settle_if_finished(item):
+
+                queue = item.queue
+                has_failed = index in track.attempts
+                is_removed = index < track.first
+                if (has_failed or is_removed) and self._settle_if_finished(item):
                     self._close(item)
                 else:
                     queue.waiting.append(item)
-                if is_first := len(queue.waiting) <= 1:
+                is_first = len(queue.waiting) <= 1
+                if is_first:
                     self._schedule(queue)
-                if has_failed or not is_first:
+                if has_failed or not is_first:  # it may have to wait (rule 9)
                     self._save_memory(item)
         return bool(runs)
 

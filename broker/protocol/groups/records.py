@@ -141,26 +141,51 @@ def forget_deleted(name: str, records: GroupRecords, created: Mapping[str, int],
         created: The offset at which each existing topic was created.
         deleted: The deleted topics that the group consumes.
     """
-    head, cursor = records[""], records.get(CURSOR)
     tracks = {key: TopicRecord(*one) for key, one in records.items() if key not in ("", CURSOR) and " " not in key}
-    if cursor is None:  # an earlier release wrote the records, and so before all deletions that the store remembers
+    if records.get(CURSOR) is None:
+        # An earlier release wrote the records, and so before all deletions that the store remembers.
         gone = set(deleted.events)
-        for topic, events in deleted.events.items():
-            if lost := IndexRanges(tracks[topic].settled if topic in tracks else ()).count_missing(0, events):
-                head = _with_loss(head, topic, "size", lost)
-        changed = {"": head}
+        changed = {"": _lose_unsettled(records[""], tracks, deleted)}
     else:
+        # A topic that was created again has the same name, but another offset.
         gone = {topic for topic, one in tracks.items() if created.get(topic, -1) != one.created}
-        (numbering, before), total = cursor["deleted"], sum(deleted.events.values())
-        if numbering != deleted.numbering or total < before:
-            head, before = head | {"bypassed": True}, total
-        letters = tracks[topic].end if (topic := DEAD_LETTER_PREFIX + name) in gone else 0
-        cursor = cursor | {"deleted": [deleted.numbering, total]}
-        recorded = sum(tracks[topic].end for topic in gone)  # damage to the store leaves no tombstone
-        if events := max(total - before + letters, recorded):
-            cursor |= {"settled": cursor["settled"] - events, "evicted": list(gone | deleted.events.keys())[:2]}
-        changed = {"": head, CURSOR: cursor}
-    return {key: value for key, value in records.items() if key.partition(" ")[0] not in gone} | changed
+        changed = _discount_deleted(name, records, {topic: tracks[topic].end for topic in gone}, deleted)
+    kept = {key: value for key, value in records.items() if key.partition(" ")[0] not in gone}
+    return kept | changed
+
+
+def _lose_unsettled(head: dict[str, Any], tracks: Mapping[str, TopicRecord], deleted: Deleted) -> dict[str, Any]:
+    """Return a group's main record with a loss for the events of deleted topics that it had not settled."""
+    for topic, events in deleted.events.items():
+        settled = IndexRanges(tracks[topic].settled if topic in tracks else ())
+        if lost := settled.count_missing(0, events):
+            head = _with_loss(head, topic, "size", lost)
+    return head
+
+
+def _discount_deleted(name: str, records: GroupRecords, gone: Mapping[str, int], deleted: Deleted) -> GroupRecords:
+    """Return a group's main record and cursor, with all newly deleted events taken off its count of settled ones.
+
+    That count is then too low by the deleted events that were not settled, which `unfold` reports as lost.
+
+    Args:
+        gone: The number of events of each deleted topic that has a record.
+    """
+    head = records[""]
+    cursor = dict(records[CURSOR])
+    former_numbering, former_total = cursor["deleted"]
+    total = sum(deleted.events.values())
+    cursor["deleted"] = [deleted.numbering, total]
+    newly_deleted = total - former_total
+    if former_numbering != deleted.numbering or newly_deleted < 0:  # the totals cannot be compared
+        head = head | {"bypassed": True}
+        newly_deleted = 0
+    dead_letters = gone.get(DEAD_LETTER_PREFIX + name, 0)
+    recorded = sum(gone.values())  # damage to the store leaves no tombstone
+    if events := max(newly_deleted + dead_letters, recorded):
+        cursor["settled"] -= events
+        cursor["evicted"] = list(gone.keys() | deleted.events.keys())[:2]  # `unfold` names a topic only if it is alone
+    return {"": head, CURSOR: cursor}
 
 
 def _with_loss(head: dict[str, Any], topic: str, reason: str, events: int) -> dict[str, Any]:

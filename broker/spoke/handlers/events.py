@@ -221,7 +221,11 @@ def _choose_readers(
     function: HandlerFunction, parameters: list[Parameter], takes_one: bool
 ) -> dict[tuple[str, bool], Reader] | None:
     """Return the reader for each parameter that gets a value, keyed by its name and whether it is passed by position.
-    Return None if the Event is the only argument."""
+
+    Return None if the Event is the only argument, and no readers if it is unclear which parameter takes the Event.
+    """
+    if not parameters and takes_one:
+        return None
     readers: dict[tuple[str, bool], Reader] = {}
     untyped = 0
     hints = [_resolve(function, parameter) for parameter in parameters]
@@ -229,17 +233,22 @@ def _choose_readers(
     if dependencies and not _is_decorated(function.call):  # a decorator may supply them
         log.warning("%s: Depends is not supported, so nothing is passed for %s", function.name, ", ".join(dependencies))
     for index, (parameter, hint) in enumerate(zip(parameters, hints, strict=True)):
-        is_optional = parameter.default is not Parameter.empty and not names_class(hint, Event)
-        if index > 0 and (is_optional or parameter.name in dependencies):
+        is_first = index == 0
+        is_dependency = parameter.name in dependencies
+        wants_event = names_class(hint, Event)
+        keeps_default = parameter.default is not Parameter.empty and not wants_event
+        if not is_first and (keeps_default or is_dependency):
             continue
-        reader = None if parameter.name in dependencies else _payload_reader(function, parameter, hint)
-        if reader is None and index == 0 and takes_one:
-            return None
-        untyped += reader is None and not names_class(hint, Event)
-        is_positional = parameter.kind is not Parameter.KEYWORD_ONLY and index == len(readers)
-        readers[parameter.name, is_positional] = reader or _whole_event
-    if not parameters and takes_one:
-        return None
+        reader = None if is_dependency else _payload_reader(function, parameter, hint)
+        if reader is None:
+            if is_first and takes_one:
+                return None  # earlier releases called it in that way
+            if not wants_event:
+                untyped += 1
+            reader = _whole_event
+        follows_skipped = index > len(readers)  # by position, its value would go to the skipped parameter
+        is_positional = parameter.kind is not Parameter.KEYWORD_ONLY and not follows_skipped
+        readers[parameter.name, is_positional] = reader
     return readers if untyped <= 1 else {}
 
 

@@ -513,44 +513,75 @@ class SubscriptionManager(Component):
         Otherwise it applies to all.
         """
         message = BeginMessage.read(detail)
-        rows, tag = message.at or [], message.tag
+        tag = message.tag
         watermark = None if message.mark is None else HubWatermark(self._hub, *message.mark)
         now = self.clock.monotonic()
         requester = self._requests.get(tag) if tag else None
         if tag and requester is None:
             self._finish_unlisted(tag, watermark, now)  # or else its subscription has ended meanwhile
             return
+        # That code is meant for subscribers which cannot wait for the unlisted events.
         gap = None if message.gap == "unlisted" else message.gap
         if requester is not None:
-            listed = self._listed_so_far.setdefault(tag, set())
-            listed.update((topic, publisher, epoch) for topic, publisher, epoch, *_ in rows)
-            if gap == "expired" and watermark and requester.handshake.has_read_expired(watermark, listed):
-                gap = None
-        if message.unsure and requester is not None and not requester.handshake.on_unsure_starts(message.unsure):
-            gap = None  # its positions name these sequences, so it finds their losses itself
-        if message.unlisted and requester is not None:
-            requester.handshake.unlisted.add(tag)
-        if gap:
-            named = [one for name in message.topics or () for one in self._all_matching(name)]
-            affected = self._all if message.topics is None else named
-            for subscription in affected if requester is None else [requester]:
-                subscription.doubts(gap)
-        for row in rows:
-            topic, start = row[0], SequenceStart(*row[1:])
-            for subscription in self.matching(topic):
-                if requester is None or requester is subscription:
-                    subscription.listed(topic, start, now, answer=requester is not None, asked=message.asked)
-                    self._with_gaps[subscription] = self._to_wake[subscription] = None
-        if message.restored and not message.more:
-            for subscription in self._all if requester is None else [requester]:
-                subscription.handshake.on_restored()
-        if requester is not None and not message.more:
-            self._finish_request(requester, tag, watermark, now, gap=gap is not None)
-        if watermark is not None and message.at is None:
+            self._on_begin_reply(requester, message, gap, watermark, now)
+        elif gap or message.at or message.restored:  # a mere watermark, which is frequent, skips this
+            self._on_begin_notice(message, gap, now)
+        if watermark is not None and message.at is None:  # the hub has sent everything before the watermark
             for subscription in self._all:
                 subscription.sent(watermark, now, message.durable)
             self._with_gaps.update(self._all)
         self._schedule_repairs()
+
+    def _on_begin_reply(
+        self,
+        requester: Subscription,
+        message: BeginMessage,
+        gap: str | None,
+        watermark: HubWatermark | None,
+        now: float,
+    ) -> None:
+        """Apply one chunk of the ``topic.begin`` that answers a subscription's request."""
+        handshake = requester.handshake
+        rows = message.at or []
+        listed = self._listed_so_far.setdefault(message.tag, set())
+        listed.update((topic, publisher, epoch) for topic, publisher, epoch, *_ in rows)
+        if gap == "expired" and watermark and handshake.has_read_expired(watermark, listed):
+            gap = None  # the program had read the sequences that the hub has forgotten
+        if message.unsure and not handshake.on_unsure_starts(message.unsure):
+            gap = None  # its positions name these sequences, so it finds their losses itself
+        if message.unlisted:
+            handshake.unlisted.add(message.tag)
+        if gap:
+            requester.doubts(gap)
+        self._apply_starts(message, requester, now)
+        if message.more:
+            return
+        if message.restored:
+            handshake.on_restored()
+        self._finish_request(requester, message.tag, watermark, now, gap=gap is not None)
+
+    def _on_begin_notice(self, message: BeginMessage, gap: str | None, now: float) -> None:
+        """Apply one chunk of a ``topic.begin`` that is meant for all subscriptions."""
+        if gap:
+            named = [one for name in message.topics or () for one in self._all_matching(name)]
+            affected = self._all if message.topics is None else named
+            for subscription in affected:
+                subscription.doubts(gap)
+        self._apply_starts(message, None, now)
+        if message.restored and not message.more:
+            for subscription in self._all:
+                subscription.handshake.on_restored()
+
+    def _apply_starts(self, message: BeginMessage, requester: Subscription | None, now: float) -> None:
+        """Tell the requester, or without one all matching subscriptions, where the listed sequences start."""
+        for row in message.at or ():
+            topic = row[0]
+            start = SequenceStart(*row[1:])
+            for subscription in self.matching(topic):
+                if requester is None or requester is subscription:
+                    subscription.listed(topic, start, now, answer=requester is not None, asked=message.asked)
+                    self._with_gaps[subscription] = None
+                    self._to_wake[subscription] = None
 
     def _finish_unlisted(self, tag: str, watermark: HubWatermark | None, now: float) -> None:
         """Handle the hub's notice that it has sent the events which its reply to the request ``tag`` did not list."""
