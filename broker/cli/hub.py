@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -17,6 +18,7 @@ from broker.config import ENVIRONMENT_PREFIX, HubConfig
 from broker.errors import ExecutionFailed
 from broker.runtime.binding import join_flags
 from broker.runtime.container import no_health_endpoint
+from broker.runtime.loop import long_lived_objects
 from broker.runtime.system import quote, raise_open_file_limit
 
 if TYPE_CHECKING:
@@ -161,7 +163,9 @@ async def _serve(config: HubConfig, settings: Settings[HubConfig], json: bool) -
 
     writer = LineWriter()
     with stop_signal() as stop:
-        async with Hub(config) as hub:
+        async with AsyncExitStack() as stack:
+            with long_lived_objects():
+                hub = await stack.enter_async_context(Hub(config))
             serving = asyncio.create_task(hub.serve_forever())
             try:
                 with settings.reloading(hub.reload):

@@ -34,7 +34,7 @@ from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.topics import Topics
 from broker.protocol.access.admissions import check_name, is_name
 from broker.protocol.access.invites import ID_LENGTH, invite_id, is_invite_id
-from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, Policy
+from broker.protocol.access.policy import ADMIN, MAX_ADMITTED, Policy
 from broker.protocol.address import NODE_ID
 from broker.protocol.registration import Kind
 from broker.protocol.ticket import Ticket
@@ -378,7 +378,7 @@ def _parse_invite(input: Any) -> dict[str, Any]:
         raise ValidationFailed(f"scopes must be a list of at most {MAX_SCOPES} names")
     if ttl is not None and type(ttl) not in (int, float):
         raise ValidationFailed("ttl must be a number of seconds")
-    if uses is not None and (type(uses) is not int or not 1 <= uses <= MAX_ENTRIES):
-        raise ValidationFailed(f"uses must be a whole number from 1 to {MAX_ENTRIES}")
+    if uses is not None and (type(uses) is not int or not 1 <= uses <= MAX_ADMITTED):
+        raise ValidationFailed(f"uses must be a whole number from 1 to {MAX_ADMITTED}")
     ttl = DEFAULT_TTL if ttl is None else float(ttl)
     return {"scopes": tuple(dict.fromkeys(scopes)), "ttl": ttl, "uses": uses or 0}

@@ -1,7 +1,7 @@
 """The waits of ``POST /publish/TOPIC?receipts=SECONDS``.
 
 While one device is off, every wait on its topics lasts its whole time. So waits have a limit of their own, and share a
-budget for their queries of ``hub.receipts``, each of which visits all subscribers of a topic.
+budget for their queries of ``hub.receipts``, each of which may visit all subscribers of a topic.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ MAX_OPEN_QUERIES: Final = 128
 QUERIES_PER_TURN: Final = 8
 """The most queries that start in one turn of the event loop, so that waits which end together do not stop it."""
 LIST_OPTIONS: Final = {"missing": True, "limit": MAX_PAGE_ROWS}
-"""Arguments that keep the pages of receipts few, because the hub visits all subscribers again for each."""
+"""Arguments that keep the pages of receipts few."""
 LAST_WAIT: Final = 2.0
 """Seconds that remain of a wait at a stopping hub, so that connected subscribers can still report."""
 CHECK_INTERVAL: Final = 0.25

@@ -412,6 +412,8 @@ class Hub:
         if self._saved_state.port is not None:
             router.reservations.expect_reconnects(RECONNECT_WINDOW)
         self._report_unused_store()
+        router.coverage.update()  # counting a restored fleet would otherwise delay the first spokes
+        router.receipts.tick(SystemClock().monotonic())  # and so would saving it
         self._stack.callback(router.stop)
         self._stack.callback(self._save_watermark)
         if shared is not None and redis_url is not None and isinstance(router.store, SharedStore):
@@ -419,6 +421,7 @@ class Hub:
             await self._stack.enter_async_context(competing(redis_url, router.store, cluster, router.coordinator))
             if config.cluster.secret is not None:  # only now is it certain that no other cluster runs on this database
                 await shared.membership.check_secret(claim=True)
+            await shared.loading.aclose()
         self._stack.callback(attach(endpoint, router, router.swarms if config.gossip.enabled else None))
         self._stack.callback(web.transport.attach(router))
         self._stack.push_async_callback(self._send_final_watermark)
@@ -723,7 +726,7 @@ class Hub:
             slow_consumers=router.lagging.count,
             topics=len(topics.by_name),
             patterns=lambda: len(router.subscriptions),
-            ring_events=lambda: sum(len(state.ring) for state in topics.by_name.values()),
+            ring_events=lambda: sum(len(state.ring) for state in topics.by_name.values() if state.accounted_bytes),
             ring_bytes=topics.ring_bytes,
             stray_answers=router.calls.stray,
             dropped_commits=0 if self._redis_store is None else self._redis_store.dropped_commits,

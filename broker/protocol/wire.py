@@ -102,6 +102,8 @@ REMOVED: Final = "hub.removed"
 """The message with which a spoke asks which hubs have been removed, and the capability of a hub that answers it."""
 DEVICE_NAMES: Final = "devices/1"
 """The capability of a hub that records devices' names, and counts the uses of an invite together with other hubs."""
+LARGE_FLEETS: Final = "devices/2"
+"""The capability of a hub that takes more than 20,000 admissions, and compares them with another hub's by digests."""
 CLUSTER_SCOPE: Final = "realm"
 """The scope of an invite that admits another hub to the cluster."""
 

@@ -10,10 +10,12 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
-from broker.redis.server import RedisFails, Server, script
+from broker.redis.renewal import Renewal
+from broker.redis.server import Command, RedisFails, Server, script
 
 __all__ = ["FENCE", "Lease"]
 
@@ -21,6 +23,12 @@ TERM_SECONDS: Final = 5.0
 """Seconds for which a leader's lease in Redis holds after it was last renewed."""
 POLLS_PER_TERM: Final = 10
 """How often in `TERM_SECONDS` the holder of a Redis lease renews it, and the other processes try to acquire it."""
+LATE_SHARE: Final = 0.2
+"""The share of a term after which a renewal is late."""
+BUSY_SHARE: Final = 0.1
+"""The share of a core from which a late holder counts as busy. On an overloaded machine it gets little more."""
+MAX_BUSY_SECONDS: Final = 30.0
+"""Seconds after which even a busy holder stops renewing, because it may be in an endless loop."""
 
 FENCE: Final = "if redis.call('GET', KEYS[1]) ~= ARGV[1] then return false end\n"
 """A Lua prefix that stops a former leader's Redis script from writing: it replies None unless the lease (first key)
@@ -47,6 +55,8 @@ class Lease:
         self.holder = ""
         """The token of the lease's holder, as last read from Redis. It starts with its owner's id."""
         self._until = 0.0
+        self._confirmed = 0.0, 0.0
+        """The monotonic time and the CPU time at which the event loop last acquired or renewed the lease."""
 
     @property
     def held(self) -> bool:
@@ -64,7 +74,8 @@ class Lease:
             await self._server.execute(script(_ACQUIRE, [self.key], token, int(TERM_SECONDS * 1000)))
         ).decode()
         if self.holder == token:
-            self.token, self._until = token, sent_at + TERM_SECONDS
+            self.token = token
+            self._on_confirmed(sent_at)
         return self.holder == token
 
     async def wait_poll_interval(self) -> None:
@@ -77,7 +88,35 @@ class Lease:
                 async with asyncio.timeout(self._until - time.monotonic()):
                     await self.wait_poll_interval()
                     sent_at = time.monotonic()
-                    self._until = sent_at + TERM_SECONDS if await self._expire(TERM_SECONDS) else 0.0
+                    if await self._expire(TERM_SECONDS):
+                        self._on_confirmed(sent_at)
+                    else:
+                        self._until = 0.0
+
+    @contextmanager
+    def backed_by_thread(self, url: str) -> Iterator[None]:
+        """During the block, renew the lease from a thread whenever the process is too busy for `hold`."""
+        interval = TERM_SECONDS / POLLS_PER_TERM
+        thread = Renewal(url, self._expiry(TERM_SECONDS), interval, self._is_too_busy, self._on_renewed)
+        thread.start()
+        try:
+            yield
+        finally:
+            thread.end()
+
+    def _is_too_busy(self) -> bool:
+        """Return whether a renewal is late and the process computes. One that is blocked or frozen does not."""
+        then, cpu_then = self._confirmed
+        elapsed = time.monotonic() - then
+        is_computing = time.process_time() - cpu_then > BUSY_SHARE * elapsed
+        return is_computing and LATE_SHARE * TERM_SECONDS < elapsed < MAX_BUSY_SECONDS
+
+    def _on_confirmed(self, sent_at: float) -> None:
+        self._confirmed = time.monotonic(), time.process_time()
+        self._on_renewed(sent_at)
+
+    def _on_renewed(self, sent_at: float) -> None:
+        self._until = max(self._until, sent_at + TERM_SECONDS)
 
     async def release(self) -> None:
         """Give up the lease, so that the next holder need not wait. If Redis is unreachable, the lease just expires."""
@@ -88,4 +127,7 @@ class Lease:
                     await self._expire(0)
 
     async def _expire(self, seconds: float) -> bool:
-        return bool(await self._server.execute(script(_EXPIRE, [self.key], self.token, int(seconds * 1000))))
+        return bool(await self._server.execute(self._expiry(seconds)))
+
+    def _expiry(self, seconds: float) -> Command:
+        return script(_EXPIRE, [self.key], self.token, int(seconds * 1000))

@@ -43,6 +43,7 @@ REPLY_TIMEOUT: Final = 10.0
 """Seconds to wait for a connection to Redis, for its reply to a command, and for it to take `PIECE_BYTES` of a long
 command."""
 PIECE_BYTES: Final = 256 * 1024
+SCAN_FIELDS: Final = 2_000
 FIRST_RETRY_DELAY, MAX_RETRY_DELAY = 0.05, 2.0
 """The first and the longest backoff between attempts to reach Redis, in seconds."""
 SENTINEL_SCHEMES: Final = ("redis+sentinel://", "rediss+sentinel://")
@@ -235,6 +236,17 @@ class Server:
 
     async def execute(self, command: Command) -> Any:
         return (await self.execute_all([command]))[0]
+
+    async def scan_hash(self, key: str) -> dict[bytes, bytes]:
+        """Read a hash in steps, between which Redis serves others. A field that changes meanwhile may be outdated."""
+        fields: dict[bytes, bytes] = {}
+        cursor = b"0"
+        async with self.connection() as connection:  # a cursor means nothing to another server
+            while True:
+                [(cursor, found)] = await self.exchange(connection, [("HSCAN", key, cursor, "COUNT", SCAN_FIELDS)])
+                fields.update(zip(found[::2], found[1::2], strict=True))
+                if cursor == b"0":
+                    return fields
 
     async def execute_all(self, commands: Sequence[Command], *, blocks: float = 0.0) -> list[Any]:
         """Pipeline Redis commands on one connection and return their replies. ``blocks`` adds seconds to the timeout,

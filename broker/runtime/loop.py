@@ -16,8 +16,8 @@ import selectors
 import sys
 import threading
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from signal import Signals
 from time import monotonic
 from typing import Any, Final, NoReturn, TypeVar
@@ -27,7 +27,7 @@ from broker.runtime import system
 from broker.runtime.cpython import has_default_gc_threshold, limit_ready, wrap_loop_method
 from broker.runtime.signals import deliver, exit_exception, install_handlers, listening, restore_handlers
 
-__all__ = ["batch_writes", "new_event_loop", "push", "run", "run_network", "watch"]
+__all__ = ["batch_writes", "long_lived_objects", "new_event_loop", "push", "run", "run_network", "watch"]
 
 T = TypeVar("T")
 
@@ -222,6 +222,20 @@ def run(main: Coroutine[Any, Any, T], *, debug: bool | None = None) -> T:
             return runner.run(_run_until_signal(main))
     finally:
         restore_handlers(handled)
+
+
+@contextmanager
+def long_lived_objects() -> Iterator[None]:
+    """Keep the garbage collector away from all objects that exist at the end of the block. Only commands may do so.
+
+    One full collection of a hub's 50,000 topics takes 2 s, in which no thread runs. Reference counts still free them.
+    """
+    gc.disable()
+    try:
+        yield
+        gc.freeze()
+    finally:
+        gc.enable()
 
 
 async def _run_until_signal(main: Coroutine[Any, Any, T]) -> T:

@@ -3,7 +3,6 @@
 import asyncio
 import signal
 from contextlib import asynccontextmanager
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -157,7 +156,7 @@ async def test_a_hub_that_stored_nothing_is_missed_until_it_is_upgraded_or_banne
 
 
 async def test_events_change_no_record_and_an_evicted_subscriber_leaves_only_a_trace(hubs, monkeypatch):
-    monkeypatch.setattr("broker.hub.reports.receipts.Departures", partial(Departures, 0))
+    monkeypatch.setattr("broker.hub.reports.receipts.MAX_DEPARTURES", 0)
     hub = await hubs.start()
     async with at(hub) as operator, device(hub, "near") as events:
         await until(lambda: stored(hub))

@@ -14,7 +14,7 @@ import hmac
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple, Protocol
@@ -25,9 +25,17 @@ from broker.hub.access.admissions_file import AdmissionsFile
 from broker.hub.component import Component
 from broker.hub.data_dir import admin_key_path
 from broker.protocol.access import bans
-from broker.protocol.access.admissions import MAX_INVITES, AdmissionState, Change, Invite, InvitedNode
+from broker.protocol.access.admissions import (
+    EARLIER_MAX_ADMITTED,
+    MAX_INVITES,
+    MAX_SHARED_ADMITTED,
+    AdmissionState,
+    Change,
+    Invite,
+    InvitedNode,
+)
 from broker.protocol.access.invites import invite_hash
-from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, Permissions, Policy, Scope
+from broker.protocol.access.policy import ADMIN, MAX_ADMITTED, MAX_ENTRIES, Permissions, Policy, Scope
 from broker.protocol.wire import CLUSTER_SCOPE, CloseCode
 from broker.runtime.clock import Alarm, Clock
 from broker.runtime.identity import check_node_ids
@@ -45,6 +53,11 @@ MAX_SCOPES: Final = 64
 """Maximum number of scopes (named sets of permissions) that can be granted by one invite."""
 MAX_CACHED_PERMISSIONS: Final = MAX_ENTRIES
 """Maximum number of cached permissions. Each set of scopes has its own, and so has each device with a recorded name."""
+ALLOW_LIST_DELAY: Final = 60.0
+"""Seconds after a large fleet's last admission or invite at which the transport gets the allow list again. It takes
+only whole lists, at 6 us for each entry. Meanwhile gate.py refuses unknown NodeIds."""
+MAX_TRANSPORT_ENTRIES: Final = 20_000
+"""The admissions beyond which the transport never gets the list, because that would stall the event loop."""
 
 HUB_PERMISSIONS: Final = Permissions((CLUSTER_SCOPE,), (), everything=True)
 
@@ -117,6 +130,8 @@ class Admission(Component):
         self._permissions: dict[tuple[tuple[str, ...], str | None], Permissions] = {}
         self._hubs: frozenset[str] = frozenset()
         self._hub_admins: Mapping[str, str] = {}
+        self._upgraded_hubs: set[str] = set()
+        """The other hubs that are known to take more than `EARLIER_MAX_ADMITTED` NodeIds."""
         self.shared_invites: SharedInvites | None = None
         """Set for a hub on Redis, whose invites work at every hub of its cluster."""
         self._open_claims = 0
@@ -125,6 +140,8 @@ class Admission(Component):
         self._open_except: frozenset[str] | None = None
         """The transport's deny list, if it lets in everybody else."""
         self._expiry_alarm = Alarm(clock, self._on_expiry)
+        self._is_list_delayed = False
+        self._list_alarm = Alarm(clock, self._on_list_due)
         self._rebuild_policy()
         self._schedule_expiry()
         self._update_transport()
@@ -228,6 +245,7 @@ class Admission(Component):
 
     def stop(self) -> None:
         self._expiry_alarm.cancel()
+        self._list_alarm.cancel()
         if self._file is not None:
             self._file.compact(self.state)
 
@@ -238,7 +256,22 @@ class Admission(Component):
         the NodeId of its ``admin.key``, which is an administrator here too unless that hub is denied."""
         if (trusted := (frozenset(hubs), admins)) != (self._hubs, self._hub_admins):
             self._hubs, self._hub_admins = trusted
+            self._upgraded_hubs &= self._hubs
             self._apply_rules()
+
+    def note_hub(self, node_id: str, *, is_upgraded: bool) -> None:
+        """Record whether another hub takes more than `EARLIER_MAX_ADMITTED` NodeIds."""
+        if is_upgraded:
+            self._upgraded_hubs.add(node_id)
+        else:
+            self._upgraded_hubs.discard(node_id)
+
+    def _reason_for_earlier_limit(self) -> str | None:
+        """Return why the limit of earlier releases holds, or None. Beyond it, such a hub can no longer be a member."""
+        doubtful = [hub for hub in self._hubs - self._upgraded_hubs if hub not in self.policy.deny]
+        if doubtful and self.state.fits_earlier_releases:
+            return f"until hub {min(doubtful)[:10]} has connected with 0.6.0 or later"
+        return None
 
     def shared_state(self, node_ids: Iterable[str] | None = None) -> dict[str, Any]:
         """Return the admissions, names and bans of these NodeIds, or of all, in the form that is sent to other hubs.
@@ -268,7 +301,7 @@ class Admission(Component):
 
     def check_rules(self, config: HubConfig) -> Policy:
         """Return the rules of a config for `use_rules`. Raise ConfigError if a list would exceed its limit together
-        with the admissions and bans made at run time."""
+        with the administrators and bans made at run time."""
         rules = _rules_of(config)
         self._build_policy(rules)
         return rules
@@ -290,6 +323,8 @@ class Admission(Component):
             self._check_scope(scope)
         if not 0 < ttl <= MAX_TTL:
             raise ValidationFailed(f"ttl must be more than 0 and at most {MAX_TTL:.0f} seconds, not {ttl:g}")
+        if uses > EARLIER_MAX_ADMITTED and (reason := self._reason_for_earlier_limit()):
+            raise ValidationFailed(f"uses can be at most {EARLIER_MAX_ADMITTED} {reason}")
         now = self._clock.time()
         if len(self.state.usable_invites(now)) >= MAX_INVITES:
             raise ExecutionFailed(
@@ -328,21 +363,31 @@ class Admission(Component):
     def _redeemed(self, state: AdmissionState, invite: Invite, node_id: str, name: str | None) -> Change:
         """Return the change when a NodeId presents a usable invite. Raises ValueError if it is refused."""
         change = state.redeemed(invite, node_id, name, self._clock.time())
-        self._check_room(change.admitted)
+        self._check_room(state, change)
         return change
 
-    def _check_room(self, node_ids: Iterable[str]) -> None:
-        if len(self._allow) + sum(one not in self._allow for one in node_ids) > MAX_ENTRIES:
-            raise ValueError(f"the hub has admitted {MAX_ENTRIES:,} NodeIds, which is its limit")
+    def _check_room(self, state: AdmissionState, change: Change) -> None:
+        """Raise ValueError if this hub may not make the admissions of a change. ``state`` may be a draft."""
+        new = {node_id: one for node_id, one in change.admitted.items() if node_id not in state.admitted}
+        unlisted = sum(node_id not in self._allow for node_id in new)
+        drafted = state.admitted_count - self.state.admitted_count
+        exceeds_earlier_limit = unlisted and len(self._allow) + drafted + unlisted > EARLIER_MAX_ADMITTED
+        if exceeds_earlier_limit and (reason := self._reason_for_earlier_limit()):
+            raise ValueError(f"the limit is {EARLIER_MAX_ADMITTED:,} NodeIds {reason}")
+        # A full fleet must not keep out a new hub or an administrator.
+        is_privileged = all(ADMIN in one.scopes or CLUSTER_SCOPE in one.scopes for one in new.values())
+        limit = MAX_SHARED_ADMITTED if is_privileged else MAX_ADMITTED
+        if state.admitted_count + len(new) > limit:
+            raise ValueError(f"the hub has admitted {limit:,} NodeIds, which is its limit")
 
     def _check(self, change: Change) -> None:
-        """Raise ValueError if a change exceeds a limit, or has a NodeId that is not a valid key."""
-        self._check_room(change.admitted)
+        """Raise ValueError if a change has too many names or bans, or a NodeId that is not a valid key."""
         self._check_keys(change.node_ids)
         named = len(self.state.devices) + sum(one not in self.state.devices for one in change.devices)
-        denied = self.rules.deny | bans.banned({**self.state.bans, **change.bans}) if change.bans else ()
-        if max(named, len(denied)) > MAX_ENTRIES:
-            raise ValueError(f"{MAX_ENTRIES:,} NodeIds are named or banned, which is the limit")
+        if named > MAX_SHARED_ADMITTED:
+            raise ValueError(f"{MAX_SHARED_ADMITTED:,} NodeIds are named, which is the limit")
+        if change.bans and len(self.rules.deny | bans.banned({**self.state.bans, **change.bans})) > MAX_ENTRIES:
+            raise ValueError(f"{MAX_ENTRIES:,} NodeIds are banned, which is the limit")
 
     def _attempt(self, node_id: str, secret: object, name: str | None, state: AdmissionState) -> Change:
         """Return the change when a NodeId presents a secret, which is empty if it is refused."""
@@ -426,7 +471,9 @@ class Admission(Component):
                 raise ValueError(f"this NodeId is the device {own!r}; a replacement for {name!r} needs a new key")
             if former is None and node_id not in self.policy.allow:
                 raise ValueError(f"no device has the name {name!r}, and this NodeId is not admitted: invite it instead")
-            self._check(change := self.state.assigned(name, node_id))
+            change = self.state.assigned(name, node_id)
+            self._check_room(self.state, change)
+            self._check(change)
         except ValueError as error:
             raise ValidationFailed(str(error)) from None
         self._save_and_apply(change)
@@ -474,27 +521,27 @@ class Admission(Component):
     # Applying a change.
 
     def _build_policy(self, rules: Policy) -> Policy:
+        """Return the rules with the bans and administrators. Admissions are added later, so no limit stops a start."""
         state = self.state
         invited_admins = (node_id for node_id, one in state.admitted.items() if ADMIN in one.scopes)
         hub_admins = (node_id for hub, node_id in self._hub_admins.items() if hub not in rules.deny)
         return replace(
             rules,
-            allow=self._hubs.union(rules.allow, state.admitted),
             deny=rules.deny | bans.banned(state.bans),
             admins=rules.admins.union(self._extra_admins, invited_admins, hub_admins),
         )
 
     def _rebuild_policy(self) -> None:
         self.policy = self._build_policy(self.rules)
-        self.policy.allow = self._allow = set(self.policy.allow)
+        self.policy.allow = self._allow = {*self.rules.allow, *self._hubs}
         self.policy.nodes = self._scopes = dict(self.rules.nodes)
         self._add_to_policy(self.state.admitted)
 
     def _add_to_policy(self, admitted: Mapping[str, InvitedNode]) -> None:
         self._allow.update(admitted)
+        combine = cache(_combine_scopes)  # a fleet's devices have the same
         for node_id, one in admitted.items():
-            invited = (scope for scope in one.scopes if scope != ADMIN)  # the policy adds that scope itself
-            self._scopes[node_id] = tuple(dict.fromkeys((*self.rules.nodes.get(node_id, ()), *invited)))
+            self._scopes[node_id] = combine(tuple(self.rules.nodes.get(node_id, ())), one.scopes)
         self._sorted_lists = None
 
     def add_listener(self, listener: Callable[[Change], None]) -> None:
@@ -519,6 +566,10 @@ class Admission(Component):
             self._rebuild_policy()
         if change.invites is not None:
             self._schedule_expiry()
+        if (change.admitted or change.invites) and not self.state.is_small:
+            self._is_list_delayed = True
+            self._list_alarm.cancel()
+            self._list_alarm.set(self._clock.monotonic() + ALLOW_LIST_DELAY)
         for listener in self._listeners:
             listener(change)
         self._announce(sorted(affected))
@@ -531,10 +582,16 @@ class Admission(Component):
         policy, before, self._open_except = self.policy, self._open_except, None
         if self._draining is not None:
             return self._transport.admit(open=False, allow=self._draining, deny=list(policy.deny), draining=True)
-        if not (policy.open or self.has_usable_invites or self._open_claims):  # a guest stays for its answer
+        expects_guests = self.has_usable_invites or self._open_claims  # a guest stays for its answer
+        is_left_to_gate = self._is_list_delayed or self.state.admitted_count > MAX_TRANSPORT_ENTRIES
+        if not (policy.open or expects_guests or is_left_to_gate):
             return self._transport.admit(open=False, allow=[*policy.allow, *policy.admins], deny=list(policy.deny))
         self._open_except = policy.deny
         return [] if before is policy.deny else self._transport.admit(open=True, allow=[], deny=list(policy.deny))
+
+    def _on_list_due(self) -> None:
+        self._is_list_delayed = False
+        self._announce(())
 
     def _schedule_expiry(self) -> bool:
         """Set a timer for the expiry of the last invite, after which unknown NodeIds may no longer connect to present
@@ -599,6 +656,11 @@ class Admission(Component):
             "banned": (banned, banned_row),
             "invites": (sorted(invites), invite_row),
         }
+
+
+def _combine_scopes(configured: tuple[str, ...], invited: tuple[str, ...]) -> tuple[str, ...]:
+    ordinary = (scope for scope in invited if scope != ADMIN)  # the policy adds that scope itself
+    return tuple(dict.fromkeys((*configured, *ordinary)))
 
 
 def _rules_of(config: HubConfig) -> Policy:

@@ -1,13 +1,14 @@
 """Stores a hub's admissions, names, bans and invites in ``admissions.json`` and its journal (docs/decisions/0054).
 
-Admissions, names and bans are appended to the journal. A change of bans or invites rewrites the file, so that a release
-that reads no journal admits nobody whom this one refuses. The journal is emptied only when the hub starts or stops, so
-a backup may copy the two in either order.
+Changes are appended to the journal. Earlier releases read no invites there, or no journal at all. So that they admit
+nobody whom this one refuses, a ban rewrites the file, and so does the end of an invite that is in it. The journal is
+emptied only when the hub starts or stops, so a backup may copy the two in either order.
 """
 
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from pathlib import Path
 
 import orjson
@@ -31,6 +32,9 @@ class AdmissionsFile:
         self._journal = Journal(self._path)
         self._is_behind = False
         """Whether the last write failed, so that the next one must have the whole state."""
+        self._file_invites: set[str] = set()
+        self._stored_invites: set[str] = set()
+        """The hashes of the unspent invites in the file, and of those in the file or the journal."""
 
     def load(self) -> AdmissionState:
         """Return the stored state. Raises ConfigError if it is unreadable: a hub must not start without its bans."""
@@ -39,8 +43,9 @@ class AdmissionsFile:
                 self._journal.clear()  # it would admit NodeIds whose bans are lost
                 return AdmissionState()
             state = AdmissionState.from_file(orjson.loads(self._path.read_bytes()))
-            for entries in self._journal.read():
-                state.apply(state.merged(entries, 0.0, with_invites=False, hubs=()))
+            self._file_invites = _hashes(state)
+            state.apply_journal(self._journal.read())
+            self._stored_invites = _hashes(state)
             check_node_ids((*state.admitted, *state.bans))
         except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
             raise ConfigError(
@@ -53,17 +58,33 @@ class AdmissionsFile:
 
     def save(self, state: AdmissionState, change: Change) -> None:
         """Store a change, which ``state`` may have already. Raises ExecutionFailed if the disk refuses it."""
-        is_whole = self._is_behind or change.can_revoke or not self._path.exists()
-        self._is_behind, path = True, self._path
+        after = state.draft(change)
+        unspent = _hashes(after)
+        is_whole = self._needs_rewrite(after, change)
+        # A large fleet's new invites stay out of the file, so that spending them needs no rewrite either.
+        for_file = tuple(one for one in after.invites if after.is_small or one.hash in self._file_invites)
+        new = [] if after.is_small else [one for one in after.invites if one.hash not in self._stored_invites]
+        ended = [] if after.is_small else sorted(self._stored_invites - unspent)
+        self._is_behind = True
+        path = self._path
         try:
             if is_whole:
-                self._write(state.draft(change))
-            if change.bans or (change and not is_whole):
+                self._write(state.draft(replace(change, invites=(for_file, after.ended))))
+            if change.bans or new or ended or (change and not is_whole):
                 path = self._journal.path
-                self._journal.append(AdmissionState().draft(change).to_message(0.0, with_invites=False))
+                self._journal.append(after.to_journal(change, new, ended))
         except OSError as error:
             raise ExecutionFailed(f"the hub cannot write {path.name}: {error.strerror}") from None
         self._is_behind = False
+        self._stored_invites = unspent
+
+    def _needs_rewrite(self, after: AdmissionState, change: Change) -> bool:
+        if self._is_behind or change.bans or not self._path.exists():
+            return True
+        if after.is_small:
+            return change.invites is not None
+        is_any_spent = any(after.ended.get(key) is None for key in self._file_invites - _hashes(after))
+        return is_any_spent and after.fits_earlier_releases
 
     def compact(self, state: AdmissionState) -> None:
         """Move the journal's entries into the file."""
@@ -76,3 +97,8 @@ class AdmissionsFile:
 
     def _write(self, state: AdmissionState) -> None:
         write_atomically(self._path, orjson.dumps(state.to_file(), option=orjson.OPT_INDENT_2) + b"\n", mode=0o600)
+        self._file_invites = _hashes(state)
+
+
+def _hashes(state: AdmissionState) -> set[str]:
+    return {one.hash for one in state.invites}

@@ -17,7 +17,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
 from broker.errors import ConfigError
@@ -26,7 +26,8 @@ from broker.hub.cluster.secret import ClusterSecret
 from broker.hub.cluster_state import CLUSTER_IS_FULL, MAX_HUBS, Cluster
 from broker.hub.store.redis_history import pairs
 from broker.protocol.ticket import Ticket
-from broker.redis.server import RedisFails, Server, script
+from broker.redis.renewal import Renewal
+from broker.redis.server import Command, RedisFails, Server, script
 from broker.version import VERSION
 
 __all__ = ["Membership", "has_been_member"]
@@ -135,6 +136,17 @@ class Membership:
                 raise ConfigError(f"{CLUSTER_IS_FULL}\nstop one of them before you start this hub", key="cluster")
             await asyncio.sleep(JOIN_POLL_INTERVAL)
 
+    @contextlib.asynccontextmanager
+    async def loading(self, url: str) -> AsyncIterator[None]:
+        """Renew the lease from a thread during the block, which may occupy the event loop for longer than a lease."""
+        thread = Renewal(url, self._renewal(LEASE_SECONDS, is_loading=True), RENEW_INTERVAL)
+        thread.start()
+        try:
+            yield
+        finally:
+            thread.end()
+            await asyncio.to_thread(thread.join)  # or a last renewal could follow `leave`
+
     async def follow(self, links: ClusterLinks) -> None:
         """Renew the lease and pass changes of the membership to ``links``, until cancelled."""
         problem = ""
@@ -143,6 +155,7 @@ class Membership:
             try:
                 running, ended = await self._renew()
                 links.status.on_leases(self._entries.keys(), self._released, LEASE_SECONDS)
+                links.status.on_loading(hub for hub, entry in self._entries.items() if entry.get("loading"))
                 # Leases also expire at a primary that the other hubs have left, but that confirms no write.
                 links.update_members(running, ended if links.can_store() else ended.intersection(self._released))
                 problem = "" if self._has_lease else CLUSTER_IS_FULL
@@ -159,12 +172,12 @@ class Membership:
         if self._has_lease:
             with contextlib.suppress(RedisFails, TimeoutError):
                 async with asyncio.timeout(RELEASE_TIMEOUT):
-                    await self._run_script(0)
+                    await self._server.execute(self._renewal(0))
 
     async def _renew(self) -> tuple[list[Ticket], set[str]]:
         """Renew the lease. Return the addresses of new and moved hubs, and the hubs whose lease has ended."""
         cluster, sent_at = self._cluster, time.monotonic()
-        accepted, fields, ended, count, released = await self._run_script(LEASE_SECONDS)
+        accepted, fields, ended, count, released = await self._server.execute(self._renewal(LEASE_SECONDS))
         if (now := time.monotonic()) - sent_at > LEASE_SECONDS / 2:  # Redis stalled, for the other hubs too
             self._expire_from = now + LEASE_SECONDS
         self._has_lease, self._released = bool(accepted), [hub.decode() for hub in released]
@@ -182,9 +195,9 @@ class Membership:
         self._leased = (self._leased & cluster.others.keys()) | {hub.decode() for hub in ended} | self._entries.keys()
         return moved, (self._leased - self._entries.keys() if now >= self._expire_from else set())
 
-    async def _run_script(self, seconds: float) -> Any:
+    def _renewal(self, seconds: float, *, is_loading: bool = False) -> Command:
         hub, others = self._cluster.hub, list(self._cluster.others)
-        entry = {"address": self._own_address().place(), "knows": others, "version": VERSION}
+        entry = {"address": self._own_address().place(), "knows": others, "version": VERSION, "loading": is_loading}
         keys = [self._secret.redis_key("leases"), self._secret.redis_key("members")]
         signed = self._secret.sign(f"member {hub}", entry)
-        return await self._server.execute(script(_RENEW, keys, hub, signed, int(seconds * 1000), *others))
+        return script(_RENEW, keys, hub, signed, int(seconds * 1000), *others)

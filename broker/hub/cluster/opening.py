@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import aclosing, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from random import SystemRandom
 
 from broker import _gossip_ext as ext
@@ -68,11 +68,15 @@ class RedisCluster:
 
     def __init__(self, server: Server, cluster: Cluster, own_address: Callable[[], Ticket]) -> None:
         self.membership, self.access = Membership(server, cluster, own_address), StoredAccess(server, cluster)
+        self.loading = AsyncExitStack()
+        """Renews the lease. The hub closes it when it has loaded, and its event loop is free to do that."""
 
     @asynccontextmanager
     async def following(self, links: ClusterLinks, admission: Admission) -> AsyncIterator[None]:
         """Apply what Redis has to the hub's components, and follow its changes for the duration of the block."""
         self.access.attach(links, admission)
+        await self.access.settle()
+        admission.state.digests()  # now, because the first link would compute them while the hub serves
         tasks = [
             asyncio.create_task(self.membership.follow(links), name="broker-membership"),
             asyncio.create_task(self.access.follow(), name="broker-stored-access"),
@@ -100,7 +104,9 @@ async def redis_cluster(url: str, cluster: Cluster, own_address: Callable[[], Ti
         await shared.membership.check_secret(claim=False)
         try:
             await shared.membership.join()
-            await shared.access.load()
-            yield shared
+            async with shared.loading:
+                await shared.loading.enter_async_context(shared.membership.loading(url))
+                await shared.access.load()
+                yield shared
         finally:
             await shared.membership.leave()

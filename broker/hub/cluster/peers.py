@@ -68,6 +68,12 @@ class PeerStatus(Collector):
         for node_id in released:
             self._departures.set_stopping(node_id, True)
 
+    def on_loading(self, hubs: Iterable[str]) -> None:
+        """Put off the warnings about hubs that have a lease, and accept no connection until they have loaded."""
+        for node_id in hubs:
+            if node_id in self._outages:
+                self._outages[node_id].warn_at = self._clock.monotonic() + WARN_AFTER
+
     def on_connected(self, node_id: str) -> None:
         """Log that another hub has connected, at the same level as its outage."""
         self._departures.set_stopping(node_id, False)

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import heapq
 import logging
 import secrets
 import time
@@ -90,6 +91,9 @@ end
 return {revision, redis.call('HLEN', KEYS[1]), found}
 """
 UNKNOWN_REVISION: Final = b"?"
+ANY_REVISION: Final = b"*"
+WRITTEN_FIELDS: Final = 10_000
+"""The most entries in one write without claims."""
 
 
 class _Claim(NamedTuple):
@@ -109,7 +113,9 @@ class StoredAccess:
         self._values: dict[str, Any] = {}
         """The values of those entries whose signature is valid."""
         self._general: set[str] = set()
-        """The fields in Redis that belong to no NodeId."""
+        """The fields in Redis that belong to no NodeId, without those in ``_spent``."""
+        self._spent: list[tuple[float, str]] = []
+        """A heap of the spent invites' fields, by when to delete them. A fleet may have one for each device."""
         self._unsettled: set[str] | None = None
         """The NodeIds whose entries may differ between this hub and Redis; None stands for all."""
         self._changed = asyncio.Event()
@@ -138,6 +144,14 @@ class StoredAccess:
                 f"the admissions and bans in {self._server.name} cannot be added to this hub's: {error}",
                 key="admission",
             ) from None
+        self._unsettled = set(filter(None, map(_node_id_of, self._differences({}))))
+
+    async def settle(self) -> None:
+        """Write what Redis lacks and read it back, which takes long if this hub brings a fleet of its own."""
+        with contextlib.suppress(RedisFails, ValueError, ConfigError):  # `follow` tries again, and warns
+            await self._synchronise()
+            await self._synchronise()
+        self._changed.set()
 
     async def follow(self) -> None:
         """Merge the changes in Redis and write this hub's own, until cancelled."""
@@ -195,7 +209,14 @@ class StoredAccess:
         """Return the values in Redis by field, without those of settled NodeIds."""
         if self._unsettled is None:
             return self._values
-        fields = *self._general, *(f"{kind} {node_id}" for node_id in self._unsettled for kind in NODE_KINDS)
+        while self._spent and self._spent[0][0] < time.time():
+            _, field = heapq.heappop(self._spent)
+            if field in self._signed:
+                self._general.add(field)
+        fields = [*self._general, *(f"{kind} {node_id}" for node_id in self._unsettled for kind in NODE_KINDS)]
+        # The entry of a spent invite matters only while this hub or Redis has that invite as unspent too.
+        fields += (f"invite {one.hash}" for one in self._admission.state.invites)
+        fields += (field.replace("naming", "invite") for field in self._general if field.startswith("naming "))
         return {field: self._values[field] for field in fields if field in self._values}
 
     async def _synchronise(self) -> None:
@@ -211,7 +232,7 @@ class StoredAccess:
         decided = state.excerpt(claimants).to_message(time.time(), with_invites=True) if claims else {}
         differences = self._differences(decided)
         self._unsettled = set(filter(None, map(_node_id_of, differences)))
-        if not await self._write(differences, self._revision if claims else b"*"):
+        if not await self._write(differences, self._revision if claims else ANY_REVISION):
             self._changed.set()
         elif claims:
             self._admission.merge(decided)
@@ -220,21 +241,25 @@ class StoredAccess:
     async def _write(self, values: Mapping[str, Any], revision: bytes) -> bool:
         """Write entries, and return False if Redis no longer has ``revision``. An entry that another hub has changed
         meanwhile is written after the next read."""
-        arguments = [
-            part
-            for field, value in values.items()
-            for part in (field, self._signed.get(field, b""), b"" if value is None else self._secret.sign(field, value))
-        ]
-        command = script(_WRITE, self._keys, secrets.token_hex(8), revision, *arguments)
-        return not arguments or bool(await self._server.execute(command))
+        fields = list(values)
+        # Claims must be written together. Other entries are merged one by one, and must not block Redis for long.
+        step = WRITTEN_FIELDS if revision == ANY_REVISION else max(len(fields), 1)
+        for start in range(0, len(fields), step):
+            arguments: list[str | bytes] = []
+            for field in fields[start : start + step]:
+                entry = b"" if values[field] is None else self._secret.sign(field, values[field])
+                arguments += field, self._signed.get(field, b""), entry
+            if not await self._server.execute(script(_WRITE, self._keys, secrets.token_hex(8), revision, *arguments)):
+                return False
+        return True
 
     async def _read(self) -> bool:
         """Read the entries that have changed, and return whether there may be any."""
         revision, size, changed = await self._server.execute(script(_READ, self._keys, self._revision))
-        self._update(_by_field(changed))
+        self._update(_by_field(pairs(changed)))
         if is_whole := size != len(self._signed):
-            signed = _by_field(await self._server.execute(("HGETALL", self._keys[0])))
-            self._unsettled = None
+            # What is written during the scan follows `revision`, so the next read has it.
+            signed = _by_field((await self._server.scan_hash(self._keys[0])).items())
             self._update(dict.fromkeys(self._signed, b"") | signed)
         self._revision = revision
         return is_whole or bool(changed)
@@ -255,6 +280,9 @@ class StoredAccess:
                 self._general.discard(field)
             elif (value := self._secret.verify(field, entry)) is not None:
                 self._values[field] = value
+                if field.startswith("invite ") and "spent_by" in value:
+                    self._general.remove(field)
+                    heapq.heappush(self._spent, (value["expires"] + EXPIRY_MARGIN, field))
             else:
                 log.warning("%s has an entry without a valid signature, which is ignored: %.80r", self._keys[0], field)
 
@@ -278,8 +306,8 @@ class StoredAccess:
         return changes
 
 
-def _by_field(reply: Any) -> dict[str, bytes]:
-    return {field.decode(errors="replace"): entry for field, entry in pairs(reply)}
+def _by_field(entries: Iterable[tuple[bytes, bytes]]) -> dict[str, bytes]:
+    return {field.decode(errors="replace"): entry for field, entry in entries}
 
 
 def _node_id_of(field: str) -> str | None:

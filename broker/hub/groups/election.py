@@ -48,7 +48,7 @@ async def competing(url: str, store: SharedStore, cluster: Cluster, proxy: Coord
         ConfigError: A hub of another cluster uses the same Redis database.
     """
     async with aclosing(Server(url)) as server:
-        election = _Election(server, store, cluster, proxy)
+        election = _Election(url, server, store, cluster, proxy)
         await election.check_cluster()
         tasks = [asyncio.create_task(election.run()), asyncio.create_task(_announce(proxy))]
         try:
@@ -71,8 +71,9 @@ async def _announce(proxy: CoordinatorProxy) -> None:
 class _Election(StoreListener):
     """Acquires and holds the lease, and makes the hub the leader meanwhile."""
 
-    def __init__(self, server: Server, store: SharedStore, cluster: Cluster, proxy: CoordinatorProxy) -> None:
+    def __init__(self, url: str, server: Server, store: SharedStore, cluster: Cluster, proxy: CoordinatorProxy) -> None:
         self._server, self._store, self._cluster, self._proxy = server, store, cluster, proxy
+        self._url = url
         self.lease = lease.Lease(server, LEASE_KEY, cluster.hub)
         self.tried = asyncio.Event()
         """Set once this hub's first attempt to become the leader has succeeded or failed."""
@@ -116,11 +117,12 @@ class _Election(StoreListener):
     async def _lead(self) -> None:
         try:
             if await self.lease.acquire():
-                async with asyncio.TaskGroup() as group:
-                    holding = self._holding = group.create_task(self.lease.hold())
-                    beginning = group.create_task(self._begin(holding))
-                    await asyncio.wait([holding])
-                    beginning.cancel()
+                with self.lease.backed_by_thread(self._url):
+                    async with asyncio.TaskGroup() as group:
+                        holding = self._holding = group.create_task(self.lease.hold())
+                        beginning = group.create_task(self._begin(holding))
+                        await asyncio.wait([holding])
+                        beginning.cancel()
                 log.warning("this hub has lost its lease as the consumer group coordinator")
         finally:
             self.on_deposed()

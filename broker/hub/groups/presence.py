@@ -33,6 +33,7 @@ from broker.hub.sessions import Sessions
 from broker.hub.store import StoredRun
 from broker.hub.store.topic_store import StoredTopic, StoreListener, TopicStore
 from broker.hub.topics.topics import Topics
+from broker.protocol.access.policy import MAX_ADMITTED
 from broker.protocol.codec import decode, encode
 from broker.protocol.groups.messages import MAX_WILL_BYTES, Presence
 from broker.protocol.liveness import Liveness
@@ -62,6 +63,8 @@ NodeId is recognised."""
 MAX_PRESENT: Final = 20_000
 """The most NodeIds whose presence the hub tracks as its own, online or expected to reconnect: as many as there can be
 connections."""
+MAX_OFFLINE: Final = MAX_ADMITTED
+"""The most offline spokes that the hub remembers."""
 OFFLINE_AGE: Final = RetentionPolicy().age
 """Seconds for which the hub retains the event which says that a spoke is offline."""
 FAILOVER_TIME: Final = 10.0
@@ -130,7 +133,7 @@ class PresenceTracker(Component, StoreListener):
         """The spokes with a change at this hub that is not in the shared log yet."""
         self._last_runs: dict[str, str] = self._store.records(LAST_RUN)
         limits = PresenceLimits(
-            max_online=MAX_PRESENT * (MAX_HUBS + 1), max_offline=MAX_PRESENT, offline_age=OFFLINE_AGE,
+            max_online=MAX_PRESENT * (MAX_HUBS + 1), max_offline=MAX_OFFLINE, offline_age=OFFLINE_AGE,
             failover=FAILOVER_TIME, reconnect=RECONNECT_TIME, stale_connection=absent_after + SILENCE_MARGIN,
         )  # fmt: skip
         records = _load_records(self._store, cluster, self._store.now.date())
@@ -428,7 +431,7 @@ class PresenceTracker(Component, StoreListener):
         self._restarts.on_alive(node_id)
 
     def _remember_last_run(self, identity: str, node_id: str) -> None:
-        if len(self._last_runs) >= MAX_PRESENT:  # the oldest stays visible until its retention policy removes it
+        if len(self._last_runs) >= MAX_OFFLINE:  # the oldest stays visible until its retention policy removes it
             oldest = next(iter(self._last_runs))
             del self._last_runs[oldest]
             self._store.put(LAST_RUN, oldest, None)

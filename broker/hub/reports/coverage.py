@@ -79,6 +79,8 @@ class Coverage(Component, Collector):
         self._searched: object = None
         """The inputs of the last search for broadcast topics, besides this hub's subscribers."""
         self._unsaved: set[str] = set()
+        self._unsaved_offline: set[str] = set()
+        """Offline subscribers cannot report again, so each update saves up to `MAX_SAVED` of their standings."""
         self._lagging, self._omitted_topics = lagging, 0
         self._downloads: dict[tuple[str, str], float] = {}
         """By NodeId and topic, when each transfer that advances has last brought a piece."""
@@ -151,9 +153,12 @@ class Coverage(Component, Collector):
                 if broadcast.statuses[node_id] == "late":
                     late.add(node_id)
                 if broadcast.members[node_id].status == "offline":
-                    self._receipts.schedule_save(node_id)
+                    self._unsaved_offline.add(node_id)
                 elif not broadcast.next_target:  # on a busy topic it would soon be out of date
                     self._unsaved.add(node_id)
+        unsaved = self._unsaved_offline
+        for _ in range(len(unsaved) if is_final else min(len(unsaved), MAX_SAVED)):
+            self._receipts.schedule_save(unsaved.pop())
         self._note_progress(now)
         if late:
             self._handover.on_late(late)

@@ -8,6 +8,8 @@ has a successor (``take``). Their hub then stops counting them, and answers with
 
 from __future__ import annotations
 
+import math
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import partial
@@ -32,6 +34,10 @@ RETRY_INTERVAL: Final = 60.0
 """Seconds after which the search for successors is repeated without a change, in case a query has failed."""
 MAX_TAKEN: Final = 40
 """The most NodeIds in one ``take``, which must fit into the smallest frame limit."""
+MAX_HEIRS: Final = 4_000
+"""The most NodeIds that one search takes from a hub, so that its queries leave room for others."""
+ROWS_PER_SECOND: Final = 1_000
+"""The next search waits a second for every so many offline subscribers that the last one has fetched."""
 MAX_PATTERNS: Final = 200
 """The most patterns whose number of subscribers a hub tells the others."""
 SILENCE_ERROR: Final = 1.0
@@ -50,6 +56,9 @@ class Handover:
         self._due = clock.monotonic()
         self._searched: object = None
         """The inputs of the last search for successors."""
+        self._search_at = self._due
+        self._listed: list[str] = []
+        """The offline subscribers in order, as of the last first page that another hub has fetched."""
         self.shares: set[Share] = set()
         """The patterns of the other hubs' subscribers."""
         queries.serve("offline", self._list_offline)
@@ -65,6 +74,8 @@ class Handover:
     def _on_versions(self, answers: Answers) -> None:
         self.shares = {tuple(share) for one in answers.by_hub.values() for share in one.info["shares"]}
         versions = {hub: one.info["version"] for hub, one in answers.by_hub.items()}
+        if self._due < self._search_at or not self._receipts.has_subscribers:
+            return
         if (state := (self._table.version, versions, self._due // RETRY_INTERVAL)) != self._searched:
             self._searched = state
             self._queries.ask("offline", {"rows": True}, self._on_offline, **_ALL_ROWS)
@@ -74,33 +85,54 @@ class Handover:
         self._take(None, {node_id: node_id for node_id in nodes})
 
     def patterns(self) -> Counter[str]:
-        """Return the number of subscribers in the cluster, by pattern."""
+        """Return the number of subscribers in the cluster, for each pattern that may have several."""
+        elsewhere = {pattern for _, pattern, _ in self.shares}
+        own = [pattern for pattern, nodes in self._table.patterns.items() if len(nodes) > 1 or pattern in elsewhere]
         counts = Counter[str]()
-        for count, pattern, _ in self.shares | self._own_shares():
+        for count, pattern, _ in self.shares.union(map(self._share, own)):
             counts[pattern] += count
         return counts
 
-    def _own_shares(self) -> set[Share]:
-        return {(len(nodes), pattern, min(nodes)) for pattern, nodes in self._table.patterns.items()}
+    def _share(self, pattern: str) -> Share:
+        nodes = self._table.patterns[pattern]
+        return len(nodes), pattern, min(nodes)
 
     def _list_offline(self, input: Any, after: str) -> tuple[Row, KeyedRows]:
-        offline = sorted(one for one in self._table.offline.items() if one[0] > after) if input["rows"] else ()
-        rows = ((node_id, listing._asdict()) for node_id, listing in offline)
-        return {"shares": nlargest(MAX_PATTERNS, self._own_shares()), "version": self._table.version}, rows
+        table = self._table
+        if not input["rows"]:
+            largest = nlargest(MAX_PATTERNS, zip(map(len, table.patterns.values()), table.patterns, strict=True))
+            return {"shares": [self._share(pattern) for _, pattern in largest], "version": table.version}, ()
+        if not after:
+            self._listed = sorted(table.offline)
+        nodes = islice(self._listed, bisect_right(self._listed, after), None)
+        return {}, ((node_id, table.offline[node_id]._asdict()) for node_id in nodes if node_id in table.offline)
 
     def _on_offline(self, answers: Answers) -> None:
         own = self._queries.own_id
-        offline = {own: dict(self._table.offline)}
+        offline = {own: {node_id: one for node_id, one in self._table.offline.items() if one.visit.is_keyless}}
         for hub, answer in answers.by_hub.items():
-            offline[hub] = {node_id: Listing(**row | {"visit": Visit(**row["visit"])}) for node_id, row in answer.rows}
+            rows = ((node_id, row) for node_id, row in answer.rows if self._may_succeed(node_id, row["visit"], hub))
+            offline[hub] = {node_id: Listing(**row | {"visit": Visit(**row["visit"])}) for node_id, row in rows}
+        fetched = sum(len(answer.rows) for answer in answers.by_hub.values())
+        self._search_at = self._due + fetched // ROWS_PER_SECOND
         namesakes = self._namesakes({node_id: one for found in offline.values() for node_id, one in found.items()})
         for hub, found in offline.items():
             heirs = {node_id: namesakes[node_id] for node_id in found.keys() & namesakes.keys()}
             if hub == own:
                 self._inherit(heirs, self._give({"hub": own, "nodes": heirs}, "")[1])
                 continue
-            heirs |= {node_id: node_id for node_id, one in found.items() if self._has_seen_later(node_id, one, hub)}
+            moved = (node_id for node_id, one in found.items() if self._has_seen_later(node_id, one, hub))
+            heirs |= {node_id: node_id for node_id in islice(moved, MAX_HEIRS)}
+            if len(heirs) >= MAX_HEIRS:
+                self._search_at = self._due
             self._take(hub, heirs)
+
+    def _may_succeed(self, node_id: str, visit: Row, hub: str) -> bool:
+        """Return whether this hub may have a successor of another hub's subscriber. It is a quick first check."""
+        if visit["is_keyless"]:
+            return True
+        heard = self._table.heard.get(node_id, math.inf)
+        return self._receipts.knows(node_id) and (heard, self._queries.own_id) > (visit["heard"], hub)
 
     def _take(self, hub: str | None, heirs: Mapping[str, str]) -> None:
         """Take subscribers from a hub or, with None, from any at which they have closed normally."""

@@ -1,8 +1,9 @@
 """Keeps a hub's subscribers in the shared log, and takes over those of hubs that have left.
 
 A hub has one record for each subscriber, under the key ``HUB NODE_ID``, and one for itself, with an empty NodeId.
-Receipts need an answer from every hub that has records. A takeover moves them to another hub in one commit. It does no
-harm if two hubs take over, or if the hub was only cut off: it writes its records again, and receipts merge the copies.
+Receipts need an answer from every hub that has records. A takeover moves some in each commit, and the hub's own last.
+It does no harm if two hubs take over, or if the hub was only cut off: it writes its records again, and receipts merge
+the copies.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from typing import Final, Literal, Protocol, TypeVar
 
 from pydantic_core import ValidationError
@@ -35,6 +37,8 @@ TAKEOVER_DELAY: Final = 10.0
 """Seconds from the loss of a hub to the takeover, in which subscribers that it had not stored yet reach other hubs."""
 TAKEOVER_STAGGER: Final = 0.5
 """Seconds that each hub leaves to the one with the next lower NodeId, so that usually only one takes over."""
+TAKEN_PER_COMMIT: Final = 250
+"""The most subscribers that one commit takes over, so that neither the hub nor Redis stands still."""
 STALE_AFTER: Final = 2.0
 """Seconds without news of the log in which a hub may have joined unnoticed (membership.INTRODUCTION_TIMEOUT)."""
 
@@ -83,8 +87,12 @@ class SharedRoster(StoreListener):
     def attach(self, owner: _Owner) -> None:
         """Give the owner of the list what this hub's previous run stored, and follow the log from now on."""
         self._owner = owner
-        self.on_updated((), [(KIND, key) for key in self._store.records(KIND)])
-        self._adopt(self._cluster.hub)
+        self.on_updated((), [(KIND, key) for key in self._store.record_keys(KIND)])
+        for node_id in self._stored[self._cluster.hub] - {""}:
+            record = self._adopt(self._cluster.hub, node_id)
+            current = owner.export(node_id, self._store.now())
+            if record and current and _content(record) == _content(current):
+                self._changed.discard(node_id)
         self._changed.discard("")
         self._store.add_listener(self)
 
@@ -149,9 +157,7 @@ class SharedRoster(StoreListener):
         record = self._hub(hub)
         if record.state != "unstored":
             if seconds >= (0 if record.state == "stopped" else TAKEOVER_DELAY):
-                self._adopt(hub)
-                for node_id in list(self._stored[hub]):
-                    self._put(hub, node_id, None)
+                self._take_over(hub)
         elif record.left_at is None:
             log.warning(
                 "hub %s has left without storing its subscribers, so receipts are partial until it returns, for up to "
@@ -160,12 +166,19 @@ class SharedRoster(StoreListener):
             )
             self._put(hub, "", replace(record, left_at=self._store.now()))
 
-    def _adopt(self, hub: str) -> None:
-        for node_id in self._stored.get(hub, set()) - {""}:
-            if (record := self._read(hub, node_id, SubscriberRecord)) is not None:
-                self._owner.adopt(node_id, record, self._store.now())
-            else:
-                log.error("receipts will not list the subscriber %.10s: its record in the store is damaged", node_id)
+    def _take_over(self, hub: str) -> None:
+        for node_id in list(islice(filter(None, self._stored[hub]), TAKEN_PER_COMMIT)):
+            self._adopt(hub, node_id)
+            self._put(hub, node_id, None)
+        if self._stored.get(hub) == {""}:
+            self._put(hub, "", None)
+
+    def _adopt(self, hub: str, node_id: str) -> SubscriberRecord | None:
+        if (record := self._read(hub, node_id, SubscriberRecord)) is not None:
+            self._owner.adopt(node_id, record, self._store.now())
+        else:
+            log.error("receipts will not list the subscriber %.10s: its record in the store is damaged", node_id)
+        return record
 
     def _hub(self, hub: str) -> _HubRecord:
         return self._read(hub, "", _HubRecord) or _HubRecord()
@@ -186,3 +199,13 @@ class SharedRoster(StoreListener):
         (nodes.add if self._store.record((KIND, f"{hub} {node_id}")) else nodes.discard)(node_id)
         if not nodes:
             del self._stored[hub]
+
+
+def _content(record: SubscriberRecord) -> object:
+    """Return what a record says, without the orders and the exact times that change whenever it is loaded."""
+    subscriptions = {
+        (one.name, pattern, one.offline_since is None, one.visit)
+        for one in record.subscriptions
+        for pattern in one.patterns
+    }
+    return subscriptions, dict(record.received), record.standings, record.files

@@ -94,6 +94,7 @@ CLUSTER_CAPABILITIES = (
     wire.LINKED_TOPICS,
     wire.HUB_REPLAY,
     wire.DEVICE_NAMES,
+    wire.LARGE_FLEETS,
 )
 
 

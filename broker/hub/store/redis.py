@@ -330,7 +330,7 @@ class RedisStore:
     async def _write(self, change: LogChange, steps: list[Command]) -> Any:
         """Run and confirm a commit. Return its reply, which is `DONE` or says that the hub has lost its lease."""
         blocks = max((run.offsets[-1] // BLOCK_OFFSETS + 1 for run in change.runs), default=0)
-        arguments = self._unconfirmed = [change.at, blocks, *limits(), *flatten(steps)]
+        arguments = self._unconfirmed = [change.at, blocks, *limits(len(self._ends)), *flatten(steps)]
         self._attempt += 1
         while not self._is_reset:  # after a reset, the change refers to indexes that belong to other events
             first = *self._position, self._hub, self._life, self._attempt, change.term, self._head.version

@@ -322,7 +322,7 @@ class History:
         return [(member, int(float(offset))) for member, offset in pairs(found)]
 
     async def _hash(self, *words: str) -> Iterable[tuple[bytes, bytes]]:
-        return pairs(await self._server.execute(("HGETALL", self.key(*words))))
+        return (await self._server.scan_hash(self.key(*words))).items()
 
 
 def log_member(run: StoredRun) -> str:

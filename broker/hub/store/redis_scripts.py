@@ -36,6 +36,9 @@ LEASE_KEY: Final = "broker:names:lease"
 """The expiring lock that the group coordinator holds."""
 MAX_CHANGES: Final = 50_000
 """Number of changed topics, sequences and records that Redis lists. A hub that has missed more reads everything."""
+TOPICS_PER_MAX_CHANGES: Final = 12_500
+"""The list grows by `MAX_CHANGES` for every so many topics. Otherwise a large fleet could fill it while a hub reads
+everything, and that hub would have to begin again without end."""
 MAX_ERAS: Final = 1_000
 """Number of eras beyond which the oldest is dropped, unless it has other retention rules than the next."""
 HUB_TIMEOUT: Final = 15.0
@@ -50,9 +53,9 @@ def log_script(text: str, *arguments: Argument) -> Command:
     return script(text, _KEYS, *arguments)
 
 
-def limits() -> tuple[int, int]:
+def limits(topics: int = 0) -> tuple[int, int]:
     """Return the limits that a commit carries: the most listed changes, and the most tombstones."""
-    return MAX_CHANGES, log_history.MAX_TOMBSTONES
+    return MAX_CHANGES * (1 + topics // TOPICS_PER_MAX_CHANGES), log_history.MAX_TOMBSTONES
 
 
 # Numbers are formatted by hand, because Lua and cjson print only 14 digits.

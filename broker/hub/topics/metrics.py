@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
 from prometheus_client.core import GaugeMetricFamily, Metric
@@ -60,16 +61,23 @@ class TopicGauges(Collector):
 
     def _subscribers(self) -> Rows:
         """Count subscribers by delivery mode. Each topic's own sets are used, since matching patterns is slow."""
-        counts: dict[str, list[int]] = {}
+        counts = defaultdict[str, list[int]](lambda: [0, 0])
         hubs = {hub.peer for hub in self._sessions.hubs()}
         has_log_subscribers = len(self._log) > 0
+        has_followers = len(self._followers) > 0
+        # Most of a fleet's topics have no subscriber, and must cost little.
         for state in self._topics.values():
-            row = counts.setdefault(state.counters.totals.label, [0, 0])
-            lagging = len(state.lagging.keys() - state.gossip_subscribers) if state.lagging else 0
-            row[0] += len(state.fan_out_set) + lagging - sum(hub in state.fan_out_set for hub in hubs)
-            row[0] += len(self._log.match(state.topic)) if has_log_subscribers and state.stored else 0
-            row[0] += self._followers.count_peers(state.topic)
-            row[1] += len(state.gossip_subscribers) - len(hubs & state.gossip_subscribers)
+            row = counts[state.counters.totals.label]
+            if live := len(state.fan_out_set):
+                row[0] += live - sum(hub in state.fan_out_set for hub in hubs)
+            if state.lagging:
+                row[0] += len(state.lagging.keys() - state.gossip_subscribers)
+            if has_log_subscribers and state.stored:
+                row[0] += len(self._log.match(state.topic))
+            if has_followers:
+                row[0] += self._followers.count_peers(state.topic)
+            if state.gossip_subscribers:
+                row[1] += len(state.gossip_subscribers) - len(hubs & state.gossip_subscribers)
         return [
             ((label, carrier), count)
             for label, row in counts.items()

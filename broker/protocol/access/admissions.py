@@ -13,7 +13,7 @@ Rules:
 from __future__ import annotations
 
 import re
-from collections import ChainMap, Counter
+from collections import ChainMap
 from collections.abc import Collection, Iterable, Mapping, MutableMapping
 from copy import copy
 from dataclasses import dataclass, field, replace
@@ -21,11 +21,28 @@ from typing import Any, Final, NamedTuple, TypeGuard
 
 from broker.protocol.access import bans
 from broker.protocol.access.bans import Bans
+from broker.protocol.access.digests import Digests
 from broker.protocol.access.invites import ID_LENGTH
-from broker.protocol.access.policy import ADMIN, MAX_ENTRIES, MAX_QUOTED_CHARACTERS
+from broker.protocol.access.policy import ADMIN, MAX_ADMITTED, MAX_ENTRIES, MAX_QUOTED_CHARACTERS
 
-__all__ = ["MAX_INVITES", "AdmissionState", "Change", "Invite", "InvitedNode", "check_name", "is_name"]
+__all__ = [
+    "EARLIER_MAX_ADMITTED",
+    "MAX_INVITES",
+    "MAX_SHARED_ADMITTED",
+    "AdmissionState",
+    "Change",
+    "Invite",
+    "InvitedNode",
+    "check_name",
+    "is_name",
+]
 
+EARLIER_MAX_ADMITTED: Final = 20_000
+"""The longest allow list, with its other hubs, and the most uses of an invite that a hub up to 0.5.0 can load."""
+MAX_SHARED_ADMITTED: Final = 2 * MAX_ADMITTED
+"""Maximum number of admissions including those of other hubs, which may have reached the limit at the same time."""
+SMALL_FLEET: Final = 500
+"""The number of admissions up to which writing or sending them all takes about a millisecond."""
 MAX_INVITES: Final = 1_000
 """Maximum number of unspent invites. The secret that a new peer presents is compared with each of them, which takes 0.2
 ms at this limit."""
@@ -118,9 +135,30 @@ class AdmissionState:
 
     def __post_init__(self) -> None:
         self._claimants: MutableMapping[str, tuple[str, ...]] = {}
-        self._uses = Counter[str]()
+        self._uses: MutableMapping[str, int] = {}
+        self._digests: Digests | None = None
+        self.admitted_count = len(self.admitted)
+        """The length of ``admitted``, for which a draft would have to visit every entry."""
         devices, self.devices = self.devices, {}
         self.apply(Change(devices=devices))
+
+    @property
+    def is_small(self) -> bool:
+        """Whether the state is so small that handling all of it costs hardly more than handling a change."""
+        return self.admitted_count <= SMALL_FLEET
+
+    @property
+    def fits_earlier_releases(self) -> bool:
+        return self.admitted_count <= EARLIER_MAX_ADMITTED
+
+    def digests(self) -> Digests:
+        """Return the digests of the admissions and names. Only the first call visits them."""
+        if self._digests is None:
+            self._digests = Digests()
+            for entries in self.admitted, self.devices:
+                for node_id, entry in entries.items():
+                    self._digests.replace(node_id, None, entry)
+        return self._digests
 
     def holder_of(self, name: str) -> str | None:
         """Return the NodeId that has a name. If two hubs have given it away, every hub picks the same holder."""
@@ -137,7 +175,7 @@ class AdmissionState:
 
     def uses_left(self, invite: Invite) -> int:
         """Return how many more NodeIds an unspent invite admits."""
-        return invite.uses - self._uses[invite.id] if invite.uses else 1
+        return invite.uses - self._uses.get(invite.id, 0) if invite.uses else 1
 
     def usable_invites(self, now: float) -> tuple[Invite, ...]:
         return tuple(invite for invite in self.invites if invite.expires > now)
@@ -146,11 +184,18 @@ class AdmissionState:
 
     def apply(self, change: Change) -> None:
         """Make a change that one of the methods below has just returned."""
+        if self._digests is not None:
+            for known, entries in (self.admitted, change.admitted), (self.devices, change.devices):
+                for node_id, entry in entries.items():
+                    self._digests.replace(node_id, known.get(node_id), entry)
+        self.admitted_count += sum(node_id not in self.admitted for node_id in change.admitted)
         self.admitted.update(change.admitted)
         for node_id, device in change.devices.items():
             before, self.devices[node_id] = self.devices.get(node_id, Device()), device
-            self._uses.subtract(before.invites)
-            self._uses.update(device.invites)
+            for invite_id in before.invites:
+                self._uses[invite_id] -= 1
+            for invite_id in device.invites:
+                self._uses[invite_id] = self._uses.get(invite_id, 0) + 1
             if before.name:
                 self._claimants[before.name] = tuple(one for one in self._claimants[before.name] if one != node_id)
             if device.name:
@@ -164,7 +209,9 @@ class AdmissionState:
         """Return this state as it would be after a change, without copying it. It is valid until this one changes."""
         draft = copy(self)
         draft.admitted, draft.devices = ChainMap({}, self.admitted), ChainMap({}, self.devices)
-        draft._claimants, draft._uses = ChainMap({}, self._claimants), self._uses.copy()
+        draft._claimants = ChainMap({}, self._claimants)
+        draft._uses = ChainMap({}, self._uses)
+        draft._digests = None
         draft.apply(change)
         return draft
 
@@ -257,8 +304,8 @@ class AdmissionState:
         }
         devices = {key: one for key, one in _parse_devices(detail).items() if one > self.devices.get(key, Device())}
         for own, new in (self.admitted, admitted), (self.devices, devices):
-            if len(own) + sum(node_id not in own for node_id in new) > MAX_ENTRIES:
-                raise ValueError(f"more than {MAX_ENTRIES} NodeIds are admitted")
+            if len(own) + sum(node_id not in own for node_id in new) > MAX_SHARED_ADMITTED:
+                raise ValueError(f"more than {MAX_SHARED_ADMITTED} NodeIds are admitted")
         received = bans.received_versions(self.bans, detail["banned"], detail.get("bans"))
         received = {_parse_node_id(one): number for one, number in received.items() if one not in hubs}
         newer = {one: number for one, number in received.items() if number > self.bans.get(one, 0)}
@@ -285,6 +332,25 @@ class AdmissionState:
 
     # On disk.
 
+    def to_journal(self, change: Change, new: Collection[Invite], ended: Collection[str]) -> dict[str, Any]:
+        """Return a line of the journal: the entries of a change, ``new`` invites, and the hashes of ``ended`` ones."""
+        line = AdmissionState().draft(change).to_message(0.0, with_invites=False)
+        if new or ended:
+            line["new_invites"] = [{"hash": one.hash, **_invite_row(one)} for one in new]
+            line["ended_invites"] = {key: self.ended.get(key) for key in ended}
+        return line
+
+    def apply_journal(self, lines: Iterable[Mapping[str, Any]]) -> None:
+        """Apply the results of `to_journal`, which this state may have already."""
+        invites = {one.hash: one for one in self.invites}
+        ended = dict(self.ended)
+        for line in lines:
+            self.apply(self.merged(line, 0.0, with_invites=False, hubs=()))
+            invites |= {one.hash: one for one in map(_parse_invite, line.get("new_invites", ()))}
+            ended |= _parse_ended(line)
+        unspent = tuple(one for one in invites.values() if one.hash not in ended)
+        self.apply(Change(invites=(unspent, dict(list(ended.items())[-MAX_ENDED_INVITES:]))))
+
     def to_file(self) -> dict[str, Any]:
         """Return the content of ``admissions.json``."""
         return {
@@ -298,7 +364,6 @@ class AdmissionState:
     @classmethod
     def from_file(cls, value: Any) -> AdmissionState:
         """Parse the content of ``admissions.json``, as any release wrote it."""
-        ended = value.get("ended_invites", {})
         return cls(
             admitted=_parse_admitted(
                 {node_id: row["scopes"] for node_id, row in value["admitted"].items()}, value.get("admissions", {})
@@ -306,7 +371,7 @@ class AdmissionState:
             devices=_parse_devices(value),
             bans=_parse_bans(value["banned"], value.get("bans")),
             invites=tuple(map(_parse_invite, [*value["invites"], *value.get("naming", ())])),
-            ended={_parse_hash(one): None if expires is None else float(expires) for one, expires in ended.items()},
+            ended=_parse_ended(value),
         )
 
 
@@ -335,14 +400,23 @@ def _parse_hash(value: str) -> str:
     return value
 
 
+def _parse_ended(fields: Mapping[str, Any]) -> dict[str, float | None]:
+    ended = fields.get("ended_invites", {})
+    return {_parse_hash(one): None if expires is None else float(expires) for one, expires in ended.items()}
+
+
 def _invite_row(invite: Invite) -> dict[str, Any]:
-    return {"scopes": list(invite.scopes), "expires": invite.expires} | ({"uses": invite.uses} if invite.uses else {})
+    row = {"scopes": list(invite.scopes), "expires": invite.expires}
+    if invite.uses > EARLIER_MAX_ADMITTED:  # an earlier release would reject the whole file or message
+        return row | {"uses": EARLIER_MAX_ADMITTED, "all_uses": invite.uses}
+    return row | {"uses": invite.uses} if invite.uses else row
 
 
 def _parse_invite(row: Mapping[str, Any]) -> Invite:
-    scopes, uses = _parse_names(row["scopes"], "scopes"), row.get("uses", 0)
-    if type(uses) is not int or not 0 <= uses <= MAX_ENTRIES:
-        raise ValueError(f"the uses of an invite must be a whole number up to {MAX_ENTRIES}")
+    scopes = _parse_names(row["scopes"], "scopes")
+    uses = row.get("all_uses", row.get("uses", 0))
+    if type(uses) is not int or not 0 <= uses <= MAX_ADMITTED:
+        raise ValueError(f"the uses of an invite must be a whole number up to {MAX_ADMITTED}")
     return Invite(hash=_parse_hash(row["hash"]), scopes=scopes, expires=float(row["expires"]), uses=uses)
 
 

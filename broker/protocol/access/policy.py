@@ -24,6 +24,7 @@ from broker.protocol.topics.patterns import MAX_TOPIC_BYTES, contains
 
 __all__ = [
     "ADMIN",
+    "MAX_ADMITTED",
     "MAX_ENTRIES",
     "NAME",
     "Action",
@@ -35,8 +36,9 @@ __all__ = [
 ]
 
 MAX_ENTRIES: Final = 20_000
-"""Maximum number of NodeIds in one allow, deny or admin list. A change may pass the lists to the extension at a
-measured 6 us per entry, so a ban takes at most a quarter of a second. Longer lists belong in a directory service."""
+"""Maximum number of NodeIds in one list of the config, and of all denied ones or administrators."""
+MAX_ADMITTED: Final = 60_000
+"""Maximum number of NodeIds that invites admit: a fleet of 50,000, its backends, and the devices that were replaced."""
 MAX_CACHED_DECISIONS: Final = 4_096
 """Maximum number of decisions that a Permissions object caches for each action. A full cache is cleared."""
 MAX_CACHED_DEVICE_DECISIONS: Final = 256

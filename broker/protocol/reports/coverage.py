@@ -25,6 +25,7 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from broker.protocol.access.policy import MAX_ADMITTED
 from broker.protocol.files import FileVersion, Newest
 from broker.protocol.reports.departures import Visit
 from broker.protocol.reports.message import SequenceReport
@@ -35,7 +36,7 @@ __all__ = ["CLOSED", "MAX_TOPICS", "MISSING", "STALL_SECONDS", "Broadcast", "Cov
 
 MAX_TOPICS: Final = 50
 """The most broadcast topics whose coverage a hub tracks."""
-MAX_CLOSED: Final = 10_000
+MAX_CLOSED: Final = MAX_ADMITTED
 """The most subscribers that have closed normally whose standings are kept for their return."""
 STALL_SECONDS: Final = 60.0
 """Seconds without progress after which a subscriber that is behind is stalled."""
@@ -356,7 +357,8 @@ class CoverageTable:
 
     def has_received(self, node_id: str, topic: str, events: Newest) -> bool:
         """Return whether a subscriber's standing says that it has a topic's newest file or event."""
-        return self.standings.get(node_id, {}).get(topic) == _received(events)
+        standing = self.standings.get(node_id, {}).get(topic)
+        return standing is not None and standing.status == "received" and standing == _received(events)
 
     def _step(self, node_id: str, topic: str, events: Newest, status: str, now: float) -> str | None:
         """Return a subscriber's step, if it receives files and the events are one."""

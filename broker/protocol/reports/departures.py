@@ -33,7 +33,7 @@ DEFAULT_MAX_OFFLINE: Final = 86_400.0
 """Seconds for which receipts list an offline subscriber by default. Hubs of 0.3.0 forget it after that time."""
 FORGOTTEN: Final = "forgotten"
 """The name and NodeId that stand for all evicted subscribers."""
-MAX_DEPARTURES: Final = 50_000
+MAX_DEPARTURES: Final = 250_000
 """The most ended subscriptions (pairs of NodeId and pattern) that the hub remembers to list offline subscribers in
 delivery receipts."""
 MAX_PATTERNS: Final = 1_000
@@ -158,11 +158,12 @@ class Departures:
                 patterns.setdefault(departure, []).append(pattern)
         return patterns
 
-    def of_topic(self, topic: str, now: float) -> dict[str, Departure]:
-        """Return, by NodeId, the most recently ended subscription of each former subscriber of a topic."""
+    def of_topic(self, topic: str, now: float, only: Iterable[str] | None = None) -> dict[str, Departure]:
+        """Return, by NodeId, the most recently ended subscription to a topic, of all subscribers or ``only`` these."""
         found: dict[str, Departure] = {}
         for pattern in self._patterns.patterns_matching(topic):
-            for node_id in self._by_pattern[pattern]:
+            nodes = self._by_pattern[pattern]
+            for node_id in nodes if only is None else nodes.intersection(only):
                 departure = self._by_node[node_id][pattern]
                 if departure.expires > now and departure.at >= found.get(node_id, departure).at:
                     found[node_id] = departure
@@ -216,7 +217,9 @@ class Departures:
             self._size += 1
         else:
             is_older = departure.at < old.at and old.expires == math.inf
-            departure = (old if is_older else departure)._replace(visit=old.visit.merged(departure.visit))
+            newer = old if is_older else departure
+            is_same_visit = old.visit == departure.visit  # as when the data directory and Redis both have it
+            departure = newer if is_same_visit else newer._replace(visit=old.visit.merged(departure.visit))
         known[pattern] = departure
         if pattern not in self._by_pattern:
             self._by_pattern[pattern] = set()

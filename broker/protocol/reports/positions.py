@@ -11,6 +11,7 @@ from itertools import islice
 from sys import intern
 from typing import Final, Literal, NamedTuple
 
+from broker.protocol.access.policy import MAX_ADMITTED
 from broker.protocol.reports.files import FileReceipt
 from broker.protocol.reports.message import MAX_LOST_RANGES, SequenceKey, SequenceReport
 from broker.protocol.reports.steps import FileState
@@ -18,12 +19,13 @@ from broker.protocol.topics.tracker import Range, add_range
 
 __all__ = ["MAX_AGE", "MAX_POSITIONS", "Outcome", "PositionTable", "Received", "ReportedPosition"]
 
-MAX_POSITIONS: Final = 100_000
+MAX_POSITIONS: Final = 250_000
 """The most records of what one subscriber has received from one publisher on one topic that the hub keeps for delivery
 receipts."""
 MAX_AGE: Final = 86_400.0
 """Seconds without a report after which a subscriber's positions are the first to be evicted from a full table."""
-MAX_FILE_RECEIVERS, MAX_FILE_TOPICS = 50_000, 50
+MAX_FILE_RECEIVERS: Final = MAX_ADMITTED
+MAX_FILE_TOPICS: Final = 50
 """The most NodeIds whose file receipts are kept, and the most topics of each. The oldest go first."""
 SEARCHED_SUBSCRIBERS, SEARCHED_POSITIONS = 4, 16
 """How far one eviction searches for a position that is not of a topic's newest event. The next goes on from there."""

@@ -22,6 +22,8 @@ PRECEDENCE: Final = ("received", "missed", "behind", "unreported", "offline", "l
 def merge_receipts(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Return one row for the rows that hubs list for the same NodeId. Its other fields come from the hub that has seen
     the subscriber last."""
+    if len(rows) == 1 and not rows[0].get("rank"):
+        return dict(rows[0])
     rows = [row for row in rows if "is_look" not in row] or rows
     latest = min(rows, key=lambda row: -1 if row["offline_for"] is None else row["offline_for"])
     # The newest file receipt overrules the other hubs, unless the subscriber now uses a release without them.

@@ -204,7 +204,7 @@ async def test_bad_requests_are_refused_and_change_nothing(tmp_path):
         await admin.call("hub.ban", {"node_id": banned})
         for operation, input, reason in [
             *(("invite", {"uses": 2, "scopes": [scope]}, "works only once") for scope in ("admin", "realm")),
-            *(("invite", {"uses": uses}, "whole number") for uses in (0, -1, 1.5, True, "3", 20_001)),
+            *(("invite", {"uses": uses}, "whole number") for uses in (0, -1, 1.5, True, "3", 60_001)),
             ("withdraw", {"id": ""}, "hex digits"),
             ("assign", {"name": "a.b", "node_id": known}, "must be 1 to 63"),
             ("assign", {"name": "k9", "node_id": identity()[1]}, "no device has the name"),

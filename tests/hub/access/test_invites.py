@@ -64,7 +64,7 @@ async def test_a_full_allow_list_is_named_and_spends_no_invite(tmp_path: Path, m
         await join(await invited(hub))
         ticket = await invited(hub)
         with monkeypatch.context() as patch:
-            patch.setattr("broker.hub.access.admission.MAX_ENTRIES", 1)
+            patch.setattr("broker.hub.access.admission.MAX_ADMITTED", 1)
             with pytest.raises(Refused, match="the invite is valid, but the hub has admitted 1 NodeIds"):
                 await join(ticket)
         await join(ticket)

@@ -4,7 +4,6 @@ import asyncio
 import errno
 import os
 from contextlib import AsyncExitStack, nullcontext
-from functools import partial
 
 import pytest
 
@@ -13,7 +12,6 @@ from broker import connect
 from broker.errors import AccessDenied, FileError
 from broker.protocol import files
 from broker.protocol.reports import departures
-from broker.protocol.reports.positions import PositionTable
 from tests.hub.cluster.test_cluster import two_hubs
 from tests.hub.reports.rig import TOPIC, counts, devices, reaches  # noqa: F401 - devices is a fixture
 from tests.hub.reports.test_receipts import statuses, subscribed
@@ -137,7 +135,7 @@ async def test_a_stalled_transfer_does_not_replace_a_later_file(rig, monkeypatch
 
 @pytest.mark.slow
 async def test_a_full_table_of_positions_keeps_those_of_the_newest_events(monkeypatch):
-    monkeypatch.setattr("broker.hub.reports.receipts.PositionTable", partial(PositionTable, 6))
+    monkeypatch.setattr("broker.hub.reports.receipts.MAX_POSITIONS", 6)
     async with a_hub() as hub, spokes(hub.ticket, "a", "b") as (a, b), AsyncExitStack() as stack:
         await subscribed(stack, a, "fleet.*")
         await subscribed(stack, b, "fleet.*")

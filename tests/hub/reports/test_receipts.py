@@ -6,14 +6,12 @@ import asyncio
 import json
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from functools import partial
 
 import pytest
 
 from broker import Published, connect
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, ValidationFailed
-from broker.protocol.reports.departures import Departures
 from broker.protocol.reports.message import REPORTS
 from tests.hub.reports.rig import saved_in
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, cut, spokes, take, until
@@ -231,7 +229,7 @@ async def test_max_offline_reaches_back_for_days_and_says_if_the_hub_has_forgott
     file.write_text(json.dumps(roster))
     assert await results() == [(set(), None), ({"2"}, None), ({"2", "9"}, None)]
     with monkeypatch.context() as patch:
-        patch.setattr("broker.hub.reports.receipts.Departures", partial(Departures, 2))
+        patch.setattr("broker.hub.reports.receipts.MAX_DEPARTURES", 2)
         assert await results() == [(set(), None), ({"2"}, None), ({"2"}, "forgotten")]
     assert (await results())[2] == (set(), "forgotten"), "it outlasts a restart"
 
