@@ -1,4 +1,4 @@
-"""``broker store``: lists, checks or backs up the durable topics in a data directory, even while its hub runs."""
+"""``broker store``: lists, checks or backs up the store in a data directory, even while its hub runs, or moves it."""
 
 from __future__ import annotations
 
@@ -41,12 +41,25 @@ def store(
         bool,
         typer.Option("--restored", help="Mark the store as restored from a copy that --copy did not make."),
     ] = False,
+    move_to: Annotated[
+        str | None,
+        typer.Option(
+            metavar="REDIS_URL",
+            help="Copy a stopped hub's store into an unused Redis database, and mark the file as moved. "
+            "The value store.engine stands for the URL in the hub's settings.",
+        ),
+    ] = None,
+    config: Annotated[
+        Path | None,
+        typer.Option(envvar="BROKER_CONFIG", metavar="FILE", help="The hub's config, for the settings of --move-to."),
+    ] = None,
     json: Json = False,
 ) -> None:
-    """List, check or back up the durable topics in a hub's data directory."""
+    """List, check, back up or move the durable topics in a hub's data directory."""
     from broker.hub.data_dir import claim_data_dir
     from broker.hub.restoring import mark_file_restored
     from broker.hub.store import confirmed_commit as witness
+    from broker.hub.store.redis_migration import move_id_of
     from broker.hub.store.sqlite import FILE, SqliteStore
 
     def report(text: str, **facts: object) -> None:
@@ -58,6 +71,14 @@ def store(
     if not path.is_file():
         advice = ON_REDIS if has_used_redis else "give the directory of `broker hub --data DIR`"
         raise UsageError(f"there is no {path}\n{advice}")
+    if move_to is not None:
+        from broker.cli.store_move import move
+
+        if check or restored or copy is not None:
+            raise UsageError("--move-to cannot be combined with --check, --copy or --restored: run those first")
+        if is_backup:
+            raise UsageError(f"{path} is not a data directory's {FILE}: restore the backup, and move that directory")
+        raise typer.Exit(move(directory, move_to, config, json))
     if restored:
         with contextlib.nullcontext() if is_backup else claim_data_dir(directory):
             try:
@@ -67,7 +88,9 @@ def store(
         report(f"{path} is marked as restored: the next hub reports `unknown`", event="restored", file=str(path))
     with contextlib.closing(SqliteStore(path, read_only=True)) as opened:
         state = opened.load()
-        if not restored and not is_backup and _is_stale(directory, state):
+        if move_id_of(state.records):
+            print_stderr(logging.WARNING, [f"{path} has been moved to Redis, and lacks the events since"])
+        elif not restored and not is_backup and _is_stale(directory, state):
             advice = ON_REDIS if has_used_redis else "it was restored since, or the hub ran with another store.engine"
             warning = f"{path} is not the store that the hub last ran with, and may lack newer events; {advice}"
             print_stderr(logging.WARNING, [warning])

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import contextlib
 from pathlib import Path
+from typing import Final
 
 from broker.errors import StoreError
 from broker.hub.data_dir import claim_data_dir
@@ -12,7 +13,10 @@ from broker.hub.groups.manager import STORE_RECORD
 from broker.hub.store import FORMER_INCARNATION_RECORD, INCARNATION_RECORD
 from broker.hub.store.sqlite import FILE, SqliteStore, move_records
 
-__all__ = ["mark_directory_restored", "mark_file_restored"]
+__all__ = ["RESTORE_MOVES", "mark_directory_restored", "mark_file_restored"]
+
+RESTORE_MOVES: Final = {INCARNATION_RECORD: FORMER_INCARNATION_RECORD, STORE_RECORD: None}
+"""The records that a mark renames or deletes."""
 
 
 def mark_directory_restored(directory: Path) -> None:
@@ -30,4 +34,4 @@ def mark_file_restored(path: Path) -> None:
     """Mark a store file by ending its incarnation ids, which identify a hub's unbroken history."""
     with contextlib.closing(SqliteStore(path, read_only=True)) as opened:
         opened.load()  # refuses the file of another program or of a newer version
-    move_records(path, {INCARNATION_RECORD: FORMER_INCARNATION_RECORD, STORE_RECORD: None})
+    move_records(path, RESTORE_MOVES)

@@ -15,8 +15,9 @@ ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = [
     path.relative_to(ROOT).as_posix()
     for path in [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
-    if "```" in path.read_text() and path.parent.name != "decisions"
+    if "```" in path.read_text() and path.parent.name != "decisions" and path.name != "growing.md"
 ]
+"""growing.md continues another page, so test_growing_guide.py runs it."""
 TUTORIAL = "docs/start/tutorial.md"
 """Its `docker compose` commands are run by tests/testbed/test_testbed.py."""
 MARKS = {"docs/operate/redis.md": pytest.mark.system, TUTORIAL: pytest.mark.system}

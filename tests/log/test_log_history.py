@@ -12,6 +12,7 @@ from tests.hub.store.test_released_stores import (  # noqa: F401 - fixtures
     engine,
     expected,
     fixture,
+    kind,
     matching,
     release,
     spoke,

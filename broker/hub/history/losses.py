@@ -306,8 +306,10 @@ class Losses(StoreListener):
             self._report_loss("was restored from a backup")
         elif not has_record and had_store:
             self._report_loss("is empty, although the hub has had one before")
-        elif had_store or has_groups:  # otherwise this is the hub's first store, which is no loss
+        elif had_store or has_groups:
             self._report_loss("is not the one that the hub last ran with")
+        elif has_record:  # the hub has run in memory since; without a record this is its first store, which is no loss
+            self.distrust_tokens()
 
     def _report_loss(self, cause: str) -> None:
         """Log and record that the store has lost events. One commit has this and the new incarnation, so no restart
@@ -700,7 +702,9 @@ class SharedLosses(Losses):
         self._era_indexes = {era.id: at for at, era in enumerate(store.eras)}
         ended = [Ended(_number(era.id), after.offset, after.offset, era.rules) for era, after in pairwise(store.eras)]
         self._incarnations = Incarnations(head.id, _number(self.incarnation), store.rules, ended)
-        rule_sets = orjson.loads(store.record(INCARNATION_RECORD) or b'{"eras": []}')["eras"][:-1]
+        origin = orjson.loads(store.record(INCARNATION_RECORD) or b'{"eras": []}')  # of the store that became the log
+        self._forks = origin.get("forks", {})
+        rule_sets = origin["eras"][:-1]
         rule_sets += [(era.rules, after.version) for era, after in pairwise(store.eras)]
         changed = [(dict(rules), end) for rules, end in rule_sets if rules not in (None, store.rules)]
         self._rule_sets = [*changed, (store.rules, self._unstored_through)]
@@ -782,7 +786,7 @@ class SharedLosses(Losses):
             return None
         at, number = max(known)
         if at + 1 < len(self._eras) and number > self._eras[at + 1].version:
-            return None  # the log has lost the commits that it stands for
+            return self._forks.get(self._eras[at].id)  # the log has lost the commits that it stands for
         return min(number, self._store.log_head.version)
 
 

@@ -9,15 +9,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final
 
-from broker.hub.store import SequenceRow, StoredRun, TopicRow, WriteBatch
+from broker.hub.store import SequenceRow, StoredRun, StoreState, TopicRow, WriteBatch
 from broker.hub.store.shared_log import SharedLog
 from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.protocol.codec import decode
 from broker.protocol.topics.retention import ttl_of
 
-__all__ = ["EARLY_RECORDS", "EarlyEvents", "append_early_events"]
+__all__ = ["EARLY_RECORDS", "EarlyEvents", "append_early_events", "index_early_events"]
 
 EARLY_RECORDS: Final = "early"
 """Kind of the stored records that hold events which arrived out of order and wait for missing earlier ones."""
@@ -64,31 +64,42 @@ def append_early_events(opened: OpenedStore, store: TopicStore, watermark: int) 
     ``watermark``, a value of the hub-wide counter from which subscribers resume.
     """
     engine, _, state = opened
-    batch, now, runs = WriteBatch(), store.now(), list[StoredRun]()
-    for name, (topic, publisher, epoch, seq, text, at) in sorted(
-        store.records(EARLY_RECORDS).items(), key=lambda one: one[1]
-    ):
+    records = store.records(EARLY_RECORDS)
+    for name in records:
         store.put(EARLY_RECORDS, name, None)
-        key, frame = (topic, publisher, epoch), text.encode()
-        row, known = (
-            state.topics.get(topic, TopicRow()),
-            state.sequences.get(key, SequenceRow(seq, seq - 1, seq - 1, 0, 0)),
-        )
-        if seq <= known.newest:
-            continue
-        expires = 0.0 if (ttl := ttl_of(decode(frame).meta or {})) is None else at + store.now.previous_correction + ttl
-        where = topic, row.next, publisher, epoch, seq
-        runs.append(StoredRun(*where, 1, len(frame), watermark, now, expires, [frame], [len(runs)]))
-        batch.sequences[key] = state.sequences[key] = known._replace(
-            newest=seq, newest_index=row.next, watermark=watermark
-        )
-        row = row._replace(next=row.next + 1, size=row.size + len(frame), expires=expires)
-        state.topics[topic] = row
+    runs = index_early_events(state, records.values(), watermark, store.now(), store.now.previous_correction)
+    batch = WriteBatch()
     batch.runs = store.assign_offsets(runs, batch)
     for run in batch.runs:
+        key = run.topic, run.publisher, run.epoch
+        batch.sequences[key] = state.sequences[key]
         batch.topics[run.topic] = state.topics[run.topic] = state.topics[run.topic]._replace(
             last_offset=run.offsets[-1]
         )
     if batch.runs:
         assert not isinstance(engine, SharedLog), "a shared log has no such events"
         engine.write(batch)
+
+
+def index_early_events(
+    state: StoreState, records: Iterable[Any], watermark: int, now: float, correction: float
+) -> list[StoredRun]:
+    """Add the records of early events to the topics and sequences of ``state``, and return them as runs.
+
+    Their offsets are arrival numbers. ``correction`` is the seconds to add to their times, for jumps of the clock.
+    """
+    runs: list[StoredRun] = []
+    for topic, publisher, epoch, seq, text, at in sorted(records):
+        key = topic, publisher, epoch
+        known = state.sequences.get(key, SequenceRow(seq, seq - 1, seq - 1, 0, 0))
+        if seq <= known.newest:
+            continue
+        frame = text.encode()
+        ttl = ttl_of(decode(frame).meta or {})
+        expires = 0.0 if ttl is None else at + correction + ttl
+        row = state.topics.get(topic, TopicRow())
+        where = topic, row.next, publisher, epoch, seq
+        runs.append(StoredRun(*where, 1, len(frame), watermark, now, expires, [frame], [len(runs)]))
+        state.sequences[key] = known._replace(newest=seq, newest_index=row.next, watermark=watermark)
+        state.topics[topic] = row._replace(next=row.next + 1, size=row.size + len(frame), expires=expires)
+    return runs

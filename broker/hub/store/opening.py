@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import shlex
 import ssl
 import time
 from collections.abc import AsyncIterator
@@ -13,10 +14,12 @@ from typing import TYPE_CHECKING, Final
 
 from broker.config import HubConfig
 from broker.errors import ConfigError
-from broker.hub.store import StoreError, StoreState
+from broker.hub.store import INCARNATION_RECORD, StoreError, StoreState
 from broker.hub.store.confirmed_commit import ConfirmedCommitFile
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.redis import STOP_TIMEOUT, RedisStore
+from broker.hub.store.redis_migration import MOVING_FORMAT, move_id_of
+from broker.hub.store.redis_scripts import PREFIX
 from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.hub.store.worker import LoopWorker, ThreadWorker
 from broker.redis.server import RedisFails, Server, pauses
@@ -25,7 +28,7 @@ from broker.runtime.clock import Clock
 if TYPE_CHECKING:
     from broker.hub.store.sqlite import SqliteStore
 
-__all__ = ["open_memory_store", "open_store", "wait_until_stored"]
+__all__ = ["open_memory_store", "open_store", "wait_for_redis", "wait_until_stored"]
 
 log = logging.getLogger("broker.hub")
 
@@ -59,7 +62,9 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
     try:
         try:
             if isinstance(store, RedisStore):
-                await _wait_for_redis(store.url)
+                await wait_for_redis(store.url)
+                await _refuse_unfinished_move(store.url)
+                await worker.run(lambda: _warn_of_unmoved_store(config.data))
             state = await worker.run(store.load)
         except (StoreError, RedisFails) as error:
             raise StoreError(f"the store cannot be opened: {error}") from None
@@ -80,7 +85,35 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
         worker.stop()
 
 
-async def _wait_for_redis(url: str) -> None:
+async def _refuse_unfinished_move(url: str) -> None:
+    """Raise StoreError if the log is half copied. The engine would refuse it too, but as a newer format."""
+    async with contextlib.aclosing(Server(url)) as server:
+        if await server.execute(("HGET", f"{PREFIX}:head", "format")) == MOVING_FORMAT.encode():
+            raise StoreError(
+                f"the move of a store to {server.name} is unfinished\n"
+                "let `broker store DIR --move-to REDIS_URL` finish, or run it again"
+            )
+
+
+def _warn_of_unmoved_store(directory: Path | None) -> None:
+    """Warn if the data directory of a hub on Redis has a readable SQLite store that was not moved."""
+    if directory is None:
+        return
+    with contextlib.suppress(ImportError, StoreError):
+        from broker.hub.store.sqlite import FILE, SqliteStore
+
+        with contextlib.closing(SqliteStore(directory / FILE, read_only=True)) as store:
+            marks = store.read_records(INCARNATION_RECORD[0])
+        if not move_id_of(marks):
+            log.warning(
+                "%s was not moved to Redis, so its events and consumer groups are not in use. To use them instead of "
+                "those in this database, stop all hubs, run `broker store %s --move-to REDIS_URL` with an unused "
+                "database, and make that their store.engine. To give them up, remove the file",
+                *(store.path, shlex.quote(str(directory))),
+            )
+
+
+async def wait_for_redis(url: str) -> None:
     """Wait until the Redis server at a URL takes commands, and log each new reason for the wait.
 
     Raises:

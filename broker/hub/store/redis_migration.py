@@ -22,7 +22,15 @@ from typing import Any, Final
 
 import orjson
 
-from broker.hub.store import BLOCK_OFFSETS, INCARNATION_RECORD, SequenceRow, StoredRun, StoreError, TopicRow
+from broker.hub.store import (
+    BLOCK_OFFSETS,
+    FORMER_INCARNATION_RECORD,
+    INCARNATION_RECORD,
+    SequenceRow,
+    StoredRun,
+    StoreError,
+    TopicRow,
+)
 from broker.hub.store.blocks import assign_offsets
 from broker.hub.store.early import EARLY_RECORDS
 from broker.hub.store.log_history import ACCEPTED_LOSS, TOMBSTONE_RECORDS, Tombstone
@@ -39,12 +47,17 @@ from broker.protocol.wire import PRESENCE_PREFIX
 from broker.redis import lease
 from broker.redis.server import Command, RedisFails, Server, script
 
-__all__ = ["Migration"]
+__all__ = ["Migration", "move_id_of"]
 
 log = logging.getLogger("broker.hub")
 
 HUBS_KEY: Final = "broker:hubs"
 """In earlier releases, the set of the hubs that have a history. As a string, it makes their first commit fail."""
+SHARED_LOG_NOTICE: Final = "This database has a shared log, which needs iroh-broker 0.3 or later."
+MOVING_FORMAT: Final = "moving"
+"""The format of a log into which hub/move/ is copying a SQLite store. Hubs refuse every format but their own."""
+MOVE_FIELD: Final = "move"
+"""The field with the id of such a move, in the log's head and in the file's `FORMER_INCARNATION_RECORD`."""
 COORDINATOR_KEY: Final = "broker:names:dealer"
 """In earlier releases, the NodeId of the hub whose consumer groups are current."""
 REMAINING_KEY, LOCK_KEY = f"{PREFIX}:migrating", f"{PREFIX}:migration"
@@ -57,7 +70,7 @@ OWN_KINDS: Final = ("copied", "checked", "uncopied", "finished", "ended", "prese
 """The kinds of records that the shared log has no use for, or has in another form."""
 
 _BEGIN: Final = f"""#!lua flags=allow-oom
-redis.call('SETNX', '{HUBS_KEY}', 'This database has a shared log, which needs iroh-broker 0.3 or later.')
+redis.call('SETNX', '{HUBS_KEY}', '{SHARED_LOG_NOTICE}')
 return redis.call('TYPE', '{HUBS_KEY}').ok == 'set' or redis.call('EXISTS', '{REMAINING_KEY}') == 1
 """
 _ADOPT: Final = f"""#!lua flags=allow-oom
@@ -77,6 +90,16 @@ Records = dict[Key, Any]
 MAX_BUFFERED_RUNS: Final = 100_000
 """Number of runs whose headers are held in memory, over all topics, while the topics are merged."""
 RUNS_PER_COMMAND: Final = 1_000
+
+
+def move_id_of(records: Mapping[Key, bytes]) -> str:
+    """Return the id of the move that has marked a SQLite store, unless a hub has used it since, or an empty string."""
+    if INCARNATION_RECORD in records:
+        return ""
+    try:
+        return str(orjson.loads(records.get(FORMER_INCARNATION_RECORD, b"{}")).get(MOVE_FIELD, ""))
+    except orjson.JSONDecodeError:  # such damage must not prevent a check or a backup
+        return ""
 
 
 async def add_offsets(server: Server, history: History, corrections: Corrections) -> int:

@@ -13,9 +13,9 @@ import shutil
 import sqlite3
 import stat
 import time
-from collections.abc import Callable, Iterator, Mapping, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, Literal, TypeVar
 
 from broker.hub.store import LogPage, PlainPage, SequenceRow, StoredRun, StoreError, StoreState, TopicRow, WriteBatch
 from broker.hub.store.damage import is_corrupt, is_damage
@@ -413,6 +413,21 @@ class SqliteStore:
 
     # For `broker store`.
 
+    def read_records(self, kind: str) -> dict[tuple[str, str], bytes]:
+        """Return the records of one kind, without loading the rest."""
+        with self._connection() as db:
+            return {row[:2]: row[2] for row in db.execute("SELECT * FROM record WHERE kind = ?", (kind,))}
+
+    def count_rows(self, table: Literal["run", "sequence"]) -> int:
+        with self._connection() as db:
+            return int(db.execute(f"SELECT count(*) FROM {table}").fetchone()[0])
+
+    def forgotten_sequences(self) -> Iterator[tuple[str, str, str, int]]:
+        """Yield the topic, publisher, epoch and newest number of the forgotten sequences, by topic and oldest first."""
+        query = "SELECT substr(topic, 2), author, epoch, newest FROM sequence WHERE topic > '~' ORDER BY topic, place"
+        with self._connection() as db:
+            yield from iter(db.execute(query).fetchone, None)
+
     def check_integrity(self) -> list[str]:
         """Return the problems that SQLite's integrity check finds in the file."""
         with self._connection() as db:
@@ -444,9 +459,11 @@ class SqliteStore:
         raise OSError(None, cause)
 
 
-def move_records(path: Path, moves: Mapping[tuple[str, str], tuple[str, str] | None]) -> None:
+def move_records(
+    path: Path, moves: Mapping[tuple[str, str], tuple[str, str] | None], added: Iterable[tuple[str, str, bytes]] = ()
+) -> None:
     """Give records, by kind and key, another kind and key, or delete them for None. No hub may be using the store, and
-    its format stays as it is.
+    its format stays as it is. The same transaction then writes the kinds, keys and values in ``added``.
 
     Raises:
         OSError: The file cannot be changed.
@@ -459,6 +476,7 @@ def move_records(path: Path, moves: Mapping[tuple[str, str], tuple[str, str] | N
                     db.execute("DELETE FROM record WHERE kind = ? AND key = ?", old)
                 else:
                     db.execute("UPDATE OR REPLACE record SET kind = ?, key = ? WHERE kind = ? AND key = ?", new + old)
+            db.executemany("REPLACE INTO record VALUES (?, ?, ?)", added)
             db.execute("COMMIT")
     except sqlite3.Error as error:
         raise OSError(None, "its disk is full" if _is_full(error) else str(error)) from None

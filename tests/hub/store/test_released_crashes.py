@@ -9,7 +9,7 @@ from broker import connect
 from broker.errors import Refused
 from tests import releases
 from tests.hub.store.test_released_fleets import enrol
-from tests.hub.store.test_released_stores import copy_data, engine, expected, written_by  # noqa: F401
+from tests.hub.store.test_released_stores import copy_data, engine, expected, kind, written_by, written_on  # noqa: F401
 from tests.hub.store.write_fixtures import (
     BANNED,
     CENTURY,
@@ -31,14 +31,14 @@ pytestmark = pytest.mark.parametrize("release", releases.since("b7ca666"))
 DEVICES = {"installed": INSTALLED, "failed": FAILED, "fetching": FETCHING, "patching": PATCHING}
 
 
-@pytest.fixture(params=["sqlite", pytest.param("redis", marks=pytest.mark.system)])
-def fixture(request, release):
-    return written_by(release) / "crash" / request.param
+@pytest.fixture
+def fixture(kind, release):
+    return written_by(release) / "crash" / written_on(kind)
 
 
 @pytest.fixture
 async def hub(fixture, engine, tmp_path):
-    await copy_data(fixture, tmp_path / "data")
+    await copy_data(fixture, tmp_path / "data", engine)
     async with a_hub(**prepare_crash_hub(tmp_path / "data", engine)) as hub:
         yield hub
 
@@ -82,15 +82,15 @@ async def test_file_receipts_show_which_device_has_installed(admin):
     assert {one.name for one in receipts.missing} == {"failed", "fetching", "patching"}
 
 
-@pytest.mark.parametrize(("name", "kind"), [("fetching", "file"), ("patching", "patch")])
-async def test_an_exchange_continues_with_only_the_missing_pieces(hub, fixture, tmp_path, name, kind):
+@pytest.mark.parametrize(("name", "pieces"), [("fetching", "file"), ("patching", "patch")])
+async def test_an_exchange_continues_with_only_the_missing_pieces(hub, fixture, tmp_path, name, pieces):
     devices = shutil.copytree(fixture / "devices", tmp_path / "devices")
     async with connect(hub.ticket, secret=DEVICES[name], timeout=TIMEOUT) as device:
         await device.receive_file(FILE_TOPIC, devices / name, timeout=TIMEOUT)
     assert (devices / name).read_bytes() == NEW_IMAGE
     assert not (devices / f".{name}.parts").exists()
     metrics = MetricValues(hub)
-    assert metrics("file_pieces_total") == metrics("file_pieces_total", kind=kind) == len(HOLES)
+    assert metrics("file_pieces_total") == metrics("file_pieces_total", kind=pieces) == len(HOLES)
 
 
 @pytest.mark.parametrize("name", ["fetching", "patching"])

@@ -10,7 +10,7 @@ from broker import connect
 from broker.errors import AccessDenied, Refused
 from broker.protocol.ticket import Ticket
 from tests import releases
-from tests.hub.store.test_released_stores import NO_AGE_LIMIT, copy_data, engine, expected, written_by  # noqa: F401
+from tests.hub.store.test_released_stores import NO_AGE_LIMIT, copy_data, engine, expected, kind, written_by, written_on  # noqa: F401
 from tests.hub.store.write_fixtures import FILE_TOPIC, FIRMWARE, FLEET_ADMIN, KIOSK, REPLACED, SPARE, prepare_fleet_hub
 from tests.rig import TIMEOUT, MetricValues, a_hub, serving, until
 from tests.spoke.test_files import use_events
@@ -21,16 +21,17 @@ PIECES = 4
 """The number of events in which the file is stored."""
 
 
-@pytest.fixture(params=["sqlite", pytest.param("redis", marks=pytest.mark.system)])
-def fixture(request, release):
-    return written_by(release) / "fleet" / request.param
+@pytest.fixture
+def fixture(kind, release):
+    return written_by(release) / "fleet" / written_on(kind)
 
 
 @pytest.fixture
 async def hub(fixture, engine, tmp_path):
-    if engine == "sqlite":
-        await copy_data(fixture, tmp_path / "data")
-    async with a_hub(**prepare_fleet_hub(tmp_path / "data", engine), topics=NO_AGE_LIMIT) as hub:
+    if fixture.name == "sqlite":
+        await copy_data(fixture, tmp_path / "data", engine)
+    config = prepare_fleet_hub(tmp_path / "data", fixture.name) | {"store": {"engine": engine}}
+    async with a_hub(**config, topics=NO_AGE_LIMIT) as hub:
         yield hub
 
 

@@ -8,11 +8,13 @@ from pathlib import Path
 import pytest
 
 from broker import connect
+from broker.config import StoreConfig
+from broker.hub.move.steps import move_store
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.patterns import matches
 from tests import releases
 from tests.hub.store.write_fixtures import ADMIN, ANN, CENTURY, READER, save_keys
-from tests.redis.servers import RedisServer
+from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import TIMEOUT, a_hub, take
 
 NO_AGE_LIMIT = {"retention": {">": {"age": 0}, "hub.dead.>": {"age": 0}}}
@@ -32,9 +34,25 @@ def release(request):
     return request.param
 
 
-@pytest.fixture(params=["sqlite", pytest.param("redis", marks=pytest.mark.system)])
-def fixture(request, release):
-    return written_by(release) / request.param
+@pytest.fixture(
+    params=[
+        "sqlite",
+        pytest.param("redis", marks=pytest.mark.system),
+        pytest.param("moved", marks=[pytest.mark.system, pytest.mark.extended]),
+    ]
+)
+def kind(request):
+    """The engine that wrote the store, or "moved" for a SQLite store that is moved to Redis."""
+    return request.param
+
+
+def written_on(kind):
+    return "redis" if kind == "redis" else "sqlite"
+
+
+@pytest.fixture
+def fixture(kind, release):
+    return written_by(release) / written_on(kind)
 
 
 @pytest.fixture
@@ -43,9 +61,13 @@ def expected(fixture):
 
 
 @pytest.fixture
-def engine(fixture, tmp_path):
-    if fixture.name == "sqlite":
+def engine(kind, fixture, tmp_path):
+    if kind == "sqlite":
         yield "sqlite"
+        return
+    if kind == "moved":
+        with RedisServer(tmp_path / "redis", *DURABLE) as server:
+            yield server.url
         return
     (tmp_path / "redis").mkdir()
     shutil.copy(fixture / "dump.rdb", tmp_path / "redis")
@@ -54,17 +76,19 @@ def engine(fixture, tmp_path):
         yield server.url
 
 
-async def copy_data(fixture, data):
+async def copy_data(fixture, data, engine):
     shutil.copytree(fixture / "data", data)
     async with a_hub() as probe:  # the saved port may be in use
         (address,) = Ticket.decode(probe.ticket).addrs
     state = json.loads((data / "state.json").read_text()) | {"port": int(address.rpartition(":")[2])}
     (data / "state.json").write_text(json.dumps(state))
+    if fixture.name == "sqlite" and engine != "sqlite":
+        await move_store(data, engine, StoreConfig(), lambda *_: None)
 
 
 @pytest.fixture
 async def start_hub(fixture, engine, tmp_path):
-    await copy_data(fixture, data := tmp_path / "data")
+    await copy_data(fixture, data := tmp_path / "data", engine)
     save_keys(data)
     return lambda: a_hub(data=data, store={"engine": engine}, topics=NO_AGE_LIMIT)
 
