@@ -51,7 +51,12 @@ def store(
     ] = None,
     config: Annotated[
         Path | None,
-        typer.Option(envvar="BROKER_CONFIG", metavar="FILE", help="The hub's config, for the settings of --move-to."),
+        typer.Option(
+            envvar="BROKER_CONFIG",
+            metavar="FILE",
+            help="The hub's config, for the settings of --move-to.",
+            readable=False,  # a user who makes backups may have the variable, and no access to the file
+        ),
     ] = None,
     json: Json = False,
 ) -> None:
