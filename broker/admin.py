@@ -334,5 +334,6 @@ def _read_dead_letter(letter: dict[str, Any]) -> DeadLetter:
     meta = dict(letter["meta"])
     dead = meta.pop("dead")
     meta |= {key: dead[key] for key in ("author", "epoch", "seq")}
-    event, at = Event(dead["topic"], letter["detail"], meta), datetime.fromtimestamp(letter["at"], UTC)
+    event = Event(dead["topic"], letter["detail"], meta)
+    at = datetime.fromtimestamp(letter["at"], UTC)
     return DeadLetter(letter["id"], event, dead["tries"], dead["why"], at, bool(dead.get("cut") or letter.get("cut")))

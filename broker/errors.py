@@ -121,7 +121,9 @@ class ConfigError(UsageError):
     def __init__(self, message: str, *, key: str | None = None, line: int | None = None, file: str | None = None):
         where = ":".join(str(part) for part in (file, line) if part is not None)
         super().__init__(": ".join(part for part in (where, key, message) if part))
-        self.key, self.line, self.file = key, line, file
+        self.key = key
+        self.line = line
+        self.file = file
 
 
 class TicketError(UsageError):
@@ -178,7 +180,8 @@ class Refused(ConnectError):
 
     def __init__(self, message: str, *, close_code: int = 0, reason: str = ""):
         super().__init__(message)
-        self.close_code, self.reason = close_code, reason
+        self.close_code = close_code
+        self.reason = reason
 
 
 class BindError(ConnectError):
@@ -195,7 +198,8 @@ class ConnectionLost(ConnectError):
 
     def __init__(self, message: str, *, close_code: int | None = None, reason: str = ""):
         super().__init__(message)
-        self.close_code, self.reason = close_code, reason
+        self.close_code = close_code
+        self.reason = reason
 
 
 class FrameError(BrokerError):
@@ -228,16 +232,19 @@ class CallError(BrokerError):
             self.retryable = retryable
         if retryable and (details is None or isinstance(details, dict)):
             details = {**(details or {}), "retryable": True}
-        self.message, self.details = message, details
+        self.message = message
+        self.details = details
 
     @cached_property
     def original_code(self) -> str:
         """The error code that the handler raised. It equals ``code``, except that an application's own code arrives as
         an `UnknownFailure`, whose ``code`` is ``UNKNOWN_ERROR``."""
-        code, details = self.code, self.details
+        code = self.code
+        details = self.details
         # Each service that passes the error on wraps its details once more.
         while code == UnknownFailure.code and isinstance(details, dict) and details.keys() >= {"code", "details"}:
-            code, details = str(details["code"]), details["details"]
+            code = str(details["code"])
+            details = details["details"]
         return code
 
 
@@ -301,7 +308,8 @@ class EventTooLarge(BrokerError):
 
     def __init__(self, message: str, *, size: int, limit: int):
         super().__init__(message)
-        self.size, self.limit = size, limit
+        self.size = size
+        self.limit = limit
 
 
 class FileError(BrokerError):

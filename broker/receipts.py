@@ -106,7 +106,9 @@ async def poll_receipts(ask: Ask, query: dict[str, Any], timeout: float) -> Rece
     A query without ``seq`` is completed with the topic's newest file or event at the start.
     """
     now = asyncio.get_running_loop().time
-    deadline, pause, newest = now() + timeout, FIRST_POLL, None
+    deadline = now() + timeout
+    pause = FIRST_POLL
+    newest = None
     while True:
         expired = now() >= deadline
         try:
@@ -160,7 +162,10 @@ def _read_receipt(row: Mapping[str, Any]) -> Receipt:
 async def _all_pages(ask: Ask, query: dict[str, Any]) -> tuple[Receipts, bool]:
     """Return the receipts, and whether they lack a hub that may answer a later query."""
     subscribers: list[Receipt] = []
-    after, partial, unanswered, may_answer = "", None, set[str](), False
+    after = ""
+    partial = None
+    unanswered = set[str]()
+    may_answer = False
     while True:
         page = await ask({**query, "after": after})
         subscribers += map(_read_receipt, page["rows"])

@@ -13,7 +13,8 @@ __all__ = ["main"]
 
 def main(args: Sequence[str] | None = None) -> int:
     """Run a ``broker`` command line, by default that of this process, and return its exit status."""
-    owns_process, args = args is None, list(sys.argv[1:] if args is None else args)
+    owns_process = args is None
+    args = list(sys.argv[1:] if args is None else args)
     if args[:1] in (["hub"], ["relay"]):
         catch_hangups()  # before the imports, which take most of the start-up time
     if owns_process:  # modules are never garbage, so no collection needs to visit them, now or at the exit

@@ -161,7 +161,8 @@ def _node_command(verb: str, text: str) -> Callable[..., int]:
     ) -> int:
         return run(_change(common, ticket, verb, {"node_id": _parse_node_id(node_id)}))
 
-    command.__name__, command.__doc__ = verb, text
+    command.__name__ = verb
+    command.__doc__ = text
     return command
 
 

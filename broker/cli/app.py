@@ -97,7 +97,8 @@ def build_app(command: str | None = None) -> typer.Typer:
     for name in [command] if command in PANELS else PANELS:
         if name in UNPORTED:
             continue
-        module, panel = import_module(f"broker.cli.{MODULES.get(name, name)}"), PANELS[name]
+        module = import_module(f"broker.cli.{MODULES.get(name, name)}")
+        panel = PANELS[name]
         if name in ("key", "ticket", "lab"):
             for registered in module.app.registered_commands:
                 registered.cls = Command if name == "lab" else ConvertingCommand

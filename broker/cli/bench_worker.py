@@ -50,7 +50,10 @@ class NativeReader:
     """
 
     def __init__(self, endpoint: ext.Endpoint, topic: str, expected: int, quiet: float) -> None:
-        self._endpoint, self._topic, self._expected, self._quiet = endpoint, topic, expected, quiet
+        self._endpoint = endpoint
+        self._topic = topic
+        self._expected = expected
+        self._quiet = quiet
         self._conn: int | None = None
         self.subscribed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.connector = Connector(endpoint, endpoint, SystemClock(), self._on_dial_failed)
@@ -112,11 +115,13 @@ class NativeReader:
         assert self._conn is not None
         self._endpoint.count_only(self._conn)
         before = self._frames()
-        received, ended = 0, time.perf_counter()
+        received = 0
+        ended = time.perf_counter()
         while received < self._expected and time.perf_counter() - ended < self._quiet * (1 if received else 10):
             await asyncio.sleep(POLL_SECONDS)
             if (now := self._frames() - before) > received:
-                received, ended = now, time.perf_counter()
+                received = now
+                ended = time.perf_counter()
         return {"received": min(received, self._expected), "ended": ended, "latencies": [], "verdict": None}
 
     def _frames(self) -> int:
@@ -128,7 +133,8 @@ class NativeReader:
 async def _native_subscriber(job: dict[str, Any]) -> AsyncIterator[NativeReader]:
     """Connect a benchmark subscriber that counts events in Rust, with an endpoint of its own, and yield it once it is
     subscribed."""
-    hub, options = Ticket.decode(job["ticket"]), _options(job)
+    hub = Ticket.decode(job["ticket"])
+    options = _options(job)
     address, relays = plan_endpoint(hub, options.relays)
     endpoint = ext.Endpoint.bind(
         ext.generate_secret(), bind=address, relay_urls=relays, relay_ca=read_authorities(options.relay_ca)
@@ -216,11 +222,14 @@ class _CountingSubscriber:
     unless the job is ``native``."""
 
     def __init__(self, events: Subscription, job: dict[str, Any]) -> None:
-        self._events, self._expected, self._quiet = events, job["events"], job["quiet"]
+        self._events = events
+        self._expected = job["events"]
+        self._quiet = job["quiet"]
         self._native = job["native"]
 
     async def count(self) -> dict[str, Any]:
-        received, ended = 0, time.perf_counter()
+        received = 0
+        ended = time.perf_counter()
         latencies: list[float] = []
         batches: AsyncIterator[Sequence[Any]] = self._events.runs() if self._native else self._events.details()
         while received < self._expected:
@@ -229,7 +238,8 @@ class _CountingSubscriber:
                 batch = await asyncio.wait_for(anext(batches), self._quiet * (1 if received else 10))
             except (TimeoutError, StopAsyncIteration):
                 break
-            ended, now = time.perf_counter(), time.monotonic_ns()
+            ended = time.perf_counter()
+            now = time.monotonic_ns()
             details = () if self._native else batch
             latencies += [(now - detail["t"]) / 1e9 for detail in details if detail["n"] % SAMPLE_EVERY == 0]
             received += len(batch)

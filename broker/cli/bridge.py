@@ -89,14 +89,16 @@ def bridge(
     common: ClientOptions,
 ) -> int:
     """Forward events between a hub and Redis until stopped. After a restart, resume from the last position."""
-    outs, ins = outward or [], inward or []
+    outs = outward or []
+    ins = inward or []
     if not outs and not ins:
         raise UsageError("give the topics to forward: --out 'orders.>' to Redis, --in 'legacy.>' from it, or both")
     if stream != KEY and not history:
         raise UsageError("--stream needs --history N, the number of events that the stream retains")
     for pattern in (*outs, *ins):
         check_pattern(pattern)
-    server, address = Server(url), http_address(http)
+    server = Server(url)
+    address = http_address(http)
     try:
         check_channel_prefix(server, channel_prefix, uses_pubsub=not history)
     except ValueError as error:

@@ -186,7 +186,8 @@ class Broadcast(NamedTuple):
 
 async def _run_broadcast(hub: Hub, view: View) -> None:
     """Start the demo's fleet, and broadcast a configuration to it until cancelled."""
-    operator, fleet = Spoke("operator"), [Spoke(f"device-{number}") for number in range(1, DEVICES + 1)]
+    operator = Spoke("operator")
+    fleet = [Spoke(f"device-{number}") for number in range(1, DEVICES + 1)]
     try:
         async with asyncio.TaskGroup() as group:
             for device in fleet:
@@ -255,7 +256,8 @@ class View:
     """The base class of the demo's output formats. It counts events and calls, and subclasses display them."""
 
     def __init__(self, hub: Hub, writer: LineWriter) -> None:
-        self._hub, self._writer = hub, writer
+        self._hub = hub
+        self._writer = writer
         self._events = Counter[str]()
         self._calls = self._failed_calls = 0
         self._call_seconds = deque[float](maxlen=MAX_LATENCY_SAMPLES)

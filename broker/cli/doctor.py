@@ -27,7 +27,8 @@ from broker.protocol.ticket import Ticket
 __all__ = ["doctor"]
 
 STYLES = {"ok": "green", "unknown": "dim", "warning": "yellow", "failed": "bold red"}
-STATUS_WIDTH, CHECK_WIDTH = 9, 16
+STATUS_WIDTH = 9
+CHECK_WIDTH = 16
 RELAY_DETAILS = ("certificate", "admission", "discovery")
 """The checks that follow a relay's own line, and so need not repeat its URL."""
 
@@ -51,11 +52,13 @@ def doctor(
     from broker.spoke.options import SpokeOptions
 
     start_logging(log_level or "warning", log_format or "text")
-    hub, secret = Ticket.read(read_ticket(ticket)), load_key(key, ticket)
+    hub = Ticket.read(read_ticket(ticket))
+    secret = load_key(key, ticket)
     options = SpokeOptions(relays=relay_urls(relay), relay_ca=relay_ca, dial_timeout=connect_timeout)
 
     async def report() -> int:
-        findings, writer = diagnose(await examine(hub, secret, options)), LineWriter()
+        findings = diagnose(await examine(hub, secret, options))
+        writer = LineWriter()
         if json:
             await writer.lines(one._asdict() for one in findings)
         else:

@@ -57,7 +57,8 @@ def send(
     wait = ReceiptWait.from_options(topic, receipts, max_offline)
 
     async def main() -> int:
-        writer, bar = LineWriter(), ProgressBar.on_terminal("-", quiet=common.json)
+        writer = LineWriter()
+        bar = ProgressBar.on_terminal("-", quiet=common.json)
         async with common.connect(ticket, "broker send") as spoke:
             started = time.monotonic()
             try:
@@ -112,7 +113,8 @@ def receive(
         raise UsageError("--follow runs until it is stopped, so it takes no --timeout")
     check_topic(topic)
     rate = read_limit_rate(limit_rate, "--limit-rate")
-    address, target = http_address(http), Path(path)
+    address = http_address(http)
+    target = Path(path)
     command = None if exec is None else Command.from_command_line(topic, exec, "--exec")
     if path == "-" or (path.endswith("/") and not target.is_dir()):
         log.warning("PATH is neither stdout nor a directory: this writes a file named %r", str(target))

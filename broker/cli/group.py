@@ -127,14 +127,16 @@ async def _change(common: ClientOptions, ticket: str, input: dict[str, Any]) -> 
 
 async def _list_dead(common: ClientOptions, admin: Admin, group: str) -> None:
     writer = LineWriter()
-    as_json, count = common.plain(writer), 0
+    as_json = common.plain(writer)
+    count = 0
     async for id, event, attempts, reason, at, truncated in admin.dead_letters(group):
         count += 1
         if as_json:
             facts = {"id": id, "at": at.timestamp(), "attempts": attempts, "reason": reason, "truncated": truncated}
             await writer.json({"event": "dead", **facts, **event._asdict()})
         else:
-            when, failed = f"{at.astimezone():%Y-%m-%d %H:%M:%S}", format_count(attempts, "attempt")
+            when = f"{at.astimezone():%Y-%m-%d %H:%M:%S}"
+            failed = format_count(attempts, "attempt")
             await writer.text(f"{id}  {when}  {event.type!r}  {failed}: {reason!r}")
     if not as_json:
         await writer.text(f"{group} has {format_count(count, 'open dead letter')}; --json shows payloads too")

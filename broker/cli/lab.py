@@ -161,7 +161,8 @@ def node(
         check_pattern(one)
     secret = keys.load(key) if key is not None else None
     name = name or socket.gethostname()
-    spoke, progress = make_node(name, secret, relay_ca=relay_ca), Progress(name, events=rate, calls=calls)
+    spoke = make_node(name, secret, relay_ca=relay_ca)
+    progress = Progress(name, events=rate, calls=calls)
     return run(_LabSpoke(spoke, ticket, http, json, (progress,)).serve(lambda: generate_load(spoke, load, progress)))
 
 
@@ -183,7 +184,8 @@ def observer(
     start_logging(log_level or "info", log_format or "text")
     secret = keys.load(key) if key is not None else None
     spoke = Spoke(name or "observer", secret=secret, options=SpokeOptions(relay_ca=relay_ca))
-    events, progress = spoke.subscribe(*topics), Progress(name or "observer")
+    events = spoke.subscribe(*topics)
+    progress = Progress(name or "observer")
 
     async def read() -> None:
         async with events:
@@ -295,7 +297,8 @@ def chaos(
     if listing:
         rows = [{"scenario": one.name, "text": one.text, "verdict": one.verdict} for one in chosen]
         return run(_show("Scenarios", ("scenario", "text", "verdict"), rows, json))
-    lab, skipped = ProcessLab.load(directory) if (directory / STATE_FILE).exists() else None, []
+    lab = ProcessLab.load(directory) if (directory / STATE_FILE).exists() else None
+    skipped = []
     if lab and scenario is None:
         nat = lab.internet is not None
         reason = f"needs a lab {'without' if nat else 'with'} --nat"
@@ -509,11 +512,14 @@ async def _take_turns(
     """Run a scenario whenever this container is due, until its team has finished ``count`` of them."""
     from broker.lab.rounds import take_turn
 
-    writer, finished, idle = LineWriter(), 0, 0
+    writer = LineWriter()
+    finished = 0
+    idle = 0
     while finished < count:
         async with take_turn(shared):
             if results.refresh() == finished and await asyncio.to_thread(rounds.is_due):
-                names, stop = [one.scenario for one in results.finished], threading.Event()
+                names = [one.scenario for one in results.finished]
+                stop = threading.Event()
                 if result := await in_thread(partial(rounds.run, names, note, stop), stop):
                     results.append(result)
                     await _report_result(result, writer, json)

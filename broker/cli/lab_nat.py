@@ -84,7 +84,8 @@ async def _measure(lab: NatLab, pairs: list[tuple[Nat, Nat]], runs: int, stop: t
     any failed."""
     from broker.lab.nat import Pair
 
-    writer, measured = LineWriter(), list[Pair]()
+    writer = LineWriter()
+    measured = list[Pair]()
     with counting_bar(quiet=json) as bar:
         shown = bar.add_task("creating the lab", total=len(pairs) * runs)
         try:
@@ -141,7 +142,8 @@ def probe(
     from broker.lab.probe import PathProbe
 
     start_logging(log_level or "info", log_format or "text")
-    spoke, hub = Spoke("probe", options=SpokeOptions(relay_ca=relay_ca)), read_ticket(ticket)
+    spoke = Spoke("probe", options=SpokeOptions(relay_ca=relay_ca))
+    hub = read_ticket(ticket)
     probe = PathProbe(spoke, print_json)
 
     async def main() -> int:

@@ -52,8 +52,10 @@ def rollout(
 
     async def measure(spoke: Spoke, carrier: str) -> dict[str, Any]:
         note(f"sending {size} with the carrier {carrier}")
-        before, began = await asyncio.to_thread(_sent_bytes, metrics), time.monotonic()
-        count, seconds = await send(spoke, carrier, content), time.monotonic() - began
+        before = await asyncio.to_thread(_sent_bytes, metrics)
+        began = time.monotonic()
+        count = await send(spoke, carrier, content)
+        seconds = time.monotonic() - began
         copies = (await asyncio.to_thread(_sent_bytes, metrics) - before) / len(content)
         return {"carrier": carrier, "seconds": round(seconds, 1), "hub_copies": round(copies, 1), "receipts": count}
 
@@ -64,7 +66,8 @@ def rollout(
                 if (count := await send(spoke, carrier, random.randbytes(16))) < receivers:
                     raise BrokerError(f"only {count} of {receivers} receivers answered in {wait:g} s; see their logs")
             rows = [await measure(spoke, carrier) for carrier in CARRIERS]
-        writer, columns = LineWriter(), {key.replace("_", " "): key for key in rows[0]}
+        writer = LineWriter()
+        columns = {key.replace("_", " "): key for key in rows[0]}
         await (writer.lines(rows) if json else writer.text(table(f"{size} to {receivers} receivers", columns, rows)))
         return 0 if all(row["receipts"] >= receivers for row in rows) else 1
 

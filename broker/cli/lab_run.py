@@ -159,7 +159,8 @@ def _show_progress(plan: Plan, carrier: str) -> Iterator[OnProgress]:
             task = bar.add_task(title, total=plan.deliveries)
             yield lambda phase, count: bar.update(task, description=f"{title}: {phase}", completed=count)
         return
-    last_phase, last_at = "", 0.0
+    last_phase = ""
+    last_at = 0.0
 
     def log(phase: str, count: int) -> None:
         nonlocal last_phase, last_at

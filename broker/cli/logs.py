@@ -85,7 +85,8 @@ def application_logging(level: LogLevel | None, *, keep_format: bool) -> Iterato
         level: The level for all loggers that set none themselves, or None to leave it to the application.
         keep_format: Remove the root logger's handlers that print plain text, as that of ``basicConfig`` does.
     """
-    root, last_resort = logging.getLogger(), logging.lastResort
+    root = logging.getLogger()
+    last_resort = logging.lastResort
     own = [one for one in root.handlers if isinstance(one.formatter, TextFormatter | JsonFormatter)]
     for handler in own:
         root.removeHandler(handler)

@@ -142,11 +142,14 @@ def _decoder(begin: bytes) -> io.IncrementalNewlineDecoder:
     JSON starts with ASCII, so a zero in the first two bytes means UTF-16 even without a byte order mark. Invalid UTF-8
     is passed through, so that the error is reported with its line.
     """
-    encoding, errors = "utf-8-sig", "surrogateescape"
+    encoding = "utf-8-sig"
+    errors = "surrogateescape"
     if begin.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        encoding, errors = "utf-16", "surrogatepass"
+        encoding = "utf-16"
+        errors = "surrogatepass"
     elif b"\0" in begin[:2]:
-        encoding, errors = "utf-16-be" if begin[0] == 0 else "utf-16-le", "surrogatepass"
+        encoding = "utf-16-be" if begin[0] == 0 else "utf-16-le"
+        errors = "surrogatepass"
     return io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(errors), translate=True)
 
 

@@ -200,10 +200,13 @@ def table(title: str, columns: Columns | Sequence[str], rows: Iterable[dict[str,
 
 def _plain_table(title: str, columns: Columns, rows: Sequence[dict[str, Any]]) -> str:
     """Return the text of a `table` without styles or wrapping."""
-    padded, widths, box = [], [], HEAVY_HEAD
+    padded = []
+    widths = []
+    box = HEAVY_HEAD
     for header, texts, is_numeric in _fill(columns, rows):
         sized = [(text, cell_len(text)) for text in (header, *texts)]
-        width, pad = max(size for _, size in sized), str.rjust if is_numeric else str.ljust
+        width = max(size for _, size in sized)
+        pad = str.rjust if is_numeric else str.ljust
         padded.append([pad(text, width + len(text) - size) for text, size in sized])
         widths.append(width + 2)
     headers, *body = zip(*padded, strict=True)

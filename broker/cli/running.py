@@ -50,7 +50,8 @@ def _ignore_signals() -> None:
 @contextmanager
 def stop_signal() -> Iterator[asyncio.Future[signal.Signals]]:
     """Yield a future that the first SIGINT or SIGTERM completes. A second signal cancels the current task."""
-    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    loop = asyncio.get_running_loop()
+    task = asyncio.current_task()
     stop: asyncio.Future[signal.Signals] = loop.create_future()
 
     def handle(number: signal.Signals) -> None:

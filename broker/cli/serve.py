@@ -221,7 +221,8 @@ def _ticket_and_module(first: str | None, second: str | None, listen: bool) -> t
 
 def _addresses(bind: list[str] | None, advertise: list[str] | None) -> dict[str, Any]:
     """Return the spoke's options for ``--bind`` and ``--advertise``, with None for a flag that is not given."""
-    local, public = join_flags(bind or ()), tuple(split_commas(advertise))
+    local = join_flags(bind or ())
+    public = tuple(split_commas(advertise))
     try:
         advertised(SpokeOptions(advertise=public))
     except ValueError as error:

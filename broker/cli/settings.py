@@ -50,7 +50,10 @@ class Settings(Generic[Config]):
     """
 
     def __init__(self, model: type[Config], prefix: str, file: Path | None, *, flags: Mapping[str, Any]) -> None:
-        self._model, self._prefix, self._file, self._flags = model, prefix, file, flags
+        self._model = model
+        self._prefix = prefix
+        self._file = file
+        self._flags = flags
         self._image = ImageDefaults()
         self._chosen_defaults: Mapping[str, Any] | None = None
         self._started_empty = _is_empty(file)

@@ -71,7 +71,8 @@ def store(
         typer.echo(dumps(facts) if json else f"{text}\n", nl=False)
 
     path = directory if directory.is_file() else directory / FILE
-    is_backup, directory = path.name != FILE, path.parent
+    is_backup = path.name != FILE
+    directory = path.parent
     has_used_redis = (directory / witness.FILE).exists()
     if not path.is_file():
         advice = ON_REDIS if has_used_redis else "give the directory of `broker hub --data DIR`"
@@ -170,7 +171,8 @@ def _count_intact(opened: SqliteStore, state: StoreState) -> Counter[str]:
 
 
 def _find_topic_damage(opened: SqliteStore, name: str, topic: TopicRow) -> Iterator[str]:
-    index, missing = topic.first, topic.next - topic.first
+    index = topic.first
+    missing = topic.next - topic.first
     while (runs := opened.read(name, index, READ_BYTES)) and runs[-1].end > index:
         for run in runs:
             missing -= run.from_index(topic.first).events

@@ -303,7 +303,9 @@ class _EventPrinter:
     def __init__(
         self, common: ClientOptions, events: Subscription, count: int | None, seconds: float | None, carrier: str
     ) -> None:
-        self._events, self._count, self._printed = events, count, 0
+        self._events = events
+        self._count = count
+        self._printed = 0
         self._reads_log = carrier == "log"
         self._printed_by_sequence: Counter[tuple[str, str, str]] = Counter()
         """The number of printed events by topic, publisher and epoch."""
@@ -385,8 +387,10 @@ class _EventPrinter:
     async def _show_verdicts(self) -> bool:
         """Print for each topic and publisher whether events were missed, and return whether all events arrived
         according to ``Subscription.verdict``."""
-        events, verdicts = self._events, self._events.verdicts
-        rows, status = [_verdict_row(one, self._printed_by_sequence) for one in verdicts], events.verdict
+        events = self._events
+        verdicts = self._events.verdicts
+        rows = [_verdict_row(one, self._printed_by_sequence) for one in verdicts]
+        status = events.verdict
         if status == "pending" and events.why and self._count_reached():
             status = "unknown"  # events after the count do not matter, but those that may have been missed before do
         if self._plain:

@@ -195,7 +195,8 @@ def _syntax_error(message: str, text: str) -> tuple[str, int]:
     position = re.search(r" \(at (?:line (\d+), column \d+|end of document)\)$", message)
     if position is None:
         return message, 1
-    lines, description = text.split("\n"), message[: position.start()]
+    lines = text.split("\n")
+    description = message[: position.start()]
     line = int(position[1] or len(text.splitlines()) or 1)
     # The lengths are limited so that a secret without quotes is not repeated.
     if bare := re.search(r"=\s*([0-9.]{1,20} ?[A-Za-z][A-Za-z0-9./]{0,20})\s*(?:[,}#]|$)", lines[line - 1]):
@@ -229,7 +230,8 @@ def _set_key(model: type[BaseModel], table: dict[str, Any], key: str, value: Any
         inner = table.setdefault(written, {})
         if not isinstance(inner, dict):
             return  # the file has a plain value where a table belongs, which validation reports
-        table, inner_model = inner, _nested_model(inner_model, parent)
+        table = inner
+        inner_model = _nested_model(inner_model, parent)
     for name in _names_of(inner_model, last):
         table.pop(name, None)
     table[last] = value
@@ -469,7 +471,8 @@ def _quoting_advice(table: str, parts: list[str], value: Any) -> str | None:
         return None
     known = entry_model.model_fields if entry_model else {}
     while isinstance(value, dict) and (first := next(iter(value), None)) is not None and first not in known:
-        parts, value = [*parts, first], value[first]
+        parts = [*parts, first]
+        value = value[first]
     return f'a name with dots needs quotes in TOML: write "{".".join(parts)}"'
 
 
@@ -505,18 +508,24 @@ def key_lines(text: str) -> dict[tuple[str, ...], int]:
     lines: dict[tuple[str, ...], int] = {}
     table: tuple[str, ...] = ()
     parts: list[str] = []
-    line, depth, in_value, in_header = 1, 0, False, False
+    line = 1
+    depth = 0
+    in_value = False
+    in_header = False
     for match in _TOKEN.finditer(text):
         token = match[0]
         if token == "\n":
             if not depth:
-                parts, in_value, in_header = [], False, False
+                parts = []
+                in_value = False
+                in_header = False
         elif in_value:
             depth += (token in ("[", "{")) - (token in ("]", "}"))
         elif token == "[":
             in_header = True
         elif token == "]" and in_header and parts:
-            table, parts = tuple(parts), []
+            table = tuple(parts)
+            parts = []
             lines.setdefault(table, line)
         elif token == "=":
             lines.setdefault((*table, *parts), line)

@@ -119,7 +119,8 @@ def _translate(value: object, selection: Any) -> Any:
     depth. Keys that the user chooses, such as topic patterns, are left alone."""
     if not isinstance(value, Table) or not _is_partial(selection):
         return selection
-    current, translated = old_names(type(value)), dict[Any, Any]()
+    current = old_names(type(value))
+    translated = dict[Any, Any]()
     for key, inner in _as_mapping(selection).items():
         for name in type(value).model_fields if key == "__all__" else [current.get(key, key)]:
             translated[name] = _merge(translated.get(name), _translate(vars(value).get(name), inner))

@@ -128,7 +128,9 @@ def _normalize_relay_url(text: str) -> str:
             f"{shown!r} is not a relay's URL, such as https://relay.example.org, or a relay ticket, which starts with "
             "'relay1'"
         )
-    scheme, pin, host = match[1].lower(), match[2], match[3].lower()
+    scheme = match[1].lower()
+    pin = match[2]
+    host = match[3].lower()
     if pin is None and NODE_ID.fullmatch(host):
         raise ValueError(f"{text!r} ends after the pin: a pinned relay's URL is https://PIN@HOST:PORT")
     host = host.removesuffix(":443" if scheme == "https" else ":80")

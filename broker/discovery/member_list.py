@@ -48,7 +48,8 @@ async def fetch_members(url: str, key: str, ca: Path | str | None) -> list[Ticke
     Raises:
         MemberListError: The URL cannot be reached, or its response is not a list that the cluster has signed.
     """
-    loop, nonce = asyncio.get_running_loop(), secrets.token_hex(NONCE_BYTES)
+    loop = asyncio.get_running_loop()
+    nonce = secrets.token_hex(NONCE_BYTES)
     result: asyncio.Future[bytes | str] = loop.create_future()
 
     def run() -> None:

@@ -103,7 +103,8 @@ def last_answer(host: str) -> tuple[str, ...]:
 
 
 def _look_up(host: str) -> _Outcome:
-    name, port = host.rpartition(":")[0], int(host.rpartition(":")[2])
+    name = host.rpartition(":")[0]
+    port = int(host.rpartition(":")[2])
     try:
         rows = socket.getaddrinfo(name, None, type=socket.SOCK_DGRAM)
     except (OSError, UnicodeError) as error:

@@ -29,7 +29,9 @@ MIN_SLEEP: Final = 1.0
 MAX_TABLE_BYTES: Final = 65_536
 """Bytes that are read of each of the kernel's tables, since a router's can have a million rows."""
 
-SIOCGIFFLAGS, SIOCGIFADDR, IFF_RUNNING = 0x8913, 0x8915, 0x40
+SIOCGIFFLAGS = 0x8913
+SIOCGIFADDR = 0x8915
+IFF_RUNNING = 0x40
 IFA_F_TENTATIVE: Final = 0x40
 
 
@@ -84,7 +86,8 @@ class _Poller:
     """Reads the network's state for as long as it has listeners."""
 
     def __init__(self, read: NetworkReader, clock: Clock) -> None:
-        self._read, self._clock = read, clock
+        self._read = read
+        self._clock = clock
         self._loop = asyncio.get_running_loop()  # held so that no other loop gets its id
         self.listeners: dict[NetworkWatch, Callable[[bool], None]] = {}
         self._state = self._read()
@@ -92,7 +95,8 @@ class _Poller:
 
     def _poll(self) -> None:
         self.timer = self._clock.call_later(POLL_INTERVAL, self._poll)
-        before, self._state = self._state, self._read()
+        before = self._state
+        self._state = self._read()
         slept = self._state.suspended - before.suspended >= MIN_SLEEP
         if slept or self._state.routes - before.routes:
             for on_change in list(self.listeners.values()):

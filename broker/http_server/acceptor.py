@@ -38,7 +38,9 @@ class Acceptor:
     def __init__(
         self, listeners: Sequence[socket.socket], serve: Callable[[socket.socket], Awaitable[object]], batch: int
     ) -> None:
-        self.listeners, self._serve, self._batch = listeners, serve, batch
+        self.listeners = listeners
+        self._serve = serve
+        self._batch = batch
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[int, socket.socket] = {}
         """The connections by file descriptor, oldest first."""
@@ -70,7 +72,8 @@ class Acceptor:
 
     def _accept(self, listener: socket.socket) -> None:
         # A new file gets the lowest free number, so its number shows how many are open.
-        highest, scarce = max(self._waiting, default=0), FILE_SHARE * open_file_limit()
+        highest = max(self._waiting, default=0)
+        scarce = FILE_SHARE * open_file_limit()
         try:
             while len(self._waiting) < (MAX_WAITING if highest < scarce else self._batch):
                 connection, _ = listener.accept()

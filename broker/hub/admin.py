@@ -134,7 +134,8 @@ def add_admin_operations(
             raise ValidationFailed(f"hub {older[0]} is of a release that cannot count uses; upgrade it first")
 
     def invite(wanted: dict[str, Any], _: str) -> dict[str, Any]:
-        scopes, uses = wanted["scopes"], wanted["uses"]
+        scopes = wanted["scopes"]
+        uses = wanted["uses"]
         is_privileged = ADMIN in scopes or CLUSTER_SCOPE in scopes
         if uses:
             check_uses(is_privileged)
@@ -158,7 +159,8 @@ def add_admin_operations(
         return _updated({"id": id, "uses_left": admission.withdraw(id)}, stored())
 
     def assign(wanted: dict[str, Any], caller: str) -> Future[Row]:
-        name, node_id = wanted["name"], wanted["node_id"]
+        name = wanted["name"]
+        node_id = wanted["node_id"]
         former = admission.holder_of(name)
         if node_id in cluster.hubs or node_id in admission.policy.admins or former == caller:
             raise ValidationFailed("a hub or an administrator cannot get a device's name, nor can you replace yourself")
@@ -250,7 +252,8 @@ def add_admin_operations(
         return listings.answer(rows_from_dict({row["node_id"]: row for row in dialling.rows()}), input)
 
     def admissions(input: Any, _: str) -> dict[str, Any]:
-        listing, lists = admission.summary(), admission.lists()
+        listing = admission.summary()
+        lists = admission.lists()
         if input is not None:
             return {**listing, **listings.answer(concatenate_rows(lists), input)}
         listing |= {name: [row(key) for key in keys] for name, (keys, row) in lists.items()}
@@ -358,7 +361,8 @@ def _parse_dial_target(input: Any) -> tuple[str, list[str], list[str]]:
         raise ValidationFailed(
             "give the ticket of a listening spoke, or its node_id; add addrs or relays unless it was dialled before"
         )
-    addrs, relays = given.get("addrs") or [], given.get("relays") or []
+    addrs = given.get("addrs") or []
+    relays = given.get("relays") or []
     for name, value, example in (("addrs", addrs, "203.0.113.7:4433"), ("relays", relays, "https://relay.example.org")):
         if not isinstance(value, list) or not all(isinstance(one, str) for one in value):
             raise ValidationFailed(f'{name} must be a list of strings, such as ["{example}"]')
@@ -373,7 +377,9 @@ def _parse_invite(input: Any) -> dict[str, Any]:
     given = {} if input is None else input
     if not isinstance(given, dict):
         raise ValidationFailed("the input must be an object with scopes, ttl and uses, or null")
-    scopes, ttl, uses = given.get("scopes") or [], given.get("ttl"), given.get("uses")
+    scopes = given.get("scopes") or []
+    ttl = given.get("ttl")
+    uses = given.get("uses")
     if not isinstance(scopes, list) or len(scopes) > MAX_SCOPES or not all(isinstance(one, str) for one in scopes):
         raise ValidationFailed(f"scopes must be a list of at most {MAX_SCOPES} names")
     if ttl is not None and type(ttl) not in (int, float):

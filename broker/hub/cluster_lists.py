@@ -46,7 +46,10 @@ class ClusterList:
     """
 
     def __init__(self, queries: ClusterQueries, kind: str, name: str, rows: Callable[..., KeyedRows]) -> None:
-        self._queries, self._kind, self._rows, self._combine = queries, kind, rows, COMBINE[name]
+        self._queries = queries
+        self._kind = kind
+        self._rows = rows
+        self._combine = COMBINE[name]
         queries.serve(kind, self._serve)
 
     def _serve(self, input: Any, after: str) -> tuple[Row, KeyedRows]:

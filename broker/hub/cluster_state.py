@@ -91,8 +91,10 @@ class Cluster:
 
         A ban in that state normally comes with new gossip swarm ids, so this hub does not choose its own straight away.
         """
-        self.secret, self._path = secret, path
-        self._base, self._overrides = base, dict(overrides or {})
+        self.secret = secret
+        self._path = path
+        self._base = base
+        self._overrides = dict(overrides or {})
         self._restored = self._old = base if restored else 0
 
     @classmethod
@@ -206,7 +208,8 @@ class Cluster:
             self.admins[self.hub] = HubAdmin(max(int(now), known.version + 1), node_id)
 
     def _merge_admins(self, received: Mapping[str, HubAdmin]) -> None:
-        admins, own = dict(self.admins), self.admins.get(self.hub)
+        admins = dict(self.admins)
+        own = self.admins.get(self.hub)
         for hub, one in received.items():
             admins[hub] = max(one, admins.get(hub, one))
         if own is not None and admins[self.hub].node_id != own.node_id:  # a key that this hub had earlier
@@ -339,7 +342,8 @@ def parse_address(value: Any) -> Ticket | None:
 
 
 def _parse_generations(value: Mapping[str, Any]) -> tuple[int, dict[str, int]]:
-    base, overrides = value["base"], dict(value["kept"])
+    base = value["base"]
+    overrides = dict(value["kept"])
     if len(overrides) > MAX_OVERRIDES or not all(
         type(number) is int and 0 < number < MAX_VERSION for number in (base, *overrides.values())
     ):

@@ -81,7 +81,8 @@ class Scheduler:
     """
 
     def __init__(self, clock: Clock, send_output: Callable[[], None]) -> None:
-        self._clock, self._send_output = clock, send_output
+        self._clock = clock
+        self._send_output = send_output
         self.dirty: dict[Component, None] = {}
         """The hub components whose ``flush`` must be called because they have pending work. The last one added is
         flushed first, so a component that was called by another finishes before its caller. Code that calls
@@ -108,7 +109,8 @@ class Scheduler:
         """Call ``flush`` on every component that has pending work, set their timers, and send their output."""
         if self._stopped:
             return
-        dirty, now = self.dirty, self._clock.monotonic()
+        dirty = self.dirty
+        now = self._clock.monotonic()
         self._flushing = True
         try:
             while dirty:

@@ -95,10 +95,18 @@ class FileSearch:
         on_found: Callable[[str, list[Transfer]], None],
         losses: Losses,
     ) -> None:
-        self._is_behind, self._on_query, self._on_found, self._losses = is_behind, on_query, on_found, losses
+        self._is_behind = is_behind
+        self._on_query = on_query
+        self._on_found = on_found
+        self._losses = losses
         self._refreshing: set[str] = set()
-        self._config, self._topics, self._store, self._admission = config, topics, store, admission
-        self._clock, self._started_at, self._pending = clock, clock.monotonic(), 0
+        self._config = config
+        self._topics = topics
+        self._store = store
+        self._admission = admission
+        self._clock = clock
+        self._started_at = clock.monotonic()
+        self._pending = 0
         store.retention.find_file = self._find_kept
         operations.add(FileList.TYPE, "Find the newest file that was sent to a topic", self._answer)
 
@@ -146,7 +154,8 @@ class FileSearch:
         self._pending += 1
         answer = Future[Row]()
         answer.add_done_callback(self._on_answered)
-        state, store = self._topics.get(topic), self._store
+        state = self._topics.get(topic)
+        store = self._store
         # Subscribers receive an event before it is stored, and a commit also reads what other hubs have stored.
         is_unstored = state and state.stored and state.stored.stored < state.stored.next
         is_unread = isinstance(store, SharedStore) and store.may_be_behind and store.policy_for(topic)
@@ -225,7 +234,8 @@ class FileSearch:
         """
         if (state := self._topics.get(topic)) is None:
             return None
-        found, end = state.file_search, state.ring.next_index
+        found = state.file_search
+        end = state.ring.next_index
         if found.has_files and not (or_sending and (found.is_sending or found.end != end)):
             newest = found.file
         else:
@@ -248,7 +258,8 @@ class FileSearch:
         """Return whether the sequence of a topic, publisher and epoch has the topic's newest file or event."""
         if (state := self._topics.get(key[0])) is None:
             return False
-        file, sequence = state.file_search.file, state.ring.sequences.get(*key[1:])
+        file = state.file_search.file
+        sequence = state.ring.sequences.get(*key[1:])
         has_file = file is not None and (file.author, file.epoch) == key[1:]
         return has_file or (sequence is not None and sequence.newest_index == state.ring.next_index - 1)
 
@@ -382,7 +393,8 @@ class FileSearch:
 
     def _find_kept(self, topic: StoredTopic) -> KeptSearch | None:
         """Return the read that finds where a topic's newest whole file begins, or an earlier one that is being sent."""
-        state, policy = self._topics.get(topic.name), topic.policy
+        state = self._topics.get(topic.name)
+        policy = topic.policy
         if state is None or policy.until_acked or state.file_search.ordinary_end == state.ring.next_index:
             return None
         searched = state.file_search
@@ -423,7 +435,8 @@ class FileSearch:
         """
         ring = state.ring
         # Senders need time to return to a hub that has just started.
-        now, max_age = self._store.now(), self._clock.monotonic() - self._started_at
+        now = self._store.now()
+        max_age = self._clock.monotonic() - self._started_at
         runs: list[StoredRun] = []
 
         def read_store(store: StoreReader, origin: Origin) -> Found | None:
@@ -437,13 +450,15 @@ class FileSearch:
                 span = spans[origin[:2]]
                 if max(run.first, span.oldest) <= origin.seq <= run.last and not run.loss_reason(now):
                     detail = decode(run.frames[origin.seq - run.first]).detail
-                    index, age = run.start + origin.seq - run.first, min(now - run.at, max_age)
+                    index = run.start + origin.seq - run.first
+                    age = min(now - run.at, max_age)
                     return Found(index, detail, age, span.oldest, run.at, span.is_trimmed)
             return None
 
         def read_ring(origin: Origin) -> Found | None:
             for frame in ring.read_range(*origin, origin.seq).frames:
-                event, sequence = decode(frame, Event), ring.sequences.get(*origin[:2])
+                event = decode(frame, Event)
+                sequence = ring.sequences.get(*origin[:2])
                 span, at = spans[origin[:2]], event.timestamp or now  # a ring has no times of arrival
                 index = ring.index_after({sequence: origin.seq - 1}) if sequence else 0
                 return Found(index, event.detail, min(now - at, max_age), span.oldest, at, span.is_trimmed)
@@ -453,14 +468,16 @@ class FileSearch:
 
     def _limits(self, topic: str) -> tuple[int, int, str]:
         """Return the fields of a `FileList` that describe retention."""
-        config, retention = self._config, self._store.retention
+        config = self._config
+        retention = self._store.retention
         if (policy := self._store.policy_for(topic)) is None:
             text = (
                 f"{topic} is not stored, so the hub retains topics.ring_bytes = {config.ring_bytes} of it in memory; "
                 "give it a rule in topics.retention"
             )
             return min(config.ring_bytes, config.log_bytes_total), config.ring_events, text
-        stored, room = self._store.topics.get(topic), retention.capacity
+        stored = self._store.topics.get(topic)
+        room = retention.capacity
         if not (policy.until_acked or retention.consumption.is_consumed(topic)):
             others = self._store.size - (stored.size if stored else 0)
             room = max(room - others, int(room * FILES_SHARE))

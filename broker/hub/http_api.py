@@ -42,7 +42,8 @@ MAX_HTTP_BODY_BYTES: Final = 128 * 1_048_576
 MAX_HTTP_SEQUENCES: Final = 100_000
 """The sequences that the connections of all tokens share."""
 BODY_SECONDS: Final = 30.0
-PUBLISH_TIMEOUT, CALL_TIMEOUT = 10.0, 30.0
+PUBLISH_TIMEOUT = 10.0
+CALL_TIMEOUT = 30.0
 PARAMETERS: Final = {"publish": ("id", "key", "ttl", "timeout", "receipts", "max_offline"), "call": ("to", "timeout")}
 MAX_SECONDS: Final = {"timeout": 60, "receipts": 60, "ttl": MAX_TTL, "max_offline": MAX_TTL}
 """The highest value of each parameter that is a duration, in seconds."""
@@ -133,7 +134,8 @@ class HttpApi:
 
     async def _serve(self, request: web.Request) -> Any:
         node_id = self.authenticate(request)
-        action, name = request.match_info["action"], request.match_info["name"]
+        action = request.match_info["action"]
+        name = request.match_info["name"]
         options = _read_options(request, PARAMETERS[action])
         with keeping_open(request):
             body = await self._read_body(request, node_id)

@@ -112,7 +112,8 @@ class HttpConnection(BaseConnection):
         sequence = known or _Sequence()
         if len(sequence.waiting) >= MAX_HTTP_UNACKED:
             raise LimitReached(f"{MAX_HTTP_UNACKED} events of this token on {topic} are unacknowledged")
-        seq, now = sequence.acked + len(sequence.waiting) + 1, int(self.owner.clock.time() * 1000)
+        seq = sequence.acked + len(sequence.waiting) + 1
+        now = int(self.owner.clock.time() * 1000)
         self._send(topic, detail, {"author": self.node_id, "epoch": sequence.epoch, "seq": seq, "ts": now, **meta})
         if known is None:
             self._make_room()
@@ -160,7 +161,8 @@ class HttpConnection(BaseConnection):
     def write(self, data: list[bytes]) -> None:
         self._answered.set()
         for message in map(orjson.loads, read_server_frames(b"".join(data))):
-            type, detail = message["type"], message["detail"]
+            type = message["type"]
+            detail = message["detail"]
             if type == "topic.ack":
                 self._on_ack(detail["topic"], detail["epoch"], detail["seq"])
             elif type in ("call.responded", "call.completed"):

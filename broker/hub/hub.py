@@ -222,7 +222,8 @@ class Hub:
         )
 
     def _apply_reloaded(self, config: HubConfig) -> None:
-        admission, web = self.router.admission, config.web
+        admission = self.router.admission
+        web = config.web
         rules = admission.check_rules(config)
         if self.web.tls is not None and web.cert is not None and web.key is not None:
             self.web.tls.load(web.cert, web.key)  # the last step that can fail
@@ -313,7 +314,8 @@ class Hub:
                 log.warning("the drain timed out before all spokes had left for other hubs")
             if any((left := self._outstanding_work()).values()):
                 log.warning("the drain timed out with work outstanding: %s", left)
-        store, outstanding = router.store, self._outstanding_work()
+        store = router.store
+        outstanding = self._outstanding_work()
         if store.failure and store.waiting_bytes:
             outstanding["unstored_bytes"] = store.waiting_bytes
         return outstanding
@@ -340,7 +342,8 @@ class Hub:
     async def _start(self) -> None:
         config = self.config
         secret = self._load_identity()
-        join, dial_list = read_join_ticket(config.join), DialList(config.dial)
+        join = read_join_ticket(config.join)
+        dial_list = DialList(config.dial)
         self._advertised = AdvertisedAddresses(config)
         await self._advertised.refresh()
         endpoint = self._bind(secret, self._advertised.for_endpoint())
@@ -454,7 +457,8 @@ class Hub:
             )
         )
         self._stack.callback(self._http_api.close)
-        self.http_address, self.metrics_url = web.address, web.metrics_url
+        self.http_address = web.address
+        self.metrics_url = web.metrics_url
         self.url = None if web.address is None else web.url(web.address)
         dial_list.start(router.dialling)  # a bad entry must fail before the ticket is published
         await self._start_task(self._follow_dial_files(dial_list), "broker-dial-files")
@@ -476,7 +480,8 @@ class Hub:
 
         This is also recorded as a data loss, so consumer groups report that they may have missed events (`unknown`).
         """
-        store, data = self.router.store, self.config.data
+        store = self.router.store
+        data = self.config.data
         if store.persistent or data is None:
             return
         if found := next((data / name for name in STORE_FILES if (data / name).exists()), None):
@@ -491,7 +496,8 @@ class Hub:
     async def _wait_for_cluster_history(self) -> None:
         """Wait until this hub, having just joined a cluster, has learned which past events the other hubs have, or that
         their events cannot reach it."""
-        losses, missing = self.router.losses, self.router.missing
+        losses = self.router.losses
+        missing = self.router.missing
         await _wait_while(
             lambda: losses.at_other_hubs([">"]) == "joining" and not missing.has_hub("no_gossip"), HISTORY_TIMEOUT
         )
@@ -525,7 +531,8 @@ class Hub:
         if config.data is None:
             return load(config.key) if config.key else secrets.token_bytes(32)
         self._stack.enter_context(claim_data_dir(config.data))
-        path, saved_state = config.key or key_path(config.data), read_state(config.data)
+        path = config.key or key_path(config.data)
+        saved_state = read_state(config.data)
         if saved_state.node_id is not None and not os.path.exists(path):
             raise ConfigError(
                 f"{config.data} belongs to the hub {str(saved_state.node_id)[:10]}, but the key file {path} "
@@ -548,7 +555,8 @@ class Hub:
     def _load_admins(self, cluster: Cluster) -> list[str]:
         """Return the NodeIds of the key that derives from ``cluster.secret``, and of ``admin.key`` in the data
         directory, which the first start creates. Anyone who can read that directory can administer the cluster."""
-        config, admins = self.config, []
+        config = self.config
+        admins = []
         if config.data is not None:
             admins.append(ext.node_id(load_server_key(admin_key_path(config.data), config.data)))
             cluster.set_admin(admins[0], SystemClock().time())
@@ -559,7 +567,8 @@ class Hub:
     def _bind(self, secret: bytes, advertise: list[str]) -> ext.Endpoint:
         """Create the hub's QUIC endpoint and bind its port. If the port saved by an earlier run is in use, explain that
         in the BindError."""
-        bind, port = self.config.bind, self._saved_state.port
+        bind = self.config.bind
+        port = self._saved_state.port
         try:
             return bind_exactly(partial(self._create_endpoint, secret, advertise), bind, port)
         except BindError as error:
@@ -675,8 +684,10 @@ class Hub:
     def _make_ticket(self, secret: str | None) -> Ticket:
         """Return a ticket with the addresses of this hub and of the cluster's other hubs, and optionally an invite's
         secret. With ``cluster.secret`` it is a cluster ticket, unless callers and providers must share a hub."""
-        links, cluster = self.router.links, None
-        own, others = links.own_ticket, tuple(self.router.cluster.others.values())
+        links = self.router.links
+        cluster = None
+        own = links.own_ticket
+        others = tuple(self.router.cluster.others.values())
         if self._member_list is not None and links.do_all_forward_calls:
             cluster = self._member_list.address(self.web.address, (own, *others))
         size = None if self.config.gossip.message_bytes == MESSAGE_BYTES else self.config.gossip.message_bytes

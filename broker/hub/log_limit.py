@@ -26,14 +26,16 @@ class LimitedLog:
     """
 
     def __init__(self, overflow: str, level: int = logging.WARNING) -> None:
-        self._overflow, self._level = overflow, level
+        self._overflow = overflow
+        self._level = level
         self._window_end = -math.inf
         self._logged: set[Hashable] = set()
 
     def warn(self, now: float, subject: Hashable, message: str, *args: object) -> None:
         """Log a warning about ``subject``, unless the rate limit forbids it. ``now`` is monotonic time."""
         if now >= self._window_end:
-            self._window_end, self._logged = now + WINDOW_SECONDS, set()
+            self._window_end = now + WINDOW_SECONDS
+            self._logged = set()
         if subject in self._logged or len(self._logged) > MAX_LINES:
             return
         self._logged.add(subject)

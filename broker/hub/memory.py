@@ -34,7 +34,8 @@ def fit_to_memory(config: HubConfig, limit: int | None) -> HubConfig:
     available = limit - IDLE_BYTES
     for (name, key), share in SHARES.items():
         table = getattr(config, name)
-        size, fitting = getattr(table, key), max(MIN_BUFFER_BYTES, int(available * share))
+        size = getattr(table, key)
+        fitting = max(MIN_BUFFER_BYTES, int(available * share))
         if size <= fitting:
             continue
         if key not in table.model_fields_set:

@@ -50,7 +50,8 @@ class RelayWatch(Collector):
     def __init__(
         self, endpoint: ext.Endpoint, urls: Sequence[str], on_addresses: Callable[[], None], *, metered: bool = False
     ) -> None:
-        self._endpoint, self._on_addresses = endpoint, on_addresses
+        self._endpoint = endpoint
+        self._on_addresses = on_addresses
         self._machine = RelayMonitor([relay_url(url) for url in urls], time.monotonic(), metered=metered)
         self._addrs = endpoint.addrs()
         self._logged_reachability: dict[str, bool | None] = {}
@@ -112,7 +113,8 @@ class RelayWatch(Collector):
     def _poll(self) -> None:
         """Check the hub's relays once: pass their state to the reachability state machine, perform the actions that it
         returns (such as probing or switching a relay), and check whether the hub's addresses changed."""
-        now, home = time.monotonic(), self._endpoint.home_relay()
+        now = time.monotonic()
+        home = self._endpoint.home_relay()
         effects: list[Effect] = []
         self._machine.on_relays_lost(now, map(relay_url, self._endpoint.lost_relays()))
         if error := self._endpoint.rebuilt():

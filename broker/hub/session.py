@@ -93,5 +93,6 @@ class Session:
     @property
     def label(self) -> str:
         """The spoke's name and abbreviated NodeId for a log message, or only the NodeId if it has no name."""
-        name, node_id = self.name, self.node_id[:10]
+        name = self.name
+        node_id = self.node_id[:10]
         return name if name == node_id else f"{name} ({node_id})"

@@ -57,7 +57,9 @@ class Sessions(dict[int, Session]):
         now: Callable[[], float],
     ) -> None:
         super().__init__()
-        self._transport, self._metrics, self._shed = transport, metrics, shed
+        self._transport = transport
+        self._metrics = metrics
+        self._shed = shed
         self._now = now
         self._denials = LimitedLog(
             "more than %d different requests were denied; no more are logged for %d s, but broker_access_denied_total "

@@ -63,7 +63,9 @@ class Web(Collector):
     """
 
     def __init__(self, config: HubConfig, node_id: str, metrics: HubMetrics, clock: Clock) -> None:
-        limits, self._config, self._metrics = config.limits, config.web, metrics
+        limits = config.limits
+        self._config = config.web
+        self._metrics = metrics
         bounds = ConnectionLimits(
             limits.max_frame_bytes, limits.calls_queue_bytes, min(limits.topics_queue_bytes, MAX_QUEUED_EVENT_BYTES)
         )
@@ -78,7 +80,8 @@ class Web(Collector):
             "refused web clients for more than %d reasons; no more are logged for %d s, but broker_refused_total "
             "counts them"
         )
-        self._http, self._metrics_http = config.http, config.metrics.http
+        self._http = config.http
+        self._metrics_http = config.metrics.http
         self.address: str | None = None
         """The ``HOST:PORT`` that the main HTTP port is bound to, or None if it is off."""
         self.metrics_url: str | None = None
@@ -99,7 +102,8 @@ class Web(Collector):
             BindError: An address cannot be bound.
         """
         port = partial(serve_http, not_ready=not_ready, status=status, ready_details=ready_details)
-        registry, shared = self._metrics.registry, self._metrics_http is None
+        registry = self._metrics.registry
+        shared = self._metrics_http is None
         async with AsyncExitStack() as stack:
             if self._http:
                 routes = [*self.routes(status), *routes]
@@ -187,11 +191,14 @@ class Web(Collector):
         peer, origins = self._inspect(request)
         reason: str | None
         if (refusal := self._check(request, peer, origins)) is not None:
-            reason, message = refusal.reason, refusal.message
+            reason = refusal.reason
+            message = refusal.message
         elif self.transport.is_full_for(self._client_address(request, peer)):
-            reason, message = "limit", "the hub has reached a limit on connections or logins; try again later"
+            reason = "limit"
+            message = "the hub has reached a limit on connections or logins; try again later"
         else:
-            reason, message = None, f"the hub answers HTTP requests, but no WebSocket reached it: {UPGRADE_ADVICE}"
+            reason = None
+            message = f"the hub answers HTTP requests, but no WebSocket reached it: {UPGRADE_ADVICE}"
         headers = {"Access-Control-Allow-Origin": "*", "Cache-Control": "no-store"}
         return web.json_response({"reason": reason, "message": message}, headers=headers)
 

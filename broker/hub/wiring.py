@@ -158,7 +158,9 @@ class HubRouter(Router):
         not_ready: Callable[[], str | None] = lambda: None,
         factories: Factories = Factories(),  # noqa: B008 - a tuple
     ) -> None:
-        self.transport, self.endpoint, self.cluster = transport, endpoint, cluster
+        self.transport = transport
+        self.endpoint = endpoint
+        self.cluster = cluster
         addrs = addrs or endpoint.addrs
         sessions = Sessions(
             transport,
@@ -170,7 +172,8 @@ class HubRouter(Router):
         scheduler = Scheduler(clock, sessions.flush)
 
         # The store.
-        opened, is_shared = store or open_memory_store(clock), cluster.shares_store
+        opened = store or open_memory_store(clock)
+        is_shared = cluster.shares_store
         topic_store = self.store = (partial(SharedStore, cluster=cluster) if is_shared else TopicStore)(
             opened, config, clock,
             after_callbacks=lambda: scheduler.flush_now(topics),
@@ -180,7 +183,8 @@ class HubRouter(Router):
         subscriptions = SubscriptionTable(shared_store.add_interest) if shared_store else SubscriptionTable()
         log_subscriptions = SubscriptionTable()  # its keys are readers, not connections
         followers = SubscriptionTable(lambda topic, is_followed: self.followers.on_followed(topic, is_followed))
-        self.subscriptions, self.log_subscriptions = subscriptions, log_subscriptions
+        self.subscriptions = subscriptions
+        self.log_subscriptions = log_subscriptions
 
         calls = self.calls = factories.calls(
             _call_limits(config),
@@ -232,7 +236,8 @@ class HubRouter(Router):
             on_providers_changed=lambda: self.shortcuts.on_providers_changed(),
         )  # fmt: skip
         operations: HubOperations = HubOperations(transport.node_id, call_messages, scheduler, clock)
-        self.call_messages, self.operations = call_messages, operations
+        self.call_messages = call_messages
+        self.operations = operations
 
         # Topics, by stream and by gossip.
         losses = self.losses = (SharedLosses if is_shared else Losses)(
@@ -244,7 +249,8 @@ class HubRouter(Router):
             retention=topic_store.retention,
             record_limit=metrics.record_limit,
         )
-        fan_out, read_queues = FanOut(registry, sessions, clock, limits.send), ReadQueues(scheduler)
+        fan_out = FanOut(registry, sessions, clock, limits.send)
+        read_queues = ReadQueues(scheduler)
         chunk_bytes = config.limits.max_frame_bytes // 2
 
         def flush_topics() -> None:
@@ -286,7 +292,8 @@ class HubRouter(Router):
             config, transport, endpoint, sessions, topics, subscriptions, lagging, missing, topic_store, cluster,
             admission, limits, metrics, scheduler, clock, rng, addrs=addrs, make_sequences=factories.sequences,
         )  # fmt: skip
-        self.topics, self.swarms = topics, swarms
+        self.topics = topics
+        self.swarms = swarms
         topics.add_listener(swarms)
         starts = Starts(topics, topic_store, losses, watermarks, cluster)
         log = LogService(
@@ -515,10 +522,8 @@ class HubRouter(Router):
 
     def count_subscribers(self, topic: str) -> int:
         """Return the number of a topic's connected subscribers and consumer groups, without other hubs."""
-        peers, by_node = (
-            {*self.subscriptions.match(topic), *self.receipts.followers.match(topic)},
-            self.sessions.by_node,
-        )
+        peers = {*self.subscriptions.match(topic), *self.receipts.followers.match(topic)}
+        by_node = self.sessions.by_node
         hubs = sum(peer in peers for hub in self.cluster.others for peer in by_node.get(hub, ()))
         return len(peers) - hubs + len(self.log_subscriptions.match(topic)) + self.groups.log.count_groups(topic)
 

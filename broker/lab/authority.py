@@ -38,7 +38,8 @@ class Authority:
 
     def __init__(self, directory: Path) -> None:
         secret = ext.generate_secret()
-        self._directory, self._issuer = directory, Party(f"lab authority {ext.node_id(secret)[:10]}", secret)
+        self._directory = directory
+        self._issuer = Party(f"lab authority {ext.node_id(secret)[:10]}", secret)
         directory.mkdir(parents=True, exist_ok=True)
         self.file = directory / "ca.pem"
         self.file.write_bytes(self._certificate(self._issuer, None, VALIDITY))
@@ -54,7 +55,8 @@ class Authority:
         return issued
 
     def _certificate(self, subject: Party, hosts: Sequence[str] | None, validity: timedelta) -> bytes:
-        now, serial = datetime.now(UTC), secrets.randbits(120) | 1
+        now = datetime.now(UTC)
+        serial = secrets.randbits(120) | 1
         return certificate_pem(
             subject,
             self._issuer,
@@ -73,7 +75,8 @@ def issue_or_reuse(directory: Path, name: str, hosts: Sequence[str]) -> Issued:
     If there is none, or it is for other hosts or past half its validity, create a new authority (``ca.pem``) and
     certificate.
     """
-    issued, hosts_file = Issued(directory / f"{name}.pem", directory / f"{name}.key"), directory / f"{name}.hosts"
+    issued = Issued(directory / f"{name}.pem", directory / f"{name}.key")
+    hosts_file = directory / f"{name}.hosts"
     wanted = "".join(f"{host}\n" for host in hosts)
     try:
         age = datetime.now(UTC) - datetime.fromtimestamp(issued.cert.stat().st_mtime, UTC)

@@ -175,7 +175,10 @@ class Chaos:
         stop: threading.Event | None = None,
         hub: str | None = None,
     ) -> None:
-        self._faults, self._scenario, self._report, self._hub = faults, scenario, report, hub
+        self._faults = faults
+        self._scenario = scenario
+        self._report = report
+        self._hub = hub
         self._stop = stop or threading.Event()
         self._result = ScenarioResult(scenario.name, faults.seed)
         self._began = time.monotonic()
@@ -295,7 +298,8 @@ class Chaos:
 
     def _find(self, before: float, mark: float) -> list[checks.Finding]:
         """Run all checks once, record what they leave out, and return what they find."""
-        (targets, spokes), prometheus = self._faults.expected_counts(), self._faults.prometheus
+        targets, spokes = self._faults.expected_counts()
+        prometheus = self._faults.prometheus
         times = {"before": before, "mark": mark, "lately": time.time() - STEADY_SECONDS}
         query = checks.query(self._scenario, hubs=targets - spokes, spokes=spokes, **times)
         if not (rows := _query(prometheus, query)):

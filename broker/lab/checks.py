@@ -64,7 +64,8 @@ UP: Final = 'up{job=~"hub|spoke|observer"}'
 FRESH: Final = f"({UP} == 1 and timestamp({UP}) > $mark)"
 HUBS: Final = '(up{job="hub"} == 1)'
 OBSERVER: Final = '(up{node="observer"} == 1)'
-PUBLISHED, READ = "broker_lab_published_sequence", "broker_lab_read_sequence"
+PUBLISHED = "broker_lab_published_sequence"
+READ = "broker_lab_read_sequence"
 PUBLISHERS, CALLERS = (f'(broker_lab_rate{{load="{load}"}} >= 0.05)' for load in ("events", "calls"))
 """The nodes that publish, or call, often enough for a check to wait for the next time."""
 TOPICS: Final = f'max by (topic, epoch) ({PUBLISHED}{{topic=~"lab[.].*"}} and on (instance) {PUBLISHERS})'
@@ -261,7 +262,9 @@ def findings(
     found = []
     for labels, value in rows:
         if "check" in labels:
-            check, node, address = CHECKS[int(labels["check"])], labels.get("node", ""), labels.get("instance")
+            check = CHECKS[int(labels["check"])]
+            node = labels.get("node", "")
+            address = labels.get("instance")
             who = " ".join(dict.fromkeys([node, names.get(address or "", node)])) + (f" ({address})" if address else "")
             is_guest = node == GUEST or labels.get("name", GROUP) != GROUP or "node_id" in labels
             is_vital = check.vital is not None and re.fullmatch(check.vital, node) is not None

@@ -105,7 +105,9 @@ class ContainerFaults:
     """
 
     def __init__(self, target: str, seed: int, prometheus: str) -> None:
-        self.target, self.seed, self.prometheus = target, seed, prometheus
+        self.target = target
+        self.seed = seed
+        self.prometheus = prometheus
         self._find = guest_process if target == GUEST else hub_process
         self._supervisor = 0
         self._lines = LineRequests(LINES)
@@ -128,7 +130,8 @@ class ContainerFaults:
         return False
 
     def expected_counts(self) -> tuple[int, int]:
-        hubs, spokes = len(_group("hubs")), len(_group("spokes")) + len(_group("observer"))
+        hubs = len(_group("hubs"))
+        spokes = len(_group("spokes")) + len(_group("observer"))
         return hubs + spokes, spokes
 
     def apply(self, step: Step, context: StepContext) -> None:

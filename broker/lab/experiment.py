@@ -120,7 +120,10 @@ class _Run:
     _fleets: list[Fleet]
 
     def __init__(self, plan: Plan, carrier: str, lab: Deployment, on_progress: OnProgress) -> None:
-        self._plan, self._carrier, self._lab, self._on_progress = plan, carrier, lab, on_progress
+        self._plan = plan
+        self._carrier = carrier
+        self._lab = lab
+        self._on_progress = on_progress
         self._nodes = spoke_hosts(plan.nodes)
         lines = self._nodes[: plan.sites or None]
         self._hosts = [HUB, PUBLISHER, *lines]
@@ -128,7 +131,8 @@ class _Run:
 
     async def start(self) -> None:
         """Connect everything and send one event, with the planned delay and NAT but no loss or rate limit yet."""
-        plan, lab = self._plan, self._lab
+        plan = self._plan
+        lab = self._lab
         # A packet is delayed at both its ends.
         lab.wan.configure(self._hosts, delay=plan.delay / 2, jitter=0)
         address_of: Callable[[int], str] = address
@@ -158,13 +162,15 @@ class _Run:
 
     async def measure(self) -> Result:
         """Limit the links, publish the load, and wait until it is delivered or the time is up."""
-        plan, wan = self._plan, self._lab.wan
+        plan = self._plan
+        wan = self._lab.wan
         # A packet can be lost at both its ends.
         wan.configure(self._hosts, loss=1 - math.sqrt(1 - plan.loss), up_mbit=(plan.node_uplink or 0) / 1e6)
         wan.configure(HUB, up_mbit=(plan.hub_uplink or 0) / 1e6)
         sites = Counter(self._site_of.values())
         wan.configure(sites, up_mbit=(plan.site_uplink or 0) / 1e6, down_mbit=(plan.site_downlink or 0) / 1e6)
-        meter, overruns = wan.meter(), wan.overruns()
+        meter = wan.meter()
+        overruns = wan.overruns()
         cpu = CpuWatch({kind: [one.pid for one in processes] for kind, processes in self._processes().items()})
         started_at = time.monotonic()
         deadline = started_at + plan.duration + plan.wait
@@ -215,7 +221,8 @@ class _Run:
             if publishing.done():
                 publishing.result()
             cpu.sample()
-            progress, now = (await self._ask(Fleet.progress)).values(), time.monotonic()
+            progress = (await self._ask(Fleet.progress)).values()
+            now = time.monotonic()
             self._on_progress("publishing" if now < all_due else "waiting", sum(received for received, _ in progress))
             if now >= deadline or all(received + lost >= self._plan.events for received, lost in progress):
                 return
@@ -274,14 +281,16 @@ class CpuWatch:
         for kind, pids in self._processes.items():
             if any(_is_short(self._times[pid], times[pid], elapsed) for pid in pids):
                 self.limited_seconds[kind] = round(self.limited_seconds.get(kind, 0) + elapsed, 2)
-        self._sampled_at, self._times = now, times
+        self._sampled_at = now
+        self._times = times
 
     def _read(self) -> dict[int, tuple[float, float]]:
         return {pid: _read_times(pid) for pids in self._processes.values() for pid in pids}
 
 
 def _is_short(before: tuple[float, float], after: tuple[float, float], elapsed: float) -> bool:
-    running, waiting = after[0] - before[0], after[1] - before[1]
+    running = after[0] - before[0]
+    waiting = after[1] - before[1]
     return running + waiting >= SATURATED * elapsed or waiting >= STARVED * elapsed
 
 

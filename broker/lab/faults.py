@@ -29,7 +29,8 @@ class LabFaults:
     """Injects one scenario's faults into a running lab of processes. Raises UsageError if the lab has no Prometheus."""
 
     def __init__(self, lab: ProcessLab, seed: int) -> None:
-        self.seed, self._lab = seed, lab
+        self.seed = seed
+        self._lab = lab
         if "prometheus" not in lab.members:
             raise UsageError("scenarios need Prometheus for their checks; as root, run: apt-get install prometheus")
         self.prometheus = lab.members["prometheus"].http

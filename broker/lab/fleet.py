@@ -92,7 +92,8 @@ class Fleet:
         defaults: Callable[[], tuple[str, Mapping[str, Any]]],
     ) -> None:
         self.process = process
-        self._namespace, self._defaults = namespace, defaults
+        self._namespace = namespace
+        self._defaults = defaults
         self._reader, self._writer = streams
         self._ids = itertools.count()
         self._pending: dict[int, asyncio.Future[dict[str, Any]]] = {}

@@ -41,7 +41,9 @@ class Inbox:
         self._newest: dict[tuple[str, int], tuple[float, int]] = {}
 
     def record(self, topic: str, detail: Json) -> None:
-        publisher, number, sent_at = detail["publisher"], detail["number"], detail["sent_at"]
+        publisher = detail["publisher"]
+        number = detail["number"]
+        sent_at = detail["sent_at"]
         # Event numbers restart with each publishing process; the send time tells such events apart and orders them.
         identity = sent_at, number
         if identity in self._seen:
@@ -57,7 +59,9 @@ class Inbox:
         self.deliveries.append((topic, publisher, number, sent_at, time.monotonic()))
 
     def reset(self) -> None:
-        self.deliveries, self.duplicates, self.out_of_order = [], 0, 0
+        self.deliveries = []
+        self.duplicates = 0
+        self.out_of_order = 0
 
 
 class FleetWorker(ABC):
@@ -118,14 +122,16 @@ class FleetWorker(ABC):
     ) -> tuple[int, float]:
         if not (hosts := hosts or sorted(self._hosts)):
             raise ValueError("no host is connected")
-        first, started_at = self._next_number, time.monotonic()
+        first = self._next_number
+        started_at = time.monotonic()
         self._next_number += count
         for index in range(count):
             # Latency counts from when the event was due, so a blocked publisher does not hide its own delay.
             due = started_at + (index / rate if rate else 0)
             if (early := due - time.monotonic()) > 0:
                 await asyncio.sleep(early)
-            host, padding = hosts[index % len(hosts)], base64.b64encode(os.urandom(size))[:size]
+            host = hosts[index % len(hosts)]
+            padding = base64.b64encode(os.urandom(size))[:size]
             detail = {"publisher": host, "number": first + index, "sent_at": due, "padding": padding.decode()}
             detail["crc"] = zlib.crc32(padding, first + index)
             await self.send(host, topics[index % len(topics)], detail, options)
@@ -177,7 +183,8 @@ class SpokeWorker(FleetWorker):
             spoke.start(settings["server"])
             cleanup.push_async_callback(spoke.close)
             await spoke.wait_connected(settings["timeout"])
-            self._topics_seen[host], self._errors[host] = set(), ""
+            self._topics_seen[host] = set()
+            self._errors[host] = ""
             if settings["topics"]:
                 arguments = dict(settings["subscribe"])
                 if (positions := settings["positions"].get(str(host))) is not None:
@@ -190,7 +197,8 @@ class SpokeWorker(FleetWorker):
             self._spokes[host], self._cleanups[host] = spoke, cleanup.pop_all()
 
     async def _read(self, host: int, subscription: Any) -> None:
-        inbox, topics = self.inboxes[host], self._topics_seen[host]
+        inbox = self.inboxes[host]
+        topics = self._topics_seen[host]
         try:
             async for event in subscription:
                 topics.add(event.type)

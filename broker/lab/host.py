@@ -24,7 +24,8 @@ class CpuUsage:
     """
 
     def __init__(self) -> None:
-        self._at, self._percent = 0.0, 0.0
+        self._at = 0.0
+        self._percent = 0.0
 
     def percent(self) -> float:
         import psutil
@@ -56,7 +57,8 @@ def memory() -> dict[str, Any]:
     """Return the host's memory and swap usage in bytes."""
     import psutil
 
-    ram, swap = psutil.virtual_memory(), psutil.swap_memory()
+    ram = psutil.virtual_memory()
+    swap = psutil.swap_memory()
     return {"total": ram.total, "available": ram.available, "percent": ram.percent, "swap_used": swap.used}
 
 

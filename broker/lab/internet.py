@@ -171,7 +171,8 @@ class Lan(Network):
 
     def __init__(self, internet: Internet, router: str) -> None:
         super().__init__(internet.prefix, f"{PRIVATE}.{internet.hosts[router]}", holder=router)
-        self.internet, self.router = internet, router
+        self.internet = internet
+        self.router = router
 
     def up(self) -> None:
         self._add_bridge()

@@ -143,8 +143,12 @@ def _emulate(
 ) -> int:
     """Run the line while there are ``given`` settings or requests, and return the exit status."""
     router, state = start_router(namespace, random.getrandbits(31), own=sources.values())
-    link, applied, reported, report_at = state.links[OWN], None, (0, 0), 0.0
-    link.uplink, link.queue = OWN, QUEUE_SECONDS
+    link = state.links[OWN]
+    applied = None
+    reported = (0, 0)
+    report_at = 0.0
+    link.uplink = OWN
+    link.queue = QUEUE_SECONDS
     while (requests := [one for path in paths for one in _requests(path)]) or given:
         if router.poll() is not None:
             _report(f"the packet router ended with status {router.returncode} {namespace.read_log('router')}")
@@ -160,7 +164,8 @@ def _emulate(
         drops = state.counters[OWN].queue_drops, count_overruns(namespace, state)
         if drops != reported and time.monotonic() > report_at:
             _report("packets dropped so far: {} by the full uplink, {} by overruns of the emulator".format(*drops))
-            reported, report_at = drops, time.monotonic() + REPORT_SECONDS
+            reported = drops
+            report_at = time.monotonic() + REPORT_SECONDS
         time.sleep(POLL_SECONDS)
     _report("no longer emulated")
     return 0
@@ -172,7 +177,8 @@ def _report(text: str) -> None:
 
 def main(argument: str) -> int:
     """Run the line that watches the directory ``argument``, or with ``--check`` only check the variables."""
-    prefix, paths = os.getenv("TESTBED_LINE", ""), []
+    prefix = os.getenv("TESTBED_LINE", "")
+    paths = []
     try:
         if argument == "--check":
             for one in ("HUB", "SPOKE", "GUEST", prefix):

@@ -32,7 +32,8 @@ class _Misfit:
     is dropped."""
 
     def __init__(self, ticket: Ticket, violation: bytes) -> None:
-        self._ticket, self._violation = ticket, violation
+        self._ticket = ticket
+        self._violation = violation
         self._endpoint = ext.Endpoint.bind(ext.generate_secret(), bind="0.0.0.0:0")
         self._connector = Connector(self._endpoint, self._endpoint, SystemClock(), self._on_dial_failed)
         self._detach = attach(self._endpoint, self)
@@ -57,7 +58,8 @@ class _Misfit:
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         if self._connector.on_opened(conn, token) is None:
             return
-        self._conn, self._dialling = conn, False
+        self._conn = conn
+        self._dialling = False
         self._endpoint.send(conn, [encode("hub.register", {"name": "misfit", "operations": [], "protocol": 1})])
 
     def frames(self, conn: int, frames: list[bytes]) -> None: ...

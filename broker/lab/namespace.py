@@ -99,7 +99,8 @@ def enter_user_namespace() -> None:
     Raises:
         UsageError: The system does not allow user namespaces.
     """
-    user, group = os.geteuid(), os.getegid()
+    user = os.geteuid()
+    group = os.getegid()
     if user == 0:
         return
     try:

@@ -137,7 +137,9 @@ class NatLab:
     """
 
     def __init__(self, directory: Path, *, watch: float, seconds: float, inflight: int, stop: threading.Event) -> None:
-        self._watch, self._seconds, self._inflight = watch, seconds, inflight
+        self._watch = watch
+        self._seconds = seconds
+        self._inflight = inflight
         self._stop = stop
         self._internet = Internet()
         self._lab = ProcessLab(directory, network=self._internet)
@@ -160,7 +162,8 @@ class NatLab:
             self._lab.down()
 
     def _build(self) -> None:
-        lab, net = self._lab, self._internet
+        lab = self._lab
+        net = self._internet
         relay = lab.add_relay("relay", RELAY_PORT)
         for name in HOSTS_BEHIND_NAT:
             net.add_lan(f"nat-{name}", "port-keeping", name)

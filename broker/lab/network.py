@@ -60,7 +60,9 @@ class Network:
     def __init__(
         self, prefix: str, subnet: str, hosts: Mapping[str, int] | None = None, *, holder: str = "net"
     ) -> None:
-        self.prefix, self.subnet, self._bridge_namespace = prefix, subnet, f"{prefix}-{holder}"
+        self.prefix = prefix
+        self.subnet = subnet
+        self._bridge_namespace = f"{prefix}-{holder}"
         self.hosts: dict[str, int] = dict(hosts or {})
 
     def state(self) -> dict[str, Any]:
@@ -76,7 +78,8 @@ class Network:
 
     def up(self) -> None:
         """Create the emulated network's Linux bridge, and attach this machine to it."""
-        outside, inside = f"{self.prefix}0", f"{self.prefix}0b"
+        outside = f"{self.prefix}0"
+        inside = f"{self.prefix}0b"
         run_command("ip", "netns", "add", self._bridge_namespace)
         self._add_bridge()
         run_command(
@@ -94,7 +97,8 @@ class Network:
         """Create a host (a network namespace) in the emulated network, and return its IP address."""
         number = next(number for number in range(GATEWAY + 1, 255) if number not in self.hosts.values())
         self.hosts[host] = number
-        namespace, device = self._namespace(host), f"{self.prefix}{number}"
+        namespace = self._namespace(host)
+        device = f"{self.prefix}{number}"
         run_command("ip", "netns", "add", namespace)
         self._add_link(host, device)
         run_command("ip", "-n", self._bridge_namespace, "link", "set", device, "master", "bridge", "up")
@@ -125,7 +129,8 @@ class Network:
 
     def cut(self, some: Iterable[str], others: Iterable[str], *, one_way: bool = False) -> None:
         """Drop all packets between two sets of hosts. With ``one_way``, drop only those from ``some`` to ``others``."""
-        some, others = list(some), list(others)
+        some = list(some)
+        others = list(others)
         self._block(others, some)
         if not one_way:
             self._block(some, others)

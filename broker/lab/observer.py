@@ -67,7 +67,8 @@ class Progress(Collector):
                 del self._read[oldest := next(iter(self._read))], self._skipped[oldest]
 
     def collect(self) -> Iterable[Metric]:
-        unknown, sequence = bool(self._events and self._events.why), ("topic", "epoch")
+        unknown = bool(self._events and self._events.why)
+        sequence = ("topic", "epoch")
         published = {(topic, epoch): seq for topic, (epoch, seq) in self.published.items()}
         table: list[tuple[str, str, tuple[str, ...], dict[Any, Any]]] = [
             ("rate", "Events or calls that a testbed node is to make per second.", ("spoke", "load"), self._rates),
@@ -114,7 +115,8 @@ async def log_incomplete(events: Subscription, interval: float = CHECK_INTERVAL)
 
     The metrics only count them. Each is logged again when its verdict or its first missing number changes.
     """
-    previous, logged = set[str](), set[str]()
+    previous = set[str]()
+    logged = set[str]()
     while True:
         await asyncio.sleep(interval)
         current = {

@@ -42,7 +42,8 @@ class PathProbe:
     """Measures one spoke's connection to its hub, and passes each observation to ``emit`` as a JSON row."""
 
     def __init__(self, spoke: Spoke, emit: Callable[[dict[str, Any]], None]) -> None:
-        self._spoke, self._emit = spoke, emit
+        self._spoke = spoke
+        self._emit = emit
         self._began = time.monotonic()
         self._path = "none"
         self._direct = asyncio.Event()
@@ -84,7 +85,8 @@ class PathProbe:
     async def call_at_rate(self, rate: float, stop: asyncio.Event) -> None:
         """Start ``rate`` calls per second until ``stop`` is set. Then wait for them to finish, and emit their
         statistics."""
-        loop, calls = asyncio.get_running_loop(), set[asyncio.Task[None]]()
+        loop = asyncio.get_running_loop()
+        calls = set[asyncio.Task[None]]()
         began = turn = loop.time()
         while not stop.is_set():
             if len(calls) < MAX_CALLS_IN_FLIGHT:

@@ -79,7 +79,8 @@ class ProcessLab:
 
     def __init__(self, directory: Path, *, network: Network | None) -> None:
         # The path must be absolute: it identifies the lab's processes, and later commands may run in other directories.
-        self.directory, self.network = directory.resolve(), network
+        self.directory = directory.resolve()
+        self.network = network
         self.members: dict[str, LabProcess] = {}
         self.relay_ca_flags: tuple[str, ...] = ()
         """The command-line flags that make a process trust the certificate of the lab's relay."""
@@ -222,7 +223,8 @@ class ProcessLab:
         """Ask the lab's first hub (hub1) for an invite with which ``hub`` can join its cluster. Return the file that
         holds the invite."""
         _wait_for_ticket(self.ticket("hub1"))
-        key, file = self.data("hub1") / "admin.key", self.directory / "tickets" / f"{hub}.invite"
+        key = self.data("hub1") / "admin.key"
+        file = self.directory / "tickets" / f"{hub}.invite"
         command = ["invite", f"@{self.ticket('hub1')}", "--key", str(key), "--scopes", CLUSTER_SCOPE, "--json"]
         command += self.relay_ca_flags
         asking = [*BROKER_COMMAND, *command]

@@ -117,7 +117,8 @@ def parse_line(texts: Mapping[str, str], name: Callable[[str], str] = str) -> tu
         UsageError: A value is invalid. ``name`` returns what the message calls a key.
     """
     uplink = parse_bandwidth(name("uplink"), texts.get("uplink", UNLIMITED)) or 0
-    delay, loss = texts.get("delay", "0"), texts.get("loss", "0")
+    delay = texts.get("delay", "0")
+    loss = texts.get("loss", "0")
     return parse_delay(name("delay"), delay), parse_share(name("loss"), loss), uplink / 8
 
 

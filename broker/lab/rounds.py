@@ -42,7 +42,9 @@ class Rounds:
     def __init__(
         self, service: str, chosen: Iterable[Scenario], seed: int, prometheus: str, *, guest: bool = False
     ) -> None:
-        self.service, self._seed, self._prometheus = service, seed, prometheus
+        self.service = service
+        self._seed = seed
+        self._prometheus = prometheus
         self._target = GUEST if guest else service
         self.team = service if guest else HUBS
         """The name under which containers count their rounds together. The hubs' containers take over from each other
@@ -118,7 +120,8 @@ class Results:
     """
 
     def __init__(self, file: IO[bytes]) -> None:
-        self._file, self._offset = file, 0
+        self._file = file
+        self._offset = 0
         self.finished: list[ScenarioResult] = []
         """The results in order, as of the last :meth:`refresh`."""
         self.members = 0

@@ -185,7 +185,8 @@ def scenarios(file: Path = FILE) -> dict[str, Scenario]:
 def _describe(error: ValidationError) -> str:
     """Return the first fault of a scenario, with the number of its step and a suggestion for a mistyped key."""
     fault = error.errors()[0]
-    path, text = [str(part) for part in fault["loc"]], fault["msg"].removeprefix("Value error, ")
+    path = [str(part) for part in fault["loc"]]
+    text = fault["msg"].removeprefix("Value error, ")
     in_step = len(path) > 1 and path[0] == "steps"
     if in_step:
         path[:2] = [f"step {int(path[1]) + 1}"]

@@ -30,7 +30,8 @@ def add_routers(wan: Wan, lines: Mapping[int, int]) -> dict[int, str]:
     rules = [f"{verb} table ip sites" for verb in ("add", "delete", "add")]
     rules += [f"add chain ip sites {name} {{ type {kind}; }}" for name, kind in CHAINS.items()]
     for line in set(lines.values()):
-        lan, public = f"192.168.{line}.0/24", address(line)
+        lan = f"192.168.{line}.0/24"
+        public = address(line)
         # All routers are in one namespace, so each needs a conntrack zone as its own table of flows.
         rules += [
             f"add rule ip sites sending oifname {DEVICE} ip saddr {lan} ct zone set {line}",

@@ -240,7 +240,8 @@ class Wan:
         start = RouterState.from_buffer_copy(self._state)
 
         def traffic(host: int) -> Traffic:
-            now, before = self._state.counters[_checked(host)], start.counters[host]
+            now = self._state.counters[_checked(host)]
+            before = start.counters[host]
             totals = {name: getattr(now, name) - getattr(before, name) for name, _ in now._fields_[:-1]}
             sent = {other: size for other in ALL_HOSTS if (size := now.bytes_to[other] - before.bytes_to[other])}
             return Traffic(**totals, bytes_to=sent)

@@ -21,14 +21,16 @@ WARNING_PERIOD: Final = 14 * 86_400
 WARNING_INTERVAL: Final = 86_400
 """Seconds between two warnings about the same certificate."""
 PEM_CERTIFICATE: Final = re.compile(rb"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----([^-]*)-----END")
-SEQUENCE_TAG, UTC_TIME_TAG = 0x30, 0x17
+SEQUENCE_TAG = 0x30
+UTC_TIME_TAG = 0x17
 
 
 class CertificateExpiry(Collector):
     """The expiry time of the certificate that a server has loaded from ``path``, with warnings to ``log``."""
 
     def __init__(self, path: Path, log: logging.Logger) -> None:
-        self._path, self._log = path, log
+        self._path = path
+        self._log = log
         self._expires: float | None = None
         self._next_warning = math.inf
 
@@ -94,7 +96,8 @@ def _elements(der: bytes) -> list[tuple[int, bytes]]:
     """Split consecutive DER elements into (tag, content) pairs."""
     found = []
     while der:
-        start, length = 2, der[1]
+        start = 2
+        length = der[1]
         if length & 0x80:
             start += length & 0x7F
             length = int.from_bytes(der[2:start])

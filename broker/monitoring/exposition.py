@@ -62,7 +62,9 @@ class Histogram:
     __slots__ = ("bounds", "counts", "edges", "total")
 
     def __init__(self, bounds: tuple[float, ...]) -> None:
-        self.bounds, self.counts, self.total = bounds, [0] * (len(bounds) + 1), 0.0
+        self.bounds = bounds
+        self.counts = [0] * (len(bounds) + 1)
+        self.total = 0.0
         self.edges = _bucket_labels(bounds)
 
     def add(self, value: float) -> None:
@@ -93,7 +95,8 @@ class TracedHistogram(Histogram):
         bucket = bisect_left(self.bounds, value)
         self.counts[bucket] += 1
         self.total += value
-        self.traces[bucket], self.values[bucket] = trace, value
+        self.traces[bucket] = trace
+        self.values[bucket] = value
 
     def exemplars(self) -> list[Exemplar | None]:
         """Return each bucket's exemplar, or None. Exemplars have no timestamp, so Prometheus uses the scrape's."""
@@ -158,7 +161,8 @@ class CounterTable(FastFamily):
     connections: the console's alerts collect every family, but read only a few.
     """
 
-    _TYPE, _SUFFIX = "counter", "_total"
+    _TYPE = "counter"
+    _SUFFIX = "_total"
 
     def __init__(self, name: str, text: str, labels: tuple[str, ...], rows: Rows | Callable[[], Rows]) -> None:
         super().__init__(name, text, self._TYPE)
@@ -175,7 +179,8 @@ class CounterTable(FastFamily):
         return [(_pair_labels(self._names, values), count) for values, count in self._rows]
 
     def _lines(self, openmetrics: bool) -> Iterator[str]:
-        name, names = self.name + self._SUFFIX, self._names
+        name = self.name + self._SUFFIX
+        names = self._names
         for values, count in self._rows:
             yield f"{name}{{{_format_labels(names, values)}}} {count}.0\n" if names else f"{name} {count}.0\n"
 
@@ -187,7 +192,8 @@ class CounterTable(FastFamily):
 class GaugeTable(CounterTable):
     """A gauge family whose samples are given as rows of whole numbers."""
 
-    _TYPE, _SUFFIX = "gauge", ""
+    _TYPE = "gauge"
+    _SUFFIX = ""
 
     @classmethod
     def single(cls, name: str, text: str, value: int | Callable[[], int]) -> GaugeTable:
@@ -201,7 +207,8 @@ class HistogramTable(FastFamily):
 
     def __init__(self, name: str, text: str, label: str, rows: Iterable[tuple[str, TracedHistogram]]) -> None:
         super().__init__(name, text, "histogram")
-        self._label, self._rows = label, list(rows)
+        self._label = label
+        self._rows = list(rows)
 
     def series(self, name: str, bound: str | None) -> Iterable[tuple[Labels, float]]:
         for value, one in self._rows:

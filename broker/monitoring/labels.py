@@ -67,7 +67,8 @@ class _Holder:
 
     def note_subscribers(self, count: int, now: float) -> None:
         if count >= self.peak or now - self.peak_at >= PEAK_SECONDS:
-            self.peak, self.peak_at = count, now
+            self.peak = count
+            self.peak_at = now
 
 
 class LabelTable(Generic[R]):
@@ -92,7 +93,10 @@ class LabelTable(Generic[R]):
         subscribers: Callable[[str], int] = lambda name: 0,
         on_removed: Callable[[R], None] = lambda row: None,
     ) -> None:
-        self._limit, self._make_row, self._now, self._on_removed = limit, make_row, now, on_removed
+        self._limit = limit
+        self._make_row = make_row
+        self._now = now
+        self._on_removed = on_removed
         self._subscribers = subscribers
         self.rows = {label: make_row(label) for label in (OTHER, *patterns)}
         """The counters by label value. Do not modify it."""
@@ -137,7 +141,8 @@ class LabelTable(Generic[R]):
         for label, holder in self._holders.items():
             is_changed = (activity := self.rows[label].activity()) != holder.activity
             if is_changed:
-                holder.changed_at, holder.activity = now, activity
+                holder.changed_at = now
+                holder.activity = activity
             holder.note_subscribers(self._subscribers(label) if is_changed else 0, now)
         self._ranking = sorted(map(self._entry, self._holders))
         self._ended.clear()
@@ -166,13 +171,15 @@ class LabelTable(Generic[R]):
         return _Traffic.STEADY if is_steady else _Traffic.LITTLE
 
     def _entry(self, label: str) -> tuple[tuple[int, _Traffic], float, str]:
-        holder, activity = self._holders[label], self.rows[label].activity()
+        holder = self._holders[label]
+        activity = self.rows[label].activity()
         is_idle = activity == holder.activity and self._now() - holder.changed_at >= IDLE_SECONDS
         traffic = _Traffic.NONE if not activity else _Traffic.LITTLE if is_idle else _Traffic.STEADY
         return _rank(holder.peak, traffic), holder.changed_at, label
 
     def _claim(self, label: str, subscribers: int, traffic: _Traffic) -> R:
-        rank, spare = _rank(subscribers, traffic), (0, _Traffic.LITTLE)
+        rank = _rank(subscribers, traffic)
+        spare = (0, _Traffic.LITTLE)
         if label in self._ended:
             return self.other
         if self._has_free_label or (len(self._holders) < self._limit and rank > spare):
@@ -184,7 +191,8 @@ class LabelTable(Generic[R]):
                 heapq.heappush(self._ranking, entry)
                 continue
             del self._holders[victim]
-            removed, row = self.rows.pop(victim), self._add(label, subscribers)
+            removed = self.rows.pop(victim)
+            row = self._add(label, subscribers)
             if removed.activity():
                 self._ended.add(victim)
             self._on_removed(removed)

@@ -30,8 +30,11 @@ class Reloader(Collector, Generic[T]):
     """
 
     def __init__(self, config: T, apply: Callable[[T], None], log: logging.Logger) -> None:
-        self._config, self._apply, self._log = config, apply, log
-        self._succeeded, self._succeeded_at = True, time.time()
+        self._config = config
+        self._apply = apply
+        self._log = log
+        self._succeeded = True
+        self._succeeded_at = time.time()
 
     def reload(self, source: T | Callable[[], T], reloadable: Callable[[T], Collection[str]]) -> list[str]:
         """Apply the keys of a new config that ``reloadable`` returns for it, and return the other changed keys.
@@ -46,7 +49,8 @@ class Reloader(Collector, Generic[T]):
         except ConfigError as error:
             self._log.error("the reload failed, so the previous settings stay: %s", "; ".join(str(error).splitlines()))
             raise
-        changes, self._config = describe_changes(self._config, applied), applied
+        changes = describe_changes(self._config, applied)
+        self._config = applied
         self._succeeded, self._succeeded_at = True, time.time()
         for change in changes or ["no key that can be reloaded has changed"]:
             self._log.info("reloaded the config: %s", change)

@@ -63,7 +63,8 @@ def validate_selector(text: str) -> str:
     Raises:
         UsageError: The text is not a list of PromQL label matchers.
     """
-    rest, matchers = text.strip(), []
+    rest = text.strip()
+    matchers = []
     if rest.startswith("{") and rest.endswith("}"):
         rest = rest[1:-1].strip()
     while rest:

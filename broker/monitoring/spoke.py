@@ -125,7 +125,8 @@ class Totals:
         for family in families:
             values = self._families.setdefault(family.name, (family, {}))[1]
             for sample in family.samples:
-                series, value = (sample.name, tuple(sample.labels.items())), sample.value
+                series = (sample.name, tuple(sample.labels.items()))
+                value = sample.value
                 if family.type in CUMULATIVE_TYPES:
                     before = counted.get(series, 0)
                     counted[series] = max(before, value)
@@ -229,7 +230,8 @@ class _Share:
         """Add a new reading of the spoke to the totals."""
         totals.add(source.families(), self._counted)
         if (endpoint := source.endpoint) is not self._endpoint:  # a spoke's new endpoint counts from 0
-            self._endpoint, self._endpoint_counted = endpoint, {}
+            self._endpoint = endpoint
+            self._endpoint_counted = {}
         if endpoint is not None:
             totals.add(endpoint_families(endpoint.counters(), endpoint.overview(RTT_BUCKETS)), self._endpoint_counted)
 

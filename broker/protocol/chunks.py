@@ -67,7 +67,8 @@ class ChunkAssembler:
     """Collects the chunks of one split message. ``max_entries`` bounds the total length of its lists and maps."""
 
     def __init__(self, max_entries: int) -> None:
-        self._max_entries, self._entry_count = max_entries, 0
+        self._max_entries = max_entries
+        self._entry_count = 0
         self._detail: dict[str, Any] = {}
 
     def add(self, detail: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -87,6 +88,8 @@ class ChunkAssembler:
             raise ValueError(f"the chunks of the message have more than {self._max_entries} entries")
         if detail.get("more") is True:
             return None
-        whole, self._detail, self._entry_count = self._detail, {}, 0
+        whole = self._detail
+        self._detail = {}
+        self._entry_count = 0
         whole.pop("more", None)
         return whole

@@ -111,7 +111,9 @@ class LinkHealth:
     """
 
     def __init__(self, timeout: float, *, can_dial: bool = True) -> None:
-        self._timeout, self._can_dial, self._stall = timeout, can_dial, StallDetector(timeout)
+        self._timeout = timeout
+        self._can_dial = can_dial
+        self._stall = StallDetector(timeout)
         self._next_stall_check = self._next_search = -math.inf
         self._bytes_at_silence: int | None = None
         self._outage: float | None = None

@@ -33,7 +33,8 @@ class PauseDetector:
 
         The wall clock counts too, because monotonic time stands still while a machine is suspended.
         """
-        last, self._last = self._last or (now, wall), (now, wall)
+        last = self._last or (now, wall)
+        self._last = (now, wall)
         gap = max(now - last[0], wall - last[1])
         return gap if gap >= MIN_PAUSE else 0.0
 

@@ -166,11 +166,14 @@ class RelayMonitor:
         self._probing: tuple[ProbeRelay, float] | None = None
         self._interval = METERED_PROBE_INTERVAL if metered else PROBE_INTERVAL
         self._max_recheck_delay = MAX_METERED_RECHECK_DELAY if metered else MAX_RECHECK_DELAY
-        self._timeout, self._failures, self._recovering_until = PROBE_TIMEOUT, 0, now
+        self._timeout = PROBE_TIMEOUT
+        self._failures = 0
+        self._recovering_until = now
         self._home_state: HomeState = "connected"
         self.home: str | None = None
         self._home_error: str | None = None
-        self._rebuild_from, self._rebuild_pause = now, INITIAL_REBUILD_INTERVAL
+        self._rebuild_from = now
+        self._rebuild_pause = INITIAL_REBUILD_INTERVAL
         self.moves = self.renewals = self.rebuilds = 0
 
     # Inputs.
@@ -210,13 +213,16 @@ class RelayMonitor:
         it."""
         if self._probing is None:
             return []
-        (probe, began), self._probing = self._probing, None
-        url, relay = probe.url, self._relays[probe.url]
+        probe, began = self._probing
+        self._probing = None
+        url = probe.url
+        relay = self._relays[probe.url]
         # A probe that had to connect may also have waited for the endpoint, so it can only shorten the timeout.
         longest = self._timeout if relay.needs_connection else MAX_PROBE_TIMEOUT
         relay.needs_connection = outcome != "ok" or self._interval == METERED_PROBE_INTERVAL
         if outcome == "ok":
-            self._timeout, self._failures = min(round(TIMEOUT_FACTOR * (now - began), 1), longest), 0
+            self._timeout = min(round(TIMEOUT_FACTOR * (now - began), 1), longest)
+            self._failures = 0
             return self._on_probe_succeeded(relay, now)
         self._failures += 1
         if outcome == "offline":
@@ -227,7 +233,8 @@ class RelayMonitor:
         if outcome == "silent" and now < self._recovering_until and self._home_state != "waiting":
             return self._wait(relay, f"{UNDELIVERED}: {message}", now)
         if outcome == "refused" and not (url == self.home and self._home_error):
-            relay.reachable, relay.message = None, f"the relay does not admit probes: {message}"
+            relay.reachable = None
+            relay.message = f"the relay does not admit probes: {message}"
             self._next_probe_at = now + max(REFUSED_PROBE_INTERVAL, self._interval)
             return []
         return self._on_probe_failed(url, relay, outcome, message, now)
@@ -270,9 +277,13 @@ class RelayMonitor:
     def _on_probe_succeeded(self, relay: _RelayHealth, now: float) -> list[Effect]:
         if relay.reachable is not True:
             relay.healthy_since = now
-        relay.reachable, relay.message, relay.failed_probes, relay.down_at = True, "", 0, None
+        relay.reachable = True
+        relay.message = ""
+        relay.failed_probes = 0
+        relay.down_at = None
         if now - relay.healthy_since >= HEALTHY_AFTER:
-            relay.next_exclusion, self._rebuild_pause = INITIAL_EXCLUSION, INITIAL_REBUILD_INTERVAL
+            relay.next_exclusion = INITIAL_EXCLUSION
+            self._rebuild_pause = INITIAL_REBUILD_INTERVAL
         self._next_probe_at = now + self._interval
         self._recovering_until = now
         return []
@@ -307,7 +318,8 @@ class RelayMonitor:
 
     def _mark_unreachable(self, relay: _RelayHealth, message: str, now: float) -> None:
         """Record why a relay is unreachable, and schedule the next probe."""
-        relay.reachable, relay.message = False, message
+        relay.reachable = False
+        relay.message = message
         doublings = min(max(0, self._failures - PROMPT_RECHECKS), 10)
         self._next_probe_at = now + min(RECHECK_DELAY * 2**doublings, self._max_recheck_delay)
 
@@ -340,9 +352,7 @@ class RelayMonitor:
                 self._relays[one].excluded_until = None
                 effects.append(RestoreRelay(one))
         relay.failed_probes = 0
-        relay.excluded_until, relay.next_exclusion = (
-            now + relay.next_exclusion,
-            min(relay.next_exclusion * 2, MAX_EXCLUSION),
-        )
+        relay.excluded_until = now + relay.next_exclusion
+        relay.next_exclusion = min(relay.next_exclusion * 2, MAX_EXCLUSION)
         self.moves += 1
         return [*effects, RemoveRelay(url)]

@@ -78,7 +78,8 @@ def serializer(kind: Any) -> SchemaSerializer:
 
 def _build(kind: Any) -> Any:
     """Return the core schema of a type."""
-    origin, args = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    args = get_args(kind)
     if kind in (str, int, float, bool, Any):
         return {"type": kind.__name__.lower()}
     if kind is NoneType:
@@ -116,11 +117,14 @@ def _annotate(schema: Any, annotation: object) -> Any:
 
 
 def _dataclass(kind: Any) -> Any:
-    hints, members = get_type_hints(kind, include_extras=True), []
+    hints = get_type_hints(kind, include_extras=True)
+    members = []
     for one in fields(kind):
-        schema, alias = _field(hints[one.name], one.default, one.default_factory), one.metadata.get("alias")
+        schema = _field(hints[one.name], one.default, one.default_factory)
+        alias = one.metadata.get("alias")
         members.append(core.dataclass_field(one.name, schema, validation_alias=alias, serialization_alias=alias))
-    post_init, names = hasattr(kind, "__post_init__"), [one["name"] for one in members]
+    post_init = hasattr(kind, "__post_init__")
+    names = [one["name"] for one in members]
     arguments = core.dataclass_args_schema(kind.__name__, members, collect_init_only=post_init)
     return core.dataclass_schema(kind, arguments, names, post_init=post_init, slots=hasattr(kind, "__slots__"))
 

@@ -200,8 +200,11 @@ class StallDetector:
         factor = SHORT_OUTAGE_GRACE_FACTOR if self._lost_direct_path and is_short else 1
         self._grace = min(self._grace + factor * seconds, MAX_OUTAGE_GRACE)
         self._doubts_sending |= self._lost_direct_path
-        self._awaits_direct_path, self._lost_direct_path = self._lost_direct_path and not is_short, False
-        self._silence, self._waited, self._at_probe = 0.0, 0.0, None
+        self._awaits_direct_path = self._lost_direct_path and not is_short
+        self._lost_direct_path = False
+        self._silence = 0.0
+        self._waited = 0.0
+        self._at_probe = None
         self._unheard = None if self._unheard is None else 0.0
 
     def _note_signs(self, last: Progress, progress: Progress, counted: float) -> None:
@@ -222,7 +225,8 @@ class StallDetector:
         if progress.packet_acks > last.packet_acks:
             if self.unheard >= MIN_OUTAGE:
                 self._grace = max(self._grace, min(self.unheard, MAX_OUTAGE_GRACE))
-            self._unheard, self.unacknowledged = None, 0.0
+            self._unheard = None
+            self.unacknowledged = 0.0
         elif self._unheard is not None:
             self.unacknowledged += counted
             self._unheard = 0.0 if progress.read > last.read and progress.path else self._unheard + counted

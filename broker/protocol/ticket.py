@@ -195,7 +195,9 @@ class Ticket:
         """
         if not isinstance(place, dict):
             raise TicketError("not a ticket: a hub's address must be a JSON object")
-        addrs, relays, hosts = place.get("addrs", []), place.get("relays", []), place.get("hosts", [])
+        addrs = place.get("addrs", [])
+        relays = place.get("relays", [])
+        hosts = place.get("hosts", [])
         if problem := _find_problem(place.get("id"), addrs, relays, None, hosts):
             raise TicketError(f"not a ticket: {problem}")
         return Ticket(place["id"], tuple(addrs), tuple(relays), hosts=tuple(hosts))
@@ -249,7 +251,9 @@ class Ticket:
             raise TicketError(f"the ticket's content is not JSON, though its checksum is right: {error}") from error
         if not isinstance(body, dict):
             raise TicketError("the ticket's content is not an object, though its checksum is right")
-        addrs, relays, hosts = body.get("addrs", []), body.get("relays", []), body.get("hosts", [])
+        addrs = body.get("addrs", [])
+        relays = body.get("relays", [])
+        hosts = body.get("hosts", [])
         if problem := _find_problem(body.get("id"), addrs, relays, body.get("secret"), hosts):
             raise TicketError(f"the ticket's checksum is right, but {problem}. The hub that made it is at fault.")
         others = body.get("others", [])
@@ -257,7 +261,8 @@ class Ticket:
             raise TicketError(
                 "the ticket's checksum is right, but `others` must be a list. The hub that made it is at fault."
             )
-        known, cluster = tuple(map(Ticket.at, others)), _read_cluster(body.get("cluster"))
+        known = tuple(map(Ticket.at, others))
+        cluster = _read_cluster(body.get("cluster"))
         return Ticket(
             body["id"], tuple(addrs), tuple(relays), body.get("secret"), known, body.get("max"), tuple(hosts), cluster
         )
@@ -320,7 +325,8 @@ def _read_short_form(text: str) -> Ticket:
     """Parse ``NODE_ID@HOST:PORT``. Whitespace inside the address is an error, because no checksum would notice if
     something else were joined to it."""
     before, _, after = text.lower().partition("@")
-    node_id, address = "".join(before.split()), after.strip()
+    node_id = "".join(before.split())
+    address = after.strip()
     try:
         if any(mark in address for mark in ("@", ",", "://")):
             raise TicketError("it must have one NodeId and one address; `broker ticket new` takes more, and relays")

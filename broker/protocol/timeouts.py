@@ -61,7 +61,8 @@ class ProgressDeadline:
     """
 
     def __init__(self, start: float, seconds: float, max_bytes: int) -> None:
-        self._seconds, self._bytes_left = seconds, max_bytes
+        self._seconds = seconds
+        self._bytes_left = max_bytes
         self.when = start + seconds
 
     def on_delivered(self, now: float, size: int, grace: float = 0.0) -> None:

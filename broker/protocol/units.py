@@ -53,11 +53,15 @@ def parse_duration(text: str) -> float:
     """
     with suppress(ValueError):
         return float(text)
-    rest, total, previous = text.strip(), Decimal(0), Decimal("inf")
+    rest = text.strip()
+    total = Decimal(0)
+    previous = Decimal("inf")
     while (part := _QUANTITY.match(rest)) and (unit := _SECONDS.get(part[2].lower(), previous)) < previous:
         if part[2] == "M":
             raise ValueError(f"{_quote(text)} could mean minutes or months; write m for minutes, or d for days")
-        rest, total, previous = rest[part.end() :], total + Decimal(part[1]) * unit, unit
+        rest = rest[part.end() :]
+        total = total + Decimal(part[1]) * unit
+        previous = unit
         if not rest:
             return float(total)
     raise ValueError(f"must be {DURATION_FORMS}, not {_quote(text)}")

@@ -63,7 +63,10 @@ class RedisChannels:
         on_missed: Callable[[Missed], None],
         prefix: str = "",
     ) -> None:
-        self._server, self._on_event, self._on_missed, self.prefix = server, on_event, on_missed, prefix
+        self._server = server
+        self._on_event = on_event
+        self._on_missed = on_missed
+        self.prefix = prefix
         self.subscribed: dict[str, None] = {}
         """The channels and globs whose subscription the Redis server has confirmed, as of the last message read."""
         self._received = 0
@@ -72,7 +75,8 @@ class RedisChannels:
         """The monotonic time of the last message from the Redis server."""
         self._disconnected_since: float | None = None
         self._in_doubt = False
-        self._subscriptions_changed, self._ping_answered = asyncio.Event(), asyncio.Event()
+        self._subscriptions_changed = asyncio.Event()
+        self._ping_answered = asyncio.Event()
 
     @asynccontextmanager
     async def receiving(self) -> AsyncIterator[None]:
@@ -104,7 +108,8 @@ class RedisChannels:
         while self.subscribed.keys() != wanted.keys():
             self._subscriptions_changed.clear()
             await self._subscriptions_changed.wait()
-        since, self._disconnected_since = self._disconnected_since, None
+        since = self._disconnected_since
+        self._disconnected_since = None
         if since is not None and wanted:
             seconds = time.monotonic() - since
             self._on_missed(
@@ -158,10 +163,12 @@ class RedisChannels:
 
         This is the only deadline on the receiving connection, because any number of events may precede a reply.
         """
-        received, pinged = self._received, False
+        received = self._received
+        pinged = False
         while True:
             await asyncio.sleep(PING_INTERVAL)
-            silent, received = received == self._received, self._received
+            silent = received == self._received
+            received = self._received
             if silent and pinged:
                 raise TimeoutError(f"it has not responded for {PING_INTERVAL:g} s after a PING")
             if pinged := silent:

@@ -49,7 +49,9 @@ class Lease:
     without spaces."""
 
     def __init__(self, server: Server, key: str, owner: str) -> None:
-        self._server, self.key, self._owner = server, key, owner
+        self._server = server
+        self.key = key
+        self._owner = owner
         self.token = ""
         """The fencing token with which this process last acquired the lease."""
         self.holder = ""
@@ -69,7 +71,8 @@ class Lease:
 
         After a success, writes with earlier tokens are refused.
         """
-        token, sent_at = f"{self._owner} {secrets.token_hex(8)}", time.monotonic()
+        token = f"{self._owner} {secrets.token_hex(8)}"
+        sent_at = time.monotonic()
         self.holder = (
             await self._server.execute(script(_ACQUIRE, [self.key], token, int(TERM_SECONDS * 1000)))
         ).decode()
@@ -120,7 +123,8 @@ class Lease:
 
     async def release(self) -> None:
         """Give up the lease, so that the next holder need not wait. If Redis is unreachable, the lease just expires."""
-        held, self._until = self.held, 0.0
+        held = self.held
+        self._until = 0.0
         if held:
             with suppress(RedisFails, TimeoutError):
                 async with asyncio.timeout(1):

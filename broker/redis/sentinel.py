@@ -64,7 +64,8 @@ class Sentinels:
     def __init__(
         self, addresses: Sequence[Address], name: str, options: Mapping[str, Any], on_switch: Callable[[], None]
     ) -> None:
-        self._name, self._on_switch = name, on_switch
+        self._name = name
+        self._on_switch = on_switch
         self._connections = [
             ConnectionPool(host=host, port=port, **options).make_connection()  # type: ignore[no-untyped-call]
             for host, port in addresses

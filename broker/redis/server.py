@@ -159,7 +159,9 @@ def _pieces(buffers: Iterable[bytes]) -> Iterator[list[bytes | memoryview]]:
         while len(rest) > free:
             rest = memoryview(rest)
             yield [*piece, rest[:free]] if free else piece
-            piece, rest, free = [], rest[free:], PIECE_BYTES
+            piece = []
+            rest = rest[free:]
+            free = PIECE_BYTES
         piece.append(rest)
         free -= len(rest)
     yield piece
@@ -222,7 +224,9 @@ class Server:
             self.name = f"Redis at {redact_url(where)}"
             self._pool, self.sentinels = _open_pool(where, self._on_switch)
         else:
-            self.name, self._pool, self.sentinels = "Redis", where.connection_pool, None
+            self.name = "Redis"
+            self._pool = where.connection_pool
+            self.sentinels = None
         self._loans: set[asyncio.Timeout] = set()
         """For each borrowed connection, the timeout by which a failover interrupts its user."""
         # Before 5.3, redis-py requires a command name that it does not use. Later versions warn if they get one.
@@ -281,7 +285,8 @@ class Server:
         because it may have unread replies. A Sentinel failover interrupts the block with RedisFails."""
         from redis.exceptions import RedisError
 
-        connection, loan = None, asyncio.timeout(None)
+        connection = None
+        loan = asyncio.timeout(None)
         try:
             async with loan:
                 self._loans.add(loan)

@@ -69,7 +69,8 @@ class StreamPosition(NamedTuple):
     number: int | None
 
 
-START, END = StreamPosition("", "0-0", None), StreamPosition("", "$", None)
+START = StreamPosition("", "0-0", None)
+END = StreamPosition("", "$", None)
 
 
 class Page(NamedTuple):
@@ -103,7 +104,8 @@ async def read(server: Server, key: str, at: StreamPosition, *, wait: bool) -> P
     trimmed = None if number is None or at.number is None else number - at.number
     position = StreamPosition(incarnation, last, None if number is None else number + len(entries))
 
-    missed, where = None, f"{key} in {server.name}"
+    missed = None
+    where = f"{key} in {server.name}"
     if not at.incarnation or position == at:
         pass
     elif incarnation != at.incarnation:
@@ -131,9 +133,14 @@ class RedisStream:
         length: int,
         since: StreamPosition,
     ) -> None:
-        self._server, self._on_event, self._on_missed = server, on_event, on_missed
-        self._key, self._length, self._position = key, length, since
-        self._writer, self._batch = f"{key}:writer:{secrets.token_hex(8)}", 1
+        self._server = server
+        self._on_event = on_event
+        self._on_missed = on_missed
+        self._key = key
+        self._length = length
+        self._position = since
+        self._writer = f"{key}:writer:{secrets.token_hex(8)}"
+        self._batch = 1
 
     @asynccontextmanager
     async def receiving(self) -> AsyncIterator[None]:

@@ -128,7 +128,8 @@ class RelayServer:
         self._keys: RelayKeys | None = None
         self._stack = AsyncExitStack()
         self._relay: ext.Relay | None = None
-        self._certificate, self._allow_list = _CertificateFiles(self.config), _AllowList(self.config)
+        self._certificate = _CertificateFiles(self.config)
+        self._allow_list = _AllowList(self.config)
         self._reloader = Reloader(self.config, self._apply, log)
 
     async def __aenter__(self) -> Self:
@@ -186,10 +187,13 @@ class RelayServer:
         )
 
     def _apply(self, config: RelayConfig) -> None:
-        certificate, allow_list = _CertificateFiles(config), _AllowList(config)
+        certificate = _CertificateFiles(config)
+        allow_list = _AllowList(config)
         allow = allow_list.read()
         certificate.install(self.relay)  # the last step that can fail
-        self.config, self._certificate, self._allow_list = config, certificate, allow_list
+        self.config = config
+        self._certificate = certificate
+        self._allow_list = allow_list
         if cut := self.relay.admit(open=config.open, allow=allow):
             log.info("%d NodeIds are no longer admitted, and were disconnected", cut)
 
@@ -218,7 +222,8 @@ class RelayServer:
             if self._certificate.expiry is not None:
                 self._certificate.expiry.warn_if_due(time.time())
             await asyncio.sleep(FILE_POLL_INTERVAL)
-            certificate, allow_list = self._certificate, self._allow_list
+            certificate = self._certificate
+            allow_list = self._allow_list
             try:
                 if allow_list.changed():
                     cut = self.relay.admit(open=self.config.open, allow=allow_list.read())
@@ -344,7 +349,8 @@ class _AllowList(FileWatcher):
 
     def __init__(self, config: RelayConfig) -> None:
         super().__init__(config.allow_file)
-        self._file, self._allow = config.allow_file, config.allow
+        self._file = config.allow_file
+        self._allow = config.allow
         self.count = 0
         """The number of distinct NodeIds that were allowed to use the relay when the list was last read."""
 
@@ -381,7 +387,8 @@ class RelayCollector(Collector):
     """A Prometheus collector that reads the relay's counters at each scrape."""
 
     def __init__(self, relay: ext.Relay, expiry: Callable[[], CertificateExpiry | None] = lambda: None) -> None:
-        self._relay, self._expiry = relay, expiry
+        self._relay = relay
+        self._expiry = expiry
 
     def collect(self) -> Iterator[Metric]:
         counters = self._relay.counters()

@@ -66,7 +66,8 @@ class TimerGroup:
     __slots__ = ("_clock", "_closed", "_pending")
 
     def __init__(self, clock: Clock) -> None:
-        self._clock, self._closed = clock, False
+        self._clock = clock
+        self._closed = False
         self._pending: dict[object, Timer] = {}
 
     def call_later(self, delay: float, action: Callable[..., object], /, *args: Any) -> None:
@@ -94,7 +95,8 @@ class Alarm:
     __slots__ = ("_callback", "_clock", "_timer", "due")
 
     def __init__(self, clock: Clock, callback: Callable[[], object]) -> None:
-        self._clock, self._callback = clock, callback
+        self._clock = clock
+        self._callback = callback
         self._timer: Timer | None = None
         self.due = math.inf
 
@@ -109,8 +111,10 @@ class Alarm:
     def cancel(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self.due = None, math.inf
+        self._timer = None
+        self.due = math.inf
 
     def _on_timer(self) -> None:
-        self._timer, self.due = None, math.inf
+        self._timer = None
+        self.due = math.inf
         self._callback()

@@ -36,7 +36,8 @@ def is_main_process() -> bool:
     """
     if sys.platform != "linux" or not in_image():
         return False
-    own, parent = os.getpid(), os.getppid()
+    own = os.getpid()
+    parent = os.getppid()
     try:
         if _is_supervisor(own):
             return False

@@ -101,7 +101,8 @@ class FileWatcher:
 
     def changed(self) -> bool:
         """Return whether any of the watched files has changed since the previous call."""
-        before, self._seen = self._seen, self._stamps()
+        before = self._seen
+        self._seen = self._stamps()
         return before != self._seen
 
     def _stamps(self) -> list[tuple[int, int, int] | None]:

@@ -27,7 +27,8 @@ async def signals_cancel_first() -> AsyncIterator[HeldSignals]:
 
     A signal that the application handles or ignores is left alone, and so is every signal outside the main thread.
     """
-    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    loop = asyncio.get_running_loop()
+    task = asyncio.current_task()
     assert task is not None
     if threading.current_thread() is threading.main_thread():
         hold = _holds.get(loop) or _holds.setdefault(loop, _Hold(loop))
@@ -53,7 +54,8 @@ class HeldSignals:
     """The hold that one `signals_cancel_first` block has on the signals."""
 
     def __init__(self, hold: _Hold, task: asyncio.Task[Any]) -> None:
-        self._hold, self._task = hold, task
+        self._hold = hold
+        self._task = task
 
     @property
     def in_main_task(self) -> bool:
@@ -133,7 +135,8 @@ class _Hold:
     def _on_signal(self, number: signal.Signals) -> None:
         if self._loop_is_busy or not self._loop.is_running():
             raise exit_exception(number)  # interrupt the code that keeps the loop from running
-        self.first, self._loop_is_busy = self.first or number, True
+        self.first = self.first or number
+        self._loop_is_busy = True
         self._loop.call_soon_threadsafe(self._cancel_all)
 
     def _cancel_all(self) -> None:

@@ -29,7 +29,8 @@ class Journal:
     def read(self) -> list[Any]:
         """Return the values, and raise ValueError for a damaged line. The last may be torn by a crash."""
         lines = self.path.read_bytes().splitlines(keepends=True) if self.path.exists() else []
-        values, self.size = [], 0
+        values = []
+        self.size = 0
         for number, line in enumerate(lines, 1):
             try:
                 if line.strip():

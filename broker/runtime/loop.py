@@ -106,7 +106,8 @@ class DrivingSelector(_EpollSelector):  # type: ignore[misc]
         return readable
 
     def _dispatch_inboxes(self) -> None:
-        arrived, until = self._arrived, monotonic() + MAX_DISPATCH_SECONDS
+        arrived = self._arrived
+        until = monotonic() + MAX_DISPATCH_SECONDS
         try:
             while arrived:
                 endpoint, _ = arrived.popitem(last=False)
@@ -239,7 +240,8 @@ def long_lived_objects() -> Iterator[None]:
 
 
 async def _run_until_signal(main: Coroutine[Any, Any, T]) -> T:
-    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    loop = asyncio.get_running_loop()
+    task = asyncio.current_task()
     assert task is not None
     first: Signals | None = None
     cancel_pending = False  # true until the loop has had a turn after a signal
@@ -248,7 +250,8 @@ async def _run_until_signal(main: Coroutine[Any, Any, T]) -> T:
         nonlocal first, cancel_pending
         if cancel_pending:
             raise exit_exception(number)  # interrupt the code that blocks the loop
-        first, cancel_pending = first or number, True
+        first = first or number
+        cancel_pending = True
         loop.call_soon_threadsafe(cancel)
 
     def cancel() -> None:

@@ -278,7 +278,8 @@ class _Handover:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, subject: str) -> None:
         self.outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
-        self._loop, self._subject = loop, subject
+        self._loop = loop
+        self._subject = subject
         self._task: asyncio.Task[Any] | None = None
         self._unanswered_since: float | None = monotonic()
         """The monotonic time at which the other thread's event loop was sent a callback that it has not run yet, or
@@ -307,7 +308,8 @@ class _Handover:
         Raise Closed if the loop is closed, and CallTimeout if it has been blocked or stopped for `STALL_TIMEOUT`
         seconds.
         """
-        closed, since = self._loop.is_closed(), self._unanswered_since
+        closed = self._loop.is_closed()
+        since = self._unanswered_since
         if self.outcome.done():
             return
         if closed:

@@ -130,7 +130,8 @@ def on_signal(number: int, _frame: FrameType | None) -> None:
     """Handle a signal: deliver it, unless it only repeats the previous one."""
     global _last
     now = time.monotonic()  # another signal can interrupt at any call, so the next line must have none
-    (before, at), _last = _last, (number, now)
+    before, at = _last
+    _last = (number, now)
     if number != before or now - at >= REPEAT_WINDOW:
         deliver(signal.Signals(number))
 

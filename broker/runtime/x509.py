@@ -26,8 +26,16 @@ AUTHORITY_KEY_ID: Final = bytes.fromhex("0603551d23")
 TRUE: Final = bytes.fromhex("0101ff")
 KEY_CERT_SIGN: Final = bytes.fromhex("03020204")
 DIGITAL_SIGNATURE: Final = bytes.fromhex("03020780")
-SEQUENCE, SET, OCTETS, BITS, INTEGER, UTF8, TIME = 0x30, 0x31, 0x04, 0x03, 0x02, 0x0C, 0x18
-KEY_ID, DNS_NAME, IP_ADDRESS = 0x80, 0x82, 0x87
+SEQUENCE = 0x30
+SET = 0x31
+OCTETS = 0x04
+BITS = 0x03
+INTEGER = 0x02
+UTF8 = 0x0C
+TIME = 0x18
+KEY_ID = 0x80
+DNS_NAME = 0x82
+IP_ADDRESS = 0x87
 
 
 @dataclass(frozen=True, slots=True)

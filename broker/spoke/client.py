@@ -260,7 +260,8 @@ class Client(Blocking):
 
     async def _connect(self, spoke: AsyncSpoke, timeout: float) -> None:
         if not spoke._owner.claimed:  # it is new, or broker.testing has closed it with its hub
-            ticket, begun = default_ticket(self._ticket), monotonic()
+            ticket = default_ticket(self._ticket)
+            begun = monotonic()
             if file := TicketFile.from_argument(ticket):
                 await file.wait(timeout)
             self._check_open()

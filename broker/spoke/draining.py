@@ -33,7 +33,10 @@ class CallDrain:
         self, link: Link, calls: CallClient, answers: CallServer, directs: DirectManager, mover: HubMover
     ) -> None:
         self._mover = mover
-        self._link, self._calls, self._answers, self._directs = link, calls, answers, directs
+        self._link = link
+        self._calls = calls
+        self._answers = answers
+        self._directs = directs
         self._is_confirmed = True
         """Whether a round trip has followed the last result."""
         self._busy_conn: int | None = None

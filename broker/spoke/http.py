@@ -36,7 +36,8 @@ class _Union:
     """A collector of the metrics of two registries. Where both have a name, the first one's metric is used."""
 
     def __init__(self, first: CollectorRegistry, second: CollectorRegistry) -> None:
-        self._first, self._second = first, second
+        self._first = first
+        self._second = second
 
     def collect(self) -> Iterable[Metric]:
         families = list(self._first.collect())
@@ -70,7 +71,8 @@ def spoke_http(
     for collector in (ProcessCollector(registry=None), *collectors):
         registry.register(collector)
     if default_registry:
-        union, registry = _Union(registry, REGISTRY), CollectorRegistry()
+        union = _Union(registry, REGISTRY)
+        registry = CollectorRegistry()
         registry.register(union)
 
     def status() -> str:

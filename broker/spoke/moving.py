@@ -59,7 +59,8 @@ class HubMover(Component):
     """The spoke component that answers ``hub.leaving`` by moving to one of the hubs that the message lists."""
 
     def __init__(self, spoke: MovingSpoke) -> None:
-        self._spoke, self._link = spoke, spoke.link
+        self._spoke = spoke
+        self._link = spoke.link
         self.controls = {LEAVING: self._on_leaving}
         self._task: asyncio.Task[None] | None = None
         self._former: set[_FormerHub] = set()
@@ -106,7 +107,8 @@ class HubMover(Component):
         self._link.control(LEAVING, {})
 
     def _tickets(self, hubs: list[str]) -> list[Ticket]:
-        known, rng = self._link.hubs, self._link.rng
+        known = self._link.hubs
+        rng = self._link.rng
         if known.ticket is None:  # a listening spoke does not dial
             return []
         if known.primary == ANYBODY:
@@ -121,7 +123,10 @@ class _Attempt:
     the spoke's hub, and the present one is added to ``former``."""
 
     def __init__(self, spoke: MovingSpoke, notice: LeavingMessage, former: set[_FormerHub]) -> None:
-        self._spoke, self._link, self._notice, self._former = spoke, spoke.link, notice, former
+        self._spoke = spoke
+        self._link = spoke.link
+        self._notice = notice
+        self._former = former
         self._conn: int | None = None
         self._node_id = ""
         self._registration: dict[str, Any] = {}
@@ -129,7 +134,8 @@ class _Attempt:
 
     async def run(self, ticket: Ticket, timeout: float) -> None:
         """Return when the attempt has failed. A success cancels the calling task."""
-        link, connections = self._link, self._link.peer_connections
+        link = self._link
+        connections = self._link.peer_connections
         token = connections.expect(self)
         try:
             # A search for the right address would replace the socket, and so end the present connection.
@@ -145,7 +151,8 @@ class _Attempt:
 
     def on_opened(self, conn: int, node_id: str, token: int) -> None:
         link = self._link
-        self._conn, self._node_id = conn, node_id
+        self._conn = conn
+        self._node_id = node_id
         if node_id not in self._notice.hubs:
             self._failed.set()
             return
@@ -157,7 +164,8 @@ class _Attempt:
 
     def on_frames(self, conn: int, frames: list[bytes]) -> None:
         """Switch to the new hub if it has sent its registration. The link then handles these frames itself."""
-        link, left = self._link, self._link.hub_node_id
+        link = self._link
+        left = self._link.hub_node_id
         try:
             if self._failed.is_set() or not link.up or all(decode(one).type != "hub.register" for one in frames):
                 return
@@ -191,7 +199,10 @@ class _FormerHub:
     def __init__(self, spoke: MovingSpoke, on_ended: Callable[[_FormerHub], None]) -> None:
         link = spoke.link
         assert link.sender is not None
-        self._spoke, self._link, self._sender, self._on_ended = spoke, link, link.sender, on_ended
+        self._spoke = spoke
+        self._link = link
+        self._sender = link.sender
+        self._on_ended = on_ended
         self._withdrawal = encode("hub.register", spoke.registration(offering=False))
         self._is_withdrawn = False
         self._pongs: list[asyncio.Event] = []
@@ -233,7 +244,8 @@ class _FormerHub:
 
     def _forget_ended_calls(self) -> int:
         """Stop routing the calls that have ended, and return the number that are left."""
-        calls, answers = self._spoke.calls, self._spoke.answers
+        calls = self._spoke.calls
+        answers = self._spoke.answers
         for request_id in self._requests.difference(calls.open_requests(), answers.open_requests()):
             self._requests.remove(request_id)
             del self._link.moved_calls[request_id]
@@ -271,7 +283,8 @@ class _FormerHub:
         self._task.cancel()
         for pong in self._pongs:
             pong.set()
-        requests, self._requests = self._requests, set()
+        requests = self._requests
+        self._requests = set()
         for request_id in requests:
             del self._link.moved_calls[request_id]
         self._spoke.calls.fail_moved(requests, f"the connection to the hub ended: {reason}")

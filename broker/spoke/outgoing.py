@@ -48,7 +48,8 @@ def sending(
     if not hooks:
         yield headers
         return
-    message, failure = Outgoing(kind, name, headers.copy()), None
+    message = Outgoing(kind, name, headers.copy())
+    failure = None
     with ExitStack() as stack:
         try:
             for hook in hooks:

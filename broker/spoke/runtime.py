@@ -140,7 +140,10 @@ class SpokeRuntime:
         clock: Clock,
         rng: Random,
     ) -> None:
-        self._name, self._is_keyless, self._offers, self.listeners = name, is_keyless, offers, listeners
+        self._name = name
+        self._is_keyless = is_keyless
+        self._offers = offers
+        self.listeners = listeners
         self.owner = OwnerLoop("this spoke")
         self.link: Link = Link(self, secret=secret, options=options, network=network, clock=clock, rng=rng)
         link = self.link
@@ -314,7 +317,8 @@ class SpokeRuntime:
 
     async def drain(self, timeout: float) -> int:
         self.listeners.on_drain_started()
-        self._draining, self.offers_again = True, False
+        self._draining = True
+        self.offers_again = False
         self.link.control("hub.register", self.registration())
         now = asyncio.get_running_loop().time
         deadline = now() + timeout
@@ -372,11 +376,13 @@ class SpokeRuntime:
     # Callbacks of the link.
 
     def registration(self, *, offering: bool = True) -> dict[str, Any]:
-        link, options = self.link, self.link.options
+        link = self.link
+        options = self.link.options
         offers = list(self._offers.values()) if offering and (self.offers_again or not self._draining) else []
         chosen = dict.fromkeys(GOSSIP_CAPABILITIES, options.gossip)
         chosen |= {DIRECT: options.introduced, KEYLESS: self._is_keyless(), OBSERVER: self.is_observer}
-        gossip, endpoint = None, link.endpoint
+        gossip = None
+        endpoint = link.endpoint
         chosen[PINNED] = link.hubs.ticket is not None and link.hubs.ticket.is_pinned
         chosen[COMPRESSED_STREAMS] = endpoint is not None
         addrs = () if endpoint is None else tuple(endpoint.addrs())[:MAX_ADDRS]

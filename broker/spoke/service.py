@@ -50,7 +50,10 @@ class Service:
         http: AbstractAsyncContextManager[str] | None,
         drain_timeout: float,
     ) -> None:
-        self._runtime, self._lifespan, self._http, self._drain_timeout = runtime, lifespan, http, drain_timeout
+        self._runtime = runtime
+        self._lifespan = lifespan
+        self._http = http
+        self._drain_timeout = drain_timeout
         self._drains = True
         self._stays_for: HeldSignals | None = None
         """The signal whose effect on the program the spoke awaits, still connected, after its drain."""
@@ -129,7 +132,8 @@ class Service:
 
     async def _stop(self, report: Report) -> None:
         """Drain, close, and report what was dropped."""
-        runtime, now = self._runtime, asyncio.get_running_loop().time
+        runtime = self._runtime
+        now = asyncio.get_running_loop().time
         deadline = now() + (self._drain_timeout if self._drains else 0)
         unfinished: int | None = None
         try:

@@ -149,7 +149,8 @@ class Spoke:
         if will and not hasattr(will, "presence"):
             raise WrongTypeError(f"will must be a Will, such as Will(topic, detail); got {will!r:.80}")
         self.network = network
-        self._clock, self._rng = clock or SystemClock(), chance or SystemRandom()
+        self._clock = clock or SystemClock()
+        self._rng = chance or SystemRandom()
         self.name = name
         self.options = options or SpokeOptions()
         if lifespan is not None and not callable(lifespan):
@@ -304,7 +305,8 @@ class Spoke:
         concurrency = _resolve_alias("concurrency", concurrency, "at_once", at_once)
         for one in (pattern, *patterns):
             check_pattern(one)
-        patterns, options = tuple(dict.fromkeys((pattern, *patterns))), None
+        patterns = tuple(dict.fromkeys((pattern, *patterns)))
+        options = None
         policy = GroupPolicy.of(max_attempts, backoff, timeout)
         if carrier not in ("auto", "log") or (carrier == "log" and group is not None):
             raise ValueError(f"carrier must be 'auto', or 'log' for a handler without a group; got {carrier!r}")
@@ -422,7 +424,8 @@ class Spoke:
         self.name = name or self.name
         self.options = options or self.options
         if secret:
-            self._secret, self._has_generated_key = secret, False
+            self._secret = secret
+            self._has_generated_key = False
         self._link.configure(self._secret, self.options)
 
     def start(self, ticket: str | Ticket | None = None) -> None:
@@ -513,7 +516,8 @@ class Spoke:
             timeout: Seconds for the hub to acknowledge the published events. Those that remain are logged. The
                 default, 3 s, counts only while they do not advance, unless the calling task has been cancelled.
         """
-        runtime, timeout = self._runtime, hard_if_cancelled(timeout)
+        runtime = self._runtime
+        timeout = hard_if_cancelled(timeout)
         if not runtime.owner.is_foreign():
             return await runtime.close(timeout)
         try:
@@ -1262,7 +1266,8 @@ class Spoke:
             events that they missed. ``listener_errors`` and ``group_errors``: failures of event handlers outside and in
             consumer groups. ``listener_backlog``: events that now wait for handlers outside consumer groups.
         """
-        losses, log = self._subscriptions.loss_counts(), self._runtime.log
+        losses = self._subscriptions.loss_counts()
+        log = self._runtime.log
         return {
             "connects": self._link.connects,
             "calls_running": self._answers.running + self._directs.running,
@@ -1302,7 +1307,8 @@ class Spoke:
             their callers resumed here. ``forgotten``: calls that were stopped because nobody resumed them.
             ``refused_...``: rejected grants, by reason. ``cut``: connections that the hub revoked.
         """
-        calls, directs = self._calls, self._directs
+        calls = self._calls
+        directs = self._directs
         own = {"connections": len(directs.neighbours()), "asked": calls.direct_count, "again": calls.resumed_count}
         own["shortcuts"] = len(self._runtime.shortcuts)
         return {**own, "by_hub": calls.started_count - calls.direct_count, **directs.resumer.counts, **directs.counts}
@@ -1337,7 +1343,8 @@ class Spoke:
         if self._link.up:
             rest = self._runtime.registration(offering=False)
             check_size(len(encode("hub.register", rest)) + described, self._link.max_frame_bytes)
-        self._offers[offer.operation.id], self._description_bytes = offer, described
+        self._offers[offer.operation.id] = offer
+        self._description_bytes = described
         self._offers_changed()
 
     def _offers_changed(self) -> None:
@@ -1366,10 +1373,16 @@ class Spoke:
             clock=self._clock,
             rng=self._rng,
         )
-        self._owner, self._link = runtime.owner, runtime.link
-        self._calls, self._answers, self._directs = runtime.calls, runtime.answers, runtime.directs
-        self._publisher, self._subscriptions = runtime.publisher, runtime.subscriptions
-        self._datagrams, self._swarms, self._repairs = runtime.datagrams, runtime.swarms, runtime.repairs
+        self._owner = runtime.owner
+        self._link = runtime.link
+        self._calls = runtime.calls
+        self._answers = runtime.answers
+        self._directs = runtime.directs
+        self._publisher = runtime.publisher
+        self._subscriptions = runtime.subscriptions
+        self._datagrams = runtime.datagrams
+        self._swarms = runtime.swarms
+        self._repairs = runtime.repairs
         if self._exporter is not None:
             self._exporter.follow(runtime)
         if self._outbox_manager is not None:
@@ -1578,7 +1591,8 @@ class Spoke:
             await self._runtime.deferred.wait(limit)
             if carrier == "gossip" and not self._swarms.renew_request(topic):
                 await self._swarms.join(topic, min(left(), JOIN_TIMEOUT), to_publish=True)
-            publisher, outcome = self._publisher, asyncio.get_running_loop().create_future()
+            publisher = self._publisher
+            outcome = asyncio.get_running_loop().create_future()
             published = await publisher.publish(
                 topic,
                 detail,
@@ -1615,7 +1629,8 @@ class Spoke:
 
     def _check_queued_headers(self) -> None:
         """Raise TopicError, once, if events with headers were queued for a hub that turned out not to carry them."""
-        queued_with_headers, self._queued_with_headers = self._queued_with_headers, False
+        queued_with_headers = self._queued_with_headers
+        self._queued_with_headers = False
         if queued_with_headers and not self._publisher.hub_acknowledges:
             raise TopicError(
                 "events with headers were queued before the spoke connected to this hub, which cannot carry headers; "
@@ -1667,7 +1682,10 @@ class _Connection(AsyncContextDecorator):
     def __init__(
         self, create: Callable[[], Spoke], ticket: str | Ticket | None, timeout: float | None, leave_timeout: float
     ) -> None:
-        self._create, self._ticket, self._timeout, self._leave_timeout = create, ticket, timeout, leave_timeout
+        self._create = create
+        self._ticket = ticket
+        self._timeout = timeout
+        self._leave_timeout = leave_timeout
         self._spokes: list[Spoke] = []
         self._is_observer = False
         self._insists = False
@@ -1688,7 +1706,9 @@ class _Connection(AsyncContextDecorator):
         await self._close(self._spokes.pop(), error)
 
     async def _open(self) -> Spoke:
-        spoke, ticket, timeout = self._create(), default_ticket(self._ticket), self._timeout
+        spoke = self._create()
+        ticket = default_ticket(self._ticket)
+        timeout = self._timeout
         spoke._runtime.is_observer = self._is_observer
         try:
             if self._insists:

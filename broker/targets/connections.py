@@ -52,7 +52,9 @@ class Connection:
         self.max_frame_bytes = max_frame_bytes
         self.incoming = incoming
         self.sends_from_any_thread = isinstance(owner.transport, ext.Endpoint)
-        self._owner, self._conn, self._node_id = owner, conn, node_id
+        self._owner = owner
+        self._conn = conn
+        self._node_id = node_id
         self._receiver: Receiver | None = None
         self._listening = False
         self._buffered: deque[list[bytes] | bytes] = deque()  # a list holds frames, and bytes are a datagram
@@ -210,8 +212,10 @@ class Connection:
         receiver = self._receiver
         if self._listening or receiver is None:
             return
-        self._listening, close = True, self._close
-        buffered, self._buffered = self._buffered, deque()
+        self._listening = True
+        close = self._close
+        buffered = self._buffered
+        self._buffered = deque()
         for item in buffered:
             self._owner.release(_size(item))
             if self._close is not close:

@@ -67,7 +67,9 @@ class Event:
     __slots__ = ("detail", "meta", "type")
 
     def __init__(self, type: str, detail: Any = None, meta: dict[str, Any] | None = None) -> None:
-        self.type, self.detail, self.meta = type, detail, meta
+        self.type = type
+        self.detail = detail
+        self.meta = meta
 
     @property
     def headers(self) -> Mapping[str, str]:

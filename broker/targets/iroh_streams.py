@@ -98,9 +98,12 @@ class StreamTransport:
         queue_bytes: int = WRITE_QUEUE_BYTES,
     ) -> None:
         self.max_frame_bytes = max_frame_bytes
-        self._connection, self._accepted = connection, accepted
+        self._connection = connection
+        self._accepted = accepted
         self._send, self._recv = stream
-        self._frame_timeout, self._write_timeout, self._queue_bytes = frame_timeout, write_timeout, queue_bytes
+        self._frame_timeout = frame_timeout
+        self._write_timeout = write_timeout
+        self._queue_bytes = queue_bytes
         self.node_id = _node_id(connection)
         self._out = bytearray()
         self._unread = 0
@@ -179,7 +182,8 @@ class StreamTransport:
     async def _read(self) -> None:
         await self._listening.wait()
         loop = asyncio.get_running_loop()
-        reader, partial_bytes = FrameReader(self.max_frame_bytes), 0
+        reader = FrameReader(self.max_frame_bytes)
+        partial_bytes = 0
         began = loop.time() if self._accepted else None
         while True:
             deadline = None

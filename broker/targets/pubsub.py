@@ -63,7 +63,8 @@ class _Queue(Generic[T]):
         self.error: BrokerError | None = None
         self.waiter: asyncio.Future[None] | None = None
         self.stop: Callable[[], None] = _noop
-        self._extract, self._limit = extract, limit
+        self._extract = extract
+        self._limit = limit
         self._reader = OwnerLoop("this subscription").claim()
 
     def on_event(self, event: Event) -> None:
@@ -86,7 +87,8 @@ class _Queue(Generic[T]):
         """End the subscription's queue and remove its listener from the event target. The consumer reads the queued
         items and then gets ``error``, if there is one."""
         if not self.finished:
-            self.finished, self.error = True, error
+            self.finished = True
+            self.error = error
             self.stop()
             self.stop = _noop  # break the reference cycle through the closure
             self.wake()
@@ -113,7 +115,8 @@ class TargetSubscription(Stream[T]):
         if limit < 1:
             raise ValueError(f"limit must be at least 1; got {limit}")
         queue = self._queue = _Queue(extract, limit)
-        on_event, on_close = queue.on_event, queue.on_target_closed
+        on_event = queue.on_event
+        on_close = queue.on_target_closed
         target.add_event_listener(type, on_event)
         target.add_event_listener(CLOSE, on_close)
 
@@ -135,7 +138,8 @@ class TargetSubscription(Stream[T]):
         queue = self._queue
         while not queue.items:
             if queue.finished and not queue.items:  # another thread may just have added the last one
-                error, queue.error = queue.error, None
+                error = queue.error
+                queue.error = None
                 raise error or StopAsyncIteration
             if queue.waiter is not None:
                 raise RuntimeError(
@@ -245,7 +249,8 @@ class _OperatorStream(Stream[U], Generic[T, U]):
     """
 
     def __init__(self, source: AsyncIterable[T], step: Callable[[T], Awaitable[tuple[bool, U]]]) -> None:
-        self._source, self._step = source.__aiter__(), step
+        self._source = source.__aiter__()
+        self._step = step
         self._stopped = False
 
     async def __anext__(self) -> U:

@@ -193,7 +193,8 @@ class RedisEventTarget:
             close = await self._run_with_retries()
         finally:
             self._close = close
-            self._queue, self._batch = [], []
+            self._queue = []
+            self._batch = []
             await self._server.aclose()
             if close.error is not None:
                 self._report_error(close.error)
@@ -207,7 +208,8 @@ class RedisEventTarget:
             except Exception as errors:
                 error = unwrap_group(errors)
             if not (isinstance(error, RedisFails) and error.retryable and self._reconnects) or self._ending:
-                reason, pending = str(error), len(self._batch) + len(self._queue)
+                reason = str(error)
+                pending = len(self._batch) + len(self._queue)
                 unsent = f"\n{pending} that were dispatched here may not have arrived" if pending else ""
                 message = f"the connection to Redis was lost, and events may be missing: {reason}{unsent}"
                 return Close(None, reason, remote=True, error=ConnectionLost(message, reason=reason))
@@ -222,12 +224,14 @@ class RedisEventTarget:
         while True:
             self._work.clear()
             if not self._batch:
-                self._batch, self._queue = self._queue, []
+                self._batch = self._queue
+                self._queue = []
             await self._backend.listen(self._patterns)
             if self._batch:
                 await self._backend.send(self._batch)
             self._queued -= sum(len(payload) for _, payload in self._batch)
-            self._batch, self._backoff = [], None
+            self._batch = []
+            self._backoff = None
             if self._refused and self._queued <= QUEUE_BYTES // 2:
                 self._refused = False
                 self._listeners.emit(Event(DRAIN))

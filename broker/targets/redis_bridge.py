@@ -97,14 +97,21 @@ class RedisBridge:
         channel_prefix: str = "",
         on_status: Callable[[str], Awaitable[None]],
     ) -> None:
-        self._spoke, self._server, self._on_status = spoke, server, on_status
-        self._outward, self._inward, self._history, self._stream = outward, inward, history, stream
-        self._key, self._id_prefix = f"broker:bridge:{name}", f"redis:{name}:"
+        self._spoke = spoke
+        self._server = server
+        self._on_status = on_status
+        self._outward = outward
+        self._inward = inward
+        self._history = history
+        self._stream = stream
+        self._key = f"broker:bridge:{name}"
+        self._id_prefix = f"redis:{name}:"
         self._lease = Lease(server, f"{self._key}:lease", secrets.token_hex(8))
         self._channels = RedisChannels(server, self._on_message, self._record_loss, channel_prefix)
         self._inbox: deque[tuple[bytes, str]] = deque()
         self._inbox_bytes = 0
-        self._inbox_filled, self._listening = asyncio.Event(), asyncio.Event()
+        self._inbox_filled = asyncio.Event()
+        self._listening = asyncio.Event()
         self._inbound_lock = asyncio.Lock()
         self._batch = 0
         self._outbound_position, self._inbound_position = b"null", END
@@ -153,7 +160,8 @@ class RedisBridge:
             group.create_task(self._hold_lease())
             read_positions = partial(self._server.execute, ("HMGET", self._key, "batch", "out", "in"))
             batch, outbound, inbound = await self._retry(read_positions)
-            self._batch, self._outbound_position = int(batch or 0), outbound or self._outbound_position
+            self._batch = int(batch or 0)
+            self._outbound_position = outbound or self._outbound_position
             if self._outward:
                 subscription = self._spoke.subscribe(*self._outward, since=orjson.loads(self._outbound_position))
                 events = await stack.enter_async_context(subscription)
@@ -206,7 +214,9 @@ class RedisBridge:
         ``position_saved`` is set once the subscription's offset (the point from which it resumes after a restart) is
         saved in Redis. After that, no new event can be skipped.
         """
-        lost, reason, arguments = 0, "", list[Argument]()
+        lost = 0
+        reason = ""
+        arguments = list[Argument]()
         await events.settle(POSITION_INTERVAL)
         while True:
             if events.placed:
@@ -228,7 +238,8 @@ class RedisBridge:
     async def _collect_batch(self, events: Subscription) -> list[Argument]:
         """Return the next batch of the hub's events to forward to Redis, as a flat list of topics and payloads, waiting
         up to POSITION_INTERVAL seconds for an event."""
-        arguments, size = list[Argument](), 0
+        arguments = list[Argument]()
+        size = 0
         with suppress(TimeoutError):
             async with asyncio.timeout(POSITION_INTERVAL):
                 async for event in events:
@@ -253,7 +264,8 @@ class RedisBridge:
             *arguments,
             grows=bool(self._history and arguments),
         )
-        self._batch, self._outbound_position = self._batch + 1, position
+        self._batch = self._batch + 1
+        self._outbound_position = position
         self.counts["out"] += len(arguments) // 2
 
     # Inbound: from Redis to the hub.

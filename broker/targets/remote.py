@@ -76,7 +76,8 @@ class RemoteEventTarget:
     owns."""
 
     def __init__(self, transport: FrameTransport, *, subscribe: bool) -> None:
-        self._transport, self._subscribe = transport, subscribe
+        self._transport = transport
+        self._subscribe = subscribe
         self._listeners = ListenerTable()
         self._subscribed: set[str] = set()
         # Patterns that gained their first or lost their last listener since the peer was notified (an ordered set).

@@ -121,7 +121,8 @@ class _Block(AsyncContextDecorator):
     """The result of `in_memory`: a context manager for both ``async with`` and ``with``."""
 
     def __init__(self, services: Sequence[Spoke], new_session: Callable[[], Session]) -> None:
-        self._services, self._new_session = services, new_session
+        self._services = services
+        self._new_session = new_session
         self._async: AbstractAsyncContextManager[InMemorySpoke]
         self._blocking: AbstractContextManager[InMemoryClient]
 
@@ -178,7 +179,8 @@ def _run_in_thread(services: Sequence[Spoke], new_session: Callable[[], Session]
             stopped.set_result(None)
 
     threading.Thread(target=copy_context().run, args=(run,), name="broker-in-memory", daemon=True).start()
-    session, failure = started.result(), None
+    session = started.result()
+    failure = None
     try:
         with InMemoryClient(session) as client:
             yield client

@@ -48,7 +48,8 @@ class CountingClock(SystemClock):
     """
 
     def __init__(self) -> None:
-        self.loop, self._context = asyncio.get_running_loop(), copy_context()
+        self.loop = asyncio.get_running_loop()
+        self._context = copy_context()
         self._pending: set[_Callback] = set()
         self.finished = 0
         """The number of callbacks that have run."""
@@ -143,10 +144,12 @@ class MemoryHub:
         scopes: Mapping[str, Sequence[str]],
         on_error: Callable[[str, BaseException], None],
     ) -> None:
-        self._config, self._on_error = _usable_config(config), on_error
+        self._config = _usable_config(config)
+        self._on_error = on_error
         _check_scopes(scopes, self._config)
         self._scopes = {CLIENT_NAME: (ADMIN,), **scopes} if self._config.access.scopes else scopes
-        rng, limits = SystemRandom(), self._config.limits
+        rng = SystemRandom()
+        limits = self._config.limits
         node_id = (IN_MEMORY_PREFIX + rng.randbytes(32).hex())[:64]
         self.ticket = Ticket(node_id).encode()
         self.members: dict[LoopTransport, Member] = {}
@@ -189,7 +192,8 @@ class MemoryHub:
             self.transport.deliver(self._assign_scopes, transport.node_id, tuple(self._scopes[name]))
         member = self.members[transport] = Member(name or transport.node_id[:10], runtime, transport)
         pipeline = runtime.listeners.pipeline
-        previous, pipeline.on_error = pipeline.on_error, partial(self._on_error, member.name)
+        previous = pipeline.on_error
+        pipeline.on_error = partial(self._on_error, member.name)
 
         def close(_timeout: float) -> None:
             transport.close()
@@ -199,7 +203,8 @@ class MemoryHub:
         return BoundTransport(transport, transport.attach(handler), close)
 
     def _assign_scopes(self, node_id: str, scopes: tuple[str, ...]) -> None:
-        access, admitted = self._config.access, self._config.admission
+        access = self._config.access
+        admitted = self._config.admission
         named = tuple(scope for scope in scopes if scope != ADMIN)
         access = access.model_copy(update={"nodes": {**access.nodes, node_id: named}})
         if ADMIN in scopes:

@@ -63,7 +63,8 @@ async def wait_until_idle(
 
 async def _find_work(hub: MemoryHub, asking: list[Member], *, retries: bool) -> list[str]:
     """Describe everything that is busy. ``asking`` holds the spoke whose answer is awaited."""
-    before, busy = _network_state(hub), list(_hub_work(hub, retries=retries))
+    before = _network_state(hub)
+    busy = list(_hub_work(hub, retries=retries))
     for member in list(hub.members.values()):
         asking[:] = [member]
         with suppress(Closed):  # a spoke whose event loop has ended does nothing more

@@ -54,7 +54,8 @@ class Failures:
             return
         spoke, error = held[0]
         if isinstance(error, asyncio.CancelledError):  # as it is, it would look as if the test had been cancelled
-            cause, error = error, RuntimeError("something that a handler waited for was cancelled")
+            cause = error
+            error = RuntimeError("something that a handler waited for was cancelled")
             error.__cause__ = cause
         for note in (f"raised by a handler of the spoke {spoke}", *summary):
             error.add_note(note)
@@ -73,8 +74,10 @@ class Failures:
     def _take(self) -> tuple[list[tuple[str, BaseException]], list[str]]:
         """Forget the exceptions, and return them with one line about each but the first."""
         with self._lock:
-            held, unlisted = self._held, self._count - len(self._held)
-            self._held, self._count = [], 0
+            held = self._held
+            unlisted = self._count - len(self._held)
+            self._held = []
+            self._count = 0
         lines = [f"later, in {spoke}: {traceback.format_exception_only(error)[0].strip()}" for spoke, error in held[1:]]
         return held, [*lines, f"and {unlisted} more"] if unlisted else lines
 

@@ -92,7 +92,8 @@ class BaseConnection:
     and reports input by calling :meth:`on_frame` and :meth:`on_closed`."""
 
     def __init__(self, owner: BaseTransport, stats: StatsSnapshot) -> None:
-        self.owner, self.stats = owner, stats
+        self.owner = owner
+        self.stats = stats
         self.number = 0
         """The number that identifies this connection in its transport; 0 until it has been registered."""
         self.node_id = ""
@@ -124,7 +125,8 @@ class BaseConnection:
         accepts any size."""
         if self.closing:
             return False
-        owner, size = self.owner, self._sizes[lane]
+        owner = self.owner
+        size = self._sizes[lane]
         if size and size + packed.size > owner.lane_bytes[lane]:
             self._send_refused = True
             owner.lane_full += 1
@@ -139,15 +141,18 @@ class BaseConnection:
     def flush(self) -> None:
         """Write all queued frames, calls before events, unless writing is paused. If a full queue had refused a send,
         notify the transport's handler with ``drained``."""
-        calls, topics = self._lanes[CALLS], self._lanes[TOPICS]
+        calls = self._lanes[CALLS]
+        topics = self._lanes[TOPICS]
         if self.paused or not (calls or topics):
             return
-        stats, data = self.stats, []
+        stats = self.stats
+        data = []
         for packed in calls + topics:
             data.append(packed.data)
             stats.bytes_sent += packed.size
             stats.frames_sent += packed.frames
-        self._lanes, self._sizes = ([], []), [0, 0]
+        self._lanes = ([], [])
+        self._sizes = [0, 0]
         self.write(data)
         if self._send_refused:
             self._send_refused = False
@@ -173,7 +178,9 @@ class BaseConnection:
         """Start closing the connection, after writing its queued calls and discarding its queued events. Further calls
         do nothing."""
         if not self.closing:
-            self.closing, self.paused, self._send_refused = True, False, False
+            self.closing = True
+            self.paused = False
+            self._send_refused = False
             self._lanes[TOPICS].clear()
             self.flush()
             self.start_close(code, reason)
@@ -181,7 +188,9 @@ class BaseConnection:
     def on_closed(self, code: int | None, reason: str, remote: bool) -> None:
         """Remove the ended connection from its transport and fan-out sets, and report ``closed`` if it had been
         registered."""
-        self.closing, self._lanes, self._sizes = True, ([], []), [0, 0]
+        self.closing = True
+        self._lanes = ([], [])
+        self._sizes = [0, 0]
         for group in list(self.groups):
             group.remove(self.number)
         if self.owner.connections.pop(self.number, None) is not None:
@@ -240,7 +249,9 @@ class BaseTransport(ABC):
     :meth:`admit` has been called."""
 
     def __init__(self, node_id: str, clock: Clock, bounds: ConnectionLimits, *, first_number: int = 1) -> None:
-        self.node_id, self.clock, self.max_frame_bytes = node_id, clock, bounds.max_frame_bytes
+        self.node_id = node_id
+        self.clock = clock
+        self.max_frame_bytes = bounds.max_frame_bytes
         self.lane_bytes = {CALLS: bounds.calls_queue_bytes, TOPICS: bounds.topics_queue_bytes}
         self.connections: dict[int, BaseConnection] = {}
         self.inbox: list[tuple[Any, ...]] = []
@@ -332,7 +343,10 @@ class BaseTransport(ABC):
         return []  # WebSocket pings are too rare to tell silence from idleness
 
     def admit(self, *, open: bool, allow: Sequence[str], deny: Sequence[str], draining: bool = False) -> list[int]:
-        self._open, self._allow, self._deny, self._draining = open, frozenset(allow), frozenset(deny), draining
+        self._open = open
+        self._allow = frozenset(allow)
+        self._deny = frozenset(deny)
+        self._draining = draining
         closed = []
         for conn, connection in list(self.connections.items()):
             if (
@@ -359,7 +373,9 @@ class BaseTransport(ABC):
     def register(self, connection: BaseConnection, node_id: str, token: int | None) -> None:
         """Assign an id to a new connection and report it to the transport's handler as ``opened``. ``token`` identifies
         the dial, and is None for an incoming connection."""
-        connection.number, connection.node_id, connection.incoming = next(self._numbers), node_id, token is None
+        connection.number = next(self._numbers)
+        connection.node_id = node_id
+        connection.incoming = token is None
         self.connections[connection.number] = connection
         if self._ended:  # keeps a peer's order, and the handler's connections within their earlier number
             self.inbox += self._ended.pop(node_id if node_id in self._ended else next(iter(self._ended)))
@@ -396,9 +412,12 @@ class BaseTransport(ABC):
         """Pass the queued input to the transport's handler, and then write the frames that are queued on each
         connection."""
         if self.inbox and self._handler is not None:
-            items, self.inbox = self.inbox, []
+            items = self.inbox
+            self.inbox = []
             self._dispatch(self._handler, items)
-        unflushed, self.unflushed, self.batch_scheduled = self.unflushed, {}, False
+        unflushed = self.unflushed
+        self.unflushed = {}
+        self.batch_scheduled = False
         self.wrote_to_many = len(unflushed) > 2
         for connection in unflushed:
             connection.flush()

@@ -31,7 +31,8 @@ class _CombinedFanOutSet:
     __slots__ = ("_iroh", "_web")
 
     def __init__(self, iroh: FanOutSet, web: FanOutSet) -> None:
-        self._iroh, self._web = iroh, web
+        self._iroh = iroh
+        self._web = web
 
     def _route(self, conn: int) -> FanOutSet:
         """Return the fan-out set, of iroh or of WebSocket connections, to which the connection id ``conn`` belongs."""
@@ -57,7 +58,8 @@ class _CombinedFanOutSet:
         return full + self._web.send(frames) if len(self._web) else full
 
     def datagram(self, payload: bytes) -> tuple[int, int]:
-        iroh, web = self._iroh.datagram(payload), self._web.datagram(payload)
+        iroh = self._iroh.datagram(payload)
+        web = self._web.datagram(payload)
         return iroh[0] + web[0], iroh[1] + web[1]
 
 
@@ -66,8 +68,10 @@ class CombinedTransport:
     with iroh."""
 
     def __init__(self, iroh: Transport, web: Transport) -> None:
-        self._iroh, self._web = iroh, web
-        self.node_id, self.dial = iroh.node_id, iroh.dial
+        self._iroh = iroh
+        self._web = web
+        self.node_id = iroh.node_id
+        self.dial = iroh.dial
 
     def _route(self, conn: int) -> Transport:
         """Return the transport, iroh or WebSocket, to which the connection id ``conn`` belongs."""

@@ -118,8 +118,13 @@ class Admission(Component):
         is_dialled: Callable[[str], bool] = lambda _node_id: False,
         on_change: Callable[[list[int], Collection[str] | None], None] = lambda _ended, _affected: None,
     ) -> None:
-        self._data, self._transport, self._clock, self._rng = config.data, transport, clock, rng
-        self._is_dialled, self._on_change, self._check_keys = is_dialled, on_change, check_keys
+        self._data = config.data
+        self._transport = transport
+        self._clock = clock
+        self._rng = rng
+        self._is_dialled = is_dialled
+        self._on_change = on_change
+        self._check_keys = check_keys
         self._file = AdmissionsFile(data) if data is not None else None
         self._extra_admins = frozenset(admins)
         self.rules = _rules_of(config)
@@ -169,7 +174,8 @@ class Admission(Component):
 
         An open hub vouches for no more than these, or it would open its relays to everybody.
         """
-        policy, state = self.policy, self.state
+        policy = self.policy
+        state = self.state
         invites = [(key, expires, 0) for key, expires in state.ended.items()]
         invites += [(one.hash, one.expires, one.uses or 1) for one in state.invites]
         return Membership([*policy.allow, *policy.admins], list(policy.deny), invites)
@@ -354,7 +360,9 @@ class Admission(Component):
         """
         if not isinstance(secret, str) or len(secret) > 2 * SECRET_BYTES or node_id in self.policy.deny:
             return None
-        wanted, now, found = invite_hash(secret), self._clock.time(), None
+        wanted = invite_hash(secret)
+        now = self._clock.time()
+        found = None
         for invite in state.invites:  # no early exit, so that timing reveals nothing
             if hmac.compare_digest(invite.hash, wanted) and invite.expires > now:
                 found = invite
@@ -457,7 +465,8 @@ class Admission(Component):
             return False
 
     def _log_joined(self, node_id: str) -> None:
-        name, scopes = self.state.name_of(node_id), ", ".join(self.state.admitted[node_id].scopes)
+        name = self.state.name_of(node_id)
+        scopes = ", ".join(self.state.admitted[node_id].scopes)
         label = f"{name} ({node_id[:10]})" if name else node_id[:10]
         log.info("%s joins with an invite (scopes: %s)", label, scopes or "the default ones")
 
@@ -465,7 +474,8 @@ class Admission(Component):
         """Record a NodeId's name. If another has that name, this one is admitted in its place, and that one banned."""
         if node_id in self.policy.deny:
             raise ValidationFailed("this NodeId is banned or denied; lift that first")
-        former, own = self.holder_of(name), self.state.name_of(node_id)
+        former = self.holder_of(name)
+        own = self.state.name_of(node_id)
         try:
             if former not in (None, node_id) and own is not None:
                 raise ValueError(f"this NodeId is the device {own!r}; a replacement for {name!r} needs a new key")
@@ -579,7 +589,9 @@ class Admission(Component):
 
     def _update_transport(self) -> list[int]:
         """Give the transport the lists that it needs, and return the connections that it closed as a result."""
-        policy, before, self._open_except = self.policy, self._open_except, None
+        policy = self.policy
+        before = self._open_except
+        self._open_except = None
         if self._draining is not None:
             return self._transport.admit(open=False, allow=self._draining, deny=list(policy.deny), draining=True)
         expects_guests = self.has_usable_invites or self._open_claims  # a guest stays for its answer
@@ -631,7 +643,8 @@ class Admission(Component):
         """
         if self._sorted_lists is None:
             self._sorted_lists = sorted(self.policy.allow | self.policy.admins), sorted(self.policy.deny)
-        (admitted, banned), state = self._sorted_lists, self.state
+        admitted, banned = self._sorted_lists
+        state = self.state
         live = state.usable_invites(self._clock.time())
         invites = {f"{one.expires:020.6f} {number:04}": one for number, one in enumerate(live)}
 

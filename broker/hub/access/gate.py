@@ -99,8 +99,13 @@ class Gate(Component):
         clock: Clock,
         on_admitted: Callable[[Session], None],
     ) -> None:
-        self._transport, self._sessions, self._admission, self._limits = transport, sessions, admission, limits
-        self._metrics, self._agenda, self._clock = metrics, agenda, clock
+        self._transport = transport
+        self._sessions = sessions
+        self._admission = admission
+        self._limits = limits
+        self._metrics = metrics
+        self._agenda = agenda
+        self._clock = clock
         self._on_admitted = on_admitted
         self.refusals = RefusalLog(clock)
         self.guests: dict[int, tuple[str, float]] = {}
@@ -218,7 +223,8 @@ class Gate(Component):
             if session.incoming and not session.closing and not self._admission.policy.admitted(session.node_id):
                 session.closing = True
                 self._refuse(session.peer, session.node_id, NOT_ADMITTED)
-            before, session.permissions = session.permissions, self._admission.permissions_of(session.node_id)
+            before = session.permissions
+            session.permissions = self._admission.permissions_of(session.node_id)
             if not session.permissions.same_as(before):
                 session.lost_topics = before.lost_in(session.permissions, "publish")
                 session.update_identity()

@@ -52,7 +52,9 @@ class TokenBucket:
     __slots__ = ("_rate", "_tokens", "_updated_at")
 
     def __init__(self, rate: float, now: float) -> None:
-        self._rate, self._tokens, self._updated_at = rate, rate, now
+        self._rate = rate
+        self._tokens = rate
+        self._updated_at = now
 
     def take(self, count: int, now: float) -> float:
         """Take ``count`` tokens and return the bucket's debt, which is 0 while the rate is respected."""
@@ -85,8 +87,14 @@ class NodeLimits(Component, Collector):
         agenda: Scheduler,
         clock: Clock,
     ) -> None:
-        self._config, self._transport, self._sessions, self._calls = config, transport, sessions, calls
-        self._subscriptions, self._metrics, self._agenda, self._clock = subscriptions, metrics, agenda, clock
+        self._config = config
+        self._transport = transport
+        self._sessions = sessions
+        self._calls = calls
+        self._subscriptions = subscriptions
+        self._metrics = metrics
+        self._agenda = agenda
+        self._clock = clock
         self._buckets: dict[str, TokenBucket] = {}
         self._held_acks: dict[str, dict[tuple[int, str, str], Any]] = {}
         """The acknowledgements that the hub delays in order to slow down publishers that exceed their rate limit, by
@@ -129,7 +137,8 @@ class NodeLimits(Component, Collector):
 
         At a limit, the connection of an absent spoke is closed in favour of the new one.
         """
-        limits, own = self._config, self._sessions.by_node.get(node_id, {})
+        limits = self._config
+        own = self._sessions.by_node.get(node_id, {})
         if not self._make_capacity(own.values(), limits.connections_per_node):
             self._metrics.record_limit("connections")
             return (
@@ -171,7 +180,8 @@ class NodeLimits(Component, Collector):
         A scatter-gather call counts once for each spoke that it asks. It is never refused for its own size, because a
         hub may have more spokes than the limit.
         """
-        limit, table = self._config.calls_in_flight_per_node, self._calls
+        limit = self._config.calls_in_flight_per_node
+        table = self._calls
         if table.legs < limit or sum(map(table.outgoing_legs, self._sessions.open_peers(session.node_id))) < limit:
             return None
         self._metrics.record_limit("calls_in_flight")
@@ -184,7 +194,8 @@ class NodeLimits(Component, Collector):
     def filter_subscriptions(self, session: Session, patterns: list[str]) -> list[str]:
         """Return the patterns that fit within the NodeId's subscription limit, and send an error for each of the
         others."""
-        limit, table = self._config.subscriptions_per_node, self._subscriptions
+        limit = self._config.subscriptions_per_node
+        table = self._subscriptions
         capacity = limit - self._count_subscriptions(session)
         if len(patterns) <= capacity:
             return patterns
@@ -229,7 +240,9 @@ class NodeLimits(Component, Collector):
         if session.peer in self._prepaid and self._prepaid[session.peer] >= count:
             self._prepaid[session.peer] -= count
             return
-        node_id, now, rate = session.node_id, self._clock.monotonic(), self._config.publish_rate_per_node
+        node_id = session.node_id
+        now = self._clock.monotonic()
+        rate = self._config.publish_rate_per_node
         owed = self._bucket(node_id, now).take(count, now)
         if not owed:
             return

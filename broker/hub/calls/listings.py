@@ -95,10 +95,17 @@ class Listings:
         clock: Clock,
         lag_of: Callable[[int], int],
     ) -> None:
-        self._queries, self._clock, self._lag_of = queries, clock, lag_of
+        self._queries = queries
+        self._clock = clock
+        self._lag_of = lag_of
         self._too_large = LimitedLog("more than %d lists exceeded the frame limit; no more are logged for %d s")
-        self._transport, self._sessions, self._calls, self._topics = transport, sessions, calls, topics
-        self._subscriptions, self._log_subscriptions, self._followers = subscriptions, log_subscriptions, followers
+        self._transport = transport
+        self._sessions = sessions
+        self._calls = calls
+        self._topics = topics
+        self._subscriptions = subscriptions
+        self._log_subscriptions = log_subscriptions
+        self._followers = followers
         self._topic_names = SortedNames()
         self._max_bytes = sessions.max_frame_bytes - ENVELOPE_BYTES
         self._max_spokes = min(MAX_SPOKES_PER_ROW, max(1, sessions.max_frame_bytes // MAX_SPOKE_BYTES))
@@ -168,7 +175,10 @@ class Listings:
         return self._page(rows(after), after, limit)
 
     def _page(self, rows: KeyedRows, after: str, limit: int, *, more_follow: bool = False) -> Row:
-        page, last, size, more = list[Row](), after, 0, False
+        page = list[Row]()
+        last = after
+        size = 0
+        more = False
         max_bytes = min(MAX_PAGE_BYTES, self._max_bytes - UNANSWERED_BYTES * len(self._queries.other_hubs()))
         for key, row in islice(rows, limit + 1):
             row, length = self.fit_row(row)
@@ -176,11 +186,13 @@ class Listings:
             if more:
                 break
             page.append(row)
-            last, size = key, size + length
+            last = key
+            size = size + length
         return {"rows": page, "next": last if more or more_follow else None}
 
     def _all_rows(self, rows: KeyedRows) -> list[Row]:
-        listed, size = list[Row](), 0
+        listed = list[Row]()
+        size = 0
         for _, row in rows:
             size += _size(row)
             self.check_size(size)
@@ -316,7 +328,8 @@ def _size(row: Row) -> int:
 def _parse_page_request(input: Any) -> tuple[str, int]:
     if not isinstance(input, dict):
         raise ValidationFailed("the input must be null or an object with the keys after and limit")
-    after, limit = input.get("after"), input.get("limit")
+    after = input.get("after")
+    limit = input.get("limit")
     if after is not None and not isinstance(after, str):
         raise ValidationFailed("after must be a string: the value of next in the previous page")
     if limit is not None and (type(limit) is not int or not 0 < limit <= MAX_PAGE_ROWS):

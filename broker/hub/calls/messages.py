@@ -53,9 +53,13 @@ class CallRouter(Component):
         on_forwarded: ControlHandler,
         restarted_alone: bool,
     ) -> None:
-        self._sessions, self.table, self._limits, self._metrics = sessions, table, limits, metrics
+        self._sessions = sessions
+        self.table = table
+        self._limits = limits
+        self._metrics = metrics
         self._clock = clock
-        self._on_local_call, self._on_forwarded = on_local_call, on_forwarded
+        self._on_local_call = on_local_call
+        self._on_forwarded = on_forwarded
         self._link_limits: dict[int, int] = {}
         """The frame limit of each link that carries calls to and from another hub, by connection id."""
         self._starting = StartingCalls(table, clock.monotonic(), restarted_alone=restarted_alone)
@@ -94,7 +98,9 @@ class CallRouter(Component):
 
     def _route(self, session: Session, detail: Any, now: float) -> None:
         now_ms = self._clock.time() * 1e3
-        grant, refused, denied_probe = session.permissions, self._limits.check_call(session), False
+        grant = session.permissions
+        refused = self._limits.check_call(session)
+        denied_probe = False
         if not grant.everything:
             operation = detail.get("operationId") if type(detail) is dict else None
             # Receipts and files check the rights to the topic instead.
@@ -172,7 +178,8 @@ class CallRouter(Component):
     def _log_not_offered(self, call: CallEnded) -> None:
         """Log the name of an operation that nobody offers, which the metrics may show only as ``other``."""
         if (session := self._sessions.get(call.caller)) is not None and not self.table.count_providers(call.operation):
-            name, now = call.operation[:MAX_QUOTED_LENGTH], self._clock.monotonic()
+            name = call.operation[:MAX_QUOTED_LENGTH]
+            now = self._clock.monotonic()
             self._not_offered.warn(now, name, "%s called %r, which no connected spoke offers", session.label, name)
 
     def _send(self, effect: SendToPeer) -> bool:

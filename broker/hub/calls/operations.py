@@ -38,11 +38,14 @@ class HubStream:
     """
 
     def __init__(self, on_change: Callable[[], None]) -> None:
-        self.on_change, self.is_open, self.credit = on_change, True, 0
+        self.on_change = on_change
+        self.is_open = True
+        self.credit = 0
 
     def start(self, credit: int, respond: Callable[[Callable[[], Any]], None]) -> None:
         """Connect the stream to the call whose handler has returned it."""
-        self.credit, self._respond = credit, respond
+        self.credit = credit
+        self._respond = respond
 
     def send(self, output: Any) -> None:
         self.credit -= 1
@@ -60,7 +63,10 @@ class HubOperations:
     of the peer ``HUB``."""
 
     def __init__(self, node_id: str, calls: CallRouter, scheduler: Scheduler, clock: Clock) -> None:
-        self._node_id, self._calls, self._scheduler, self._clock = node_id, calls, scheduler, clock
+        self._node_id = node_id
+        self._calls = calls
+        self._scheduler = scheduler
+        self._clock = clock
         self._handlers: dict[str, Handler] = {}
         self._operations: list[Operation] = []
         self.streams: dict[str, HubStream] = {}
@@ -105,10 +111,12 @@ class HubOperations:
         except CallError as error:
             if isinstance(error, AccessDenied):
                 self._calls.record_denial(call["identity"]["id"], call["operationId"])
-            report, wire = table.on_error, {"code": error.code, "message": error.message, "details": error.details}
+            report = table.on_error
+            wire = {"code": error.code, "message": error.message, "details": error.details}
         except Exception:
             log.exception("%s failed", call["operationId"])
-            report, wire = table.on_error, {"code": "EXECUTION_ERROR", "message": "the hub failed; see its log"}
+            report = table.on_error
+            wire = {"code": "EXECUTION_ERROR", "message": "the hub failed; see its log"}
         else:
             if isinstance(output, Future):
                 output.add_done_callback(lambda done: self._answer(call, done.result))
@@ -117,7 +125,8 @@ class HubOperations:
                 output.start(call["credit"], partial(self._answer, call))
                 self.streams[call["requestId"]] = output
                 return
-            report, wire = table.on_responded, {"output": output}
+            report = table.on_responded
+            wire = {"output": output}
         if "code" in wire:
             self._close_stream(call)
         self._calls.perform(report(HUB, {"requestId": call["requestId"], **wire}, self._clock.monotonic()))

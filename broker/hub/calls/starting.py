@@ -36,7 +36,9 @@ class StartingCalls:
     """The calls that wait for the other hubs, at a hub that started at ``now``."""
 
     def __init__(self, table: CallTable, now: float, *, restarted_alone: bool) -> None:
-        self._table, self._started, self._restarted_alone = table, now, restarted_alone
+        self._table = table
+        self._started = now
+        self._restarted_alone = restarted_alone
         self.ends_at = now + RECENT_SECONDS
         """The monotonic time from which this object has no effect on new calls."""
         self._held: dict[tuple[int, str], _Held] = {}
@@ -44,7 +46,8 @@ class StartingCalls:
 
     def hold(self, session: Session, request: Any, now: float) -> bool:
         """Hold a ``call.requested`` if it should wait, for at most half its timeout, and return whether it does."""
-        key, until = (session.peer, request_id_of(request, "call.requested")), self._started + HOLD_SECONDS
+        key = (session.peer, request_id_of(request, "call.requested"))
+        until = self._started + HOLD_SECONDS
         if now >= until or key in self._held or not self._needs_other_hubs(request):
             return False
         if (timeout := request.get("timeoutMs")) is not None:

@@ -59,8 +59,13 @@ class ClusterCalls(Component):
         *,
         on_providers_changed: Callable[[], None],
     ) -> None:
-        self._node_id, self._sessions, self._calls, self._table = node_id, sessions, calls, calls.table
-        self._metrics, self._scheduler, self._clock = metrics, scheduler, clock
+        self._node_id = node_id
+        self._sessions = sessions
+        self._calls = calls
+        self._table = calls.table
+        self._metrics = metrics
+        self._scheduler = scheduler
+        self._clock = clock
         self._on_providers_changed = on_providers_changed
         self._links: dict[int, _Link] = {}
         self.controls = {OffersMessage.TYPE: self._on_offers, "call.returned": self._on_returned}
@@ -149,7 +154,9 @@ class ClusterCalls(Component):
     def on_forwarded(self, session: Session, request: dict[str, Any]) -> None:
         """Pass a request from another hub to the provider that it names, or return it if that no longer offers the
         operation."""
-        peer, identity, refused = session.peer, request.get("identity"), None
+        peer = session.peer
+        identity = request.get("identity")
+        refused = None
         request_id_of(request, "call.requested")
         if type(identity) is not dict:
             raise FrameError("call.requested: identity must be an object", close_code=CloseCode.BAD_MESSAGE)
@@ -160,7 +167,8 @@ class ClusterCalls(Component):
                 self._sessions.queue(peer, frame)
                 return
             refused = CallRefused("EXECUTION_ERROR", "the provider no longer offers the operation", {"retryable": True})
-        now, now_ms = self._clock.monotonic(), self._clock.time() * 1e3
+        now = self._clock.monotonic()
+        now_ms = self._clock.time() * 1e3
         self._calls.perform(self._table.on_requested(peer, identity, request, now, now_ms, refused, request["to"]))
 
     def _on_returned(self, session: Session, detail: Any) -> None:

@@ -55,7 +55,8 @@ class Departures:
                 has_returned = self.lost.pop(hub, None) or self.stopped.pop(hub, None)
                 self._members[hub] = _Member(None, now, now if self._has_observed and not has_returned else None)
             member = self._members[hub]
-            member.name, member.alive_at = names.get(hub, member.name), now - lease_seconds
+            member.name = names.get(hub, member.name)
+            member.alive_at = now - lease_seconds
         self._has_observed = True
         self._replace_lost()
 

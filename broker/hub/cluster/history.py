@@ -63,8 +63,14 @@ class HistoryExchange:
         store: TopicStore,
         losses: Losses,
     ) -> None:
-        self._sessions, self._swarms, self._cluster, self._topics = sessions, swarms, swarms.cluster, swarms.topics
-        self._lagging, self._missing, self._store, self._losses = lagging, missing, store, losses
+        self._sessions = sessions
+        self._swarms = swarms
+        self._cluster = swarms.cluster
+        self._topics = swarms.topics
+        self._lagging = lagging
+        self._missing = missing
+        self._store = store
+        self._losses = losses
         self._last_losses: dict[str, float] = {}
         """By NodeId, when each other hub last found that its store had lost events. Only hubs that have reported since
         this hub's start are listed."""
@@ -101,7 +107,8 @@ class HistoryExchange:
         if message.step == "invited":
             self._sessions.queue(session.peer, _HistoryMessage("joined").frame())
         elif message.step == "joined":
-            peer, send = session.peer, self._lagging.send_in_order
+            peer = session.peer
+            send = self._lagging.send_in_order
             self._swarms.linked.on_hub_ready(peer, lambda: send(peer, [self._report(session)]))
         else:
             _check(message.own)
@@ -110,7 +117,8 @@ class HistoryExchange:
             self._inherit(session, message)
 
     def _report(self, hub: Session) -> bytes:
-        losses, topics = self._losses, self._topics.by_name
+        losses = self._losses
+        topics = self._topics.by_name
         own = losses.report(name for name, state in topics.items() if state.ring.sequences.newest_evicted_index >= 0)
         report = _HistoryMessage("told", own, losses.inherited, losses.joining, self._store.last_loss)
         max_bytes = min(self._sessions.max_frame_bytes, hub.registration.max_frame_bytes or 65_536)

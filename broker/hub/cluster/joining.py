@@ -78,7 +78,9 @@ class _JoinHandler:
     """Handles the endpoint's connection events while this hub asks another one to admit it to the cluster."""
 
     def __init__(self, endpoint: ext.Endpoint, ticket: Ticket, own: Ticket) -> None:
-        self._endpoint, self._ticket, self._own = endpoint, ticket, own
+        self._endpoint = endpoint
+        self._ticket = ticket
+        self._own = own
         self._conn: int | None = None
         self._chunks = ChunkAssembler(MAX_STATE_ENTRIES)
         self.answer: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()

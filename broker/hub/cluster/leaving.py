@@ -53,8 +53,12 @@ class LeavingNotice(Component):
         on_stayed: Callable[[Session], None],
     ) -> None:
         self._on_stayed = on_stayed
-        self._sessions, self._scheduler, self._clock = sessions, scheduler, clock
-        self._store, self._members, self._on_turned_away = store, members, on_turned_away
+        self._sessions = sessions
+        self._scheduler = scheduler
+        self._clock = clock
+        self._store = store
+        self._members = members
+        self._on_turned_away = on_turned_away
         self.not_ready_reason: str | None = None
         self._hubs: list[str] = []
         """The hubs to which spokes are sent because this one cannot store."""
@@ -122,10 +126,12 @@ class LeavingNotice(Component):
         return now + CHECK_INTERVAL if self._store else None
 
     def tick(self, now: float) -> None:
-        self._hubs, reason = [], None
+        self._hubs = []
+        reason = None
         if self._store and self._store.failing_since <= now and not self._is_leaving:
             if better := self._store.better_hubs().intersection(self._destinations()):
-                self._hubs, reason = sorted(better), CANNOT_STORE
+                self._hubs = sorted(better)
+                reason = CANNOT_STORE
             elif now >= self._store.failing_since + TRY_UNREACHABLE_AFTER:
                 linked = {hub.node_id for hub in self._sessions.hubs() if hub.liveness is Liveness.RESPONSIVE}
                 self._hubs = [hub for hub in self._members() if hub not in linked]

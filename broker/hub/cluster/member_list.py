@@ -25,8 +25,10 @@ class MemberList:
     """Serves the list of the hubs that ``available_hubs`` returns, which are those that take new spokes."""
 
     def __init__(self, config: HubConfig, secret: ClusterSecret, available_hubs: Callable[[], list[Ticket]]) -> None:
-        self._config, self._available_hubs = config, available_hubs
-        self._key, self._sign = ext.node_id(secret.list_key()), partial(ext.sign, secret.list_key())
+        self._config = config
+        self._available_hubs = available_hubs
+        self._key = ext.node_id(secret.list_key())
+        self._sign = partial(ext.sign, secret.list_key())
 
     def route(self) -> web.RouteDef:
         return web.get(list_path(self._key), self._on_request)

@@ -90,7 +90,9 @@ class Membership:
     """
 
     def __init__(self, server: Server, cluster: Cluster, own_address: Callable[[], Ticket]) -> None:
-        self._server, self._cluster, self._own_address = server, cluster, own_address
+        self._server = server
+        self._cluster = cluster
+        self._own_address = own_address
         self._secret = ClusterSecret(cluster.secret)
         self._entries: dict[str, dict[str, Any]] = {}
         """The entries of the other running hubs, as last read."""
@@ -151,7 +153,8 @@ class Membership:
         """Renew the lease and pass changes of the membership to ``links``, until cancelled."""
         problem = ""
         while True:
-            before, known = problem, set(self._cluster.others)
+            before = problem
+            known = set(self._cluster.others)
             try:
                 running, ended = await self._renew()
                 links.status.on_leases(self._entries.keys(), self._released, LEASE_SECONDS)
@@ -176,13 +179,15 @@ class Membership:
 
     async def _renew(self) -> tuple[list[Ticket], set[str]]:
         """Renew the lease. Return the addresses of new and moved hubs, and the hubs whose lease has ended."""
-        cluster, sent_at = self._cluster, time.monotonic()
+        cluster = self._cluster
+        sent_at = time.monotonic()
         accepted, fields, ended, count, released = await self._server.execute(self._renewal(LEASE_SECONDS))
         if (now := time.monotonic()) - sent_at > LEASE_SECONDS / 2:  # Redis stalled, for the other hubs too
             self._expire_from = now + LEASE_SECONDS
         self._has_lease, self._released = bool(accepted), [hub.decode() for hub in released]
         cluster.had_other_hubs |= count > 1
-        before, self._entries = self._entries, {}
+        before = self._entries
+        self._entries = {}
         for field, signed in pairs(fields):
             hub = field.decode(errors="replace")
             if hub != cluster.hub and (entry := self._secret.verify(f"member {hub}", signed)) is not None:
@@ -196,7 +201,8 @@ class Membership:
         return moved, (self._leased - self._entries.keys() if now >= self._expire_from else set())
 
     def _renewal(self, seconds: float, *, is_loading: bool = False) -> Command:
-        hub, others = self._cluster.hub, list(self._cluster.others)
+        hub = self._cluster.hub
+        others = list(self._cluster.others)
         entry = {"address": self._own_address().place(), "knows": others, "version": VERSION, "loading": is_loading}
         keys = [self._secret.redis_key("leases"), self._secret.redis_key("members")]
         signed = self._secret.sign(f"member {hub}", entry)

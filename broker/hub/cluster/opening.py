@@ -67,7 +67,8 @@ class RedisCluster:
     """A hub's part in a cluster on Redis: its lease, and the stored admissions, bans and invites."""
 
     def __init__(self, server: Server, cluster: Cluster, own_address: Callable[[], Ticket]) -> None:
-        self.membership, self.access = Membership(server, cluster, own_address), StoredAccess(server, cluster)
+        self.membership = Membership(server, cluster, own_address)
+        self.access = StoredAccess(server, cluster)
         self.loading = AsyncExitStack()
         """Renews the lease. The hub closes it when it has loaded, and its event loop is free to do that."""
 

@@ -54,7 +54,10 @@ class PeerStatus(Collector):
         is_retired: Callable[[str], bool],
     ) -> None:
         self._is_retired = is_retired
-        self._cluster, self._sessions, self._clock, self._expected = cluster, sessions, clock, expected
+        self._cluster = cluster
+        self._sessions = sessions
+        self._clock = clock
+        self._expected = expected
         self._outages: dict[str, _Outage] = {}
         self._departures = Departures()
         self.has_lease = True
@@ -102,9 +105,11 @@ class PeerStatus(Collector):
         if node_id in self._connected() or node_id not in self._expected():
             return
         self.on_disconnected(node_id)
-        outage, now = self._outages[node_id], self._clock.monotonic()
+        outage = self._outages[node_id]
+        now = self._clock.monotonic()
         if now >= outage.warn_at and reason != outage.reason:
-            outage.warn_at, outage.reason = now + WARNING_INTERVAL, reason
+            outage.warn_at = now + WARNING_INTERVAL
+            outage.reason = reason
             log.warning("hub %s of this cluster is unreachable, still trying: %s", self._describe(node_id), reason)
 
     def expected_names(self) -> dict[str, str | None]:
@@ -149,7 +154,8 @@ class PeerStatus(Collector):
         yield from self._redis_families()
 
     def _redis_families(self) -> Iterable[Metric]:
-        departures, now = self._departures, self._clock.monotonic()
+        departures = self._departures
+        now = self._clock.monotonic()
         yield CounterTable(
             "broker_cluster_departures",
             "Other hubs that have left a cluster on Redis, by reason: stopped (cleanly) or lost.",
@@ -184,7 +190,8 @@ class PeerStatus(Collector):
     def _peers(self) -> list[_Peer]:
         """Return the other hubs that should be connected, including lost ones."""
         self._departures.expire(self._clock.monotonic())
-        connected, cluster = self._connected(), self._cluster
+        connected = self._connected()
+        cluster = self._cluster
         members = [
             _Peer(hub, cluster.names.get(hub), "connected" if hub in connected else "unreachable")
             for hub in self._expected()

@@ -43,7 +43,8 @@ class ClusterSecret:
 
     def verify(self, field: str, entry: bytes) -> Any:
         """Return the value of an entry that `sign` made for this field, and None for any other entry."""
-        mac, body = entry[:MAC_LENGTH], entry[MAC_LENGTH:]
+        mac = entry[:MAC_LENGTH]
+        body = entry[MAC_LENGTH:]
         return orjson.loads(body) if hmac.compare_digest(mac, self._mac(field, body)) else None
 
     def _mac(self, field: str, body: bytes) -> bytes:

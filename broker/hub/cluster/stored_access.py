@@ -105,7 +105,9 @@ class StoredAccess:
     """Keeps a hub's access state and the copy in Redis in step. It is the hub's `SharedInvites`."""
 
     def __init__(self, server: Server, cluster: Cluster) -> None:
-        self._server, self._cluster, self._secret = server, cluster, ClusterSecret(cluster.secret)
+        self._server = server
+        self._cluster = cluster
+        self._secret = ClusterSecret(cluster.secret)
         self._keys = [self._secret.redis_key(name) for name in ("access", "revision", "changes")]
         self._revision = UNKNOWN_REVISION
         self._signed: dict[str, bytes] = {}
@@ -131,7 +133,8 @@ class StoredAccess:
 
     def attach(self, links: ClusterLinks, admission: Admission) -> None:
         """Put what `load` has read into effect. Call this before the hub handles any connection."""
-        self._links, self._admission = links, admission
+        self._links = links
+        self._admission = admission
         admission.shared_invites = self
         admission.add_listener(lambda change: self._unsettle(change.node_ids))
         links.add_listener(self._changed.set)
@@ -162,7 +165,8 @@ class StoredAccess:
             except (RedisFails, ValueError, ConfigError) as error:
                 if self.is_reachable:
                     log.warning("admissions, bans and invites cannot be stored in Redis, retrying: %s", error)
-                self.is_reachable, self._revision = False, UNKNOWN_REVISION
+                self.is_reachable = False
+                self._revision = UNKNOWN_REVISION
                 self._end_claims(list(self._claims), False)
                 await asyncio.sleep(POLL_INTERVAL)
             with contextlib.suppress(TimeoutError):
@@ -224,7 +228,9 @@ class StoredAccess:
             return
         self._links.merge_state(_to_state(self._stored()))
         self._changed.clear()
-        claims, state, claimants = list(self._claims), self._admission.state.draft(Change()), set[str]()
+        claims = list(self._claims)
+        state = self._admission.state.draft(Change())
+        claimants = set[str]()
         for claim in claims:
             state.apply(change := claim.change(state))
             claimants |= change.node_ids
@@ -291,8 +297,10 @@ class StoredAccess:
 
         ``decided`` has the invites and the claimants' entries as the waiting claims leave them.
         """
-        stored, state = self._stored(), self._links.shared_state(self._unsettled)
-        own, spent = _to_entries(state) | _to_entries(state | decided), set(decided.get("spent", state["spent"]))
+        stored = self._stored()
+        state = self._links.shared_state(self._unsettled)
+        own = _to_entries(state) | _to_entries(state | decided)
+        spent = set(decided.get("spent", state["spent"]))
         changes = {field: value for field, value in own.items() if _replaces(field, value, stored.get(field))}
         # Another hub may know an invite before Redis does, so the claim that spends it must leave an entry.
         for field, value in (own | stored).items():

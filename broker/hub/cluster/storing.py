@@ -36,7 +36,10 @@ class StoreWatch(Component):
     """The hub component that compares this hub's access to the shared log with that of the linked hubs."""
 
     def __init__(self, store: SharedStore, sessions: Sessions, groups: CoordinatorProxy, clock: Clock) -> None:
-        self._store, self._sessions, self._groups, self._clock = store, sessions, groups, clock
+        self._store = store
+        self._sessions = sessions
+        self._groups = groups
+        self._clock = clock
         self.controls = {STORING: self._on_message}
         self.failing_since = math.inf
         self._others: dict[str, tuple[float, float]] = {}
@@ -55,7 +58,8 @@ class StoreWatch(Component):
 
     def tick(self, now: float) -> None:
         if not self.is_failing:
-            self.failing_since, self._others = math.inf, {}
+            self.failing_since = math.inf
+            self._others = {}
             return
         self.failing_since = min(self.failing_since, now)
         self._others = {hub: times for hub, times in self._others.items() if hub in self._sessions.by_node}

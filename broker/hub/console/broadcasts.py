@@ -43,8 +43,13 @@ class Broadcasts(Component):
         clock: Clock,
         rng: Random,
     ) -> None:
-        self._coverage, self._swarms, self._admission, self._clock = coverage, swarms, admission, clock
-        self._sessions, self._directory, self._rng = sessions, swarms.directory, rng
+        self._coverage = coverage
+        self._swarms = swarms
+        self._admission = admission
+        self._clock = clock
+        self._sessions = sessions
+        self._directory = swarms.directory
+        self._rng = rng
         self._last_sites: dict[str, str] = {}
         """The site at which each spoke last fell silent, because a dead device has neither a place nor an address."""
 
@@ -101,18 +106,24 @@ class Broadcasts(Component):
 
         Missing subscribers have the first keys, so that a truncated list keeps them.
         """
-        subscribers, now = self._coverage.subscribers(topic), self._clock.time()
+        subscribers = self._coverage.subscribers(topic)
+        now = self._clock.time()
         steps = self._coverage.topics().get(topic, Broadcast()).steps
         swarm = self._swarms.by_topic.get(topic)
         places = swarm.overlay.places if swarm else {}
-        state, rows = self._swarms.topics.by_name.get(topic), dict[str, Row]()
+        state = self._swarms.topics.by_name.get(topic)
+        rows = dict[str, Row]()
         for node_id in subscribers.keys() | places.keys():
-            place, peer = places.get(node_id), self._directory.newest_connection(node_id)
+            place = places.get(node_id)
+            peer = self._directory.newest_connection(node_id)
             if peer is None:
-                name, carrier, site = node_id[:10], None, self._last_sites.get(node_id)
+                name = node_id[:10]
+                carrier = None
+                site = self._last_sites.get(node_id)
             else:
                 by_gossip = state and peer in state.gossip_subscribers
-                name, carrier = self._sessions[peer].name, "gossip" if by_gossip else "stream"
+                name = self._sessions[peer].name
+                carrier = "gossip" if by_gossip else "stream"
                 site = place.site if place else self._site(peer)
             if (receipt := subscribers.get(node_id)) is None:
                 receipt = {"name": name, "status": None, "missing_for": None}

@@ -67,7 +67,8 @@ def _file_response(request: web.Request, path: Path) -> web.Response:
     if request.headers.get("If-None-Match") == tag:
         return web.Response(status=304, headers=headers)
     if "gzip" in request.headers.get("Accept-Encoding", ""):
-        body, headers["Content-Encoding"] = gzipped, "gzip"
+        body = gzipped
+        headers["Content-Encoding"] = "gzip"
     return web.Response(body=body, headers=headers, content_type=CONTENT_TYPES[path.suffix], charset="utf-8")
 
 

@@ -49,7 +49,8 @@ class Health:
     """Stores ten minutes of readings of the hub's metrics, and tracks the alerts that result from them."""
 
     def __init__(self, collect: Callable[[], Iterable[Family]], not_ready: Callable[[], str | None]) -> None:
-        self._collect, self._not_ready = collect, not_ready
+        self._collect = collect
+        self._not_ready = not_ready
         self._readings: deque[Reading] = deque(maxlen=MAX_READINGS)
         self._families: dict[str, Family] = {}
         """The metric families of the last reading, by name."""

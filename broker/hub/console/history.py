@@ -59,7 +59,9 @@ class TopicHistory:
     def __init__(
         self, topics: Mapping[str, TopicState], store: TopicStore, admission: Admission, operations: HubOperations
     ) -> None:
-        self._topics, self._store, self._admission = topics, store, admission
+        self._topics = topics
+        self._store = store
+        self._admission = admission
         self._pending_reads = 0
         operations.add("hub.events", "List a topic's recent events, newest first", self._answer, input_schema=INPUT)
 
@@ -80,7 +82,8 @@ class TopicHistory:
             message = f"{MAX_PENDING_READS} calls of hub.events are already waiting for the store; try again"
             raise ExecutionFailed(message, retryable=True)
         self._pending_reads += 1
-        store, answer = self._store, Future[Row]()
+        store = self._store
+        answer = Future[Row]()
 
         def read() -> None:
             end = min(before, topic.stored)
@@ -94,7 +97,8 @@ class TopicHistory:
             if store.topics.get(topic.name) is not topic:
                 answer.set_result(self._page([], 0, 0, stored=True))
                 return
-            begin, now = max(begin, topic.first, runs[0].start if runs else 0), store.now()
+            begin = max(begin, topic.first, runs[0].start if runs else 0)
+            now = store.now()
             events = [
                 _Event(index, run.publisher, run.epoch, run.first + index - run.start, run.at + store.now.jump, frame)
                 for run in runs
@@ -115,7 +119,8 @@ class TopicHistory:
         """Return the page with the newest of ``events`` that fit. They are those from the topic index ``begin`` on, and
         the topic's oldest event is at ``first``."""
         max_event_bytes = self._store.max_frame_bytes - ENVELOPE_BYTES - ROW_BYTES
-        rows, capacity = list[Row](), min(MAX_PAGE_BYTES, max_event_bytes)
+        rows = list[Row]()
+        capacity = min(MAX_PAGE_BYTES, max_event_bytes)
         for index, publisher, epoch, seq, at, frame in reversed(events):
             fits = len(frame) <= max_event_bytes and _can_be_nested(frame)
             capacity -= ROW_BYTES + (len(frame) if fits else 0)
@@ -139,10 +144,12 @@ def _buffered_events(ring: Ring, begin: int, end: int) -> list[_Event]:
 
 def _newest_runs(reader: StoreReader, topic: str, begin: int, end: int) -> list[StoredRun]:
     """Read the last of the rows that hold the topic indexes from ``begin`` to before ``end``: about a page of bytes."""
-    start, size = end, 0
+    start = end
+    size = 0
     for header in reversed(reader.oldest(topic, begin, PAGE_EVENTS) if begin < end else []):
         if header.start < end and size < MAX_PAGE_BYTES:
-            start, size = header.start, size + header.size
+            start = header.start
+            size = size + header.size
     runs = list[StoredRun]()
     while start < end and (read := reader.read(topic, start, size)):
         runs += read

@@ -107,7 +107,10 @@ class ConsoleWatch(Component):
         scheduler: Scheduler,
         clock: Clock,
     ) -> None:
-        self._sessions, self._topics, self._listings, self._health = sessions, topics, listings, health
+        self._sessions = sessions
+        self._topics = topics
+        self._listings = listings
+        self._health = health
         self._clock, self._schedule_flush = clock, partial(scheduler.schedule_flush, self)
         self._broadcasts = broadcasts
         self._hub: Row = {"name": name, "version": VERSION, "started": round(clock.time())}
@@ -137,7 +140,9 @@ class ConsoleWatch(Component):
         """The lists whose next snapshot waits for other hubs."""
         self._previous_event_counts: tuple[float, dict[str, int]] = (-math.inf, {})
         """The time at which topics were last listed, and each topic's event count then, for computing rates."""
-        self._refreshed_at, self._refresh_cost, self._idle_interval = -math.inf, 0.0, math.inf
+        self._refreshed_at = -math.inf
+        self._refresh_cost = 0.0
+        self._idle_interval = math.inf
         self._steps: Iterator[None] | None = None
         """The remaining steps of the evaluation of alerts, while one is in progress."""
         properties = {"list": {"enum": sorted(self._lists)}, "topic": {"type": "string"}}
@@ -260,7 +265,9 @@ class ConsoleWatch(Component):
             watcher.sent = snapshot
 
     def _encode(self, name: str, merged: Merged) -> Snapshot:
-        began, rows, size = self._clock.monotonic(), dict[str, bytes](), 0
+        began = self._clock.monotonic()
+        rows = dict[str, bytes]()
+        size = 0
         for key, row in islice(merged.rows, MAX_ROWS):
             rows[key] = orjson.dumps(self._listings.fit_row(row)[0] if name == "operations" else row)
             if (size := size + len(rows[key])) > MAX_LIST_BYTES:
@@ -270,7 +277,8 @@ class ConsoleWatch(Component):
 
     def _own_rows_after(self, name: str, after: str, *args: str) -> Iterator[tuple[str, Row]]:
         """Yield this hub's part of a list, which is built at most once for each refresh."""
-        now, list_id = self._clock.monotonic(), (name, *args)
+        now = self._clock.monotonic()
+        list_id = (name, *args)
         if list_id in self._own_rows and not after and now >= self._next_refresh(REFRESH_INTERVAL):
             self._refresh(now)  # the list's watchers may all be at other hubs
         if list_id not in self._own_rows:
@@ -285,13 +293,15 @@ class ConsoleWatch(Component):
     # These methods add metrics to the listings' rows. A count is null if the row's name is beyond the label limit.
 
     def _operation_rows(self) -> KeyedRows:
-        calls, failed = self._health.sum_by("operation", "broker_calls"), self._health.failures()
+        calls = self._health.sum_by("operation", "broker_calls")
+        failed = self._health.failures()
         for key, row in self._listings.lists["operations"](""):
             row |= {"calls": calls.get(row["operation"]), "failed": failed.get(row["operation"])}
             yield key, row
 
     def _topic_rows(self) -> KeyedRows:
-        now, lost = self._clock.monotonic(), self._health.sum_by("topic", "broker_events_lost")
+        now = self._clock.monotonic()
+        lost = self._health.sum_by("topic", "broker_events_lost")
         then, before = self._previous_event_counts
         _, events = self._previous_event_counts = now, {}
         for name, row in self._listings.lists["topics"](""):
@@ -314,11 +324,15 @@ def _diff_items(before: Snapshot | None, after: Snapshot, max_bytes: int) -> Ite
     known = {} if before is None else before.rows
     changed = [(key, b"") for key in known if key not in after.rows]
     changed += [(key, row) for key, row in after.rows.items() if known.get(key) != row]
-    rows, gone, size = dict[str, orjson.Fragment](), list[str](), 0
+    rows = dict[str, orjson.Fragment]()
+    gone = list[str]()
+    size = 0
     for key, row in changed:
         if size and size + len(key) + len(row) > max_bytes:
             yield {"rows": rows, "gone": gone, "more": True}
-            rows, gone, size = {}, [], 0
+            rows = {}
+            gone = []
+            size = 0
         size += len(key) + len(row) + 4
         if row:
             rows[key] = orjson.Fragment(row)

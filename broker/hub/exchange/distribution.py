@@ -103,7 +103,8 @@ class Distribution:
 
     def update(self) -> None:
         """Pass on what has changed in the source."""
-        source, now = self.source, self._context.clock.monotonic()
+        source = self.source
+        now = self._context.clock.monotonic()
         if self._state != source.state:
             self._state = source.state
             for member in self.members:
@@ -203,7 +204,9 @@ class Distribution:
 
     def _place(self, member: Member) -> None:
         """Have a member get neighbours, if it may."""
-        swarms, session, topic = self._context.swarms, member.session, self.source.topic
+        swarms = self._context.swarms
+        session = member.session
+        topic = self.source.topic
         if member.is_placed or not member.join.uploads or self.source.size < MIN_SHARED_BYTES:
             return
         if not (swarms.enabled and swarms.directory.may_join(session.peer, topic)):

@@ -98,7 +98,8 @@ class Followers(Component, StoreListener, Collector):
         store.retention.cached_bytes = self._count_spooled
         self._found: dict[str, object] = {}
         """By followed topic, what its last search has found."""
-        self._changed, self._searching = set[str](), set[str]()
+        self._changed = set[str]()
+        self._searching = set[str]()
         self._members: dict[int, dict[int, Member]] = {}
         self._distributions: dict[_Key, Distribution] = {}
         self._keys_by_topic: dict[str, dict[_Key, None]] = {}
@@ -204,7 +205,8 @@ class Followers(Component, StoreListener, Collector):
         for older in [key for key in self._idle if key.topic == topic and key.transfer.sha256 not in listed]:
             self._forget(older)
         if topic in self._found:
-            before, self._found[topic] = self._found[topic], {(one.origin(one.first), one.state) for one in transfers}
+            before = self._found[topic]
+            self._found[topic] = {(one.origin(one.first), one.state) for one in transfers}
             if before not in (None, self._found[topic]):
                 frame = FollowMessage(topic, True).frame()
                 for conn in self._table.match(topic):

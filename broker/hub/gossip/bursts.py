@@ -98,11 +98,17 @@ class BurstChooser(Component, TopicListener):
 
     def __init__(self, config: TopicsConfig, swarms: SwarmManager, scheduler: Scheduler) -> None:
         context = swarms.context
-        self._swarms, self._scheduler, self._uplink, self._clock = swarms, scheduler, swarms.uplink, context.clock
-        self._topics, self._lagging, self._peers = context.topics, context.lagging, swarms.directory.peers
+        self._swarms = swarms
+        self._scheduler = scheduler
+        self._uplink = swarms.uplink
+        self._clock = context.clock
+        self._topics = context.topics
+        self._lagging = context.lagging
+        self._peers = swarms.directory.peers
         self._may_pause = config.ring_events >= MIN_RING[0] and config.ring_bytes >= MIN_RING[1]
         self._parts: dict[TopicState, _Part] = {}
-        self._burst, self._burst_at = Burst(0, 0, 1), -math.inf
+        self._burst = Burst(0, 0, 1)
+        self._burst_at = -math.inf
         self._began = self._paced_at = -math.inf
         self._added_at = -math.inf
         self._source: int | None = None
@@ -207,7 +213,8 @@ class BurstChooser(Component, TopicListener):
 
     def _part(self, state: TopicState) -> _Part | int:
         """Return a topic's part of the burst or, if there is no choice to make, the bytes that may pass."""
-        swarms, part = self._swarms, self._parts.get(state)
+        swarms = self._swarms
+        part = self._parts.get(state)
         if (swarm := swarms.by_topic.get(state.topic)) is not None and swarm.membership.active:
             if part is not None:
                 self._resume(part)
@@ -272,7 +279,8 @@ class BurstChooser(Component, TopicListener):
         return swarm is not None and not swarm.overlay.ending and not swarm.overlay.is_forming(now)
 
     def _choose(self, part: _Part, burst: Burst, now: float) -> _Choice:
-        uplink, is_distant = self._uplink, part.sample.is_distant
+        uplink = self._uplink
+        is_distant = part.sample.is_distant
         bandwidth = uplink.bandwidth(now)
         if part.choice == "gossip":
             return "gossip"
@@ -303,7 +311,8 @@ class BurstChooser(Component, TopicListener):
 
     def _capacity(self, part: _Part, now: float) -> int:
         """Choose again for a part, and return how many of its bytes may pass."""
-        state, burst = part.state, self._estimate(now)
+        state = part.state
+        burst = self._estimate(now)
         burst = burst._replace(
             swarm_rate=self._uplink.failures.rate(state.topic, now, part.sample.peers) or policy.SWARM_RATE
         )
@@ -328,7 +337,9 @@ class BurstChooser(Component, TopicListener):
         """Learn whether a topic's streams keep up, and whether they fill the uplink."""
         if now < part.watched_at + POLL_INTERVAL:
             return
-        uplink, state, part.watched_at = self._uplink, part.state, now
+        uplink = self._uplink
+        state = part.state
+        part.watched_at = now
         readings = {peer: one for peer in filter(state.streams_to, part.sample.peers) if (one := uplink.reading(peer))}
         rate = part.watch.update(readings, now)
         if rate is not None and (self._measured != "lines" or GROWTH * rate < self._line_rate):
@@ -338,7 +349,8 @@ class BurstChooser(Component, TopicListener):
 
     def _stream_capacity(self, part: _Part, burst: Burst, now: float) -> int:
         self._watch(part, now)
-        uplink, capacity = self._uplink.hoped_for(now), float(part.watch.capacity)
+        uplink = self._uplink.hoped_for(now)
+        capacity = float(part.watch.capacity)
         self._tokens = min(self._tokens + 2 * uplink * (now - self._paced_at), PACING_INTERVAL * uplink)
         self._paced_at = now
         if not burst.may_gain_by_gossip(self._uplink.bandwidth(now)):
@@ -354,12 +366,15 @@ class BurstChooser(Component, TopicListener):
     def _pause(self, part: _Part) -> None:
         if part.paused is None:
             self._lagging.hold_back(part.state)
-            part.paused, part.paused_at = {}, part.state.ring.next_index
+            part.paused = {}
+            part.paused_at = part.state.ring.next_index
             self._scheduler.schedule_flush(self)
 
     def _resume(self, part: _Part) -> None:
         """Give the events for which a topic's streams were paused to its swarm if that is active, else to them."""
-        state, before, part.paused = part.state, part.paused, None
+        state = part.state
+        before = part.paused
+        part.paused = None
         if before is None:
             return
         held = {key: seqs for key, seq in before.items() if (seqs := range(seq + 1, state.ring.newest(*key) + 1))}
@@ -394,7 +409,8 @@ class BurstChooser(Component, TopicListener):
         parts = [part for part in self._parts.values() if part.choice == "measure" and part.paused is not None]
         if not parts:
             self._measured = self._measured or ("needless" if self._ramp else None)
-            self._ramp, self._nearest = None, []
+            self._ramp = None
+            self._nearest = []
             return
         if self._ramp is None:
             swarms = filter(None, (self._swarms.by_topic.get(part.state.topic) for part in parts))
@@ -402,7 +418,8 @@ class BurstChooser(Component, TopicListener):
                 return  # a full uplink would lose invitations
             round_trip = self._peers.round_trip(self._nearest[len(self._nearest) // 8])
             self._ramp = Ramp(self._uplink, len(self._nearest), round_trip, acknowledged, now)
-        self._measured, self._line_rate = self._ramp.update(acknowledged, now), self._ramp.line_rate
+        self._measured = self._ramp.update(acknowledged, now)
+        self._line_rate = self._ramp.line_rate
         if self._measured is None:
             self._feed_ramp(self._ramp, parts, now)
 
@@ -411,16 +428,19 @@ class BurstChooser(Component, TopicListener):
         readings = {peer: one for peer in self._nearest[: ramp.members] if (one := self._uplink.reading(peer))}
         ramp.observe(readings)
         queued = sorted((reading.unacknowledged, peer) for peer, reading in readings.items())
-        window, used = ramp.window(now), float(sum(size for size, _ in queued))
+        window = ramp.window(now)
+        used = float(sum(size for size, _ in queued))
         step = HEADROOM_BYTES << max(int(window / (4 * HEADROOM_BYTES * ramp.members)).bit_length() - 1, 0)
-        largest, is_starved = max(part.largest * part.stream_ratio for part in parts), True
+        largest = max(part.largest * part.stream_ratio for part in parts)
+        is_starved = True
         for unacknowledged, peer in queued:
             limit = window if unacknowledged else 2 * window  # new members must not wait for narrow lines to drain
             if used and used + max(largest, 1) > limit:
                 return
             for part in parts:
                 if size := self._lagging.send_ahead(part.state, peer, round(step / part.stream_ratio)):
-                    used, is_starved = used + size * part.stream_ratio, False
+                    used = used + size * part.stream_ratio
+                    is_starved = False
                     break
         if is_starved and used < window / 2:
             ramp.on_starved()
@@ -429,7 +449,8 @@ class BurstChooser(Component, TopicListener):
 
     def _move_to_gossip(self, part: _Part, burst: Burst, now: float) -> int | None:
         """Return the bytes that a part's swarm takes: 0 while it forms, and None if the streams must carry them."""
-        state, uplink = part.state, self._uplink
+        state = part.state
+        uplink = self._uplink
         swarm = self._swarms.open(state, standby=True)
         if swarm is not None and not swarm.overlay.ending:
             swarm.membership.set_width(now)
@@ -447,5 +468,6 @@ class BurstChooser(Component, TopicListener):
                     "Check that they can exchange UDP packets, or give some of them a public address",
                     *(state.topic, members, part.subscribers, uplink.describe(now)),
                 )
-        part.choice, part.streams_until = "stream", now + RETRY_INTERVAL
+        part.choice = "stream"
+        part.streams_until = now + RETRY_INTERVAL
         return None

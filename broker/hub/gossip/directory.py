@@ -35,7 +35,10 @@ class GossipDirectory:
     def __init__(
         self, peers: GossipPeers, sessions: Sessions, admission: Admission, cluster: Cluster, now: float
     ) -> None:
-        self.peers, self._sessions, self._admission, self._cluster = peers, sessions, admission, cluster
+        self.peers = peers
+        self._sessions = sessions
+        self._admission = admission
+        self._cluster = cluster
         self.max_publishers = min(MAX_LISTED_PUBLISHERS, sessions.max_frame_bytes // 2 // ID_BYTES)
         """The most publishers that a gossip topic can have if not everybody may publish to it."""
         self._alone_at = now

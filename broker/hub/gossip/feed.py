@@ -48,8 +48,13 @@ class SwarmFeed:
         max_sequences: int,
         move_to_stream: Callable[[float, float], None],
     ) -> None:
-        self._context, self._state, self._selector, self._membership = context, state, selector, membership
-        self._clock, self._max_sequences, self._move_to_stream = context.clock, max_sequences, move_to_stream
+        self._context = context
+        self._state = state
+        self._selector = selector
+        self._membership = membership
+        self._clock = context.clock
+        self._max_sequences = max_sequences
+        self._move_to_stream = move_to_stream
         self.queue = ForwardQueue()
         self._heads = HeadTimers(max_sequences)
         self._left_out_announced = 0
@@ -104,7 +109,8 @@ class SwarmFeed:
             index: The log position of the first event.
             gossiped: The newest sequence number that the hub has seen in the swarm.
         """
-        membership, state = self._membership, self._state
+        membership = self._membership
+        state = self._state
         if seen := [frame for _, seq, frame in items if seq <= gossiped]:
             membership.progress.add(key, items[len(seen) - 1][1], sum(map(len, seen)), now)
         for _, seq, frame in items[len(seen) :]:
@@ -198,8 +204,10 @@ class SwarmFeed:
     def check_progress(self, now: float) -> None:
         """Move gossip swarm members that lag back to delivery by stream, or the whole topic if gossip is slower than
         streams."""
-        context, membership = self._context, self._membership
-        progress, uplink = membership.progress, context.uplink
+        context = self._context
+        membership = self._membership
+        progress = membership.progress
+        uplink = context.uplink
         share = uplink.share(self._state.topic, self.queue.size + WINDOW_BYTES - progress.capacity)
         if progress.idle and self._swarm_first_until is None:
             return
@@ -227,7 +235,8 @@ class SwarmFeed:
     def next_due(self) -> float | None:
         """Return the next time at which the hub must send events or announcements into the gossip swarm, or check its
         members' progress; None if nothing is pending."""
-        membership, state = self._membership, self._state
+        membership = self._membership
+        state = self._state
         return earliest(
             membership.progress.next_due(),
             self._swarm_first_until if state.swarm_first else None,

@@ -46,7 +46,9 @@ class _Run:
     __slots__ = ("first", "frames", "key", "size")
 
     def __init__(self, key: Key, first: int) -> None:
-        self.key, self.first, self.size = key, first, 0
+        self.key = key
+        self.first = first
+        self.size = 0
         self.frames: list[bytes] = []
 
 
@@ -139,7 +141,9 @@ class HeadTimers:
                 oldest = next(iter(self._known))
                 evicted.append((oldest, self._known.pop(oldest).seq))
             head = self._known[key] = _Head()
-        head.seq, head.sent, head.delays = seq, 0, GOSSIP_HEAD_DELAYS if in_swarm else STREAM_HEAD_DELAYS
+        head.seq = seq
+        head.sent = 0
+        head.delays = GOSSIP_HEAD_DELAYS if in_swarm else STREAM_HEAD_DELAYS
         head.due = min(head.due, now + head.delays[0])  # a member that receives nothing must not wait for a pause
         return evicted
 

@@ -45,16 +45,23 @@ class SwarmMembers(Component):
         schedule_flush: Callable[[], None],
         wake_at: Callable[[float], None],
     ) -> None:
-        self._swarms, self._admission = swarms, admission
-        self._sessions, self._subscriptions, self._cluster = context.sessions, context.subscriptions, context.cluster
-        self._directory, self._clock = context.directory, context.clock
+        self._swarms = swarms
+        self._admission = admission
+        self._sessions = context.sessions
+        self._subscriptions = context.subscriptions
+        self._cluster = context.cluster
+        self._directory = context.directory
+        self._clock = context.clock
         self.peers = context.directory.peers
-        self._message_bytes, self._idle_timeout = message_bytes, idle_timeout
-        self._schedule_flush, self._wake_at = schedule_flush, wake_at
+        self._message_bytes = message_bytes
+        self._idle_timeout = idle_timeout
+        self._schedule_flush = schedule_flush
+        self._wake_at = wake_at
         self._adopted: list[tuple[TopicSwarm, frozenset[str]]] = []
         """The gossip swarms affected by an access change made at another hub, each with the NodeIds that
         must leave it."""
-        self._denied, self._rules = admission.policy.deny, admission.rules
+        self._denied = admission.policy.deny
+        self._rules = admission.rules
 
     # -- subscriptions
 
@@ -82,7 +89,8 @@ class SwarmMembers(Component):
         """Make a newly registered connection a gossip peer if it can gossip, and invite it to its topics' swarms."""
         if not any(other is not session and other.registered and not other.is_hub for other in self._sessions.values()):
             self._directory.note_alone(self._clock.monotonic())  # after an outage, its spokes are still reconnecting
-        address, limit = session.registration.gossip, self._message_bytes
+        address = session.registration.gossip
+        limit = self._message_bytes
         if limit is None or not session.registration.supports_gossip or address is None:
             return
         if address.max != limit:
@@ -146,7 +154,8 @@ class SwarmMembers(Component):
     def on_access_changed(self, change: AccessChange) -> None:
         """Remove from each gossip swarm the NodeIds that may no longer read its topic, and give the swarm a new id if
         they know the current one."""
-        now, admission = self._clock.monotonic(), self._admission
+        now = self._clock.monotonic()
+        admission = self._admission
         policy = admission.policy
         # Only a change of the rules takes admission away without a ban.
         doubtful = self.peers.node_ids() if change.affected is None else ()
@@ -156,7 +165,8 @@ class SwarmMembers(Component):
         if policy.deny is not self._denied:
             banned |= policy.deny - self._denied  # a former peer may know a swarm's id too
         is_reload = admission.rules is not self._rules
-        self._denied, self._rules = policy.deny, admission.rules
+        self._denied = policy.deny
+        self._rules = admission.rules
         self.peers.remove(banned)
         affected: list[tuple[TopicSwarm, frozenset[str]]] = []
         for swarm in self._swarms.values():
@@ -196,13 +206,15 @@ class SwarmMembers(Component):
     def adopt_generations(self, banned: frozenset[str]) -> None:
         """Switch the gossip swarms to the new ids (generations) that another hub has announced. The ``banned`` NodeIds
         are not told the new ids, which shuts them out."""
-        now, cluster = self._clock.monotonic(), self._cluster
+        now = self._clock.monotonic()
+        cluster = self._cluster
         self.peers.set_hubs(cluster.hubs, now)
         for swarm in list(self._swarms.values()):
             if (generation := cluster.generation(swarm.topic)) > swarm.overlay.generation:
                 swarm.overlay.ban(banned, generation, now, agreed=True)
             swarm.membership.send_allow_lists(now)
-        adopted, self._adopted = self._adopted, []
+        adopted = self._adopted
+        self._adopted = []
         # The hub that banned these NodeIds did not know that this hub had told them a swarm's id.
         if unmoved := [(swarm, ids) for swarm, ids in adopted if any(map(swarm.overlay.may_know_id, ids))]:
             self._rekey(unmoved, now)

@@ -68,10 +68,16 @@ class SwarmMembership:
         on_joined: Callable[[ext.Swarm], None],
         on_leaving: Callable[[ext.Swarm], None],
     ) -> None:
-        self._context, self._state, self._selector, self._topic = context, state, selector, state.topic
-        self._directory, self._clock = context.directory, context.clock
-        self._touch, self._disable_gossip = touch, disable_gossip
-        self._on_joined, self._on_leaving = on_joined, on_leaving
+        self._context = context
+        self._state = state
+        self._selector = selector
+        self._topic = state.topic
+        self._directory = context.directory
+        self._clock = context.clock
+        self._touch = touch
+        self._disable_gossip = disable_gossip
+        self._on_joined = on_joined
+        self._on_leaving = on_leaving
         self.overlay = self._new_overlay()
         self.handles: dict[int, ext.Swarm] = {}
         """The Rust extension's handle for each generation (successive id) of this gossip swarm that the hub has joined;
@@ -91,7 +97,8 @@ class SwarmMembership:
         context = self._context
         generation = context.cluster.generation(self._topic)
         inherited = context.cluster.is_old(generation)
-        width, mode = context.uplink.width(self._clock.monotonic()), self._selector.mode
+        width = context.uplink.width(self._clock.monotonic())
+        mode = self._selector.mode
         return Overlay(context.node_id, generation, context.rng.sample, inherited=inherited, mode=mode, width=width)
 
     @property
@@ -130,7 +137,9 @@ class SwarmMembership:
 
     def apply(self, now: float) -> None:
         """Carry out what the overlay has decided since the last call. Call it after each input to the overlay."""
-        context, state, overlay = self._context, self._state, self.overlay
+        context = self._context
+        state = self._state
+        overlay = self.overlay
         for effect in overlay.poll(now):
             match effect:
                 case Invite(peer):
@@ -199,7 +208,8 @@ class SwarmMembership:
 
     def _invite(self, invite: Invite) -> None:
         """Invite a connection to the topic's gossip swarm."""
-        context, generation = self._context, self.overlay.generation
+        context = self._context
+        generation = self.overlay.generation
         version = self._directory.peers.version(invite.peer)
         detail = {
             "topic": self._topic,
@@ -249,8 +259,10 @@ class SwarmMembership:
         """
         if not self._directory.may_join(peer, self._topic):
             return
-        peers, selector = self._directory.peers, self._selector
-        session, version = peers.sessions[peer], peers.version(peer)
+        peers = self._directory.peers
+        selector = self._selector
+        session = peers.sessions[peer]
+        version = peers.version(peer)
         if peer in self.overlay:
             if subscribes:
                 self.overlay.on_subscribed(peer, now)
@@ -379,7 +391,8 @@ class SwarmMembership:
     def refresh_publishers(self, now: float) -> None:
         """Rebuild the gossip swarm's list of allowed publishers from the current access rules, and send it to the
         members if it has changed."""
-        directory, before = self._directory, self.publishers
+        directory = self._directory
+        before = self.publishers
         self.publishers = directory.allowed_publishers(self._state)
         if self.publishers is not None and before is not None:
             self.publishers |= {node_id: None for node_id in before if directory.may_publish(node_id, self._topic)}

@@ -58,9 +58,16 @@ class SwarmMessages(Component):
         open_batch: OpenBatch,
     ) -> None:
         context = swarms.context
-        self._swarms, self._throttle, self._missing, self._metrics = swarms, throttle, missing, metrics
-        self._sessions, self._topics, self._subscriptions = context.sessions, context.topics, context.subscriptions
-        self._lagging, self._clock, self._open_batch = context.lagging, context.clock, open_batch
+        self._swarms = swarms
+        self._throttle = throttle
+        self._missing = missing
+        self._metrics = metrics
+        self._sessions = context.sessions
+        self._topics = context.topics
+        self._subscriptions = context.subscriptions
+        self._lagging = context.lagging
+        self._clock = context.clock
+        self._open_batch = open_batch
         self.controls = {
             "topic.swarm": self.on_swarm_state,
             "topic.batch": self.on_batch,
@@ -185,7 +192,9 @@ class SwarmMessages(Component):
         """Handle ``topic.batch``: missing events, signed by their publisher, that the hub requested from a gossip swarm
         member. The message may be one chunk of them."""
         message = SignedBatch.read(detail)
-        topic, data, session.batch_chunks = message.topic, session.batch_chunks + message.data, ""
+        topic = message.topic
+        data = session.batch_chunks + message.data
+        session.batch_chunks = ""
         if len(data) > MAX_BATCH_CHARS:
             reason = f"topic.batch: data must have at most {MAX_BATCH_CHARS} characters, not {len(data)}"
             raise FrameError(reason, close_code=CloseCode.BAD_MESSAGE)
@@ -212,7 +221,9 @@ class SwarmMessages(Component):
         the other hubs must say so too.
         """
         topic, publisher, epoch, first, last = LostMessage.read(detail).range
-        state, key, now = self._topics.by_name.get(topic), (publisher, epoch), self._clock.monotonic()
+        state = self._topics.by_name.get(topic)
+        key = (publisher, epoch)
+        now = self._clock.monotonic()
         swarm = None if state is None else state.ingress
         if not isinstance(swarm, OrderedIngress) or not swarm.repairs.was_requested(key):
             return
@@ -254,7 +265,8 @@ class SwarmMessages(Component):
         """Handle a gossip swarm member's report (``topic.head``) of the newest sequence number that it has received
         from a publisher."""
         swarms = self._swarms
-        swarm, key = swarms.by_topic.get(topic), (publisher, epoch)
+        swarm = swarms.by_topic.get(topic)
+        key = (publisher, epoch)
         if session.is_hub and not swarms.directory.may_publish(publisher, topic):
             self._note_refused(session, topic, publisher, epoch, seq)
             return
@@ -282,7 +294,8 @@ class SwarmMessages(Component):
     def _on_peers(self, session: Session, detail: Any) -> None:
         if not session.is_hub:
             raise FrameError("only hubs of this cluster may send hub.peers", close_code=CloseCode.BAD_MESSAGE)
-        message, peers = PeerList.read(detail), self._swarms.directory.peers
+        message = PeerList.read(detail)
+        peers = self._swarms.directory.peers
         if left_out := peers.on_remote_peers(
             session.node_id, message.add, message.remove, message.full, self._clock.monotonic()
         ):
@@ -292,7 +305,9 @@ class SwarmMessages(Component):
             )
 
     def _on_replay(self, session: Session, detail: Any) -> None:
-        swarms, peer, message = self._swarms, session.peer, ReplayStep.read(detail)
+        swarms = self._swarms
+        peer = session.peer
+        message = ReplayStep.read(detail)
         if peer not in swarms.linked:
             self._sessions.deny_hub_message(session, ReplayStep.TYPE)
         elif message.step in ("want", "decline"):
@@ -307,7 +322,8 @@ class SwarmMessages(Component):
         """Join the gossip swarm of a topic to which another hub invites this one."""
         if invitation.id is None:
             return  # the swarm ends at that hub; here it ends once nobody needs it
-        swarms, topic = self._swarms, invitation.topic
+        swarms = self._swarms
+        topic = invitation.topic
         # Each hub answers an invitation with its own. If that kept the swarm too, it would never end.
         swarm = swarms.by_topic.get(topic)
         is_reply = swarm is not None and swarm.membership.active and session.peer in swarm.overlay
@@ -340,7 +356,9 @@ class SwarmMessages(Component):
 
     def relayed(self, session: Session, message: Message, frame: bytes) -> None:
         """Pass an event from another hub through the ingress throttle to its topic."""
-        swarms, topic, origin = self._swarms, message.type, parse_origin(message.meta)
+        swarms = self._swarms
+        topic = message.type
+        origin = parse_origin(message.meta)
         if origin is None:
             return
         if not swarms.directory.may_publish(origin.publisher, topic):
@@ -362,6 +380,7 @@ class SwarmMessages(Component):
     def accept_relayed(self, session: Session, topic: str, origin: Origin, frame: bytes) -> None:
         """Accept an event from another hub that has passed the ingress throttle."""
         if (ingress := self._swarms.ingress_for(session.peer, topic)) is not None:
-            ring, index = ingress.state.ring, ingress.state.ring.next_index
+            ring = ingress.state.ring
+            index = ingress.state.ring.next_index
             ingress.on_relayed(session.peer, *origin, [frame])
             self._swarms.linked.pass_on(session, topic, origin, frame if ring.next_index > index else None)

@@ -69,7 +69,9 @@ class GossipPeers:
         *,
         max_frame_bytes: int,
     ) -> None:
-        self._transport, self._endpoint, self._queue = transport, endpoint, queue
+        self._transport = transport
+        self._endpoint = endpoint
+        self._queue = queue
         self._max_frame_bytes = max_frame_bytes
         self._hubs: tuple[str, ...] = ()
         self.sessions: dict[int, Session] = {}
@@ -122,7 +124,8 @@ class GossipPeers:
         The site is the IPv4 address or IPv6 /64 that the hub sees, so a spoke cannot choose it. A spoke is hard to
         reach, and so has a worse rank, if it has no direct path even to the hub, or if its router changes ports.
         """
-        session, stats = self.sessions[peer], self._transport.stats(peer)
+        session = self.sessions[peer]
+        stats = self._transport.stats(peer)
         round_trip = self._round_trips[peer] = min(stats.rtt if stats else math.inf, self.round_trip(peer))
         if stats is None or stats.path != "direct" or not stats.remote_addr or session.registration.gossip is None:
             return Location(None, round_trip, 1)
@@ -170,7 +173,8 @@ class GossipPeers:
 
     def set_hubs(self, hubs: Iterable[str], now: float) -> None:
         """Replace the list of the cluster's hubs, and add the new ones as gossip peers."""
-        before, self._hubs = self._hubs, tuple(hubs)
+        before = self._hubs
+        self._hubs = tuple(hubs)
         new = [hub for hub in self._hubs if hub not in before and hub != self._endpoint.node_id]
         if new:
             self._endpoint.admit_peers(new)
@@ -265,7 +269,8 @@ class GossipPeers:
             self._due = None
         if not self._removed and not additions_due:
             return
-        add, remove = list(self._added) if additions_due else [], list(self._removed)
+        add = list(self._added) if additions_due else []
+        remove = list(self._removed)
         if additions_due:
             self._added.clear()
         self._removed.clear()
@@ -310,7 +315,8 @@ class GossipPeers:
             self._listeners[peer] = session
             self._send(peer, list(self._contacts) if session.is_hub else [*self._hubs, *self.node_ids()], [], full=True)
             return
-        listed, unused = self._lists.setdefault(peer, _ShortList()), []
+        listed = self._lists.setdefault(peer, _ShortList())
+        unused = []
         is_first = not listed.limit
         if len(listed.node_ids) >= listed.limit:
             node_ids = dict.fromkeys((*self._hubs, *node_ids, *needed))

@@ -84,7 +84,8 @@ class TopicSwarm(OrderedIngress):
         publishers: dict[str, None] | None,
     ) -> None:
         super().__init__(context, state, partial(owner.touch_swarm, self))
-        self._owner, self.selector = owner, selector
+        self._owner = owner
+        self.selector = selector
         self.membership = SwarmMembership(
             context,
             state,
@@ -95,7 +96,8 @@ class TopicSwarm(OrderedIngress):
             on_joined=partial(owner.on_handle_joined, self),
             on_leaving=owner.on_handle_leaving,
         )
-        self.handles, self.pacing = self.membership.handles, self.membership.pacing
+        self.handles = self.membership.handles
+        self.pacing = self.membership.pacing
         self.feed = SwarmFeed(
             context,
             state,
@@ -162,7 +164,8 @@ class TopicSwarm(OrderedIngress):
         """Switch the gossip swarm to the mode that its `ModeSelector` has chosen, such as from idle (standby) to
         carrying the topic's events."""
         membership = self.membership
-        mode, was_active = self.selector.mode, membership.active
+        mode = self.selector.mode
+        was_active = membership.active
         if mode == membership.overlay.mode or membership.overlay.ending:
             return
         self._install(mode != "standby")
@@ -226,7 +229,9 @@ class TopicSwarm(OrderedIngress):
         Raises:
             TopicError: The epoch cannot travel by gossip, or the event differs from its signed reference.
         """
-        membership, now, key = self.membership, self._clock.monotonic(), (publisher, epoch)
+        membership = self.membership
+        now = self._clock.monotonic()
+        key = (publisher, epoch)
         check_seq(seq, 1)
         is_new = self.state.publishers.get(key) != peer
         if not HEX_EPOCH.fullmatch(epoch):
@@ -267,7 +272,8 @@ class TopicSwarm(OrderedIngress):
             The number of events in the batch; 0 if it was rejected because an event is not valid JSON or differs from
             its signed reference.
         """
-        now, key = self._clock.monotonic(), (publisher, epoch)
+        now = self._clock.monotonic()
+        key = (publisher, epoch)
         last = first + len(frames) - 1
         check_seq(last, 1)
         runs = list(split_runs(first, frames))
@@ -339,7 +345,9 @@ class TopicSwarm(OrderedIngress):
 
     def take_over(self, held: dict[Key, range]) -> None:
         """Send into the swarm the events that are in the ring already, and were held back from the members' streams."""
-        state, ring, lagging = self.state, self.state.ring, self._context.lagging
+        state = self.state
+        ring = self.state.ring
+        lagging = self._context.lagging
         before = {one: seqs[0] - 1 for key, seqs in held.items() if (one := ring.sequences.get(*key))}
         fits = len(before) == len(held) and not ring.evicted_after(before)
         fits = fits and all(HEX_EPOCH.fullmatch(epoch) for _, epoch in held)
@@ -355,7 +363,8 @@ class TopicSwarm(OrderedIngress):
     def on_settled(self) -> None:
         if self._unsent_from is None:
             return
-        ring, now = self.state.ring, self._clock.monotonic()
+        ring = self.state.ring
+        now = self._clock.monotonic()
         end = ring.stored if self._awaits_log() else ring.next_index
         runs = ring.runs(max(self._unsent_from, ring.first_index), MAX_RUN_EVENTS, MAX_RUN_BYTES)
         self._unsent_from = end if end < ring.next_index else None
@@ -375,7 +384,8 @@ class TopicSwarm(OrderedIngress):
         self._foretold[key] = range(self._foretold[key].start if key in self._foretold else 1, seq + 1)
 
     def _note_foretold(self) -> None:
-        rows, newest = self.state.beginnings(None), self.state.ring.newest
+        rows = self.state.beginnings(None)
+        newest = self.state.ring.newest
         self._foretold = {row[:2]: range(newest(*row[:2]) + 1, row.newest + 1) for row in rows}
 
     def is_under_way(self, key: Key, first: int, last: int) -> bool:
@@ -393,7 +403,8 @@ class TopicSwarm(OrderedIngress):
     def on_publisher_announced(self, peer: int, publisher: str, epoch: str, first: int, gossiped: int) -> None:
         """Handle a connecting publisher's announcement that it can resend its events from sequence number ``first`` on,
         and has sent those up to ``gossiped`` by gossip."""
-        now, key = self._clock.monotonic(), (publisher, epoch)
+        now = self._clock.monotonic()
+        key = (publisher, epoch)
         self.pacing.forget(key)
         if gossiped:
             self._note_gossiped(key, gossiped)
@@ -420,7 +431,8 @@ class TopicSwarm(OrderedIngress):
         """Forward events into the gossip swarm if necessary, and schedule the announcement of the newest. ``index`` is
         the log position of the first."""
         publisher, epoch = key
-        membership, gossiped = self.membership, self._gossiped.get(key, 0)
+        membership = self.membership
+        gossiped = self._gossiped.get(key, 0)
         if not HEX_EPOCH.fullmatch(epoch):
             return
         if membership.active and self.handles and (self.hubs or membership.overlay.has_receivers):
@@ -436,7 +448,8 @@ class TopicSwarm(OrderedIngress):
     def _marked(self, frame: bytes, previous: Origin) -> bytes:
         """Return an event with the mark that names its predecessor, unless a member might refuse the unmarked event
         for differing from the hash in its batch. Only a large event has such a hash."""
-        marked, sessions = with_mark(frame, previous), self._context.directory.peers.sessions
+        marked = with_mark(frame, previous)
+        sessions = self._context.directory.peers.sessions
         if len(marked) <= min(handle.message_bytes() for handle in self.handles.values()):
             return marked
         capabilities = (sessions[peer].registration.capabilities for peer in self.overlay.members() if peer in sessions)
@@ -451,7 +464,8 @@ class TopicSwarm(OrderedIngress):
         ``seq`` is the newest of the publisher's events that the member has received. This applies only to a member with
         the slow-consumer policy ``block``.
         """
-        topics, now = self._topics, self._clock.monotonic()
+        topics = self._topics
+        now = self._clock.monotonic()
         options = self._context.subscriptions.options_of(peer, self.topic)
         if options and options.policy == "block" and self.pacing.on_report(key, peer, seq, options.max_block, now):
             topics.send_window_update(self.state, *key)
@@ -517,7 +531,8 @@ class TopicSwarm(OrderedIngress):
 
         A publisher that reconnects is the better source, since it has more of its own events.
         """
-        directory, repairs = self._context.directory, self.repairs
+        directory = self._context.directory
+        repairs = self.repairs
         for key in repairs.refilling():
             if directory.newest_connection(key[0]) is not None:
                 repairs.cancel_refill(key)
@@ -528,7 +543,8 @@ class TopicSwarm(OrderedIngress):
 
     def next_due(self) -> float | None:
         """Return the next time at which `tick` has work to do, or None."""
-        membership, gaps_due = self.membership, self.sequences.next_due()
+        membership = self.membership
+        gaps_due = self.sequences.next_due()
         return earliest(
             membership.overlay.next_due(),
             self.repairs.next_due(),

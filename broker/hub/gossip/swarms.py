@@ -103,11 +103,21 @@ class SwarmManager(Component, TopicListener):
         addrs: Callable[[], list[str]],
         make_sequences: Callable[..., Sequences[Any]],
     ) -> None:
-        self.endpoint, self._sessions, self.topics, self.cluster = endpoint, sessions, topics, cluster
-        self._limits, self._metrics, self._scheduler, self._clock = limits, metrics, scheduler, clock
-        self._config, self._missing, self._store = config.topics, missing, store
-        self._addrs, self._relays = addrs, config.relays
-        self.enabled, self.message_bytes = config.gossip.enabled, config.gossip.message_bytes
+        self.endpoint = endpoint
+        self._sessions = sessions
+        self.topics = topics
+        self.cluster = cluster
+        self._limits = limits
+        self._metrics = metrics
+        self._scheduler = scheduler
+        self._clock = clock
+        self._config = config.topics
+        self._missing = missing
+        self._store = store
+        self._addrs = addrs
+        self._relays = config.relays
+        self.enabled = config.gossip.enabled
+        self.message_bytes = config.gossip.message_bytes
         self.by_topic: dict[str, TopicSwarm] = {}
         self.totals = SwarmTotals()
         peers = GossipPeers(transport, endpoint, cluster.hubs, sessions.queue, max_frame_bytes=sessions.max_frame_bytes)
@@ -261,7 +271,8 @@ class SwarmManager(Component, TopicListener):
         """
         if state.topic.startswith(HUB_TOPIC_PREFIXES):
             return None
-        swarm, setting = self.by_topic.get(state.topic), self.setting_for(state.topic)
+        swarm = self.by_topic.get(state.topic)
+        setting = self.setting_for(state.topic)
         if swarm is not None and shared and state.topic in self._stream_only and not swarm.membership.active:
             return None
         if swarm is not None and shared and swarm.membership.handle is None:
@@ -323,7 +334,8 @@ class SwarmManager(Component, TopicListener):
 
     def change_mode(self, swarm: TopicSwarm, cause: Cause, now: float, peer: int | None = None) -> None:
         """Apply a cause to a topic's mode, and make its swarm follow. Without events, a swarm stands by or ends."""
-        uplink, selector = self.uplink, swarm.selector
+        uplink = self.uplink
+        selector = swarm.selector
         selector.change(cause, peer)
         if cause in EXPLANATIONS:
             log.info("%s %s (uplink: %s)", swarm.topic, EXPLANATIONS[cause], uplink.describe(now))
@@ -355,7 +367,8 @@ class SwarmManager(Component, TopicListener):
 
     def _evaluate_modes(self, now: float) -> None:
         """Move topics between stream and gossip according to their current load, and maintain the standby swarms."""
-        states, rates = self.topics.by_name, self._event_rates(now)
+        states = self.topics.by_name
+        rates = self._event_rates(now)
         budget = replace(self._budget, uplink=self.uplink.hoped_for(now), is_outdated=self.uplink.is_outdated(now))
         for topic, cause in select_modes(self._loads(rates, now), budget, now).items():
             if (swarm := self.by_topic.get(topic) or self.open(states[topic], standby=True)) is not None:
@@ -383,14 +396,17 @@ class SwarmManager(Component, TopicListener):
 
     def _may_gain(self, state: TopicState, now: float) -> bool:
         """Return whether gossip might deliver a large burst to a topic's distant subscribers sooner than streams."""
-        sample, subscribers = self.uplink.sample(state), len(state.fan_out_set)
+        sample = self.uplink.sample(state)
+        subscribers = len(state.fan_out_set)
         burst = Burst(1, subscribers, subscribers, sample.site_size)
         return sample.is_distant and burst.may_gain_by_gossip(self.uplink.bandwidth(now))
 
     def _event_rates(self, now: float) -> dict[str, float]:
         """Return the events a second since the previous call, for each topic that had events or has a gossip swarm."""
-        seconds, self._evaluated_at = max(now - self._evaluated_at, 0.001), now
-        published, rates = self._published, dict.fromkeys(self.by_topic, 0.0)
+        seconds = max(now - self._evaluated_at, 0.001)
+        self._evaluated_at = now
+        published = self._published
+        rates = dict.fromkeys(self.by_topic, 0.0)
         states = self.topics.by_name
         for state in reversed(states.values()):
             before = published.get(state.topic)

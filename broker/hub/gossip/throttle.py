@@ -81,8 +81,13 @@ class IngressThrottle(Component, IngressHandler):
 
     def __init__(self, swarms: SwarmManager, bursts: BurstChooser, metrics: HubMetrics, scheduler: Scheduler) -> None:
         context = swarms.context
-        self._swarms, self._bursts, self._metrics, self._scheduler = swarms, bursts, metrics, scheduler
-        self._sessions, self._topics, self._clock = context.sessions, context.topics, context.clock
+        self._swarms = swarms
+        self._bursts = bursts
+        self._metrics = metrics
+        self._scheduler = scheduler
+        self._sessions = context.sessions
+        self._topics = context.topics
+        self._clock = context.clock
         self._backlogs: dict[str, _Backlog] = {}
         self.waiting: dict[str, _Waiting] = {}
         """The publishers that have throttled events on a stored topic."""
@@ -100,7 +105,8 @@ class IngressThrottle(Component, IngressHandler):
     def ingest(
         self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes, accept: _Accept = None
     ) -> None:
-        event, waiting = _Event(peer, publisher, epoch, seq, frame, accept), self.waiting.get(publisher)
+        event = _Event(peer, publisher, epoch, seq, frame, accept)
+        waiting = self.waiting.get(publisher)
         if waiting is not None and state.stored and (waiting.behind or waiting.topic != state.topic):
             waiting.behind.append((self._clock.monotonic() + MAX_ORDER_WAIT, state.topic, event))
             waiting.counts[state.topic] += 1
@@ -117,7 +123,9 @@ class IngressThrottle(Component, IngressHandler):
 
     def _admit(self, state: TopicState, event: _Event, uncounted: list[bytes]) -> bool:
         """Pass an event on to its topic, or add it to the topic's backlog. Return whether it is held."""
-        backlog, publisher, frame = self._backlogs.get(state.topic), event.publisher, event.frame
+        backlog = self._backlogs.get(state.topic)
+        publisher = event.publisher
+        frame = event.frame
         if backlog is not None:
             for one in uncounted:
                 self._bursts.on_held(state, event.peer, one)
@@ -173,7 +181,8 @@ class IngressThrottle(Component, IngressHandler):
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         # Subscribers expect what a closing spoke has announced, so that can go on waiting.
-        is_orderly, node_id = has_left(code, reason), session.node_id
+        is_orderly = has_left(code, reason)
+        node_id = session.node_id
         self._release_matching(
             lambda publisher, topic: publisher == node_id and not (is_orderly and self._is_announced(session, topic))
         )
@@ -225,7 +234,8 @@ class IngressThrottle(Component, IngressHandler):
     def _release(self, backlog: _Backlog, publisher: str, capacity: float) -> int:
         """Release one publisher's throttled events until they reach ``capacity`` bytes, move that publisher to the back
         of the queue, and return the bytes released."""
-        queue, released = backlog.queues.pop(publisher), 0
+        queue = backlog.queues.pop(publisher)
+        released = 0
         while queue and released < capacity:
             event = queue.popleft()
             released += len(event.frame)
@@ -239,7 +249,8 @@ class IngressThrottle(Component, IngressHandler):
         return released
 
     def _deliver(self, state: TopicState, event: _Event) -> None:
-        topic, (peer, publisher, epoch, seq, frame, accept) = state.topic, event
+        topic = state.topic
+        peer, publisher, epoch, seq, frame, accept = event
         if state.swarm_first:
             self._bursts.before_release(state, (publisher, epoch), seq)
         try:

@@ -37,7 +37,9 @@ class HubUplink(Uplink):
         self, configured: float, transport: Transport, endpoint: ext.Endpoint, directory: GossipDirectory
     ) -> None:
         super().__init__(None if configured == TopicsConfig().uplink_bytes else configured)
-        self._transport, self._endpoint, self._directory = transport, endpoint, directory
+        self._transport = transport
+        self._endpoint = endpoint
+        self._directory = directory
         self.failures = FailedMoves()
         """The topics for which gossip has recently been slower than streams."""
         self._backlogs: dict[str, int] = {}

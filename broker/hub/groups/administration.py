@@ -175,11 +175,13 @@ def _rewind(
     new = groups.create(old.name, old.patterns, starts, since, cursor, in_order=old.dispatcher.in_order)
     groups.counts[new.name] = new.dispatcher.counts = old.dispatcher.counts
     new.dispatcher.set_policy(old.dispatcher.policy)
-    new.dead_count, new.accepted_loss = old.dead_count, groups.store.last_loss
+    new.dead_count = old.dead_count
+    new.accepted_loss = groups.store.last_loss
     new.has_left_topics = old.has_left_topics
     dropped = 0
     for topic, track in new.progress.tracks.items():
-        start, before = track.settled.first_missing(0), old.track(topic, track.created)
+        start = track.settled.first_missing(0)
+        before = old.track(topic, track.created)
         dropped += before.settled.count_missing(0, start)
         track.dispatched = before.dispatched
     if (letters := old.progress.tracks.get(old.dead_letter_topic)) is not None:
@@ -187,7 +189,8 @@ def _rewind(
         new.progress.extend(track, letters.settled.first_missing(0), letters.last_offset)
         for span in letters.settled.spans():
             new.progress.skip(track, *span)
-        track.dispatched, track.parked = letters.dispatched, letters.parked
+        track.dispatched = letters.dispatched
+        track.parked = letters.parked
         dropped += letters.settled.count_missing(0, letters.end)
     new.progress.remember_deliveries()
     if dropped:
@@ -200,7 +203,8 @@ def _set_patterns(
 ) -> dict[str, Any]:
     """Change a consumer group's patterns. Its progress stays in the topics that match before and after, and it begins
     at ``starts`` in the added ones. Without ``since`` it also gets the events that ``until_acked`` has kept there."""
-    progress, had = group.progress, {topic.name for topic in groups.log.topics_of(group.name, group.patterns)}
+    progress = group.progress
+    had = {topic.name for topic in groups.log.topics_of(group.name, group.patterns)}
     kept = {  # asked before the group consumes the topics, as it would then need all their events
         topic: min(starts[topic], groups.store.retention.consumption.first_needed(topic))
         for topic in starts
@@ -209,7 +213,8 @@ def _set_patterns(
     groups.log.set_patterns(group, patterns)
     group.durability_rules, waiting = rules_for(groups.store.rules, patterns), progress.waiting
     group.leave_topics(left := [topic for topic in had & progress.tracks.keys() if not group.consumes(topic)])
-    dropped, waiting = waiting - progress.waiting, progress.waiting
+    dropped = waiting - progress.waiting
+    waiting = progress.waiting
     for topic in groups.log.topics_of(group.name, patterns):
         if topic.name not in had:
             group.join_topic(
@@ -245,7 +250,8 @@ def _retry(groups: GroupManager, group: ConsumerGroup, ids: list[int] | None) ->
         ValidationFailed: An id is not that of an open dead letter. Nothing is redelivered then.
     """
     if chosen := _select(groups.store, group, ids):
-        letters, progress = groups.store.topics[group.dead_letter_topic], group.progress
+        letters = groups.store.topics[group.dead_letter_topic]
+        progress = group.progress
         parked = _open_ids(groups.store, group)
         track = group.start_topic(bounds_of(letters), letters.first)
         track.parked = parked
@@ -285,8 +291,10 @@ def _list_open(store: TopicStore, group: ConsumerGroup, after: int, then: Callab
     """
 
     def on_read(runs: list[StoredRun]) -> None:
-        open_ids, letters = _open_ids(store, group), list[dict[str, Any]]()
-        room, last = store.max_frame_bytes - PAGE_OVERHEAD_BYTES, runs[-1].end - 1 if runs else None
+        open_ids = _open_ids(store, group)
+        letters = list[dict[str, Any]]()
+        room = store.max_frame_bytes - PAGE_OVERHEAD_BYTES
+        last = runs[-1].end - 1 if runs else None
         for id, at, frame in _events(runs):
             if id not in open_ids:
                 continue

@@ -72,7 +72,10 @@ class _Election(StoreListener):
     """Acquires and holds the lease, and makes the hub the leader meanwhile."""
 
     def __init__(self, url: str, server: Server, store: SharedStore, cluster: Cluster, proxy: CoordinatorProxy) -> None:
-        self._server, self._store, self._cluster, self._proxy = server, store, cluster, proxy
+        self._server = server
+        self._store = store
+        self._cluster = cluster
+        self._proxy = proxy
         self._url = url
         self.lease = lease.Lease(server, LEASE_KEY, cluster.hub)
         self.tried = asyncio.Event()
@@ -106,7 +109,8 @@ class _Election(StoreListener):
                 is_logged = False
             except Exception as errors:
                 if not is_logged:
-                    error, is_logged = unwrap_group(errors), True
+                    error = unwrap_group(errors)
+                    is_logged = True
                     log.warning(
                         "consumer group coordination failed, retrying every %g s: %s",
                         *(POLL_INTERVAL, error),

@@ -80,8 +80,11 @@ class GroupHandler(Component):
         *,
         has_independent_hubs: Callable[[], bool],
     ) -> None:
-        self._groups, self._transport, self._sessions = groups, transport, sessions
-        self._admission, self._has_independent_hubs = admission, has_independent_hubs
+        self._groups = groups
+        self._transport = transport
+        self._sessions = sessions
+        self._admission = admission
+        self._has_independent_hubs = has_independent_hubs
         self._connections: dict[int, _LocalConnection] = {}
         self.controls = {"topic.join": self._on_join, "topic.handled": self._on_report}
         listings.add(

@@ -91,10 +91,13 @@ class GroupLog(StoreListener):
     def __init__(
         self, topics: Topics, store: TopicStore, losses: Losses, on_changed: Callable[[ConsumerGroup], None]
     ) -> None:
-        self._store, self._matching_topics, self._on_changed = store, topics.matching, on_changed
+        self._store = store
+        self._matching_topics = topics.matching
+        self._on_changed = on_changed
         self._readers: dict[str, _Reader] = {}
         self._index = _GroupIndex()
-        self._losses, self._numbering = losses, losses.numbering
+        self._losses = losses
+        self._numbering = losses.numbering
         self._store.add_listener(self)
 
     # Groups.
@@ -114,7 +117,8 @@ class GroupLog(StoreListener):
 
     def set_patterns(self, group: ConsumerGroup, patterns: Sequence[str]) -> None:
         """Replace a group's patterns. The caller adds and drops the topics in its progress."""
-        before, group.patterns = group.patterns, sorted(set(patterns))
+        before = group.patterns
+        group.patterns = sorted(set(patterns))
         self._index.remove(group.name, before)
         self._index.add(group.name, group.patterns)
         self._count_deleted(group)
@@ -218,8 +222,10 @@ class GroupLog(StoreListener):
             for name in self._index.matching(run.topic):
                 consumed.setdefault(name, []).append(run)
         for name, rows in consumed.items():
-            reader, topics = self._readers[name], self._store.topics
-            group, progress = reader.group, reader.group.progress
+            reader = self._readers[name]
+            topics = self._store.topics
+            group = reader.group
+            progress = reader.group.progress
             for row in rows:
                 if row.topic not in progress.tracks:
                     group.track(row.topic, topics[row.topic].created_offset)
@@ -278,7 +284,8 @@ class GroupLog(StoreListener):
 
         A group without members reads no events. It only looks up the headers that tell how old its backlog is.
         """
-        reader, progress = self._readers[group.name], group.progress
+        reader = self._readers[group.name]
+        progress = group.progress
         reader.has_members = has_members
         if not reader.is_rereading and (again := group.dispatcher.next_reread()) is not None:
             reader.is_rereading = True
@@ -310,7 +317,8 @@ class GroupLog(StoreListener):
         self._store.query(lambda store: store.rows_at(indexes, None), on_found)
 
     def _on_read(self, reader: _Reader, request: LogRead, page: LogPage) -> None:
-        group, tracks = reader.group, {track.topic: track for track in request.tracks}
+        group = reader.group
+        tracks = {track.topic: track for track in request.tracks}
         if (letters := tracks.get(group.dead_letter_topic)) is not None:
             for index in _truncated_dead_letters(run for run in page.runs if run.topic == letters.topic):
                 group.progress.lose(letters, index, index + 1, "size")
@@ -319,7 +327,8 @@ class GroupLog(StoreListener):
         self._on_answered(reader)
 
     def _on_reread(self, reader: _Reader, request: Reread, page: LogPage) -> None:
-        group, reader.is_rereading = reader.group, False
+        group = reader.group
+        reader.is_rereading = False
         if self._readers.get(group.name) is reader:
             group.dispatcher.on_reread(request, ((run.topic, run.start, run.frames) for run in page.runs), page.end)
             self._on_changed(group)
@@ -349,9 +358,11 @@ def _event_runs(
     """Yield the events of stored rows, each run with the group's progress in its topic. For ``in_order``, rows are cut
     where events of other rows lie between theirs."""
     for row, begin, end in in_log_order(rows) if in_order else ((row, 0, row.events) for row in rows):
-        frames, offsets = row.frames, row.offsets
+        frames = row.frames
+        offsets = row.offsets
         if end - begin < row.events:
-            frames, offsets = frames[begin:end], offsets[begin:end]
+            frames = frames[begin:end]
+            offsets = offsets[begin:end]
         yield tracks[row.topic], new_tuple(EventRun, (row.start + begin, row.at, row.expires, frames, offsets))
 
 
@@ -381,7 +392,8 @@ def unfold_all(
     Groups are taken in the order of their cursors, so that a topic's row is looked up once for all that it answers.
     """
     cursors = {name: records[CURSOR]["offset"] for name, records in groups.items() if CURSOR in records}
-    index, consumed = _GroupIndex(), defaultdict[str, list[str]](list)
+    index = _GroupIndex()
+    consumed = defaultdict[str, list[str]](list)
     for name, records in groups.items():
         index.add(name, records[""]["patterns"])
     created = {topic: row.created_offset for topic, row in topics.items()}
@@ -396,7 +408,8 @@ def unfold_all(
     for topic in topics if cursors else ():
         for name in index.matching(topic):
             consumed[name].append(topic)
-    unfolded, rows = dict(groups), dict[str, StoredRun]()
+    unfolded = dict(groups)
+    rows = dict[str, StoredRun]()
     for name, offset in sorted(cursors.items(), key=lambda one: one[1]):
         later = {topic for topic in consumed[name] if topics[topic].last_offset >= offset}
         if unknown := {topic for topic in later if topic not in rows or rows[topic].offsets[-1] < offset}:
@@ -424,7 +437,9 @@ def _describe(topic: TopicRow, cursor: int, row: StoredRun | None, in_window: li
 def _read_window(store: StoreReader, topics: Set[str], cursor: int, edges: list[int]) -> dict[str, list[int]]:
     """Return, by topic, the indexes of the events that a cursor's window lists as settled."""
     found = defaultdict[str, list[int]](list)
-    settled, start, end = IndexRanges(cursor + edge for edge in edges), cursor, cursor + max(edges, default=0)
+    settled = IndexRanges(cursor + edge for edge in edges)
+    start = cursor
+    end = cursor + max(edges, default=0)
     while start < end and topics:
         page = store.read_log(topics, start, -(-end // BLOCK_OFFSETS) * BLOCK_OFFSETS, READ_BYTES)
         for row in page.runs:

@@ -151,15 +151,24 @@ class GroupManager(Component, StoreListener):
         clock: Clock,
         rng: Random,
     ) -> None:
-        self.store, self._losses, self._topics = store, losses, topics.by_name
-        self._publisher, self._scheduler, self._clock, self._rng = publisher, scheduler, clock, rng
-        self._missing, self._reconnects_until = missing, clock.monotonic() + RECONNECT_TIME
+        self.store = store
+        self._losses = losses
+        self._topics = topics.by_name
+        self._publisher = publisher
+        self._scheduler = scheduler
+        self._clock = clock
+        self._rng = rng
+        self._missing = missing
+        self._reconnects_until = clock.monotonic() + RECONNECT_TIME
         settings = config.groups
         self._rules = GroupRules(settings.max_attempts, settings.delay, settings.session_timeout, settings.grace)
-        self._max_groups, self._frame_bytes = settings.max_groups, config.limits.max_frame_bytes
+        self._max_groups = settings.max_groups
+        self._frame_bytes = config.limits.max_frame_bytes
         self._loss_reason = LOST_STORE if self.store.persistent else UNUSED_STORE
         self._memory_advice = 'store.engine is "memory"' if config.store.engine == "memory" else "give it --data"
-        self._store_id, self._commit, self._writing_commit = "", 0, 0
+        self._store_id = ""
+        self._commit = 0
+        self._writing_commit = 0
         self._skipped_commits = range(0)
         """A range of commit numbers that the store cannot contain. A consumer group member that quotes one has seen a
         commit that was lost.
@@ -200,12 +209,14 @@ class GroupManager(Component, StoreListener):
         """
         if unfolded is None:
             unfolded = self.store.query_now(self.log.prepare_loading())
-        records, now = self.store.records(KIND), self._clock.monotonic()
+        records = self.store.records(KIND)
+        now = self._clock.monotonic()
         self._store_id, last = records.get("", ("", 0))
         self._commit = max(last, int(self.store.now() * 1e6))
         self._skipped_commits = range(last + 1, self._commit)
         for name, stored in by_group(records).items():
-            group, saved = self._restore(name, unfolded[name], now), stored[""]
+            group = self._restore(name, unfolded[name], now)
+            saved = stored[""]
             group.replace_records(stored)
             self._add(group)
             group.bypassed |= self._losses.rules_hid_events(group)
@@ -290,7 +301,8 @@ class GroupManager(Component, StoreListener):
         except TopicError as error:
             connection.send([GroupStatus(join.member, code=error.code, why=str(error)).frame()])
             return
-        was_removed, policy = bool(join.store) and id not in dispatcher.members, dispatcher.policy
+        was_removed = bool(join.store) and id not in dispatcher.members
+        policy = dispatcher.policy
         state = dispatcher.join(id, join.at_once, self._clock.monotonic())
         state.was_removed |= was_removed
         if note := dispatcher.adopt_policy(state, join):
@@ -369,7 +381,8 @@ class GroupManager(Component, StoreListener):
                 )
             if join.store or (start := StartTime.from_wire(join.time)) is None:
                 return False
-            members, time = self._starting.setdefault(join.name, set()), start.resolve(self.store.now.date())
+            members = self._starting.setdefault(join.name, set())
+            time = start.resolve(self.store.now.date())
             on_found = partial(self._on_start_found, join, members, time)
             seek_indexes(self.store, self.log.topics_of(join.name, join.topics), time, on_found)
         if len(members) < MAX_MEMBERS:
@@ -446,7 +459,8 @@ class GroupManager(Component, StoreListener):
         """
         offset = self.store.head if cursor is None else cursor
         group = ConsumerGroup(name, patterns, self._rules, self._rng.getrandbits(40), in_order=in_order, cursor=offset)
-        group.durability_rules, group.since = rules_for(self.store.rules, patterns), since
+        group.durability_rules = rules_for(self.store.rules, patterns)
+        group.since = since
         group.progress.began = self.store.now()
         self._add(group)
         for topic in self.log.topics_of(name, patterns):
@@ -504,7 +518,8 @@ class GroupManager(Component, StoreListener):
             for key, value in active.group.take_changes(self._clock.monotonic(), self.store.now()):
                 self.store.put(KIND, key, value)
                 changed = True
-            advanced, active.group.progress.advanced = active.group.progress.advanced, {}
+            advanced = active.group.progress.advanced
+            active.group.progress.advanced = {}
             self._report_consumed(advanced)
         if changed:
             self._write_store_record()
@@ -519,7 +534,8 @@ class GroupManager(Component, StoreListener):
     def _publish_dead_letters(self, group: ConsumerGroup) -> None:
         """Publish a consumer group's new dead letters, in the same store commit that marks the failed events as
         finished."""
-        dead, group.dispatcher.dead_letters = group.dispatcher.dead_letters, []
+        dead = group.dispatcher.dead_letters
+        group.dispatcher.dead_letters = []
         for one in dead:
             self._publisher.publish(
                 DEAD_LETTER_PREFIX + group.name, partial(dead_letter, group.name, *one, max_bytes=self._frame_bytes)
@@ -534,9 +550,12 @@ class GroupManager(Component, StoreListener):
             )
 
     def _on_committed(self) -> None:
-        answered, self._committing = self._committing or {}, None
+        answered = self._committing or {}
+        self._committing = None
         for member, ref in answered.items():
-            member.stored_ref, member.commit, member.needs_status = ref, self._writing_commit, True
+            member.stored_ref = ref
+            member.commit = self._writing_commit
+            member.needs_status = True
             self._touch(member.active)
 
     # Losses of the store. A group's verdict is `unknown` from when one is found until an operator accepts it.
@@ -555,12 +574,14 @@ class GroupManager(Component, StoreListener):
     def accept_loss_for(self, group: ConsumerGroup) -> bool:
         """Record that an operator accepts all losses so far for one consumer group, so that it does not report
         `unknown` or `lost` for them. Return False if there was nothing to accept."""
-        active, had_loss = self._groups[group.name], self._losses.is_unknown(group) or group.progress.lost > 0
+        active = self._groups[group.name]
+        had_loss = self._losses.is_unknown(group) or group.progress.lost > 0
         group.accepted_loss = max(group.accepted_loss, self.store.last_loss)
         group.progress.lost = active.reported_lost = 0
         group.progress.losses.clear()
         if group.bypassed:  # a member ends its `unknown` when this number rises
-            group.bypassed, group.accepted_loss = False, max(group.accepted_loss, self._losses.accepted) + 1e-6
+            group.bypassed = False
+            group.accepted_loss = max(group.accepted_loss, self._losses.accepted) + 1e-6
         self._notify_members(active)
         return had_loss
 
@@ -586,7 +607,8 @@ class GroupManager(Component, StoreListener):
 
     def flush(self, now: float) -> float | None:
         self._check_pause(now)
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         for active in changed:
             self._serve(active, now)
         due = earliest(*(active.due for active in self._groups.values()))  # a group with members always has one
@@ -602,8 +624,10 @@ class GroupManager(Component, StoreListener):
     def _serve(self, active: _ActiveGroup, now: float) -> None:
         """Do a consumer group's pending work: remove expired members, dispatch events, send status messages, and start
         its next read from the store."""
-        group, members = active.group, active.members
-        dispatcher, progress = group.dispatcher, group.progress
+        group = active.group
+        members = active.members
+        dispatcher = group.dispatcher
+        progress = group.progress
         for state in (expired := dispatcher.expire(now)):
             log.warning(
                 "consumer group %s: member %.10s timed out or lost access; its events are reassigned",
@@ -615,7 +639,8 @@ class GroupManager(Component, StoreListener):
         for member in members.values():
             _send_unsent(member)
         deliveries = dispatcher.dispatch(now, self.store.now())
-        lost, active.reported_lost = progress.lost > active.reported_lost, progress.lost
+        lost = progress.lost > active.reported_lost
+        active.reported_lost = progress.lost
         if lost:
             active.losses += 1
             self.store.when_stored(partial(self._on_loss_stored, active))
@@ -666,7 +691,8 @@ class GroupManager(Component, StoreListener):
 
     def _send_status(self, member: _ConnectedMember) -> None:
         group = member.active.group
-        progress, unknown = group.progress, self._losses.is_unknown(group)
+        progress = group.progress
+        unknown = self._losses.is_unknown(group)
         accepted = max(group.accepted_loss, self._losses.accepted)
         reasons = [f"{events} of {topic} ({why})" for topic, why, events in progress.losses]
         if not_copied := self._missing.lacks(group.patterns, "not_copied"):
@@ -694,7 +720,10 @@ class GroupManager(Component, StoreListener):
 
     def _row(self, active: _ActiveGroup) -> dict[str, Any]:
         members = [member.connection.label for member in active.members.values() if _is_active(member)]
-        group, progress, topics, now = active.group, active.group.progress, self.store.topics, self.store.now()
+        group = active.group
+        progress = active.group.progress
+        topics = self.store.topics
+        now = self.store.now()
         ages = {
             topic: max(now - at, 0.0) for topic, at in group.dispatcher.oldest_unsettled().items() if topic in topics
         }

@@ -115,15 +115,23 @@ class PresenceTracker(Component, StoreListener):
         *,
         absent_after: float,
     ) -> None:
-        self._store, self._publisher, self._sessions, self._admission = store, publisher, sessions, admission
-        self._topics, self._transport, self._cluster, self._clock = topics, transport, cluster, clock
-        self._metrics, self._scheduler = metrics, scheduler
+        self._store = store
+        self._publisher = publisher
+        self._sessions = sessions
+        self._admission = admission
+        self._topics = topics
+        self._transport = transport
+        self._cluster = cluster
+        self._clock = clock
+        self._metrics = metrics
+        self._scheduler = scheduler
         self._connections: dict[str, set[int]] = {}
         """The connections that count towards the presence of each spoke at this hub."""
         self._announced: dict[int, Presence] = {}
         """The ``hub.presence`` message of each connection, to apply again when an absent spoke is heard, or when it
         gains the permission for its will."""
-        self._pauses, self._restarts = PauseDetector(), RestartDetector()
+        self._pauses = PauseDetector()
+        self._restarts = RestartDetector()
         self._succeeded: dict[str, list[tuple[int, float]]] = {}
         """The online spokes that may be dead, because the same program has connected again under a new NodeId.
 
@@ -168,7 +176,8 @@ class PresenceTracker(Component, StoreListener):
                 self._apply_changes()
 
     def _set_online(self, session: Session, presence: Presence) -> None:
-        node_id, table = session.node_id, self._table
+        node_id = session.node_id
+        table = self._table
         if node_id not in table.online:
             if len(table.claimed) >= MAX_PRESENT or self._store.full:
                 self._metrics.record_limit("presence")
@@ -217,7 +226,8 @@ class PresenceTracker(Component, StoreListener):
     def on_access_changed(self, change: AccessChange) -> None:
         """Check again the wills that were refused."""
         for session in change.sessions:
-            presence, record = self._announced.get(session.peer), self._table.online.get(session.node_id)
+            presence = self._announced.get(session.peer)
+            record = self._table.online.get(session.node_id)
             counts = session.peer in self._connections.get(session.node_id, ())
             if presence and record and counts and presence.will and record.will is None:
                 self._set_online(session, presence)
@@ -329,7 +339,8 @@ class PresenceTracker(Component, StoreListener):
     def _apply_changes(self, *, catching_up: bool = False) -> None:
         """Store and publish the table's changes. ``catching_up`` means that they come from a hub that has just
         connected, and may be old."""
-        table, restarts = self._table, self._restarts
+        table = self._table
+        restarts = self._restarts
         while True:
             while table.changes:
                 self._apply(table.changes.popleft(), catching_up=catching_up)
@@ -339,7 +350,9 @@ class PresenceTracker(Component, StoreListener):
                 return
 
     def _apply(self, change: Change, *, catching_up: bool) -> None:
-        node_id, before, record = change.node_id, change.before, change.after
+        node_id = change.node_id
+        before = change.before
+        record = change.after
         is_logged = change.is_merged and self._cluster.has_one_log  # by the other hub
         has_left = before is not None and (before.hub, before.status) == (self._cluster.hub, Status.DISCONNECTED)
         if node_id in self._unstored or (catching_up and has_left):
@@ -382,7 +395,8 @@ class PresenceTracker(Component, StoreListener):
 
         That NodeId is declared offline, without a will, as soon as it is disconnected or absent.
         """
-        node_id, identity = record.node_id, identity_of(record)
+        node_id = record.node_id
+        identity = identity_of(record)
         if (known := self._restarts.identities.get(node_id)) is not None:
             if known == identity:
                 return
@@ -488,7 +502,9 @@ class PresenceTracker(Component, StoreListener):
 
 def _load_records(store: TopicStore, cluster: Cluster, wall: float) -> list[PresenceRecord]:
     """Return the stored records. Those of a shared log's running hubs are left out, because these send their own."""
-    own, hub, records = store.records(OWN_RECORDS), cluster.hub, {}
+    own = store.records(OWN_RECORDS)
+    hub = cluster.hub
+    records = {}
     for node_id, (version, claimant, status, *rest) in store.records(SHARED_RECORDS).items():
         record = PresenceRecord(node_id, version, claimant, Status(status), *rest)
         if cluster.shares_store:
@@ -507,7 +523,9 @@ def _load_records(store: TopicStore, cluster: Cluster, wall: float) -> list[Pres
 
 def _store_change(store: TopicStore, cluster: Cluster, change: Change, *, is_shared: bool) -> None:
     """Store the change of a record in the next commit."""
-    before, after, hub = change.before, change.after, cluster.hub
+    before = change.before
+    after = change.after
+    hub = cluster.hub
     if cluster.shares_store:
         is_shared = True
     elif after is None or not _is_own(after, hub):

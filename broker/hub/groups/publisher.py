@@ -20,7 +20,10 @@ class HubPublisher:
     """
 
     def __init__(self, node_id: str, topics: Topics, rng: Random, max_topics: int) -> None:
-        self._node_id, self._topics, self._rng, self._max_topics = node_id, topics, rng, max_topics
+        self._node_id = node_id
+        self._topics = topics
+        self._rng = rng
+        self._max_topics = max_topics
         self._next_seqs: dict[str, tuple[str, int]] = {}
 
     def publish(self, topic: str, write: Callable[[dict[str, Any]], bytes | None]) -> None:

@@ -26,7 +26,8 @@ def identity_of(record: PresenceRecord) -> str | None:
 
     A name that is just the start of the NodeId is the placeholder for an unnamed spoke, and is ignored.
     """
-    name, will = None if record.name == record.node_id[:10] else record.name, record.will
+    name = None if record.name == record.node_id[:10] else record.name
+    will = record.will
     if name is None and will is None:
         return None
     about = decode(will.encode()).type if name is not None and will is not None else will

@@ -60,8 +60,11 @@ class LogCursor:
         skips: Container[StoredTopic],
         first_wanted: Callable[[StoredTopic, StoredRun], int],
     ) -> None:
-        self.unread, self._now, self._max_bytes = unread, now, max_bytes
-        self._skips, self._first_wanted = skips, first_wanted
+        self.unread = unread
+        self._now = now
+        self._max_bytes = max_bytes
+        self._skips = skips
+        self._first_wanted = first_wanted
         self.runs: list[StoredRun] = []
         """The events to send, in the order of the rows."""
         self.losses: list[LostRange] = []
@@ -72,9 +75,14 @@ class LogCursor:
 
     def take(self, page: LogPage, topics: Mapping[str, StoredTopic]) -> None:
         """Advance to the end of a page, which has the rows of all the reader's topics."""
-        unread, events, skips, max_bytes = self.unread, self.events, self._skips, self._max_bytes
+        unread = self.unread
+        events = self.events
+        skips = self._skips
+        max_bytes = self._max_bytes
         for run in page.runs:
-            topic, start, count = topics[run.topic], run.start, run.events
+            topic = topics[run.topic]
+            start = run.start
+            count = run.events
             if unread[topic] != start or run.expires or run.size > max_bytes or not run.frames or topic in skips:
                 self._take_parts(topic, run)
             else:
@@ -85,7 +93,9 @@ class LogCursor:
     def take_plain(self, page: PlainPage, topics: Mapping[str, StoredTopic]) -> bool:
         """Advance past a page and return True if it has exactly the next unread events of its topics, which are then
         all to be sent. Otherwise change nothing."""
-        unread, skips, events = self.unread, self._skips, dict[StoredTopic, int]()
+        unread = self.unread
+        skips = self._skips
+        events = dict[StoredTopic, int]()
         for name, start in page.starts.items():
             topic = topics.get(name)
             if topic is None or unread.get(topic) != start or start < topic.first or topic in skips:
@@ -151,7 +161,8 @@ def sift(run: StoredRun, now: float, max_bytes: float) -> Iterator[tuple[StoredR
 
 def part_of(run: StoredRun, start: int, end: int) -> StoredRun:
     """Return a row's events from the topic index ``start`` to before ``end``. It must have them all."""
-    run, count = run.from_index(start), end - start
+    run = run.from_index(start)
+    count = end - start
     if count == run.events:
         return run
     return run._replace(events=count, frames=run.frames[:count], offsets=run.offsets[:count])

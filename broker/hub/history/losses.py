@@ -173,7 +173,9 @@ class Losses(StoreListener):
         rng: Random,
         cluster: Cluster,
     ) -> None:
-        self._store, self._rng, self._cluster = store, rng, cluster
+        self._store = store
+        self._rng = rng
+        self._cluster = cluster
         self._listeners: list[LossListener] = []
         self.accepted: float = store.records(ACCEPTED_LOSS[0]).get(ACCEPTED_LOSS[1], 0.0)
         """The time up to which an operator has accepted the store's losses, for all readers that begin afresh."""
@@ -231,7 +233,8 @@ class Losses(StoreListener):
 
     def _open(self, stored: StoreState, saved_state: HubState, *, alone: bool) -> None:
         """Record what was lost since the hub's previous run."""
-        store, saved = self._store, self._store.records(LOG_RECORDS).get("incarnations")
+        store = self._store
+        saved = self._store.records(LOG_RECORDS).get("incarnations")
         self._incarnations = Incarnations.begin(saved, self._rng.getrandbits(63), store.head, self.version, store.rules)
         if store.last_loss != self._last_loss:
             self.on_loss()
@@ -374,7 +377,8 @@ class Losses(StoreListener):
 
     def distrust_tokens(self) -> None:
         """Record that events of any topic may have missed the log so far, so that all earlier tokens say `unknown`."""
-        self._trusted_from, self._complete_from = self._next_version(), self._store.head + 1
+        self._trusted_from = self._next_version()
+        self._complete_from = self._store.head + 1
         self._save_log()
 
     def _next_version(self) -> int:
@@ -385,7 +389,8 @@ class Losses(StoreListener):
     def record_evicted(self, topic: str, watermark: int) -> None:
         """Record that the holders of a watermark, or of an earlier one, may have missed events of a topic."""
         self._evicted.put(topic, max(self._evicted.get(topic, -1), watermark))
-        self.saved_watermark, changed = max(self.saved_watermark, watermark + 1), [topic]
+        self.saved_watermark = max(self.saved_watermark, watermark + 1)
+        changed = [topic]
         if len(self._evicted) > MAX_EVICTED_TOPICS:
             changed.append(next(iter(self._evicted)))
             self._forgotten_through = max(self._forgotten_through, self._evicted.remove(changed[-1]))
@@ -414,7 +419,8 @@ class Losses(StoreListener):
         if len(self._tombstones) > log_history.MAX_TOMBSTONES:
             for name in list(self._tombstones)[: log_history.MAX_TOMBSTONES // 4 + 1]:
                 dropped = self._tombstones.remove(name)
-                self.floor, self._trusted_from = max(self.floor, dropped.end), max(self._trusted_from, dropped.gap)
+                self.floor = max(self.floor, dropped.end)
+                self._trusted_from = max(self._trusted_from, dropped.gap)
                 self._complete_from = max(self._complete_from, dropped.gap)
                 self._store.put(TOMBSTONE_RECORDS, name, None)
                 self._drop_waiver(name)
@@ -482,7 +488,8 @@ class Losses(StoreListener):
 
     def inherit(self, unknown: UnknownHistory) -> bool:
         """Adopt another hub's `report`, whose topic names must be valid. Return whether any of it is new."""
-        before, self.inherited = self.inherited, self.inherited | unknown
+        before = self.inherited
+        self.inherited = self.inherited | unknown
         for topic in set(self.inherited.topics).difference(before.topics):
             self._inherited_topics.add(topic)
         if is_new := self.inherited != before:
@@ -494,7 +501,8 @@ class Losses(StoreListener):
 
         The reason is "inherited" or "joining". It concerns only readers that have no position from this hub.
         """
-        unknown, store = self.inherited, self._store
+        unknown = self.inherited
+        store = self._store
         if not (unknown or self.joining):
             return ""
         patterns = [one for one in patterns if not one.startswith(HUB_TOPIC_PREFIXES)]
@@ -662,8 +670,10 @@ class SharedLosses(Losses):
     _store: SharedStore
 
     def _open(self, stored: StoreState, saved_state: HubState, *, alone: bool) -> None:
-        store, version = self._store, self._store.log_head.version
-        self.saved_watermark, self._has_restarted = version, saved_state.port is not None
+        store = self._store
+        version = self._store.log_head.version
+        self.saved_watermark = version
+        self._has_restarted = saved_state.port is not None
         self._started = version + 1
         """The first watermark of this process. Its start is a commit."""
         is_known = saved_state.life in {self.life, *orjson.loads(store.record(MIGRATED_RECORD) or b"[]")}
@@ -692,8 +702,10 @@ class SharedLosses(Losses):
         return self._store.head
 
     def _follow_head(self) -> None:
-        store, head = self._store, self._store.log_head
-        self.floor, self.numbering = head.floor, head.numbering
+        store = self._store
+        head = self._store.log_head
+        self.floor = head.floor
+        self.numbering = head.numbering
         self._trusted_from, self._last_loss, self._lost_through = head.lost_offset, store.last_loss, head.lost - 1
         self._forgotten_through = max(self._forgotten_through, head.forgot, self._lost_through)
         if self._eras is store.eras:
@@ -721,7 +733,8 @@ class SharedLosses(Losses):
         return found
 
     def on_updated(self, created: Sequence[str], records: Collection[tuple[str, str]]) -> None:
-        numbering, trusted_from = self.numbering, self._trusted_from
+        numbering = self.numbering
+        trusted_from = self._trusted_from
         self._follow_head()
         if ACCEPTED_LOSS in records:
             self.accepted = float(self._store.record(ACCEPTED_LOSS) or 0)
@@ -771,7 +784,8 @@ class SharedLosses(Losses):
         self._store.when_stored(then)
 
     def report(self, incomplete: Iterable[str]) -> UnknownHistory:
-        store, own = self._store, super().report(incomplete)
+        store = self._store
+        own = super().report(incomplete)
         if self._cluster.has_outsiders:
             return own
         rules = [store.rules] if self._unstored_through >= 0 and not all(store.rules.values()) else []

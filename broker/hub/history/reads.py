@@ -22,7 +22,8 @@ class Reads(Generic[T]):
     """One component's part of a connection's queue of reads. `ReadQueues.open` describes the arguments."""
 
     def __init__(self, is_blocked: Callable[[], bool], start: Callable[[T], bool], wake: Callable[[], None]) -> None:
-        self.is_blocked, self.start = is_blocked, start
+        self.is_blocked = is_blocked
+        self.start = start
         self.wake = wake
         """Has the queue looked at again. Call it when the reads may no longer be blocked, except after a drain."""
         self.waiting: dict[T, None] = {}

@@ -41,17 +41,23 @@ class Batch:
 
     def split(self, max_bytes: int) -> Iterator[Batch]:
         """Yield batches that together say the same, each with at most ``max_bytes`` of events or with a single one."""
-        ends, begin = list(accumulate(map(len, self.frames), initial=0)), 0
-        lost, fields, are_values = self.lost, self.fields, "last" in self.fields
+        ends = list(accumulate(map(len, self.frames), initial=0))
+        begin = 0
+        lost = self.lost
+        fields = self.fields
+        are_values = "last" in self.fields
         while (end := max(bisect_right(ends, ends[begin] + max_bytes) - 1, begin + 1)) < len(self.frames):
-            offset, count = self.offsets[end - 1], self.token.count - (len(self.frames) - end)
+            offset = self.offsets[end - 1]
+            count = self.token.count - (len(self.frames) - end)
             token = (
                 self.token._replace(values=offset + 2)
                 if are_values
                 else self.token._replace(offset=offset + 1, count=count)
             )
             yield Batch(token, lost, self.offsets[begin:end], self.frames[begin:end], fields)
-            begin, lost, fields = end, 0, {"last": True} if are_values else {}
+            begin = end
+            lost = 0
+            fields = {"last": True} if are_values else {}
         yield Batch(self.token, lost, self.offsets[begin:], self.frames[begin:], fields)
 
 
@@ -72,8 +78,12 @@ class LogReader:
         largest: int | None,
         count: Callable[[str, int, int], None],
     ) -> None:
-        self.peer, self.id, self.patterns, self.credit = peer, id, patterns, credit
-        self._largest, self._count = math.inf if largest is None else largest, count
+        self.peer = peer
+        self.id = id
+        self.patterns = patterns
+        self.credit = credit
+        self._largest = math.inf if largest is None else largest
+        self._count = count
         self.token: Token
         self.has_started = False
         self.unread: dict[StoredTopic, int] = {}
@@ -97,7 +107,9 @@ class LogReader:
 
     def start(self, start: LogStart, skip: Mapping[StoredTopic, int]) -> None:
         """Place the reader in the log. It must be told of every commit and deletion from now on."""
-        self.token, self.has_started, self.has_removals = start.token, True, start.provisional
+        self.token = start.token
+        self.has_started = True
+        self.has_removals = start.provisional
         self.unread = {topic: index for topic, index in start.indexes.items() if index < topic.stored}
         self.skip = {topic: index for topic, index in skip.items() if index >= start.indexes.get(topic, index + 1)}
         self._lost = start.lost
@@ -135,7 +147,8 @@ class LogReader:
         """Count the unsent events of a matching topic that is being deleted as lost, with those not yet committed."""
         if (begin := self.unread.pop(topic, topic.stored)) < (end := topic.next):
             self._lost += self._lose(topic, begin, end, "room")
-            self.token, self.has_removals = self.token._replace(count=self.token.count + end - begin), True
+            self.token = self.token._replace(count=self.token.count + end - begin)
+            self.has_removals = True
 
     def _lose(self, topic: StoredTopic, begin: int, end: int, reason: str) -> int:
         """Record that a topic's events with these indexes cannot be sent, and return how many of them were wanted."""
@@ -149,13 +162,15 @@ class LogReader:
         if self.is_caught_up:
             self.token = self.token._replace(offset=head)
         batch = Batch(self.token, self._lost, fields=self.fields)
-        self._lost, self.fields = 0, {}
+        self._lost = 0
+        self.fields = {}
         return batch
 
     def take_values(self, rows: Mapping[str, StoredRun | None], now: float) -> list[Batch]:
         """Return the batches for the next last values, given their rows. A value that is gone is no loss, unless it was
         damaged or is too large."""
-        batch, values = Batch(self.token, self._lost, fields={"last": True}), self.values or deque()
+        batch = Batch(self.token, self._lost, fields={"last": True})
+        values = self.values or deque()
         self._lost = 0
         while values and values[0][1].name in rows:
             offset, topic, index = values.popleft()
@@ -197,7 +212,8 @@ class LogReader:
                 for topic, index in self.skip.items()
                 if topics.get(topic.name) is topic and index > self.unread.get(topic, topic.stored)
             }
-        batches[0].fields, self.fields = self.fields, {}
+        batches[0].fields = self.fields
+        self.fields = {}
         return batches
 
     def _encode(self, cursor: LogCursor, offset: int) -> list[Batch]:
@@ -208,7 +224,9 @@ class LogReader:
         offsets = sorted(chain.from_iterable(map(attrgetter("offsets"), cursor.runs)))
         frames = frames_in_order(cursor.runs)
         batches = [batch := Batch(self.token, self._lost)]
-        begin, count, self._lost = 0, self.token.count, 0
+        begin = 0
+        count = self.token.count
+        self._lost = 0
         for at, loss in sorted(_place(cursor.losses, offsets), key=itemgetter(0)) if cursor.losses else ():
             if at > begin:
                 batch.offsets, batch.frames = offsets[begin:at], frames[begin:at]
@@ -217,7 +235,8 @@ class LogReader:
             self.has_removals |= loss.reason == REMOVED
             reason = {REMOVED: loss.topic.removal_reason, MISSING: "damaged"}.get(loss.reason, loss.reason)
             batch.lost += self._lose(loss.topic, loss.start, loss.end, reason)
-            begin, count = at, count + loss.end - loss.start
+            begin = at
+            count = count + loss.end - loss.start
         batch.offsets, batch.frames = offsets[begin:], frames[begin:]
         batch.token = self.token = self.token._replace(offset=offset, count=count + len(frames))
         return batches

@@ -95,9 +95,17 @@ class LogService(Component, StoreListener):
         metrics: HubMetrics,
         queues: ReadQueues,
     ) -> None:
-        self._transport, self._sessions, self._topics, self._losses = transport, sessions, topics, losses
-        self._cluster, self._limits, self._metrics, self._queues = cluster, limits, metrics, queues
-        self._store, self._missing, self._starts = store, missing, starts
+        self._transport = transport
+        self._sessions = sessions
+        self._topics = topics
+        self._losses = losses
+        self._cluster = cluster
+        self._limits = limits
+        self._metrics = metrics
+        self._queues = queues
+        self._store = store
+        self._missing = missing
+        self._starts = starts
         self._serials = itertools.count(1)
         self._readers: dict[int, LogReader] = {}
         self._index = subscriptions
@@ -190,7 +198,8 @@ class LogService(Component, StoreListener):
         sync = reader.sync
 
         def committed() -> None:
-            reader.awaits_commit, reader.sync_due = False, sync
+            reader.awaits_commit = False
+            reader.sync_due = sync
             if reader.sync > sync:
                 self._sync(reader)
             self._wake(reader)
@@ -347,7 +356,8 @@ class LogService(Component, StoreListener):
 
     def _take_turn(self, reader: LogReader) -> bool:
         """Begin a reader's next step, and return whether it has the connection's turn at the store until it ends."""
-        store, connection = self._store, self._connections[reader.peer]
+        store = self._store
+        connection = self._connections[reader.peer]
         connection.turn, done = reader, partial(self._end_turn, connection, reader)
         if reader.is_caught_up and reader.token.numbering != self._losses.numbering:
             start = self._starts.at_head(reader.patterns)

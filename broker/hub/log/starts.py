@@ -39,8 +39,11 @@ class Starts:
     def __init__(
         self, topics: Topics, store: TopicStore, losses: Losses, watermarks: Watermarks, cluster: Cluster
     ) -> None:
-        self._matching, self._store, self._losses = topics.matching, store, losses
-        self._watermarks, self._cluster = watermarks, cluster
+        self._matching = topics.matching
+        self._store = store
+        self._losses = losses
+        self._watermarks = watermarks
+        self._cluster = cluster
 
     def place(self, reader: LogReader, since: Any) -> Search | None:
         """Start a reader immediately if no read is needed, and otherwise return the search that will.
@@ -106,7 +109,8 @@ class Starts:
 
     def _place_at_time(self, reader: LogReader, time: float, done: Callable[[], None]) -> None:
         """Start a reader that wants the events from a system time on."""
-        losses, patterns = self._losses, reader.patterns
+        losses = self._losses
+        patterns = reader.patterns
 
         def find_later(offset: int) -> None:
             # Removed events have no times. They are known to be too old only if a retained event after them is.
@@ -152,8 +156,11 @@ class Starts:
 
     def _place_at_watermark(self, reader: LogReader, positions: Mapping[str, Any], done: Callable[[], None]) -> None:
         """Start a reader at the watermark of an ordinary subscription. The subscriber drops what it has read since."""
-        losses, patterns, watermark = self._losses, reader.patterns, self._watermarks.watermark_of(positions)
-        head, reader.watermark = self._store.head, watermark or 0
+        losses = self._losses
+        patterns = reader.patterns
+        watermark = self._watermarks.watermark_of(positions)
+        head = self._store.head
+        reader.watermark = watermark or 0
         states = self._matching(patterns)
         indexes = {one.stored: one.ring.index_after_watermark(reader.watermark) for one in states if one.stored}
         unread = {topic.name: max(index, topic.first) for topic, index in indexes.items() if index < topic.stored}

@@ -197,7 +197,8 @@ class HubMetrics(Collector):
         self._limited = _ReasonCounter(*get_args(Limit))
         self._denied = _ReasonCounter(*get_args(Action))
         self._calls = CallStats(operation_labels, now)
-        self.call_ended, self.expect_operation = self._calls.record, self._calls.expect
+        self.call_ended = self._calls.record
+        self.expect_operation = self._calls.expect
         self.record_absent_target = self._calls.record_absent
         self._label_listeners: list[Callable[[str], None]] = []
         self._topics = LabelTable(

@@ -37,8 +37,12 @@ class OrderedIngress(IngressHandler):
     """
 
     def __init__(self, context: OrderingContext, state: TopicState, touch: Callable[[], None]) -> None:
-        self._context, self.state, self._touch = context, state, touch
-        self._topics, self._cluster, self._clock = context.topics, context.cluster, context.clock
+        self._context = context
+        self.state = state
+        self._touch = touch
+        self._topics = context.topics
+        self._cluster = context.cluster
+        self._clock = context.clock
         self.topic = state.topic
         self._max_sequences = state.ring.sequences.limits.current
         self.sequences = self._new_sequences()
@@ -67,8 +71,12 @@ class OrderedIngress(IngressHandler):
     def install(self) -> None:
         """Become the handler of the topic's incoming events, and continue any repairs of the previous one."""
         if isinstance(previous := self.state.ingress, OrderedIngress):
-            self.sequences, self.repairs, self._outdated = previous.sequences, previous.repairs, previous._outdated
-            self._acked_early, self._early, self._reack = previous._acked_early, previous._early, previous._reack
+            self.sequences = previous.sequences
+            self.repairs = previous.repairs
+            self._outdated = previous._outdated
+            self._acked_early = previous._acked_early
+            self._early = previous._early
+            self._reack = previous._reack
             self._lost_tails = previous._lost_tails
         else:
             self.sequences = self._new_sequences()
@@ -101,7 +109,8 @@ class OrderedIngress(IngressHandler):
 
     def on_relayed(self, hub: int | None, publisher: str, epoch: str, first: int, frames: list[bytes]) -> None:
         """Accept consecutive events from another hub's connection or, if ``hub`` is None, from a shared log."""
-        key, now = (publisher, epoch), self._clock.monotonic()
+        key = (publisher, epoch)
+        now = self._clock.monotonic()
         check_seq(first + len(frames) - 1, 1)
         items = [(key, seq, frame) for seq, frame in enumerate(frames, first)]
         ready = list(self.sequences.on_run(self.topic, *key, first, items, now))
@@ -123,7 +132,8 @@ class OrderedIngress(IngressHandler):
             self._touch()
 
     def on_publisher_announced(self, peer: int, publisher: str, epoch: str, first: int, gossiped: int) -> None:
-        now, key = self._clock.monotonic(), (publisher, epoch)
+        now = self._clock.monotonic()
+        key = (publisher, epoch)
         self.sequences.begin(self.topic, publisher, epoch, 1 if self._cluster.shares_store else first, now)
         if first > self.newest_known(key):
             self.ack_lost_tail(key, peer)
@@ -221,7 +231,8 @@ class OrderedIngress(IngressHandler):
 
     def request_from_all(self, key: Key, first: int, last: int) -> None:
         """Ask for missing events everyone who must lack them before they count as lost."""
-        context, owner = self._context, self.state.publishers.get(key)
+        context = self._context
+        owner = self.state.publishers.get(key)
         peers = [owner] if owner is not None and context.directory.can_gossip(owner) else []
         for peer in peers + [hub.peer for hub in context.sessions.hubs()]:
             if not peers:  # two hubs that lack the same events would wait for each other's denial
@@ -236,7 +247,8 @@ class OrderedIngress(IngressHandler):
 
     def gaps_in(self, span: Span) -> Iterator[Span]:
         """Yield the parts of a range that are missing, each from its first event that is not throttled."""
-        key, verdict = span[:2], self.sequences.verdict(self.topic, *span[:2])
+        key = span[:2]
+        verdict = self.sequences.verdict(self.topic, *span[:2])
         for first, last in verdict.missing if verdict else ():
             first, last = max(first, span[2]), min(last, span[3])
             while first <= last and first in self.state.throttled.get(key, ()):
@@ -266,7 +278,8 @@ class OrderedIngress(IngressHandler):
 
     def _give_up(self, step: Callable[..., list[Item]], *arguments: object) -> list[Item]:
         """Run a step that may declare events lost. Log readers are told, since another hub's log may have had them."""
-        before, ready = self.sequences.never_arrived, step(*arguments)
+        before = self.sequences.never_arrived
+        ready = step(*arguments)
         if self.sequences.never_arrived > before and self._cluster.has_other_hubs and not self._cluster.shares_store:
             self._topics.record_gap(self.state)
         return ready
@@ -296,7 +309,8 @@ class OrderedIngress(IngressHandler):
         reveal that. Each loss is announced once, or two hubs would answer each other's announcements for ever."""
         if not self._tail_is_lost(key):
             return
-        newest, known = self.state.ring.newest(*key), self.newest_known(key)
+        newest = self.state.ring.newest(*key)
+        known = self.newest_known(key)
         if self._lost_tails.get(key) == (newest, known) and key in self.state.announced:
             return
         self._lost_tails[key] = newest, known

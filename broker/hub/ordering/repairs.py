@@ -54,7 +54,8 @@ class _Refill:
     __slots__ = ("at", "attempts", "claimed", "newest", "peer")
 
     def __init__(self, peer: int, to: int, at: float) -> None:
-        self.claimed, self.peer = {peer: to}, peer
+        self.claimed = {peer: to}
+        self.peer = peer
         self.newest = -1
         self.attempts = 0
         self.at = at
@@ -80,7 +81,9 @@ class RepairRequests:
     """
 
     def __init__(self, topic: str, send: SendRequest, max_sequences: int = MAX_CURRENT_SEQUENCES) -> None:
-        self._topic, self._send, self._max_sequences = topic, send, max_sequences
+        self._topic = topic
+        self._send = send
+        self._max_sequences = max_sequences
         self._turns: dict[Key, int] = {}
         self._requested: dict[Key, None] = {}
         """Each (publisher, epoch) for which the hub has requested missing events. Swarm members' responses are accepted
@@ -128,9 +131,12 @@ class RepairRequests:
         of sequence numbers that now counts as lost, otherwise None.
         """
         a, b, peers = self._denied.get(key, (first, last, set()))
-        a, b = max(a, first), min(b, last)
+        a = max(a, first)
+        b = min(b, last)
         if a > b:
-            a, b, peers = first, last, set()
+            a = first
+            b = last
+            peers = set()
         peers.add(peer)
         if enough(peers):
             self._denied.pop(key, None)
@@ -177,7 +183,9 @@ class RepairRequests:
             del self._refills[key]
             return
         if newest > refill.newest:
-            progress, refill.newest, refill.attempts = refill.newest >= 0, newest, 0
+            progress = refill.newest >= 0
+            refill.newest = newest
+            refill.attempts = 0
             if progress and now < refill.at + REFILL_RETRY_DELAY:
                 refill.at = now  # the response is still arriving
                 return
@@ -186,7 +194,8 @@ class RepairRequests:
         if refill.attempts >= MAX_REFILL_ATTEMPTS:
             self._skip_peer(key, refill.peer)
             return
-        refill.attempts, refill.at = refill.attempts + 1, now
+        refill.attempts = refill.attempts + 1
+        refill.at = now
         self._send_request(refill.peer, key, newest + 1, min(refill.target, newest + MAX_REFILL_EVENTS))
 
     def refilling(self) -> list[Key]:

@@ -78,7 +78,9 @@ class CatchUps(Component):
     """Answers other hubs' offers to replay a topic, and follows those replays."""
 
     def __init__(self, context: OrderingContext, scheduler: Scheduler) -> None:
-        self._context, self._sessions, self._scheduler = context, context.sessions, scheduler
+        self._context = context
+        self._sessions = context.sessions
+        self._scheduler = scheduler
         self._topics: dict[str, _CatchUp] = {}
         self._ends: dict[tuple[int, str], _End] = {}
         """By hub and topic, the ends that wait for more chunks, or for their events to pass the ingress throttle."""
@@ -102,13 +104,15 @@ class CatchUps(Component):
             end = self._ends.setdefault((peer, message.topic), _End(ingress.state, message))
             end.had = end.had if end.message.id == message.id and len(end.had) < MAX_TRACKERS else {}
             end.had.update(((publisher, epoch), seq) for publisher, epoch, seq in message.had)
-            end.state, end.message = ingress.state, message
+            end.state = ingress.state
+            end.message = message
         if message.step != "page":
             self._drop_offer(one, peer)
             if message.step == "offer":
                 one.offers[peer] = message
         elif peer == one.source:
-            one.offers[peer], one.progress_at = message, now
+            one.offers[peer] = message
+            one.progress_at = now
             for publisher, epoch, _, last in message.spans + message.expired:
                 ingress.mark_outdated((publisher, epoch), last)
             for publisher, epoch, first, last in message.expired:
@@ -138,7 +142,8 @@ class CatchUps(Component):
         return True
 
     def _advance(self, one: _CatchUp, now: float) -> None:
-        topic, ingress = one.state.topic, one.state.ingress
+        topic = one.state.topic
+        ingress = one.state.ingress
         for peer, offer in list(one.offers.items()):
             if is_silent := not one.pause and now > max(one.progress_at, self._heard_at[peer]) + TIMEOUT:
                 log.warning(
@@ -153,7 +158,8 @@ class CatchUps(Component):
                 if offer.more or peer == one.source:
                     return
                 if spans := ingress.unreceived():
-                    one.source, one.progress_at = peer, now
+                    one.source = peer
+                    one.progress_at = now
                     self._answer(peer, ReplayStep(topic, offer.id, "want", spans))
                     return
             self._answer(peer, ReplayStep(topic, offer.id, "decline"))
@@ -163,7 +169,8 @@ class CatchUps(Component):
     def _settle(self, one: _CatchUp, pause: _Pause, ingress: OrderedIngress, now: float) -> bool:
         """Request the events that a replay lacks from whoever may have them, and return whether none is left open."""
         if (lacking := [gap for span in pause.lacking for gap in ingress.gaps_in(span)]) != pause.lacking:
-            pause.lacking, one.progress_at = lacking, now
+            pause.lacking = lacking
+            one.progress_at = now
         if now > one.progress_at + one.patience:
             one.patience = REQUEST_INTERVAL
             for publisher, epoch, first, last in lacking:

@@ -53,7 +53,10 @@ class LinkReplay:
     """One offer to replay a topic up to its present end, and the frames that must not overtake that replay."""
 
     def __init__(self, state: TopicState, store: TopicStore, id: int, max_frame_bytes: int) -> None:
-        self.state, self._store, self.id, self._max_frame_bytes = state, store, id, max_frame_bytes
+        self.state = state
+        self._store = store
+        self.id = id
+        self._max_frame_bytes = max_frame_bytes
         self._index: int | None = None
         self._end = state.ring.next_index
         had = tuple(
@@ -72,7 +75,8 @@ class LinkReplay:
         self.wanted: dict[Key, range] = {}
         self.withheld: list[bytes] | None = []
         """None if they are incomplete, so that another replay must follow."""
-        self.withheld_events, self._withheld_bytes = 0, 0
+        self.withheld_events = 0
+        self._withheld_bytes = 0
 
     def withhold(self, frames: list[bytes], events: int) -> None:
         """Keep frames for the end of the replay, while they fit. ``events`` of them are events."""
@@ -91,7 +95,9 @@ class LinkReplay:
 
     def read(self, then: Callable[[list[bytes], bool], None]) -> None:
         """Call ``then`` with the next page's frames, and with whether that page names events that this hub lacks."""
-        state, ring, index = self.state, self.state.ring, self._index
+        state = self.state
+        ring = self.state.ring
+        index = self._index
         state.expire(self._store.now())
         firsts = {one: seqs[0] for key, seqs in self.wanted.items() if (one := ring.sequences.get(*key))}
         has_ttls = state.stored and state.stored.expiring < math.inf  # only the store knows when they end
@@ -109,7 +115,8 @@ class LinkReplay:
         if state.stored and stored and (index or 0) < ring_start:
             self._store.query(read_store, partial(self._make_page, then, ring_start))
             return
-        runs, total = list[StoredRun](), 0
+        runs = list[StoredRun]()
+        total = 0
         begin = max(index or 0, ring.index_after({one: seq - 1 for one, seq in firsts.items()}))
         for at, one, first, frames in ring.runs(begin, MAX_READ_EVENTS, MAX_READ_BYTES):
             total += (size := sum(map(len, frames)))

@@ -53,7 +53,8 @@ class LinkedTopic(OrderedIngress):
             self.ack_past_gap(key, newest + 1, seq - 1)  # such a publisher answers no requests for events
 
     def _request(self, key: Key, first: int, last: int) -> None:
-        context, peer = self._context, self.state.publishers.get(key)
+        context = self._context
+        peer = self.state.publishers.get(key)
         answers = peer is not None and context.directory.can_gossip(peer) and context.directory.is_reachable(peer)
         source = peer if answers else None
         self.repairs.request(key, first, last, source, (), [hub.peer for hub in context.sessions.hubs()])
@@ -93,7 +94,9 @@ class LinkedTopics(Component):
     """Sends events and heads over the links to other hubs, and runs the repairs of topics without a swarm."""
 
     def __init__(self, context: OrderingContext, scheduler: Scheduler) -> None:
-        self._context, self._topics, self._scheduler = context, context.topics, scheduler
+        self._context = context
+        self._topics = context.topics
+        self._scheduler = scheduler
         self.counts = ForwardedEvents()
         self._links: dict[int, _Link] = {}
         self._replay_ids = count()
@@ -170,7 +173,8 @@ class LinkedTopics(Component):
         if (link := self._links.get(peer)) is None:
             on_announced()
             return
-        link.is_ready, link.on_announced = True, on_announced
+        link.is_ready = True
+        link.on_announced = on_announced
         self._scheduler.schedule_flush(self)
 
     def on_hub_announced(self, peer: int) -> None:
@@ -234,7 +238,8 @@ class LinkedTopics(Component):
                 self._announce(link, topic)
 
     def _send_events(self, peer: int, link: _Link) -> None:
-        heads, link.heads = link.heads, {}
+        heads = link.heads
+        link.heads = {}
         if not self._context.lagging.try_send(peer, [HeadMessage(*key, seq).frame() for key, seq in heads.items()]):
             for topic, _, _ in heads:
                 self._announce(link, topic)
@@ -247,7 +252,8 @@ class LinkedTopics(Component):
         if sent < len(link.frames):
             link.unannounced |= link.topics
             self._scheduler.schedule_flush(self)
-        link.frames, link.topics = [], {}
+        link.frames = []
+        link.topics = {}
 
     def _send_heads(self, peer: int, link: _Link) -> None:
         lagging = self._context.lagging
@@ -257,7 +263,8 @@ class LinkedTopics(Component):
             if lagging.is_waiting(peer):
                 return
         if link.on_announced is not None and not link.unannounced:
-            callback, link.on_announced = link.on_announced, None
+            callback = link.on_announced
+            link.on_announced = None
             callback()
 
     # -- replays
@@ -327,7 +334,8 @@ class LinkedTopics(Component):
                 self._send_events(peer, link)
                 self._send_heads(peer, link)
                 self._run_replays(peer, link)
-        touched, self._touched = self._touched, {}
+        touched = self._touched
+        self._touched = {}
         for topic in touched:
             topic.flush()
             if topic.sequences.next_due() is not None:

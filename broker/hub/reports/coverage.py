@@ -73,15 +73,21 @@ class Coverage(Component, Collector):
         metrics: HubMetrics,
         clock: Clock,
     ) -> None:
-        self._receipts, self._topics, self._sessions, self._clock = receipts, topics, sessions, clock
-        self._table, self._handover, self._metrics = receipts.coverage, Handover(receipts, queries, clock), metrics
+        self._receipts = receipts
+        self._topics = topics
+        self._sessions = sessions
+        self._clock = clock
+        self._table = receipts.coverage
+        self._handover = Handover(receipts, queries, clock)
+        self._metrics = metrics
         self._due = self._search_at = self._save_at = clock.monotonic()
         self._searched: object = None
         """The inputs of the last search for broadcast topics, besides this hub's subscribers."""
         self._unsaved: set[str] = set()
         self._unsaved_offline: set[str] = set()
         """Offline subscribers cannot report again, so each update saves up to `MAX_SAVED` of their standings."""
-        self._lagging, self._omitted_topics = lagging, 0
+        self._lagging = lagging
+        self._omitted_topics = 0
         self._downloads: dict[tuple[str, str], float] = {}
         """By NodeId and topic, when each transfer that advances has last brought a piece."""
 
@@ -93,7 +99,8 @@ class Coverage(Component, Collector):
 
     def subscribers(self, topic: str) -> dict[str, Row]:
         """Return the ``name``, ``status`` and ``missing_for`` (seconds or None) of a topic's subscribers, by NodeId."""
-        rows, now = dict[str, Row](), self._clock.time()
+        rows = dict[str, Row]()
+        now = self._clock.time()
         for node_id, listing in self.topics().get(topic, Broadcast()).members.items():
             one = self._table.standings[node_id][topic]
             rows[node_id] = {"name": listing.name, "status": one.status, "missing_for": one.since and now - one.since}
@@ -101,7 +108,9 @@ class Coverage(Component, Collector):
 
     def named(self) -> tuple[list[Named], list[Named]]:
         """Return the newest missing subscribers, each once before any twice, and those that are gone or shut down."""
-        topics, listings, heard = self.topics(), self._table.listings, self._table.heard
+        topics = self.topics()
+        listings = self._table.listings
+        heard = self._table.heard
 
         def newest(by_topic: dict[str, dict[str, float]], state: str = "") -> Iterator[list[Named]]:
             merged = dict[str, float]()
@@ -133,10 +142,14 @@ class Coverage(Component, Collector):
 
     def update(self, *, is_final: bool = False) -> None:
         """Apply what has changed since the last update. In the final one, each topic's target is its newest event."""
-        table, files, now, late = self._table, self._receipts.files, self._clock.monotonic(), set[str]()
+        table = self._table
+        files = self._receipts.files
+        now = self._clock.monotonic()
+        late = set[str]()
         searched = len(self._topics.by_name), self._handover.shares
         if self._receipts.update_listings() or searched != self._searched or now >= self._search_at:
-            self._searched, self._search_at = searched, now + SEARCH_INTERVAL
+            self._searched = searched
+            self._search_at = now + SEARCH_INTERVAL
             self._search()
             for broadcast in table.topics.values():
                 broadcast.review_reboots()
@@ -165,7 +178,9 @@ class Coverage(Component, Collector):
 
     def _note_progress(self, now: float) -> None:
         """Find out who is catching up. Unconfirmed events count only on a topic of files, whose receipts come last."""
-        table, sessions, files = self._table, self._sessions, self._receipts.files
+        table = self._table
+        sessions = self._sessions
+        files = self._receipts.files
         self._downloads = {key: at for key, at in self._downloads.items() if now - at < STALL_SECONDS}
         for topic, nodes in table.unconfirmed.items():
             if (state := self._topics.by_name.get(topic)) and files.refresh(state) and state.file_search.has_files:
@@ -176,7 +191,8 @@ class Coverage(Component, Collector):
             waiting = (sessions[peer].node_id for peer in held_back if peer in sessions)
             advancing = chain(table.confirmed.get(topic, ()), waiting)
             broadcast.note_progress(advancing, self._clock.time(), partial(table.patience, topic))
-        table.confirmed, table.unconfirmed = {}, {}
+        table.confirmed = {}
+        table.unconfirmed = {}
 
     def _count_lagging_downloads(self) -> int:
         count = 0
@@ -187,7 +203,8 @@ class Coverage(Component, Collector):
 
     def _search(self) -> None:
         """Choose among the topics of shared patterns, which take turns in proportion to their subscribers."""
-        table, weights = self._table, defaultdict[str, float](float)
+        table = self._table
+        weights = defaultdict[str, float](float)
         for pattern, count in self._handover.patterns().items():
             if count > 1 and not pattern.startswith(HUB_TOPIC_PREFIXES):
                 states = self._topics.matching([pattern])
@@ -204,13 +221,15 @@ class Coverage(Component, Collector):
         self._metrics.label_broadcasts({topic: len(one.members) for topic, one in table.topics.items()})
 
     def _is_omitted(self, topic: str, node_id: str, index: int) -> bool:
-        state, omissions = self._topics.by_name.get(topic), self._lagging.omissions
+        state = self._topics.by_name.get(topic)
+        omissions = self._lagging.omissions
         receivers = self._receipts.file_receivers  # which are never too late for a file
         peers = (peer for peer in self._sessions.by_node.get(node_id, ()) if not receivers.is_subscribed(peer, topic))
         return any(state and (one := omissions.get(state, peer)) and one.before > index for peer in peers)
 
     def collect(self) -> Iterator[Metric]:
-        topics, now = self.topics(), self._clock.time()
+        topics = self.topics()
+        now = self._clock.time()
         yield GaugeTable(
             "broker_coverage_subscribers",
             "Subscribers of a broadcast topic, by the status of their receipt for its newest event. Those that closed "
@@ -287,7 +306,8 @@ def _durations(subscribers: list[Named], now: float) -> Rows:
 
 def _expiry(state: TopicState | None, broadcast: Broadcast) -> float:
     """Return when the ttl of a topic's target ends. The hub knows that only of the newest stored event."""
-    stored, target = state.stored if state else None, broadcast.target
+    stored = state.stored if state else None
+    target = broadcast.target
     if stored and target and stored.stored == target.topic_index + 1 and stored.expires > REPLACED:
         return stored.expires
     return math.inf

@@ -52,7 +52,9 @@ class Handover:
     """Finds the successors of the offline subscribers of all hubs among the subscribers of this one."""
 
     def __init__(self, receipts: ReceiptService, queries: ClusterQueries, clock: Clock) -> None:
-        self._receipts, self._table, self._queries = receipts, receipts.coverage, queries
+        self._receipts = receipts
+        self._table = receipts.coverage
+        self._queries = queries
         self._due = clock.monotonic()
         self._searched: object = None
         """The inputs of the last search for successors."""

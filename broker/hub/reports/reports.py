@@ -74,10 +74,16 @@ class ReportHandler(Component):
         metrics: HubMetrics,
         clock: Clock,
     ) -> None:
-        self._transport, self._sessions, self._topics, self._receipts = transport, sessions, topics, receipts
-        self._subscriptions, self._metrics, self._clock = subscriptions, metrics, clock
+        self._transport = transport
+        self._sessions = sessions
+        self._topics = topics
+        self._receipts = receipts
+        self._subscriptions = subscriptions
+        self._metrics = metrics
+        self._clock = clock
         self._buckets: dict[int, TokenBucket] = {}
-        self._allowances, self._offsets = Allowances(), ClockOffsets()
+        self._allowances = Allowances()
+        self._offsets = ClockOffsets()
         self._early: dict[tuple[str, str], _Claim] = {}
         """Subscribers' reported event counts that exceed the hub's own, and so are not fully in the metrics yet, by
         NodeId and topic. Gossip can reach a subscriber before the hub."""
@@ -131,7 +137,8 @@ class ReportHandler(Component):
     def _retry(self, key: tuple[str, str], now: float) -> None:
         """Try again to add a subscriber's reported event counts to the metrics, which exceeded the hub's own count at
         the last attempt."""
-        claim, state = self._early[key], self._topics.by_name.get(key[1])
+        claim = self._early[key]
+        state = self._topics.by_name.get(key[1])
         if state is None or now >= claim.expires_at:
             del self._early[key]
             return
@@ -142,12 +149,14 @@ class ReportHandler(Component):
     def _credit(self, claim: _Claim, state: TopicState, reported: Counts) -> bool:
         """Add a subscriber's reported counts to the metrics, capped at what the hub itself has seen on the topic, and
         return whether an excess remains."""
-        session, totals = claim.session, state.counters.totals
+        session = claim.session
+        totals = state.counters.totals
         claim.checked_events = totals.events
         # A durable topic also has events from before this process, of unknown size.
         stored = max(0, state.ring.next_index - state.published - len(state.pending))
         # The topic's own counts are the larger ones if it began under another label.
-        events, size = max(totals.events, state.published), max(totals.bytes, state.published_bytes)
+        events = max(totals.events, state.published)
+        size = max(totals.bytes, state.published_bytes)
         counts = self._allowances.credit(
             session.node_id,
             totals.account,

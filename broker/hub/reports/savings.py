@@ -57,10 +57,14 @@ class GossipSavings(Component, Collector):
     """Measures whether gossip saves the hub any bytes on each topic."""
 
     def __init__(self, sessions: Sessions, swarms: SwarmManager, bursts: BurstChooser, clock: Clock) -> None:
-        self._sessions, self._swarms, self._bursts = sessions, swarms, bursts
+        self._sessions = sessions
+        self._swarms = swarms
+        self._bursts = bursts
         self._meters: dict[str, _Meter] = {}
         now = clock.monotonic()
-        self._poll_at, self._evaluate_at, self._log_at = now + POLL_INTERVAL, now + WINDOW, now
+        self._poll_at = now + POLL_INTERVAL
+        self._evaluate_at = now + WINDOW
+        self._log_at = now
 
     def flush(self, now: float) -> float:
         return self._poll_at
@@ -75,9 +79,11 @@ class GossipSavings(Component, Collector):
             self._warn(now)
 
     def _poll(self) -> None:
-        known, self._meters = self._meters, {}
+        known = self._meters
+        self._meters = {}
         for topic, swarm in self._swarms.by_topic.items():
-            meter, state = known.get(topic), swarm.state
+            meter = known.get(topic)
+            state = swarm.state
             if meter is None or meter.state is not state:
                 meter = _Meter(state, Totals(state.published_bytes, state.gossip_bytes, 0))
             self._meters[topic] = meter
@@ -88,7 +94,8 @@ class GossipSavings(Component, Collector):
             state.counters.totals.swarm_bytes += grown
 
     def _evaluate(self, meter: _Meter) -> None:
-        state, before = meter.state, meter.window_start
+        state = meter.state
+        before = meter.window_start
         after = meter.window_start = Totals(state.published_bytes, state.gossip_bytes, meter.sent)
         problem = None
         # A shared swarm also carries the topic between hubs, whatever it saves.
@@ -96,7 +103,8 @@ class GossipSavings(Component, Collector):
             members = [self._sessions[peer] for peer in state.gossip_subscribers if peer in self._sessions]
             unreported = sum(REPORTS not in member.registration.capabilities for member in members)
             problem = diagnose(before, after, by_gossip=len(members), unreported=unreported)
-        meter.problem, meter.suspect = problem if meter.suspect else None, problem is not None
+        meter.problem = problem if meter.suspect else None
+        meter.suspect = problem is not None
 
     def _warn(self, now: float) -> None:
         found = [f"{topic} ({EXPLANATIONS[meter.problem]})" for topic, meter in self._meters.items() if meter.problem]

@@ -73,7 +73,10 @@ class SharedRoster(StoreListener):
     def __init__(
         self, name: str | None, store: SharedStore, cluster: Cluster, clock: Clock, *, has_secret: bool
     ) -> None:
-        self._store, self._cluster, self._clock, self._has_secret = store, cluster, clock, has_secret
+        self._store = store
+        self._cluster = cluster
+        self._clock = clock
+        self._has_secret = has_secret
         self._own = _HubRecord(name)
         self._stored: dict[str, set[str]] = {}
         """The NodeIds that have a record, by hub."""
@@ -141,7 +144,9 @@ class SharedRoster(StoreListener):
                 self._changed.add(node_id)
 
     def on_commit_starting(self) -> None:
-        now, own, others = self._clock.monotonic(), self._cluster.hub, self._cluster.others
+        now = self._clock.monotonic()
+        own = self._cluster.hub
+        others = self._cluster.others
         if not self._store.failure:
             self._current_at = self._commit_at
         self._commit_at = now

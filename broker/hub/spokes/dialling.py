@@ -73,9 +73,14 @@ class Dialler(Component):
         clock: Clock,
         rng: Random,
     ) -> None:
-        self._transport, self._sessions, self._admission, self.book = transport, sessions, admission, book
-        self._clock, self._rng = clock, rng
-        self._relays, self._lookup = config.relays, config.lookup is not None
+        self._transport = transport
+        self._sessions = sessions
+        self._admission = admission
+        self.book = book
+        self._clock = clock
+        self._rng = rng
+        self._relays = config.relays
+        self._lookup = config.lookup is not None
         self._targets: dict[str, _DialTarget] = {}
         self._tokens: dict[int, str] = {}
         self._slowed: set[str] = set()
@@ -121,7 +126,8 @@ class Dialler(Component):
             if len(self._targets) >= MAX_DIAL_TARGETS:
                 raise TicketError(f"this hub dials {MAX_DIAL_TARGETS} NodeIds already; remove one with hub.undial")
             dialled = self._targets[ticket.node_id] = _DialTarget(ticket)
-        before, dialled.ticket = self._addresses(dialled.ticket), ticket
+        before = self._addresses(dialled.ticket)
+        dialled.ticket = ticket
         under_way = dialled.timer is None and dialled.token in self._tokens
         dialled.on_failure = on_failure or dialled.on_failure
         if dialled.conn is None and not (under_way and self._addresses(ticket) == before):
@@ -207,13 +213,17 @@ class Dialler(Component):
             return
         if failure is None:
             self._cancel_retry(dialled)
-            dialled.attempts, dialled.failure, dialled.token, dialled.conn = 0, None, token, conn
+            dialled.attempts = 0
+            dialled.failure = None
+            dialled.token = token
+            dialled.conn = conn
             self._record_address(dialled)
             return
         del self._tokens[token]
         if token != dialled.token:
             return  # a later attempt has replaced this one
-        dialled.conn, dialled.failure = None, failure
+        dialled.conn = None
+        dialled.failure = failure
         attempts = dialled.attempts
         dialled.attempts = min(attempts + 1, MAX_EXPONENT)
         delay = backoff_delay(self._rng.uniform, attempts, INITIAL_BACKOFF, self._max_backoff(dialled))
@@ -250,7 +260,8 @@ class Dialler(Component):
 
     def _addresses(self, ticket: Ticket) -> Ticket:
         known = self.book.find(ticket.node_id) or ticket
-        relays, hosts = ticket.relays or known.relays or self._relays, ticket.hosts or known.hosts
+        relays = ticket.relays or known.relays or self._relays
+        hosts = ticket.hosts or known.hosts
         return replace(combine(Ticket(ticket.node_id), ticket, known), relays=relays, hosts=hosts)
 
     def _schedule_retry(self, delay: float, dialled: _DialTarget) -> None:

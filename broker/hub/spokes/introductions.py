@@ -102,8 +102,14 @@ class Introductions(Component):
         rng: Random,
         sign: Callable[[bytes], bytes],
     ) -> None:
-        self._transport, self._sessions, self._calls, self._admission = transport, sessions, calls, admission
-        self._metrics, self._scheduler, self._clock, self._rng = metrics, scheduler, clock, rng
+        self._transport = transport
+        self._sessions = sessions
+        self._calls = calls
+        self._admission = admission
+        self._metrics = metrics
+        self._scheduler = scheduler
+        self._clock = clock
+        self._rng = rng
         self._sign = sign
         self._pending: dict[str, _PendingIntroduction] = {}
         self._grants: dict[tuple[str, str], _IssuedGrant] = {}
@@ -271,7 +277,8 @@ class Introductions(Component):
     def on_access_changed(self, change: AccessChange) -> None:
         """Revoke the permissions for direct calls between spokes, and end the direct connections, that the changed
         access rules no longer allow."""
-        admission, now = self._admission, self._clock.monotonic()
+        admission = self._admission
+        now = self._clock.monotonic()
         if (affected := change.affected) is not None and not affected:
             return
         # Evaluated lazily, because revoking a node also removes its other grants.
@@ -296,7 +303,8 @@ class Introductions(Component):
     def _revoke_unknown_grants(self, session: Session) -> None:
         """End a spoke's direct connections that another hub, or an earlier run of this one, has set up. What their
         grants allow is not known here."""
-        own, reason = session.node_id, "permissions have changed; request a new introduction"
+        own = session.node_id
+        reason = "permissions have changed; request a new introduction"
         for other in session.introduced:
             if (own, other) not in self._grants and (other, own) not in self._grants:
                 session.introduced -= {other}

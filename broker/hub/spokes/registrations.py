@@ -129,11 +129,22 @@ class Registrations(Component):
     ) -> None:
         self._on_moved = on_moved
         self._store = store
-        self._endpoint, self._sessions, self._calls, self._admission = endpoint, sessions, calls, admission
-        self._limits, self._dialler, self._swarms, self._transport = limits, dialler, swarms, transport
-        self._name, self._intercept, self._on_registered = config.name or UNNAMED, intercept, on_registered
-        self._addrs, self._hosts = addrs, tuple(dict.fromkeys(filter(is_host, config.advertise)))
-        self._relays, self._clock, self._on_hub_registered = config.relays, clock, on_hub_registered
+        self._endpoint = endpoint
+        self._sessions = sessions
+        self._calls = calls
+        self._admission = admission
+        self._limits = limits
+        self._dialler = dialler
+        self._swarms = swarms
+        self._transport = transport
+        self._name = config.name or UNNAMED
+        self._intercept = intercept
+        self._on_registered = on_registered
+        self._addrs = addrs
+        self._hosts = tuple(dict.fromkeys(filter(is_host, config.advertise)))
+        self._relays = config.relays
+        self._clock = clock
+        self._on_hub_registered = on_hub_registered
         self._max_block = min(config.topics.max_block, MAX_BLOCK_SECONDS)
         self._other_names = LimitedLog("more than %d devices use another name; no more are logged for %d s")
         self.controls = {"hub.register": self.on_register, "hub.error": _on_peer_error, "hub.ping": self._on_ping}
@@ -185,7 +196,8 @@ class Registrations(Component):
         self._on_registered(session)
 
     def _warn_of_other_name(self, session: Session) -> None:
-        claimed, recorded = session.registration.name, session.permissions.name
+        claimed = session.registration.name
+        recorded = session.permissions.name
         if recorded not in (None, claimed) and is_name(claimed):
             text = (
                 "the device %s calls itself %s. If its key was copied to another device, delete the copy, because both "
@@ -246,7 +258,8 @@ class Registrations(Component):
         The spoke is told of those that are refused. A recorded name replaces the one that the spoke claims."""
         if (name := session.permissions.name) is not None:
             session.registration = replace(session.registration, name=name)
-        registration, grant = session.registration, session.permissions
+        registration = session.registration
+        grant = session.permissions
         allowed = tuple(one for one in registration.operations if grant.may("offer", one.id))
         if len(allowed) < len(registration.operations):
             for one in registration.operations:

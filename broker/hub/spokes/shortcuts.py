@@ -77,7 +77,10 @@ class ShortcutGrants(Component):
         scheduler: Scheduler,
     ) -> None:
         self._scheduler = scheduler
-        self._sessions, self._calls, self._introductions, self._metrics = sessions, calls, introductions, metrics
+        self._sessions = sessions
+        self._calls = calls
+        self._introductions = introductions
+        self._metrics = metrics
         self._strict_limit = _strict_limit(config)
         self._callers: dict[int, _ShortcutCaller] = {}
         self._changed = False
@@ -129,7 +132,8 @@ class ShortcutGrants(Component):
             reason = str(error or "the caller's scopes changed")
             self._sessions.send(session.peer, "hub.shortcut", {"ref": request.ref, "refused": reason})
             return
-        introduction, caller = answer.result(), self._callers.setdefault(session.peer, _ShortcutCaller())
+        introduction = answer.result()
+        caller = self._callers.setdefault(session.peer, _ShortcutCaller())
         caller.balances, callee = request.balances, introduction["id"]
         offered = self._direct_operations(callee, caller.balances, self._providers)
         operations = {id: count for id, count in offered.items() if session.permissions.may("call", id)}
@@ -235,10 +239,12 @@ class ShortcutGrants(Component):
         The report is trusted only for operations that the hub allowed this spoke to call directly, since it could have
         made those calls through the hub too.
         """
-        report, caller = CallReport.read(detail), self._callers.get(session.peer)
+        report = CallReport.read(detail)
+        caller = self._callers.get(session.peer)
         if caller is None:
             return
-        caller.in_flight, longest = report.open, self._calls.limits.max_timeout
+        caller.in_flight = report.open
+        longest = self._calls.limits.max_timeout
         for number, us in enumerate(report.us, 1) if report.operation in caller.reportable else ():
             trace = report.last if number == len(report.us) else ""
             self._metrics.call_ended(report.operation, report.code, min(us / 1e6, longest), trace)

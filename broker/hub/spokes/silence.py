@@ -50,8 +50,12 @@ class SilenceWatch(Component, Collector):
         is_draining: Callable[[], bool],
         on_changed: Callable[[Session, Liveness], None],
     ) -> None:
-        self._transport, self._sessions, self._clock = transport, sessions, clock
-        self._absent_after, self._is_draining, self._on_changed = absent_after, is_draining, on_changed
+        self._transport = transport
+        self._sessions = sessions
+        self._clock = clock
+        self._absent_after = absent_after
+        self._is_draining = is_draining
+        self._on_changed = on_changed
         self._silent: dict[int, Session] = {}
         self._next_poll = 0.0
         self._may_have_restarts = False
@@ -98,14 +102,17 @@ class SilenceWatch(Component, Collector):
 
     def _on_silent(self, session: Session, seconds: float, now: float) -> None:
         if session.silent_since is None:
-            self._silent[session.peer], session.silent_since = session, now - seconds
+            self._silent[session.peer] = session
+            session.silent_since = now - seconds
         if seconds >= self._absent_after and session.liveness is not Liveness.ABSENT:
             log.info("spoke %s has sent nothing for %.0f s; its connection stays open for now", session.label, seconds)
-            session.absent_since, self._may_have_restarts = now, True
+            session.absent_since = now
+            self._may_have_restarts = True
         self._set(session, Liveness.ABSENT if seconds >= self._absent_after else Liveness.SILENT)
 
     def _set(self, session: Session, liveness: Liveness) -> None:
-        before, session.liveness = session.liveness, liveness
+        before = session.liveness
+        session.liveness = liveness
         if liveness is not before:
             self._on_changed(session, before)
 

@@ -29,13 +29,15 @@ class LateRanges:
     """
 
     def __init__(self, ranges: Sequence[Sequence[int]], newest: float) -> None:
-        self.ranges, self._newest = [(begin, end) for begin, end in ranges], newest
+        self.ranges = [(begin, end) for begin, end in ranges]
+        self._newest = newest
 
     def add(self, runs: Sequence[StoredRun], begin: int, end: int) -> bool:
         """Take note of the rows that fill the log from the offset ``begin`` to before ``end``, and return whether the
         ranges have changed."""
         times = {run.at for run in runs}
-        is_late, self._newest = min(times) < self._newest, max(self._newest, *times)
+        is_late = min(times) < self._newest
+        self._newest = max(self._newest, *times)
         if len(times) > 1:
             in_order = [run.at for run in sorted(runs, key=lambda run: run.offsets[-1])]
             is_late |= in_order != sorted(in_order)

@@ -23,7 +23,9 @@ class Compaction:
     """Runs `broker.hub.store.StoreEngine.compact` one step at a time, so that a commit waits for one at most."""
 
     def __init__(self, engine: StoreEngine, worker: StoreWorker, clock: Clock) -> None:
-        self._engine, self._worker, self._clock = engine, worker, clock
+        self._engine = engine
+        self._worker = worker
+        self._clock = clock
         self._alarm = Alarm(clock, self._step)
         self._is_busy = self._is_wanted = False
         self._is_stopped = not engine.persistent

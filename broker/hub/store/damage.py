@@ -51,7 +51,8 @@ def intact_rowids(db: sqlite3.Connection, table: str, start: int) -> Iterator[in
             if (earlier := seek(middle := (low + high) // 2)) is None:
                 low = middle
             else:
-                high, found = middle, earlier
+                high = middle
+                found = earlier
         if not found:
             return
         yield found[0]

@@ -30,7 +30,8 @@ class EarlyEvents:
     what the topic's gossip swarm holds back."""
 
     def __init__(self, store: TopicStore, topic: str) -> None:
-        self._store, self._topic = store, topic
+        self._store = store
+        self._topic = topic
         self._seqs: dict[Key, deque[int]] = {}
 
     def put(self, events: Iterable[tuple[Key, int, bytes]]) -> None:

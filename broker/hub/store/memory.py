@@ -23,7 +23,8 @@ __all__ = ["MemoryStore", "take_bytes"]
 
 K = TypeVar("K")
 V = TypeVar("V")
-_END, _LAST = attrgetter("end"), attrgetter("last")
+_END = attrgetter("end")
+_LAST = attrgetter("last")
 MAX_SCANNED_ROWS: Final = 20_000
 """Number of rows after which a read of the log stops at the end of the block, because it runs on the event loop."""
 

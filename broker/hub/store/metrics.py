@@ -18,10 +18,12 @@ class StoreMetrics(Collector):
     """A Prometheus collector for the store's size, commits, errors and removed events."""
 
     def __init__(self, store: TopicStore, clock: Clock) -> None:
-        self._store, self._clock = store, clock
+        self._store = store
+        self._clock = clock
 
     def collect(self) -> Iterator[Metric]:
-        store, retention = self._store, self._store.retention
+        store = self._store
+        retention = self._store.retention
         store.now()
         running = 0.0 if store.commit_started is None else self._clock.monotonic() - store.commit_started
         for name, text, value in (

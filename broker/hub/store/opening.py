@@ -119,7 +119,8 @@ async def wait_for_redis(url: str) -> None:
     Raises:
         RedisFails: The wait has timed out, or cannot help, as with a wrong password or an untrusted certificate.
     """
-    started, logged = time.monotonic(), ""
+    started = time.monotonic()
+    logged = ""
     async with contextlib.aclosing(Server(url)) as server:
         from redis.exceptions import BusyLoadingError  # `Server` has checked that redis-py is installed
 

@@ -124,8 +124,11 @@ class Policies:
     def _compare(self, last: Rules, topics: Iterable[str]) -> None:
         """Compare the configured retention rules with the ``last`` start's, and warn about stored topics that would now
         lose events. A rule that was merely removed from the config stays in force."""
-        configured, missing, changed = self._configured, Counter[str](), Counter[str]()
-        shortened, both = [], {**last, **configured}
+        configured = self._configured
+        missing = Counter[str]()
+        changed = Counter[str]()
+        shortened = []
+        both = {**last, **configured}
         for topic in topics if last != configured else ():
             old_rule, new_rule = (_effective_rule(rules, topic) for rules in (last, configured))
             old, new = self._policy(last, old_rule, topic), self._policy(configured, new_rule, topic)
@@ -138,7 +141,8 @@ class Policies:
             elif new_rule is not None:
                 changed[new_rule] += 1
                 shortened.append(topic)
-        self._rules, self.shortened = {**{rule: last[rule] for rule in missing}, **configured}, shortened
+        self._rules = {**{rule: last[rule] for rule in missing}, **configured}
+        self.shortened = shortened
         for rule, count in missing.items():
             log.warning(
                 'topics.retention no longer has the rule "%s" = %s. It stays in force, so that its %d stored topic(s) '

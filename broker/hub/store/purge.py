@@ -96,7 +96,9 @@ class Purge:
         read_progress: Callable[[Callable[[Progress], object]], None],
         waive_values: Callable[[Sequence[str], list[StoredTopic]], object],
     ) -> None:
-        self._store, self._retention, self._request = store, store.retention, request
+        self._store = store
+        self._retention = store.retention
+        self._request = request
         store.now()
         self._before = request.before - store.now.jump
         self._read_progress = read_progress
@@ -172,7 +174,9 @@ class Purge:
     def _trim(self, topic: StoredTopic, runs: list[StoredRun], end: int, progress: Progress) -> bool:
         """Delete a topic's events before the index ``end`` from among its oldest rows, and return whether more may
         follow."""
-        first, size, has_more = topic.first, topic.size, len(runs) == MAX_RUNS_PER_STEP
+        first = topic.first
+        size = topic.size
+        has_more = len(runs) == MAX_RUNS_PER_STEP
         needed = self._retention.consumption.first_needed(topic)
         for run in runs:
             if run.start >= end or run.at >= self._before:
@@ -193,7 +197,8 @@ class Purge:
 
     def _finish(self) -> None:
         if self._uncommitted:
-            self._pending, self._uncommitted = deque(self._uncommitted), []
+            self._pending = deque(self._uncommitted)
+            self._uncommitted = []
             self._read_progress(self._step)
             return
         log.warning(

@@ -105,7 +105,10 @@ class RedisStore:
         max_tail_bytes: int = MAX_TAIL_BYTES,
         commit_file: ConfirmedCommitFile | None = None,
     ) -> None:
-        self.url, self._hub, self._server, self._commit_file = url, hub, Server(url), commit_file
+        self.url = url
+        self._hub = hub
+        self._server = Server(url)
+        self._commit_file = commit_file
         self._history = History(self._server, PREFIX, needs_offsets=True)
         self._committer = Committer(self._server, unsafe=unsafe, replicas=replicas, max_tail_bytes=max_tail_bytes)
         self._loop = asyncio.SelectorEventLoop()
@@ -113,7 +116,8 @@ class RedisStore:
         """The thread that runs the Redis client's private event loop, because a storage engine's methods block and that
         client is asynchronous."""
         self._thread.start()
-        self.loaded, self.clock = LogUpdate(LogHead(), ()), LogClock(self._server.name, SystemClock())
+        self.loaded = LogUpdate(LogHead(), ())
+        self.clock = LogClock(self._server.name, SystemClock())
         self._head, self._eras = LogHead(), list[Era]()
         """The log as of the last update. A recovery adds its era at once."""
         self._confirmed = self._position
@@ -121,7 +125,8 @@ class RedisStore:
         self._ends: dict[str, tuple[int, int]] = {}
         """The ``created_offset`` and the next index of each topic, as of the last update."""
         self._followed = TopicTrie()
-        self._must_reload, self._is_reset = True, False
+        self._must_reload = True
+        self._is_reset = False
         self._life = self._attempt = 0
         """The id of this process among the writers, and the number of its last attempt to commit."""
         self._unconfirmed: Sequence[Argument] | None = None
@@ -274,7 +279,8 @@ class RedisStore:
 
     async def _close(self) -> None:
         """Wait until no failover can undo a confirmed commit, and tell the other hubs not to wait for this one."""
-        tail, give_up_at = self._committer.tail, time.monotonic() + STOP_LAG_TIMEOUT
+        tail = self._committer.tail
+        give_up_at = time.monotonic() + STOP_LAG_TIMEOUT
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(STOP_TIMEOUT):
                 while tail and time.monotonic() < give_up_at:
@@ -426,15 +432,20 @@ class RedisStore:
             else:
                 self._ends.pop(name, None)
         self._writers = news[2] or self._writers
-        update.eras, update.is_reset = eras, self._is_reset
-        self._head, self._eras, self._must_reload, self._is_reset = update.head, eras, False, False
+        update.eras = eras
+        update.is_reset = self._is_reset
+        self._head = update.head
+        self._eras = eras
+        self._must_reload = False
+        self._is_reset = False
         self._confirmed = self._position
         return update
 
     async def _fetch(self, counts: Mapping[str, int], end: int) -> dict[str, list[StoredRun]]:
         """Read the events that some topics have had since the last update. Return those that have the right number."""
         found: dict[str, list[StoredRun]] = {}
-        start, budget = self._head.offset, MAX_UPDATE_BYTES
+        start = self._head.offset
+        budget = MAX_UPDATE_BYTES
         while start < end and budget > 0:
             runs, start = await self._history.read_log(counts.keys(), start, end, budget)
             budget -= sum(run.size for run in runs)
@@ -447,7 +458,8 @@ class RedisStore:
         history = self._history
         while True:
             version = int(await self._server.execute(("HGET", history.key("head"), "version")) or 0)
-            topics, records = await history.topics(), await history.records("records")
+            topics = await history.topics()
+            records = await history.records("records")
             sequences = await history.sequences(list(topics))
             news, is_whole, _ = await self._poll_confirmed(version)
             if is_whole and len(news) > 1:
@@ -456,11 +468,9 @@ class RedisStore:
         for (topic, publisher, epoch), one in sequences.items():
             if (row := update.topics.get(topic, topics[topic])) and row.created_offset == topics[topic].created_offset:
                 update.sequences.setdefault(topic, {}).setdefault((publisher, epoch), one)
-        update.topics, update.records, update.is_whole = (
-            {**topics, **update.topics},
-            {**records, **update.records},
-            True,
-        )
+        update.topics = {**topics, **update.topics}
+        update.records = {**records, **update.records}
+        update.is_whole = True
         return update, news
 
     async def _read_eras(self, until: bytes | None = None) -> list[Era]:
@@ -484,7 +494,10 @@ class RedisStore:
             StoreLost: This hub must restore the log, and ``snapshot`` is None.
         """
         self._recoveries += 1
-        tail, key, repeated, reached = self._committer.tail, self._history.key, 0, 0
+        tail = self._committer.tail
+        key = self._history.key
+        repeated = 0
+        reached = 0
         attempt = f"{self._hub} {self._life} {self._attempt}" if self._unconfirmed else ""
         seen = [word for hub, entry in pairs(self._writers) for word in _attempt_and_version(hub, entry)]
         has_diverged_before = has_diverged(await self._read_eras(), *self._position)
@@ -496,8 +509,10 @@ class RedisStore:
             first = self._position[0], known, secrets.token_hex(8), self._hub, vote
             if (reply := await self._server.execute(log_script(VOTE, *first, *seen))) is None:
                 break
-            before, (recovery, version, waited, votes, versions, hubs) = version, reply
-            versions, reached = {id.decode(): int(one) for id, one in pairs(versions)}, version
+            before = version
+            recovery, version, waited, votes, versions, hubs = reply
+            versions = {id.decode(): int(one) for id, one in pairs(versions)}
+            reached = version
             if self._unconfirmed and versions.get(attempt, 0) > version:
                 tail.add(_repetition(versions.pop(attempt), self._unconfirmed))
             if known and (next_ones := tail.consecutive_after(version)):
@@ -537,10 +552,13 @@ class RedisStore:
         if self._eras and (not is_restored if has_lost is None else has_lost):
             log.error("%s has lost confirmed writes, and has gone on without this hub", self._server.name)
             self._committer.tail.discard_after(0)
-            self._head, self._must_reload, self._is_reset = LogHead(), True, True
+            self._head = LogHead()
+            self._must_reload = True
+            self._is_reset = True
         elif (end := end_of_era(eras, era)) is not None:
             self._committer.tail.discard_after(end)  # a commit that was never confirmed
-        self._eras, self._heartbeat_due = eras, 0.0
+        self._eras = eras
+        self._heartbeat_due = 0.0
 
 
 def _repetition(version: int, arguments: Sequence[Argument]) -> Commit:

@@ -55,7 +55,8 @@ class Committer:
     """
 
     def __init__(self, server: Server, *, unsafe: bool, replicas: int | None, max_tail_bytes: int) -> None:
-        self._server, self._unsafe = server, unsafe
+        self._server = server
+        self._unsafe = unsafe
         self._ignores_replicas = unsafe and replicas is None
         sentinels = None if self._ignores_replicas else server.sentinels
         self.replicas = Replicas(replicas, lambda: sentinels.endorsed_at if sentinels else math.inf)
@@ -82,8 +83,10 @@ class Committer:
         """
         if self._ignores_replicas:
             return await self._server.execute(command)
-        checks, self._checks = self._checks or await self._choose_checks(), None
-        was_failing, self.is_failing = self.is_failing, True
+        checks = self._checks or await self._choose_checks()
+        self._checks = None
+        was_failing = self.is_failing
+        self.is_failing = True
         async with self._server.connection() as connection:
             reply, info, *settings = await self._server.exchange(connection, [command, *checks])
             status = self._observe(info)

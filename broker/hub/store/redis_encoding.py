@@ -35,7 +35,8 @@ def flatten(steps: Iterable[Command]) -> list[Argument]:
 
 def commit_steps(change: LogChange, era: str) -> list[Command]:
     """Return the steps of a commit. ``era`` is the id for a new era, in case the rules differ from the log's."""
-    dumps, steps = orjson.dumps, list[Command]()
+    dumps = orjson.dumps
+    steps = list[Command]()
     if change.rules is not None:
         steps.append(("rules", era, dumps(change.rules, option=orjson.OPT_SORT_KEYS)))
     for run in change.runs:
@@ -55,7 +56,8 @@ def commit_steps(change: LogChange, era: str) -> list[Command]:
 
 def restore_steps(snapshot: LogSnapshot, head: LogHead, eras: Sequence[Era]) -> list[Command]:
     """Return the steps that give the log a hub's state."""
-    state, dumps = snapshot.state, orjson.dumps
+    state = snapshot.state
+    dumps = orjson.dumps
     records = state.records | ({LOSS_RECORD: dumps(snapshot.loss)} if snapshot.loss else {})
     fields = head._replace(lost=head.version + 1, lost_offset=head.offset + 1) if snapshot.loss else head
     commands: list[Command] = [("HSET", f"{PREFIX}:head", *one) for one in fields._asdict().items() if one[1]]
@@ -95,7 +97,8 @@ def parse_news(news: Any) -> LogUpdate:
     """Return the changes in a script's reply as an update, without events or eras."""
     (_, _, *numbers), text, _ = news
     head = LogHead._make(default if one is None else int(one) for one, default in zip(numbers, LogHead(), strict=True))
-    update, lines = LogUpdate(head, ()), iter(text.split(b"\n"))
+    update = LogUpdate(head, ())
+    lines = iter(text.split(b"\n"))
     for name, value in zip(lines, lines, strict=False):
         topic, _, field = name[1:].partition(b" ")
         if name.startswith(b"t"):

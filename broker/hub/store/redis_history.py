@@ -150,7 +150,9 @@ class History:
     """
 
     def __init__(self, server: Server, prefix: str, *, needs_offsets: bool = False) -> None:
-        self._server, self.prefix, self._needs_offsets = server, prefix, needs_offsets
+        self._server = server
+        self.prefix = prefix
+        self._needs_offsets = needs_offsets
 
     def key(self, *words: str) -> str:
         return ":".join((self.prefix, *words))

@@ -60,7 +60,8 @@ MOVE_FIELD: Final = "move"
 """The field with the id of such a move, in the log's head and in the file's `FORMER_INCARNATION_RECORD`."""
 COORDINATOR_KEY: Final = "broker:names:dealer"
 """In earlier releases, the NodeId of the hub whose consumer groups are current."""
-REMAINING_KEY, LOCK_KEY = f"{PREFIX}:migrating", f"{PREFIX}:migration"
+REMAINING_KEY = f"{PREFIX}:migrating"
+LOCK_KEY = f"{PREFIX}:migration"
 WATERMARK_MARGIN: Final = 2**32
 """More watermarks than a hub can have issued without storing them."""
 MAX_BATCH_BYTES: Final = 1_048_576
@@ -127,7 +128,9 @@ async def _write_offsets(
 ) -> int:
     # Block 0 stays empty. Its first offset stands for all the events that were removed in format 1.
     removed = {name: 0 for name, row in topics.items() if row.first}
-    newest, members, head = dict(removed), dict[str, int](), BLOCK_OFFSETS
+    newest = dict(removed)
+    members = dict[str, int]()
+    head = BLOCK_OFFSETS
 
     async def add(name: str, scores: dict[str, int]) -> None:
         words = [word for member, offset in scores.items() for word in (offset, member)]
@@ -176,8 +179,12 @@ class Migration:
     def __init__(
         self, server: Server, hub: str, recorded: int | None, commit: Callable[[LogChange], Awaitable[object]]
     ) -> None:
-        self._server, self._hub, self._recorded, self._commit = server, hub, recorded, commit
-        self._log, self._lock = History(server, PREFIX), lease.Lease(server, LOCK_KEY, secrets.token_hex(8))
+        self._server = server
+        self._hub = hub
+        self._recorded = recorded
+        self._commit = commit
+        self._log = History(server, PREFIX)
+        self._lock = lease.Lease(server, LOCK_KEY, secrets.token_hex(8))
 
     async def run(self) -> bool:
         """Return once the database has nothing but a shared log: whether this hub's history lacked confirmed commits.
@@ -211,7 +218,8 @@ class Migration:
     # The coordinator's history.
 
     async def _wait_for_earlier_hubs(self, needed: int) -> None:
-        quiet, holder = 0, None
+        quiet = 0
+        holder = None
         for _ in range(lease.POLLS_PER_TERM + needed + 2):
             quiet = 0 if (holder := await self._server.execute(("GET", LEASE_KEY))) else quiet + 1
             if quiet == needed:
@@ -247,7 +255,8 @@ class Migration:
 
     async def _as_log(self, old: History, found_format: bytes, lives: list[str]) -> list[Command]:
         """Return the commands that make a history the shared log."""
-        key, records = self._log.key, await self._records(old)
+        key = self._log.key
+        records = await self._records(old)
         if found_format == b"1":
             offset = await add_offsets(self._server, old, _corrections(records))
         else:
@@ -280,14 +289,19 @@ class Migration:
 
     async def _merge(self, hub: str) -> None:
         """Append the events of a history that the log lacks, and delete the history."""
-        old, change, size = self._history(hub), LogChange(), 0
-        topics, records, known = await old.topics(), await self._records(old), await self._records(self._log)
+        old = self._history(hub)
+        change = LogChange()
+        size = 0
+        topics = await old.topics()
+        records = await self._records(old)
+        known = await self._records(self._log)
         runs: list[StoredRun] = []
         async for run in self._lacking(old, topics, records, change.missed):
             runs.append(run._replace(offsets=range(size, size + run.events)))
             if (size := size + run.size) >= MAX_BATCH_BYTES:
                 await self._commit(LogChange(assign_offsets(runs, 0)[0], time.time()))
-                runs, size = [], 0
+                runs = []
+                size = 0
         change.runs, change.at = assign_offsets(runs, 0)[0] if runs else [], time.time()
         for pair in (LOSS_RECORD, ACCEPTED_LOSS):
             if records.get(pair, 0) > known.get(pair, 0):
@@ -306,7 +320,8 @@ class Migration:
         self, old: History, topics: Mapping[str, TopicRow], records: Records, missed: set[str]
     ) -> AsyncIterator[StoredRun]:
         """Yield the events of a history that the log lacks. Add to ``missed`` the topics that then still lack some."""
-        rows, corrections = await self._log.topics(), _corrections(records)
+        rows = await self._log.topics()
+        corrections = _corrections(records)
         names = [name for name in topics if not (name.startswith(PRESENCE_PREFIX) and name in rows)]
         theirs = await old.sequences(names)
         newest = {key: one.newest for key, one in (await self._log.sequences(names)).items()}

@@ -72,9 +72,11 @@ class Replicas:
     """
 
     def __init__(self, configured: int | None, endorsed_at: Callable[[], float] = lambda: math.inf) -> None:
-        self.configured, self._endorsed_at = configured, endorsed_at
+        self.configured = configured
+        self._endorsed_at = endorsed_at
         self._primary: bytes | None = None
-        self._online, self._needs_replica = 0, False
+        self._online = 0
+        self._needs_replica = False
         self.expected = 0
         """The number of replicas that a failover may choose from, including recently disconnected ones."""
         self.ever_seen = False
@@ -88,10 +90,13 @@ class Replicas:
             self._fewer_since = self._unconfirmed_since = math.inf
         if len(status.replicas) < self._online:
             self._disconnected_at = now
-        self._primary, self._online, self._needs_replica = status.id, len(status.replicas), status.needs_replica
+        self._primary = status.id
+        self._online = len(status.replicas)
+        self._needs_replica = status.needs_replica
         self.ever_seen |= self._online > 0
         if self._online >= self.expected or (now - self._fewer_since >= FORGET_TIME and not self.is_in_doubt(now)):
-            self.expected, self._fewer_since = self._online, math.inf
+            self.expected = self._online
+            self._fewer_since = math.inf
         else:
             self._fewer_since = min(self._fewer_since, now)
 

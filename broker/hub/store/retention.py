@@ -142,8 +142,11 @@ class Retention:
     def __init__(
         self, store: _Store, max_bytes: int, stored: Mapping[str, TopicRow], policies: Policies, clock: Clock
     ) -> None:
-        self._store, self._max_bytes, self._clock = store, max_bytes, clock
-        self.policies, self.limits = policies, policies.limits
+        self._store = store
+        self._max_bytes = max_bytes
+        self._clock = clock
+        self.policies = policies
+        self.limits = policies.limits
         self.consumption = Consumption(store.topics)
         self.find_file: Callable[[StoredTopic], KeptSearch | None] = lambda _: None
         """Returns the read that finds the topic index from which a topic's files are kept, if it may have any."""
@@ -284,7 +287,9 @@ class Retention:
 
         A hub that has just started has yet to find the spared last values, and a group may read one before that.
         """
-        age, now, has_rule = RetentionPolicy().age, self._store.now(), self.policies.has_rule
+        age = RetentionPolicy().age
+        now = self._store.now()
+        has_rule = self.policies.has_rule
         return [
             run
             if run.at + age > now or has_rule(run.topic)
@@ -520,8 +525,10 @@ class Retention:
         """Log warnings about deleted events that the operator may not expect: those deleted for lack of space or by a
         shortened retention policy, dead letters, and events that a consumer group had not acknowledged."""
         self._report_overdue()
-        deleted, self._unreported = self._unreported, Counter()
-        groups, self._unacknowledged = self._unacknowledged, Counter()
+        deleted = self._unreported
+        self._unreported = Counter()
+        groups = self._unacknowledged
+        self._unacknowledged = Counter()
         if deleted or groups:
             self._report_at = self._clock.monotonic() + REPORT_INTERVAL
         if deleted:
@@ -534,7 +541,9 @@ class Retention:
     def _report_overdue(self) -> None:
         """End the retention check that follows the hub's start, and warn if it deleted many events, since the system
         date may be wrong."""
-        overdue, self._overdue, self._unchecked = self._overdue, Counter(), set()
+        overdue = self._overdue
+        self._overdue = Counter()
+        self._unchecked = set()
         if overdue and overdue.total() >= min(MANY_EVENTS, LARGE_SHARE * self._stored_at_start):
             log.warning(
                 "retention deleted %d of %d stored events, which were too old when the hub started: %s. If you did not "
@@ -548,7 +557,8 @@ class Retention:
         if self._store.topics.get(topic.name) is not topic or not self.is_active:
             return
         policy = topic.policy
-        first, size = topic.first, topic.size
+        first = topic.first
+        size = topic.size
         now = self._store.now()
         needed = self.consumption.first_needed(topic)
         takes_awaited = shortage is not None and shortage.takes_awaited
@@ -584,7 +594,8 @@ class Retention:
             if len(check.runs) == check.rows or topic.stored != check.stored:
                 self._soon[topic.name] = None
             elif topic.size:  # the engine has lost the topic's last rows
-                topic.size, topic.removed_offset = 0, topic.last_offset
+                topic.size = 0
+                topic.removed_offset = topic.last_offset
         if check.is_for_size:
             begins_with_file = check.file is not None and topic.first <= check.file <= max(oldest, topic.first)
             self.consumption.on_searched(topic, has_files=check.file is not None, begins_with_file=begins_with_file)
@@ -625,7 +636,9 @@ class Retention:
         """Schedule a topic's next check for when its oldest stored row becomes too old or expires."""
         age = 0 if self.consumption.is_pinned(topic.name) else topic.policy.age
         if oldest.end == topic.first + 1 and self._spares_last(topic, oldest):
-            topic.aged, topic.aged_at, age = oldest.end, oldest.at + age, 0
+            topic.aged = oldest.end
+            topic.aged_at = oldest.at + age
+            age = 0
             self._spared.put(topic.name, topic.size)
             self._store.on_spared(topic)
         due = self._due[topic.name] = min(oldest.at + (age or math.inf), oldest.expires or math.inf)

@@ -26,7 +26,8 @@ class LogClock:
     """One hub's estimate of the log's time, which any thread may read. Until the first reading it is the hub's date."""
 
     def __init__(self, server: str, clock: SystemClock) -> None:
-        self._server, self._clock = server, clock
+        self._server = server
+        self._clock = clock
         self._origin = clock.time() - self.uptime()
         self.jump = 0.0
         """Seconds by which the server's date is ahead of the log's time."""
@@ -42,13 +43,16 @@ class LogClock:
         return self._clock.monotonic() + self._clock.suspended()
 
     def now(self) -> float:
-        date, estimate = self._clock.time(), self._origin + self.uptime()
+        date = self._clock.time()
+        estimate = self._origin + self.uptime()
         return date if abs(date - estimate) < PRECISION else estimate
 
     def on_read(self, reading: float, jump: float, asked_at: float) -> None:
         """Correct the estimate by as little as a reading requires that was requested at the `uptime` ``asked_at``."""
-        self._origin, self.jump = min(max(self._origin, reading - self.uptime()), reading - asked_at), jump
-        before, self._skew = self._skew, self._clock.time() - self.now() - jump
+        self._origin = min(max(self._origin, reading - self.uptime()), reading - asked_at)
+        self.jump = jump
+        before = self._skew
+        self._skew = self._clock.time() - self.now() - jump
         if abs(self._skew) > MAX_SKEW >= abs(before):
             log.warning(
                 "this hub's clock differs by %+.0f s from that of %s, by which events are dated: correct the wrong one",

@@ -21,7 +21,8 @@ class SharedTopic(StoredTopic):
 
     def __init__(self, name: str, tail: Tail, policy: RetentionPolicy, row: TopicRow) -> None:
         super().__init__(name, tail, policy, row)
-        self._logged_first, self._logged_expires = row.first, row.expires
+        self._logged_first = row.first
+        self._logged_expires = row.expires
         self.freed: dict[int, int] = {}
         """The bytes of each of this hub's trims that the log lacks yet, by the first index that it left."""
         self.publishers: Collection[tuple[str, str]] = ()
@@ -70,20 +71,24 @@ class SharedTopic(StoredTopic):
                 change.forgotten[key] = sequence
             else:
                 change.removed[key] = sequence.removed
-        self._writing, self.sequences = (self.sequences, 0), {}
+        self._writing = (self.sequences, 0)
+        self.sequences = {}
 
     def on_row(self, row: TopicRow, runs: list[StoredRun], *, has_grown: bool) -> bool:
         """Adopt the log's row, after the ring has followed it. Return whether another hub has removed events."""
         is_trimmed = row.first > self.first
         if row.first >= self.first:
-            self.first, self.removal_reason = row.first, row.removal_reason
+            self.first = row.first
+            self.removal_reason = row.removal_reason
         if self.freed:
             self.freed = {first: size for first, size in self.freed.items() if first > row.first}
         if has_grown or self.expires == self._logged_expires:
             self.expires = row.expires
         self.size = max(0, row.size - sum(self.freed.values()))
-        self._logged_first, self._logged_expires = row.first, row.expires
-        self.last_offset, self.created_offset = row.last_offset, row.created_offset
+        self._logged_first = row.first
+        self._logged_expires = row.expires
+        self.last_offset = row.last_offset
+        self.created_offset = row.created_offset
         self.removed_offset = max(self.removed_offset, row.removed_offset)
         for run in runs:
             if run.expires:

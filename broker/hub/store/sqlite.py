@@ -80,7 +80,8 @@ class SqliteStore:
     persistent = True
 
     def __init__(self, path: Path, *, read_only: bool = False) -> None:
-        self.path, self._read_only = path, read_only
+        self.path = path
+        self._read_only = read_only
         self._db: sqlite3.Connection | None = None
         self._reader: SqliteReader | None = None
         self._writer = SqliteWriter(path.name)
@@ -90,7 +91,8 @@ class SqliteStore:
         self.format = FORMAT
         """The format of the file, once it is open."""
         self._mode = "ro" if read_only else "rwc"
-        self._wal, self._damaged = Path(f"{path.resolve()}-wal"), Path(f"{path.resolve()}.damaged")
+        self._wal = Path(f"{path.resolve()}-wal")
+        self._damaged = Path(f"{path.resolve()}.damaged")
         self._ballast = Ballast(self._wal.parent)
         self._inodes: tuple[int | None, int | None] = None, None
         """The inodes of the open database and its write-ahead log."""
@@ -267,7 +269,9 @@ class SqliteStore:
         return shutil.disk_usage(self._wal.parent).free
 
     def _upgrade(self, db: sqlite3.Connection) -> None:
-        name, old, began = self.path.name, self.format, time.monotonic()
+        name = self.path.name
+        old = self.format
+        began = time.monotonic()
         log.warning("upgrading %s (%d MB) from format %d to %d", name, _stat(self.path)[1] // 10**6, old, FORMAT)
         try:
             missing = self._rewrite(db, keep=False)
@@ -297,7 +301,8 @@ class SqliteStore:
         """
         self._check_inode()
         path = self.path.resolve()
-        new, needed = Path(f"{path}.new"), space_for_copy(db)
+        new = Path(f"{path}.new")
+        needed = space_for_copy(db)
         try:
             new.unlink(missing_ok=True)
             if not empty_wal(db):
@@ -407,7 +412,10 @@ class SqliteStore:
         self._disconnect()
 
     def _disconnect(self) -> None:
-        db, self._db, self._reader, self._inodes = self._db, None, None, (None, None)
+        db = self._db
+        self._db = None
+        self._reader = None
+        self._inodes = (None, None)
         if db is not None:
             self._checkpoint.close(db)
 
@@ -497,7 +505,8 @@ def _unused_bytes(db: sqlite3.Connection) -> int:
 
 
 def _is_full(error: BaseException) -> bool:
-    code, number = getattr(error, "sqlite_errorcode", None), getattr(error, "errno", None)
+    code = getattr(error, "sqlite_errorcode", None)
+    number = getattr(error, "errno", None)
     return code == sqlite3.SQLITE_FULL or number in (errno.ENOSPC, errno.EDQUOT)
 
 

@@ -152,7 +152,8 @@ def copy_store(source: Path, target: Path) -> int:
 
 def _copy_runs(db: sqlite3.Connection, rows: str) -> Iterator[None]:
     """Copy the rows of events that the query ``rows`` selects, and yield after each chunk of them."""
-    insert, begin = f"INSERT OR IGNORE INTO main.run {rows} AND", 0
+    insert = f"INSERT OR IGNORE INTO main.run {rows} AND"
+    begin = 0
     while begin < MAX_ROWID:
         try:
             after = f"SELECT rowid FROM old.run WHERE rowid > ? ORDER BY rowid LIMIT 1 OFFSET {CHUNK_ROWS}"
@@ -180,7 +181,9 @@ def _complete_offsets(db: sqlite3.Connection) -> None:
     head = block_end(newest) + BLOCK_OFFSETS
     db.execute("UPDATE head SET head = ?", (head,))
     db.execute(_SET_OFFSETS, (head - 1,))
-    late, latest, begin = LateRanges([], 0.0), 0.0, 0
+    late = LateRanges([], 0.0)
+    latest = 0.0
+    begin = 0
     for offset, at in db.execute("SELECT offset, CAST(coalesce(at, 0) AS REAL) FROM run ORDER BY offset"):
         end = block_end(offset)
         if at < latest:

@@ -146,7 +146,9 @@ class SqliteReader:
         """Return the row ids of a page of the log, and the offset at which it ends."""
         search = _LogSearch(self, topics)
         rowids: list[int] = []
-        at, size, limit = start, 0, FEW_ROWS
+        at = start
+        size = 0
+        limit = FEW_ROWS
         while at < end and topics:
             found, sizes, at = search.next_rows(at, end, limit)
             totals = list(accumulate(sizes, initial=size))
@@ -250,14 +252,16 @@ class _LogSearch:
     """
 
     def __init__(self, reader: SqliteReader, topics: Set[str]) -> None:
-        self._reader, self._topics = reader, topics
+        self._reader = reader
+        self._topics = topics
         self._spare_rows = len(topics) - 1
         """The number of rows that the scan may still pass over."""
 
     def next_rows(self, start: int, end: int, limit: int) -> tuple[list[int], list[int], int]:
         """Look at up to ``limit`` rows between two offsets. Return the ids and the sizes of those that match, and the
         offset at which to continue."""
-        reader, topics = self._reader, self._topics
+        reader = self._reader
+        topics = self._topics
         within = "offset >= ? AND offset < ? ORDER BY offset LIMIT ?"
         if self._spare_rows > 0:
             source = f"(SELECT offset, CAST(coalesce(size, 0) AS INTEGER) size, topic FROM run WHERE {within})"
@@ -335,8 +339,11 @@ def _decode_plain(rowids: list[int], end: int, *columns: Any) -> PlainPage | Non
     if None in columns:
         return None
     topics, starts, counts, slots = map(orjson.loads, columns[:4])
-    heads, parts = columns[4].split(b"|"), struct.Struct(columns[5]).unpack(columns[6])
-    checksums, lengths, frames = parts[::3], parts[1::3], list(parts[2::3])
+    heads = columns[4].split(b"|")
+    parts = struct.Struct(columns[5]).unpack(columns[6])
+    checksums = parts[::3]
+    lengths = parts[1::3]
+    frames = list(parts[2::3])
     if not len(rowids) == len(topics) == len(heads) == len(frames):
         return None
     if tuple(map(zlib.crc32, frames, map(zlib.crc32, lengths, map(zlib.crc32, heads)))) != checksums:
@@ -366,10 +373,15 @@ def _decode(rows: list[list[Any]], packed: bytes) -> list[StoredRun]:
         if not (0 < events <= BLOCK_OFFSETS and type(topic) is type(publisher) is type(epoch) is str):
             raise ValueError("damaged header")
         # The operators refuse values of other types.
-        start, first, frames = (end | 0) - events, (last | 0) - events + 1, []
+        start = (end | 0) - events
+        first = (last | 0) - events + 1
+        frames = []
         if length:
             frames = unpack_frames(packed[begin : (begin := begin + length)], start, publisher, epoch, first, events)
-        size, watermark, at, expires = size | 0, watermark | 0, at + 0.0, expires + 0.0 if expires else 0.0
+        size = size | 0
+        watermark = watermark | 0
+        at = at + 0.0
+        expires = expires + 0.0 if expires else 0.0
         row = topic, start, publisher, epoch, first, events, size, watermark, at, expires, frames, offsets
         runs.append(tuple.__new__(StoredRun, row))  # three times as fast as the constructor
     if begin != len(packed):

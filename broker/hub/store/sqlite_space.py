@@ -35,7 +35,8 @@ class Ballast:
     """Holds disk space in a file without a name, because SQLite needs some even to delete."""
 
     def __init__(self, directory: Path) -> None:
-        self._directory, self.size = directory, 0
+        self._directory = directory
+        self.size = 0
         self._file: IO[bytes] | None = None
 
     def grow(self, size: int) -> None:
@@ -53,7 +54,8 @@ class Ballast:
         """Return the space to the file system."""
         if self._file is not None:
             self._file.close()
-        self._file, self.size = None, 0
+        self._file = None
+        self.size = 0
 
 
 class Compactor:
@@ -87,14 +89,20 @@ class Compactor:
 
     def step(self, db: sqlite3.Connection) -> bool:
         """Do a little of the work, and return whether more remains. An error ends the series of steps."""
-        spare, self._spare_pages = self._spare_pages, None
-        packing, self._packing = self._packing, range(0)
-        page, free = pragma(db, "page_size"), pragma(db, "freelist_count")
+        spare = self._spare_pages
+        self._spare_pages = None
+        packing = self._packing
+        self._packing = range(0)
+        page = pragma(db, "page_size")
+        free = pragma(db, "freelist_count")
         if spare is None:
-            spare, self.written_bytes = min(MAX_SPARE_BYTES, 2 * self.written_bytes) // page, 0
+            spare = min(MAX_SPARE_BYTES, 2 * self.written_bytes) // page
+            self.written_bytes = 0
             used = (pragma(db, "page_count") - free) * page
             if self._wasted_bytes >= max(MIN_FREED_BYTES, used // WASTE_SHARE):
-                packing, self._sparse, self._wasted_bytes = self._sparse, range(0), 0
+                packing = self._sparse
+                self._sparse = range(0)
+                self._wasted_bytes = 0
             elif free < 2 * spare + MIN_FREED_BYTES // page:
                 return False
         if packing:

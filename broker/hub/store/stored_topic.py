@@ -80,10 +80,17 @@ class StoredTopic:
     )  # fmt: skip
 
     def __init__(self, name: str, tail: Tail, policy: RetentionPolicy, row: TopicRow) -> None:
-        self.name, self.tail, self.policy = name, tail, policy
-        self.first, self.size, self.removal_reason, self.expires = row.first, row.size, row.removal_reason, row.expires
-        self.last_offset, self.removed_offset = row.last_offset, row.removed_offset
-        self.created_offset, self.forgot = row.created_offset, row.forgot
+        self.name = name
+        self.tail = tail
+        self.policy = policy
+        self.first = row.first
+        self.size = row.size
+        self.removal_reason = row.removal_reason
+        self.expires = row.expires
+        self.last_offset = row.last_offset
+        self.removed_offset = row.removed_offset
+        self.created_offset = row.created_offset
+        self.forgot = row.forgot
         self.aged, self.aged_at = 0, 0.0
         """The index after the latest event that retention has spared as the last value, and when that became too old.
         Consumer groups regard it as deleted. Neither is stored, because retention finds them again."""
@@ -119,7 +126,8 @@ class StoredTopic:
     def write(self, batch: WriteBatch) -> None:
         """Add the topic's new rows, deletions and metadata to a commit. Then call `on_committed` or
         `on_commit_failed`."""
-        size, last_offset = self.size, self.runs[-1].offsets[-1] if self.runs else self.last_offset
+        size = self.size
+        last_offset = self.runs[-1].offsets[-1] if self.runs else self.last_offset
         for run in self.runs:
             size += run.size
         fields = (
@@ -132,15 +140,20 @@ class StoredTopic:
             batch.cuts[self.name] = self._cut
         for key, row in self.sequences.items():
             batch.sequences[key] = None if isinstance(row, int) else row
-        self._writing, self.sequences, self._cut = (self.sequences, self._cut), {}, 0
+        self._writing = (self.sequences, self._cut)
+        self.sequences = {}
+        self._cut = 0
 
     def on_commit_failed(self) -> None:
         sequences, cut = self._writing
-        self.sequences, self._cut = sequences | self.sequences, max(self._cut, cut)
+        self.sequences = sequences | self.sequences
+        self._cut = max(self._cut, cut)
 
     def on_committed(self) -> list[StoredRun]:
         """Record that the running commit has succeeded, and return the topic's rows that it stored."""
-        runs, self.runs, self._writing = self.runs, [], ({}, 0)
+        runs = self.runs
+        self.runs = []
+        self._writing = ({}, 0)
         for run in runs:
             self.size += run.size
             if run.expires:
@@ -152,10 +165,12 @@ class StoredTopic:
     def remove(self, run: StoredRun, end: int, reason: str) -> None:
         """Delete the events in ``run``, the topic's oldest stored row, that lie before log position ``end``. A partly
         deleted row keeps its bytes until the rest is deleted."""
-        self.first, self.removal_reason = end, reason
+        self.first = end
+        self.removal_reason = reason
         self.removed_offset = max(self.removed_offset, *run.offsets[end - 1 - run.start : end - run.start], -1)
         if end == run.end:
-            self.size, self._cut = self.size - run.size, end
+            self.size = self.size - run.size
+            self._cut = end
         self.removed.append((run, end))
 
     def has_last(self, now: float) -> bool:

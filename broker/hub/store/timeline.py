@@ -82,7 +82,9 @@ class Timeline:
     def __init__(
         self, clock: Clock, state: StoreState, *, save: Callable[[Any], None], on_trusted: Callable[[], None]
     ) -> None:
-        self._clock, self._save, self._on_trusted = clock, save, on_trusted
+        self._clock = clock
+        self._save = save
+        self._on_trusted = on_trusted
         self._suspended: Callable[[], float] = getattr(clock, "suspended", float)
         """A function that returns the seconds for which the machine has been suspended, which count towards stored
         events' age. A simulated clock has none."""
@@ -123,13 +125,16 @@ class Timeline:
             self._record()
 
     def __call__(self) -> float:
-        date, monotonic = self._clock.time(), self._clock.monotonic()
+        date = self._clock.time()
+        monotonic = self._clock.monotonic()
         offset = date - monotonic - self._suspended()
-        step, self._offset = offset - self._offset, offset
+        step = offset - self._offset
+        self._offset = offset
         if abs(step) > MAX_STEP:
             self._on_jump(step, date, monotonic)
         elif self.jumped_at is not None and monotonic - self.jumped_at >= TRUSTED_AFTER:
-            self._trusted, self.jumped_at = self.jump, None
+            self._trusted = self.jump
+            self.jumped_at = None
             self._corrections = Corrections(self._earlier, date)
             self._on_trusted()
         return date - self.jump
@@ -171,7 +176,9 @@ class CorrectedReader:
     clock."""
 
     def __init__(self, store: StoreReader, timeline: Timeline) -> None:
-        self._store, self._correct, self._correct_all = store, timeline.correct, timeline.correct_all
+        self._store = store
+        self._correct = timeline.correct
+        self._correct_all = timeline.correct_all
 
     def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:
         return self._correct_all(self._store.read(topic, index, max_bytes))

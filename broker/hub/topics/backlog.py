@@ -91,7 +91,9 @@ class Backlog(LaggingSubscribers):
 
     def __init__(self, store: TopicStore, queues: ReadQueues, schedule_flush: Callable[[], None], *args: Any) -> None:
         super().__init__(*args)
-        self._store, self._queues, self._schedule_flush = store, queues, schedule_flush
+        self._store = store
+        self._queues = queues
+        self._schedule_flush = schedule_flush
         self._connections: dict[int, _Connection] = {}
         self.ready: dict[Replay, None] = {}
         """The replays that may be able to continue."""
@@ -186,7 +188,8 @@ class Backlog(LaggingSubscribers):
         resumes from a ``watermark``, ``after`` is only a lower bound. Unless the start is ``after`` itself, the topic
         must be in a replay.
         """
-        ring, replay = state.ring, self._connection(peer).by_topic.get(state)
+        ring = state.ring
+        replay = self._connection(peer).by_topic.get(state)
         if replay:
             replay.add(state)
             if not (state.ingress.is_direct or self._store.has_other_hubs()):
@@ -202,7 +205,8 @@ class Backlog(LaggingSubscribers):
             if (first := max(received + 1, sequence.first)) <= sequence.removed:
                 ring.move_cursor(peer, oldest, back=True)
             elif first < ring.oldest_seq(sequence):
-                first_seqs, key = replay.target(state).first_seqs, (sequence.publisher, sequence.epoch)
+                first_seqs = replay.target(state).first_seqs
+                key = (sequence.publisher, sequence.epoch)
                 first_seqs[key] = min(first, first_seqs.get(key, first))
         # Positions say nothing of the sequences that the ring has forgotten, but the store still has their events.
         if since is None or ring.sequences.newest_evicted_index >= max(oldest, after or 0):
@@ -214,7 +218,8 @@ class Backlog(LaggingSubscribers):
 
     def _anticipate_gaps(self, replay: Replay, state: TopicState, since: RingSince, after: int) -> None:
         """Have a replay begin by reporting the events that this hub has given up, as when another had removed them."""
-        ring, sequences = state.ring, state.ring.sequences.all()
+        ring = state.ring
+        sequences = state.ring.sequences.all()
         if state.stored and sum(one.newest - one.removed for one in sequences) > ring.next_index - state.stored.first:
             received = {} if since is None else ring.received_up_to(since)
             for one in sequences:
@@ -276,11 +281,13 @@ class Backlog(LaggingSubscribers):
     def _take_overdue(self, connection: _Connection, replay: Replay) -> list[TopicState]:
         """Return the topics of a replay whose new events have waited for `MAX_LIVE_DELAY`, and that match a pattern of
         the connection which no replay has."""
-        waiting, before = replay.waiting, self._clock.monotonic() - MAX_LIVE_DELAY
+        waiting = replay.waiting
+        before = self._clock.monotonic() - MAX_LIVE_DELAY
         overdue = list(takewhile(lambda state: waiting[state] <= before, waiting))
         for state in overdue:
             del waiting[state]
-        subscribed, replayed = self._subscriptions.count_matching, connection.patterns.patterns_matching
+        subscribed = self._subscriptions.count_matching
+        replayed = connection.patterns.patterns_matching
         return [state for state in overdue if subscribed(replay.peer, state.topic) > len(replayed(state.topic))]
 
     # Overrides of LaggingSubscribers.
@@ -406,7 +413,8 @@ class Backlog(LaggingSubscribers):
 
     def _unread_in_store(self, connection: _Connection, state: TopicState, peer: int) -> _Unread | None:
         """Return a subscriber's unread events in a stored topic, if they must be read by themselves now."""
-        topic, cursor = self._readable_topic(state, peer), state.ring.store_cursor(peer)
+        topic = self._readable_topic(state, peer)
+        cursor = state.ring.store_cursor(peer)
         if not (topic and cursor) or state.lagging[peer] or state in connection.by_topic:
             return None
         is_last = topic.first <= cursor.index == topic.stored - 1
@@ -439,7 +447,8 @@ class Backlog(LaggingSubscribers):
                 if now and now.cursor is asked.cursor and now.start == asked.start and state.topic in rows:
                     batch = self._batch(state, peer, asked, rows[state.topic])
                     if batch.frames:
-                        state.lagging[peer], connection.last_read = batch, state
+                        state.lagging[peer] = batch
+                        connection.last_read = state
                 if self._readable_topic(state, peer):
                     self.feed(state, peer)
 
@@ -448,7 +457,8 @@ class Backlog(LaggingSubscribers):
 
     def _batch(self, state: TopicState, peer: int, unread: _Unread, rows: list[StoredRun]) -> ReadBatch:
         """Build a subscriber's next batch from the rows that were read at its cursor, and move the cursor past them."""
-        topic, builder = unread.topic, StoredFrames(self._store, self, peer, {unread.topic: (state, unread.cursor)})
+        topic = unread.topic
+        builder = StoredFrames(self._store, self, peer, {unread.topic: (state, unread.cursor)})
         if committed := [row for row in rows if row.end <= topic.stored]:
             runs = [row.from_index(topic.first) for row in committed if row.end > topic.first]
             builder.cursor.take(LogPage(self._store.report_damaged(runs), -1), {topic.name: topic})
@@ -465,12 +475,15 @@ class Backlog(LaggingSubscribers):
             del connection.gaps[gap]
             self._answer_sync(peer)
             return False
-        key, first = (topic.name, publisher, epoch), connection.gaps[gap]
+        key = (topic.name, publisher, epoch)
+        first = connection.gaps[gap]
         if sequence:
-            begin, last = max(first, sequence.removed + 1), min(gap.last, state.ring.oldest_seq(sequence) - 1)
+            begin = max(first, sequence.removed + 1)
+            last = min(gap.last, state.ring.oldest_seq(sequence) - 1)
         else:
             continued = state.ring.sequences.get(publisher, epoch)
-            begin, last = first, min(gap.last, continued.first - 1) if continued else gap.last
+            begin = first
+            last = min(gap.last, continued.first - 1) if continued else gap.last
 
         def send(record: RingSequence, start: int, runs: list[StoredRun], before: list[bytes]) -> None:
             until = min(last, runs[-1].last) if runs else last
@@ -502,7 +515,8 @@ class SharedBacklog(Backlog):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.ordered, self.awaits_log = SubscriptionTable(self._on_ordered_pattern), self._awaits_log
+        self.ordered = SubscriptionTable(self._on_ordered_pattern)
+        self.awaits_log = self._awaits_log
         self._unordered: dict[TopicState, None] = {}
         """The topics in which subscribers may be waiting for the log to order tentative events."""
         self._order_alarm = Alarm(self._clock, self._check_unordered)
@@ -522,7 +536,8 @@ class SharedBacklog(Backlog):
 
     def _check_unordered(self) -> None:
         """Deliver the tentative events that need wait no longer, because the log is away or has no other hub."""
-        unordered, self._unordered = self._unordered, {}
+        unordered = self._unordered
+        self._unordered = {}
         for state in unordered:
             if self._registry.by_name.get(state.topic) is state:
                 self.feed_all(state)

@@ -58,7 +58,8 @@ def find_continuations(
     query: _Query, states: Iterable[TopicState], watermark: int, then: Callable[[Continuations], None]
 ) -> None:
     """Find where the topics' sequences continue after ``watermark``, and call ``then``, immediately or later."""
-    found, searches = Continuations(), list[_Search]()
+    found = Continuations()
+    searches = list[_Search]()
     stored = [state for state in states if state.stored]
     for state in stored:
         ring = state.ring
@@ -93,7 +94,8 @@ def find_unnamed_epochs(
     searches = list[_Search]()
     for state in states:
         sequences = state.ring.sequences.all() if state.stored else []
-        epochs, after = Counter(one.publisher for one in sequences), state.ring.index_after_watermark(watermark)
+        epochs = Counter(one.publisher for one in sequences)
+        after = state.ring.index_after_watermark(watermark)
         for one in sequences:
             if epochs[one.publisher] == 1 or one.newest_index < after or one.stored < one.first:
                 continue
@@ -119,7 +121,8 @@ def _search(
     then: Callable[[Continuations], None],
 ) -> None:
     """Add to ``found`` where the store shows that some sequences continue, and pass it to ``then``."""
-    unexamined, nearby = Counter(state for _, _, state, _ in searches), dict[SequenceKey, int]()
+    unexamined = Counter(state for _, _, state, _ in searches)
+    nearby = dict[SequenceKey, int]()
 
     def search_next() -> None:
         some = [searches.pop() for _ in range(min(len(searches), MAX_SEARCHES))]

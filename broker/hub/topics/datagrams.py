@@ -54,7 +54,10 @@ class DatagramForwarder(Component):
         sessions: Sessions,
     ) -> None:
         self._sessions = sessions
-        self._transport, self._subscriptions, self._limits, self._metrics = transport, subscriptions, limits, metrics
+        self._transport = transport
+        self._subscriptions = subscriptions
+        self._limits = limits
+        self._metrics = metrics
         self._routes: dict[str, _Route] = {}
         self.refused = dict.fromkeys(REFUSAL_REASONS, 0)
         """Number of datagrams that were received and not forwarded, by reason."""

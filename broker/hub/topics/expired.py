@@ -37,7 +37,10 @@ class ExpiredSequences(StoreListener):
     def __init__(
         self, registry: TopicRegistry, lagging: LaggingSubscribers, sessions: Sessions, cluster: Cluster
     ) -> None:
-        self._by_name, self._lagging, self._sessions, self._cluster = registry.by_name, lagging, sessions, cluster
+        self._by_name = registry.by_name
+        self._lagging = lagging
+        self._sessions = sessions
+        self._cluster = cluster
         self._successors: OrderedDict[RingSequence, tuple[str, int]] = OrderedDict()
         """Each successor's topic, and the index of its newest event when it was found. The oldest is first."""
 
@@ -73,7 +76,9 @@ class ExpiredSequences(StoreListener):
 
     def _forgettable_before(self, state: TopicState, successor: RingSequence) -> list[RingSequence]:
         """Return a publisher's runs before ``successor``, or none if any of them must stay."""
-        table, publisher, end = state.ring.sequences, successor.publisher, successor.newest_index
+        table = state.ring.sequences
+        publisher = successor.publisher
+        end = successor.newest_index
         if table.get(publisher, successor.epoch) is not successor or len(table) >= table.limits.idle:
             return []  # `TopicState.forgot_only_expired` relies on the size
         runs = []

@@ -39,7 +39,10 @@ class FanOut:
     def __init__(
         self, registry: TopicRegistry, sessions: Sessions, clock: Clock, send: Callable[[int, str, Any], None]
     ) -> None:
-        self._registry, self._sessions, self._clock, self._send = registry, sessions, clock, send
+        self._registry = registry
+        self._sessions = sessions
+        self._clock = clock
+        self._send = send
         self._acks_due: dict[str, TopicState] = {}
         """The topics, by name, whose publishers get their delayed acknowledgements when the timer next fires."""
         self._blocked: dict[TopicState, None] = {}
@@ -56,12 +59,14 @@ class FanOut:
         Those had a full queue and got none of the events. Call this through `LaggingSubscribers.flush_topic`, which
         first sends the messages that must precede the events.
         """
-        pending, counters = state.pending, state.counters
+        pending = state.pending
+        counters = state.counters
         state.pending = []
         self._registry.on_fanned_out(state)
         members = len(state.fan_out_set)
         fell_behind = state.fan_out_set.send(pending) if members else []
-        count, size = len(pending), sum(map(len, pending))
+        count = len(pending)
+        size = sum(map(len, pending))
         state.published += count
         state.published_bytes += size
         counters.published += count

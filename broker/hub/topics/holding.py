@@ -120,7 +120,9 @@ class _Queue:
         return [name for name in self.blocked if isinstance(name, str)]
 
     def take(self) -> list[HeldEvent]:
-        events, self.events, self.blocked = self.events, [], set()
+        events = self.events
+        self.events = []
+        self.blocked = set()
         return events
 
     def append(self, event: HeldEvent) -> None:
@@ -149,9 +151,15 @@ class Holding(Component, Collector):
         waiting_bytes: int,
         throttle: Throttle,
     ) -> None:
-        self._topics, self._store, self._retention = topics, store, store.retention
-        self._sessions, self._scheduler, self._clock, self._throttle = sessions, scheduler, clock, throttle
-        self._max_waiting_bytes, self._max_bytes = waiting_bytes, int(waiting_bytes * HELD_SHARE)
+        self._topics = topics
+        self._store = store
+        self._retention = store.retention
+        self._sessions = sessions
+        self._scheduler = scheduler
+        self._clock = clock
+        self._throttle = throttle
+        self._max_waiting_bytes = waiting_bytes
+        self._max_bytes = int(waiting_bytes * HELD_SHARE)
         self._queues: dict[int, _Queue] = {}
         self.blocked = self._queues.keys()
         """The connections with held events. While there are any, all events must be passed to `admit`."""
@@ -163,7 +171,9 @@ class Holding(Component, Collector):
         self._overhead = 0
         """An estimate of the bytes that Redis will need for the uncommitted events, beyond their own."""
         self._last_topic = ""
-        self._interval, self._due, self._logged_at = MIN_POLL_INTERVAL, 0.0, -math.inf
+        self._interval = MIN_POLL_INTERVAL
+        self._due = 0.0
+        self._logged_at = -math.inf
         self.controls = {REWIND: self._on_rewind}
 
     # Whether there is capacity.
@@ -184,7 +194,8 @@ class Holding(Component, Collector):
 
     def _reached_limit(self, topic: str) -> str:
         """Describe the limit that a protected topic has reached, or return an empty string."""
-        retention, consumption = self._retention, self._retention.consumption
+        retention = self._retention
+        consumption = self._retention.consumption
         if consumption.protected_bytes >= retention.protected_limit:
             setting = retention.space_limit if retention.is_disk_short else "store.bytes"
             return f"such topics fill their share of {setting}, {retention.protected_limit} bytes"
@@ -237,7 +248,8 @@ class Holding(Component, Collector):
         Raises:
             TopicError: The topic's name is invalid.
         """
-        topic, queue = event.topic, self._queues.get(session.peer)
+        topic = event.topic
+        queue = self._queues.get(session.peer)
         must_follow = queue is not None and (
             topic in queue.blocked
             or topic in queue.discarded
@@ -349,7 +361,8 @@ class Holding(Component, Collector):
         self._interval = min(2 * self._interval, MAX_POLL_INTERVAL)
         for peer, queue in list(self._queues.items()):
             if not queue.session.closing and self._release(queue):
-                queue.progressed_at, self._interval = now, MIN_POLL_INTERVAL
+                queue.progressed_at = now
+                self._interval = MIN_POLL_INTERVAL
                 self._queues[peer] = self._queues.pop(peer)  # the others go first next time
                 self._topics.schedule_flush()
             if not (queue.events or queue.discarded):
@@ -395,7 +408,8 @@ class Holding(Component, Collector):
         )
         if queue.is_rewinding or all(map(self._obstacle, leading)):
             return
-        queue.is_rewinding, session = True, queue.session
+        queue.is_rewinding = True
+        session = queue.session
         if REWIND in session.registration.capabilities:
             self._sessions.send(session.peer, REWIND, {})
         else:
@@ -411,7 +425,8 @@ class Holding(Component, Collector):
             return
         topic = queue.events[0].topic if queue.events else next(iter(queue.discarded))
         if obstacle := self._obstacle(topic):
-            queue.noticed_at, session = now, queue.session
+            queue.noticed_at = now
+            session = queue.session
             # A browser client takes any other code for a refusal, and would drop the events.
             code = "STORE_FAILS" if "topic.ack" in session.registration.capabilities else "LIMIT"
             notice = {"code": code, "message": obstacle, "about": topic, "action": "publish"}

@@ -36,7 +36,8 @@ class RingIngress(IngressHandler):
 
     def take_dirty(self) -> list[TopicState]:
         """Return the topics that have received events since the previous call, and start a new list."""
-        dirty, self.dirty = self.dirty, []
+        dirty = self.dirty
+        self.dirty = []
         return dirty
 
     def ingest(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> None:

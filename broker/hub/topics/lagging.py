@@ -115,8 +115,13 @@ class LaggingSubscribers:
         metrics: HubMetrics,
         clock: Clock,
     ) -> None:
-        self._transport, self._registry, self._fan_out = transport, registry, fan_out
-        self._subscriptions, self._sessions, self._metrics, self._clock = subscriptions, sessions, metrics, clock
+        self._transport = transport
+        self._registry = registry
+        self._fan_out = fan_out
+        self._subscriptions = subscriptions
+        self._sessions = sessions
+        self._metrics = metrics
+        self._clock = clock
         self.replies: dict[int, list[bytes]] = {}
         """Replies to subscribe requests, by connection, which must be sent before any newer event."""
         self.last_watermarks: dict[int, int] = {}
@@ -196,7 +201,8 @@ class LaggingSubscribers:
 
     def send_replies(self) -> None:
         """Send the queued replies to subscribe requests. Nothing newer than a request may overtake its reply."""
-        replies, self.replies = self.replies, {}
+        replies = self.replies
+        self.replies = {}
         for peer, frames in replies.items():
             if not self.try_send(peer, frames):  # the reply overtakes queued events, which may be of any sequence
                 self.send_now(peer, [*self.omissions.take_all(peer), *frames])
@@ -222,14 +228,16 @@ class LaggingSubscribers:
         sequences = state.ring.sequences
         if sequences.evicted:  # a forgotten sequence may be among the new ones
             self.announce_forgotten_sequences(state)
-        started, sequences.late_starts = sequences.late_starts, []
+        started = sequences.late_starts
+        sequences.late_starts = []
         rows = [SequenceStart(one.publisher, one.epoch, one.first, one.first - 1) for one in started]
         self.announce(state, rows, len(state.pending))
 
     def announce_forgotten_sequences(self, state: TopicState) -> None:
         """Send a topic's lagging and gossip subscribers the final range of sequence numbers of each publisher that the
         topic has just stopped tracking. They may lack some of those events, and can no longer request them."""
-        forgotten, state.ring.sequences.evicted = state.ring.sequences.evicted, []
+        forgotten = state.ring.sequences.evicted
+        state.ring.sequences.evicted = []
         self.omissions.name_returned(state, forgotten)
         for one in forgotten:  # announced events that have arrived are no longer expected
             if (announced := state.announced.get((one.publisher, one.epoch))) and announced[-1] <= one.newest:
@@ -248,7 +256,8 @@ class LaggingSubscribers:
     def _start_lagging(self, state: TopicState, peers: Sequence[int], index: int) -> list[int]:
         """Make connections catch up on a topic from log position ``index``, if they still subscribe to it, and return
         those that do."""
-        now, options_of = self._clock.monotonic(), self._subscriptions.options_of
+        now = self._clock.monotonic()
+        options_of = self._subscriptions.options_of
         subscribed = {peer: options for peer in peers if (options := options_of(peer, state.topic)) is not None}
         for peer, options in subscribed.items():
             state.ring.start_lagging(peer, index, options, now)
@@ -402,7 +411,8 @@ class LaggingSubscribers:
         When publishers outrun the connections, many subscribers read the same events. Those are framed once, and the
         subscribers share the buffer.
         """
-        frames, events = batch.frames, len(batch.frames)
+        frames = batch.frames
+        events = len(batch.frames)
         if batch.lost:
             self.count_lost(state, peer, batch.lost)
             return ReadBatch([*(lost_frame(state.topic, *span) for span in batch.lost), *frames], events)
@@ -516,8 +526,10 @@ class LaggingSubscribers:
         """
         if not rows:
             return
-        topic, sent = state.topic, state.without_unsent(rows)
-        whole, shortened = [begin_frame(topic, rows)], [begin_frame(topic, sent)]
+        topic = state.topic
+        sent = state.without_unsent(rows)
+        whole = [begin_frame(topic, rows)]
+        shortened = [begin_frame(topic, sent)]
         heads = head_frames(topic, sent, with_baseline=with_baseline, with_newest=True)
         for peer in peers:
             frames = whole if peer in self.supports_pending else shortened
@@ -660,7 +672,8 @@ class LaggingSubscribers:
         The check visits every lagging subscriber of a topic, so it runs once per batch of input rather than after each
         read.
         """
-        progressed, self.progressed = self.progressed, {}
+        progressed = self.progressed
+        self.progressed = {}
         for state in progressed:
             self._fan_out.release_acks(state)
 

@@ -28,7 +28,10 @@ class TopicGauges(Collector):
         log: SubscriptionTable,
         followers: SubscriptionTable,
     ) -> None:
-        self._topics, self._sessions, self._missing, self._log = topics, sessions, missing, log
+        self._topics = topics
+        self._sessions = sessions
+        self._missing = missing
+        self._log = log
         self._followers = followers
 
     def collect(self) -> Iterator[Metric]:

@@ -58,8 +58,12 @@ class MissingTopics:
         clock: Clock,
         max_frame_bytes: int,
     ) -> None:
-        self._lagging, self._subscriptions, self._cluster, self._store = lagging, subscriptions, cluster, store
-        self._clock, self._max_frame_bytes = clock, max_frame_bytes
+        self._lagging = lagging
+        self._subscriptions = subscriptions
+        self._cluster = cluster
+        self._store = store
+        self._clock = clock
+        self._max_frame_bytes = max_frame_bytes
         self._topics: dict[tuple[Reason, str], set[str]] = {}
         """By (reason, topic), the other hubs whose events on that topic do not reach this hub."""
         self._indexes = {reason: TopicTrie() for reason in REASONS}

@@ -45,7 +45,8 @@ class Omissions:
     """
 
     def __init__(self, send: Callable[[int, list[bytes]], None], max_frame_bytes: Callable[[], int]) -> None:
-        self._send, self._max_frame_bytes = send, max_frame_bytes
+        self._send = send
+        self._max_frame_bytes = max_frame_bytes
         self._by_topic: dict[TopicState, dict[int, Omission]] = {}
         self._by_peer: dict[int, dict[TopicState, None]] = {}
 
@@ -73,7 +74,8 @@ class Omissions:
     def name_returned(self, state: TopicState, forgotten: Iterable[RingSequence] = ()) -> None:
         """Name the sequences of a topic whose publishers have returned, and those that it has just ``forgotten``."""
         table = state.ring.sequences
-        sequences, table.returned = [*table.returned, *map(Return.of, forgotten)], []
+        sequences = [*table.returned, *map(Return.of, forgotten)]
+        table.returned = []
         for peer, omission in self._by_topic.get(state, {}).items():
             if rows := _rows(state, omission.before, sequences):
                 self._send(peer, self.frames(omission.subscription, rows))

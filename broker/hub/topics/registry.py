@@ -65,8 +65,11 @@ class TopicRegistry:
         retention: Retention,
         record_limit: Callable[[Limit], None],
     ) -> None:
-        self._max_topics, self.max_bytes = max_topics, max_bytes
-        self._consumption, self._policies, self._record_limit = retention.consumption, retention.policies, record_limit
+        self._max_topics = max_topics
+        self.max_bytes = max_bytes
+        self._consumption = retention.consumption
+        self._policies = retention.policies
+        self._record_limit = record_limit
         self.by_name: dict[str, TopicState] = {}
         """All topics by name, least recently active first."""
         self.bytes = 0
@@ -148,7 +151,8 @@ class TopicRegistry:
         memory total. Topics that have no events in memory, or that need not give up any, are not visited.
         """
         self._record_limit("log_bytes")
-        excess, visited = self.bytes - self.max_bytes, []
+        excess = self.bytes - self.max_bytes
+        visited = []
         for state in self._buffered:
             if excess <= 0:
                 break
@@ -176,7 +180,8 @@ class TopicRegistry:
     @property
     def surplus(self) -> int:
         """The number of topics beyond the limit that `is_full` applies."""
-        protected, reserve = len(self._consumption.protected), self._max_topics // RESERVE_DIVISOR or 1
+        protected = len(self._consumption.protected)
+        reserve = self._max_topics // RESERVE_DIVISOR or 1
         limit = max(self._max_topics, min(protected, self._max_topics) + reserve)
         return max(len(self.by_name) - limit, protected - self._max_topics if self._surplus_protected() else 0)
 
@@ -223,7 +228,8 @@ class TopicRegistry:
                 return state
 
     def _rank(self, state: TopicState) -> _Rank:
-        stored, has_subscribers = state.stored, _is_in_use(state)
+        stored = state.stored
+        has_subscribers = _is_in_use(state)
         if stored is None or stored.first == stored.next:
             return _Rank(has_subscribers=has_subscribers)
         if stored.aged == stored.next:

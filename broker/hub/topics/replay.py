@@ -48,7 +48,10 @@ class Replay:
     """
 
     def __init__(self, store: TopicStore, lagging: LaggingSubscribers, peer: int, name: str) -> None:
-        self._store, self._lagging, self.peer, self.name = store, lagging, peer, name
+        self._store = store
+        self._lagging = lagging
+        self.peer = peer
+        self.name = name
         self.topics: dict[TopicState, None] = {}
         self.waiting: dict[TopicState, float] = {}
         """The topics that have had new events during the replay, each with the time of the first, oldest first."""
@@ -76,7 +79,8 @@ class Replay:
 
     def add_new(self, state: TopicState) -> None:
         """Add a topic that has just been created. It needs no seek, so a stream of new topics cannot stall a replay."""
-        self.topics[state], self._offsets[state] = None, self._store.head
+        self.topics[state] = None
+        self._offsets[state] = self._store.head
 
     def target(self, state: TopicState) -> SeekTarget:
         """Return the record of a topic's starts that must be looked up, for the caller to add to."""
@@ -103,7 +107,9 @@ class Replay:
 
     def needs_store(self, states: Iterable[TopicState]) -> bool:
         """Return whether an unread event of the topics may have left its ring."""
-        now, peer, is_merged = self._store.now(), self.peer, len(self.topics) > 1
+        now = self._store.now()
+        peer = self.peer
+        is_merged = len(self.topics) > 1
         for state in states:
             if state.stored:
                 state.expire(now)
@@ -118,7 +124,9 @@ class Replay:
 
     def read_store(self, states: list[TopicState], then: Callable[[], None]) -> None:
         """Do one seek, or read and send one page of the log, for the `active` topics. Then call ``then``."""
-        peer, members, unknown = self.peer, Members(), Members()
+        peer = self.peer
+        members = Members()
+        unknown = Members()
         for state in states:
             if state.stored:
                 cursor = state.ring.cursor(peer)
@@ -133,7 +141,8 @@ class Replay:
             self._read_page(then)
 
     def _seek(self, then: Callable[[], None]) -> None:
-        head, members = self._store.head, self._reading
+        head = self._store.head
+        members = self._reading
         targets = {
             topic.name: SeekTarget(target.watermark, dict(target.first_seqs), dict(target.expected))
             for topic, (state, _) in members.items()
@@ -162,7 +171,8 @@ class Replay:
 
     def _report_gaps(self, gaps: list[tuple[int, StoredRun]]) -> None:
         """Report the gaps before unread rows as lost. The subscriber would hold those rows back while others pass."""
-        members, frames = {topic.name: one for topic, one in self._reading.items()}, list[bytes]()
+        members = {topic.name: one for topic, one in self._reading.items()}
+        frames = list[bytes]()
         for first, run in gaps:
             if run.topic in members and run.start >= members[run.topic][1].index:
                 span = run.publisher, run.epoch, first, run.first - 1
@@ -171,7 +181,10 @@ class Replay:
         self._lagging.send_in_order(self.peer, frames)
 
     def _read_page(self, then: Callable[[], None]) -> None:
-        store, offsets, members, count = self._store, self._offsets, self._reading, len(self._reading)
+        store = self._store
+        offsets = self._offsets
+        members = self._reading
+        count = len(self._reading)
         unread = {topic: at for topic, (state, _) in members.items() if (at := offsets[state]) <= topic.last_offset}
         start = min(unread.values(), default=store.head)
         limit = _first_distant_block(unread.values(), store.head)
@@ -216,7 +229,8 @@ class Replay:
 
     def read_rings(self, states: list[TopicState], now: float) -> bool:
         """Send the unread events of the topics until the send queue is full, and return whether all have been sent."""
-        lagging, peer = self._lagging, self.peer
+        lagging = self._lagging
+        peer = self.peer
         self._offsets.clear()
         self._from_store = 0
         heap: list[tuple[int, int]] = []
@@ -229,11 +243,13 @@ class Replay:
         heapify(heap)
         while heap and not lagging.is_waiting(peer):
             if len(heap) == 1:  # nothing to merge, so the batch may be shared with other subscribers
-                state, taken = states[heap[0][1]], [heap.pop()[1]]
+                state = states[heap[0][1]]
+                taken = [heap.pop()[1]]
                 batch = lagging.read_ring(state, peer)
                 lagging.send_in_order(peer, batch.frames, {state: batch.events})
             else:
-                first, taken = heap[0][0], []
+                first = heap[0][0]
+                taken = []
                 while heap and heap[0][0] < first + MERGE_ARRIVALS:
                     taken.append(heappop(heap)[1])
                 lagging.send_in_order(peer, *self._merge([states[at] for at in taken], first, now))
@@ -254,7 +270,9 @@ class Replay:
     def _merge(self, states: list[TopicState], first: int, now: float) -> tuple[list[bytes], dict[TopicState, int]]:
         """Read one batch from the rings, whose oldest unread event has the arrival number ``first``. Return its frames,
         and the number of each topic's events."""
-        lagging, peer, width = self._lagging, self.peer, MERGE_ARRIVALS
+        lagging = self._lagging
+        peer = self.peer
+        width = MERGE_ARRIVALS
         spans = [(state, self._next_index(state), 0) for state in states]
         while True:
             spans = [

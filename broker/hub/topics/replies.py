@@ -71,9 +71,16 @@ class Replies:
         clock: Clock,
         chunk_bytes: int,
     ) -> None:
-        self._registry, self._store, self._lagging, self._watermarks = registry, store, lagging, watermarks
-        self._losses, self._missing, self._sessions = losses, missing, sessions
-        self._arrivals, self._clock, self._chunk_bytes = arrivals, clock, chunk_bytes
+        self._registry = registry
+        self._store = store
+        self._lagging = lagging
+        self._watermarks = watermarks
+        self._losses = losses
+        self._missing = missing
+        self._sessions = sessions
+        self._arrivals = arrivals
+        self._clock = clock
+        self._chunk_bytes = chunk_bytes
         self.max_listed = MAX_LISTED_DEPARTED
         self._batches: list[tuple[float, int, int]] = []
         """Monotonic times, each with an arrival number and a watermark that precede all later events."""
@@ -95,7 +102,8 @@ class Replies:
         elif watermark := self._watermarks.compact_watermark(request.since):
 
             def found(continuations: Continuations) -> None:
-                request.continuations, request.firsts = continuations, continuations.firsts
+                request.continuations = continuations
+                request.firsts = continuations.firsts
                 done()
 
             find_continuations(query, self._registry.matching(request.patterns), watermark, found)
@@ -106,7 +114,10 @@ class Replies:
 
     def reply(self, request: SubscribeRequest, states: list[TopicState]) -> dict[TopicState, StartPosition]:
         """Tell a subscriber where it starts in each sequence, and return its start on each topic."""
-        peer, since, tag, lagging = request.peer, request.since, request.tag, self._lagging
+        peer = request.peer
+        since = request.since
+        tag = request.tag
+        lagging = self._lagging
         if is_time := isinstance(since, StartTime):
             starts = {state: StartPosition(None, request.found[state.topic][0]) for state in states}
         else:
@@ -192,8 +203,10 @@ class Replies:
         for each topic on which there may be others."""
         if not request.supports_starts:
             return {}
-        peer, omissions = request.peer, self._lagging.omissions
-        compact, can_cover = compact_entry(request.since), self._watermarks.can_cover
+        peer = request.peer
+        omissions = self._lagging.omissions
+        compact = compact_entry(request.since)
+        can_cover = self._watermarks.can_cover
         if request.from_last and compact and not request.continuations:
             self._start_at_last_values(request, starts)
         from_watermark = request.since is None or (request.continuations and compact != UNREAD_LAST_VALUES)
@@ -274,7 +287,8 @@ def _in_ring(state: TopicState, arrival: int, stored: TimeStart | None) -> TimeS
 
 def _ranges(state: TopicState, start: TimeStart) -> list[SequenceStart]:
     """Return the range of numbers that the subscriber should expect of each of a topic's sequences."""
-    sequences, rows = state.ring.sequences, []
+    sequences = state.ring.sequences
+    rows = []
     for row in state.beginnings(None):
         if (one := sequences.get(row.publisher, row.epoch)) and one.newest_index >= start.index:
             row = row._replace(first=start.first_seqs.get(row[:2], one.first))
@@ -287,7 +301,8 @@ def _continued(
 ) -> list[StartRow]:
     """Return the starts for an abridged subscription that resubscribes: of the sequences that are not omitted, those
     that have events before its watermark. The reply itself has only the changed ones, and cannot confirm a start."""
-    rows, unsure = list[StartRow](), set(found.unsure)
+    rows = list[StartRow]()
+    unsure = set(found.unsure)
     for state, start in starts.items():
         after = start.after or 0
         for one in listed[state] if state in listed else state.ring.sequences.all() if state.durable else ():
@@ -303,7 +318,8 @@ def _with_unnamed(state: TopicState, start: StartPosition, found: Continuations)
     would otherwise be sent again from their beginning."""
     if not (isinstance(start.since, Mapping) and state.stored):
         return start
-    positions, unfinished = dict[str, tuple[str, int]](), set[str]()
+    positions = dict[str, tuple[str, int]]()
+    unfinished = set[str]()
     for one in state.ring.sequences.all():
         if one.publisher not in unfinished:
             positions[one.publisher] = one.epoch, (received := found.first(state.topic, one, start.after or 0) - 1)

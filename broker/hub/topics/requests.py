@@ -91,7 +91,9 @@ class SubscribeQueue:
         look_up: Callable[[SubscribeRequest, Callable[[], None]], None],
         answer: Callable[[SubscribeRequest], None],
     ) -> None:
-        self._sessions, self._look_up, self._answer = sessions, look_up, answer
+        self._sessions = sessions
+        self._look_up = look_up
+        self._answer = answer
         self._waiting: dict[int, deque[SubscribeRequest]] = {}
         """By connection, the request that is being looked up, followed by those behind it."""
         self._bytes: dict[int, int] = {}

@@ -45,7 +45,10 @@ class Resends:
     those that have not arrived."""
 
     def __init__(self, registry: TopicRegistry, lagging: LaggingSubscribers, sessions: Sessions, clock: Clock) -> None:
-        self._registry, self._lagging, self._sessions, self._clock = registry, lagging, sessions, clock
+        self._registry = registry
+        self._lagging = lagging
+        self._sessions = sessions
+        self._clock = clock
         self._interrupted: dict[int, float] = {}
         """The time at which each of the latest failed connections ended."""
 
@@ -86,7 +89,8 @@ class Resends:
 
     def defer(self, peer: int, gap: Repair) -> bool:
         """Answer ``topic.pending`` and return True if requested events are throttled, or on their way by gossip."""
-        state, key = self._registry.by_name.get(gap.topic), (gap.publisher, gap.epoch)
+        state = self._registry.by_name.get(gap.topic)
+        key = (gap.publisher, gap.epoch)
         if state is None or peer not in self._lagging.supports_pending:
             return False
         is_throttled = gap.first > state.ring.newest(*key) and state.is_held(key, gap.first)
@@ -99,7 +103,8 @@ class Resends:
         """Answer a subscriber's request for missing events that the hub has not received either: report them as still
         being resent by their publisher, or as lost."""
         topic, publisher, epoch, first, last = gap
-        state, key = self._registry.by_name.get(topic), (publisher, epoch)
+        state = self._registry.by_name.get(topic)
+        key = (publisher, epoch)
         if state is None or key not in state.announced or (resend := state.resends.get(key)) is None:
             return
         if (received := state.ring.newest(*key)) > resend.received:

@@ -54,9 +54,14 @@ class Reservations(Component):
         clock: Clock,
         flush_topics: Callable[[], None],
     ) -> None:
-        self._scheduler, self._clock, self._flush_topics = scheduler, clock, flush_topics
-        self._fan_out, self._lagging, self._subscriptions = fan_out, lagging, subscriptions
-        self._registry, self._metrics = registry, metrics
+        self._scheduler = scheduler
+        self._clock = clock
+        self._flush_topics = flush_topics
+        self._fan_out = fan_out
+        self._lagging = lagging
+        self._subscriptions = subscriptions
+        self._registry = registry
+        self._metrics = metrics
         self._reservations: dict[int, _Reservation] = {}
         self._by_node: dict[str, set[int]] = {}
         self._ids = count(-1, -1)
@@ -110,7 +115,8 @@ class Reservations(Component):
         self._by_node.setdefault(reservation.node_id, set()).add(id)
         self._due = earliest(self._due, reservation.until)
         for topic, budget in reservation.topics.items():
-            ring, options = self._registry.by_name[topic].ring, SubscribeOptions(max_block=budget)
+            ring = self._registry.by_name[topic].ring
+            options = SubscribeOptions(max_block=budget)
             # Reserve from the ring's oldest event: whatever was in flight was lost with the connection.
             ring.start_lagging(id, ring.first_index, options, now)
             ring.pause(id)

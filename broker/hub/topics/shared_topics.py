@@ -58,7 +58,8 @@ class SharedTopics(Topics, StoreListener):
         self._waiting: list[tuple[int, SubscribeRequest]] = []
         """The requests that wait for the log's end, each with the number of the look at the log that answers it."""
         self._waiting_bytes: dict[int, int] = {}
-        self._looks, self._is_looking = 0, False
+        self._looks = 0
+        self._is_looking = False
         self._impatience = Alarm(self._clock, partial(self._release, None))
 
     def _new_ring(self) -> Ring:
@@ -93,9 +94,11 @@ class SharedTopics(Topics, StoreListener):
         self._ingress.extend(state, publisher, epoch, seq, frames, replicated=True)
 
     def _answer_head(self, peer: int, publisher: str, head: ProgressMessage) -> None:
-        state, key = self.by_name.get(head.topic), (publisher, head.epoch)
+        state = self.by_name.get(head.topic)
+        key = (publisher, head.epoch)
         if state and isinstance(state.stored, SharedTopic) and (sequence := state.ring.sequences.get(*key)):
-            kept, sequence.forwarded = max(sequence.stored, sequence.newest_direct), None
+            kept = max(sequence.stored, sequence.newest_direct)
+            sequence.forwarded = None
             if state.ingress.is_direct and head.first <= kept + 1 <= sequence.newest:
                 # Its former hub forwarded these topic by topic. They are resent in the order in which it published.
                 self._lagging.flush_topic(state)
@@ -115,7 +118,8 @@ class SharedTopics(Topics, StoreListener):
         return request.settle and self._needs_log(request)
 
     def _enqueue(self, request: SubscribeRequest) -> None:
-        store, peer = self._store, request.peer
+        store = self._store
+        peer = request.peer
         # Any settle waits briefly for a commit, which stores the subscriber for receipts.
         if not (self._must_wait(request) if store.failure else request.settle or self._needs_log(request)):
             super()._enqueue(request)
@@ -129,12 +133,14 @@ class SharedTopics(Topics, StoreListener):
 
     def _look(self) -> None:
         if not self._is_looking:
-            self._is_looking, self._looks = True, self._looks + 1
+            self._is_looking = True
+            self._looks = self._looks + 1
             self._store.when_stored(partial(self._release, self._looks))
 
     def _release(self, look: int | None) -> None:
         """Answer the requests for which the hub has looked at the log or, without ``look``, those that wait no more."""
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         self._is_looking &= look is None
         for needed, request in waiting:
             if (self._must_wait(request) if look is None else needed > look) and request.peer in self._waiting_bytes:
@@ -167,7 +173,8 @@ class SharedTopics(Topics, StoreListener):
             self._evict_surplus()
 
     def _follow_all(self, update: LogUpdate) -> None:
-        store, before = self._store, self._store.log_head
+        store = self._store
+        before = self._store.log_head
         if update.is_reset:
             self._reset()
         records = store.adopt_records(update)
@@ -205,7 +212,8 @@ class SharedTopics(Topics, StoreListener):
             if not any(listener.on_stored_elsewhere(state) for listener in self._listeners):
                 self._missing.add("(any)", [name], "not_copied")
             return None
-        ring, begin = _ring(state), topic.stored
+        ring = _ring(state)
+        begin = topic.stored
         self._lagging.flush_topic(state)
         if begin < row.next and not self._deliver(state, begin, runs):
             self._skip(state, topic, row, sequences)
@@ -233,7 +241,9 @@ class SharedTopics(Topics, StoreListener):
         ``runs`` begin at the index ``begin`` and can be sent as they are."""
         if not runs or runs[0].start != begin or not all(run.frames for run in runs):
             return False
-        newest, now, limit = state.ring.newest, self._store.now, self._store.max_frame_bytes
+        newest = state.ring.newest
+        now = self._store.now
+        limit = self._store.max_frame_bytes
         lacking = [run for run in runs if run.last > newest(run.publisher, run.epoch)]
         if any(run.loss_reason(now()) or (run.size > limit and max(map(len, run.frames)) > limit) for run in lacking):
             return False
@@ -249,8 +259,10 @@ class SharedTopics(Topics, StoreListener):
 
     def _skip(self, state: TopicState, topic: SharedTopic, row: TopicRow, sequences: Sequences) -> None:
         """Make a topic's ring continue at the end of the log. Its subscribers read what it lacks from the store."""
-        ring, begin = _ring(state), topic.stored
-        tentative, table = ring.skip_to(row.next), ring.sequences
+        ring = _ring(state)
+        begin = topic.stored
+        tentative = ring.skip_to(row.next)
+        table = ring.sequences
         for key, one in sorted(sequences.items(), key=lambda item: item[1].newest_index):
             known = table.get(*key)
             if known is None and one.newest_index < begin:
@@ -298,7 +310,8 @@ class SharedTopics(Topics, StoreListener):
     def _drop(self, state: TopicState, end: int = 0, last_offset: int = -1) -> None:
         """Close a topic that the log has deleted with ``end`` events. If it has uncommitted events, open it again with
         those."""
-        name, topic = state.topic, state.stored
+        name = state.topic
+        topic = state.stored
         assert isinstance(topic, SharedTopic)
         members = self._begin_closing(state)
         tentative = _ring(state).take_tentative()

@@ -186,7 +186,10 @@ class TopicState:
     def __init__(
         self, topic: str, ring: Ring, fan_out_set: FanOutSet, counters: TopicCounters, ingress: IngressHandler
     ) -> None:
-        self.topic, self.ring, self.fan_out_set, self.counters = topic, ring, fan_out_set, counters
+        self.topic = topic
+        self.ring = ring
+        self.fan_out_set = fan_out_set
+        self.counters = counters
         self.accounted_bytes = 0
         """The size in bytes of the topic's ring buffer, as last added to the hub's memory total."""
         self.accounted_forgotten = 0
@@ -265,7 +268,8 @@ class TopicState:
 
     def forget_sequence(self, sequence: RingSequence) -> None:
         """Drop all records of a stored sequence whose events are gone. The caller tells subscribers and the store."""
-        key, watermarks = (sequence.publisher, sequence.epoch), self.ring.watermarks
+        key = (sequence.publisher, sequence.epoch)
+        watermarks = self.ring.watermarks
         watermarks.floor = max(watermarks.floor, (sequence.watermark + 1, sequence.newest_index + 1))
         self.ring.sequences.evict(key)
         for table in (self.publishers, self.forgotten, self.resends):
@@ -274,7 +278,8 @@ class TopicState:
     @property
     def forgot_only_expired(self) -> bool:
         """Whether the topic has forgotten expired sequences, and no others. A table that has overflowed stays large."""
-        table, first = self.ring.sequences, self.stored.first if self.stored and self.durable else 0
+        table = self.ring.sequences
+        first = self.stored.first if self.stored and self.durable else 0
         return 0 <= table.newest_evicted_index < first and len(table) < table.limits.idle
 
     def without_returned(self, positions: dict[str, tuple[str, int]]) -> dict[str, tuple[str, int]]:
@@ -305,7 +310,8 @@ class TopicState:
     @property
     def is_replaced(self) -> bool:
         """Whether the newest event is no last value, because another hub had one after it."""
-        stored, end = self.stored, self.ring.next_index
+        stored = self.stored
+        end = self.ring.next_index
         return self.replaced == end or bool(stored and stored.expires == REPLACED and stored.stored == end)
 
     def has_last(self, now: float) -> bool:
@@ -351,7 +357,8 @@ class TopicState:
             changed_only: Omit the publishers and epochs that have had no event since ``after``.
             among: Omit the sequences that are neither among these nor still expected to send events.
         """
-        ring, rows = self.ring, dict[tuple[str, str], SequenceStart]()
+        ring = self.ring
+        rows = dict[tuple[str, str], SequenceStart]()
         heads = self.ingress.heads_beyond_ring()
         received = ring.received_up_to(since) if isinstance(since, dict) else {}
         if among is None and changed_only and after is not None and since is None:
@@ -411,9 +418,11 @@ class TopicState:
         sent to anyone."""
         if not (self.resends and self.announced):
             return rows
-        ahead, shortened = self.ingress.heads_beyond_ring(), []
+        ahead = self.ingress.heads_beyond_ring()
+        shortened = []
         for row in rows:
-            key, newest = (row.publisher, row.epoch), row.newest
+            key = (row.publisher, row.epoch)
+            newest = row.newest
             if key in self.announced and (resend := self.resends.get(key)):
                 _, acked, _ = self.announced[key]
                 newest = min(newest, max(self.ring.newest(*key), acked, resend.gossiped, ahead.get(key, 0)))

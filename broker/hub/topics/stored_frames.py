@@ -38,8 +38,12 @@ class StoredFrames:
     """Builds one subscriber's frames from one store read. Pass the result to ``cursor``, and then call `finish`."""
 
     def __init__(self, store: TopicStore, lagging: LaggingSubscribers, peer: int, members: Members) -> None:
-        self._store, self._lagging, self._peer, self._members = store, lagging, peer, members
-        unread, skips = dict[StoredTopic, int](), set[StoredTopic]()
+        self._store = store
+        self._lagging = lagging
+        self._peer = peer
+        self._members = members
+        unread = dict[StoredTopic, int]()
+        skips = set[StoredTopic]()
         for topic, (_, cursor) in members.items():
             unread[topic] = cursor.index
             if cursor.skip:
@@ -52,8 +56,13 @@ class StoredFrames:
 
         Reports of events without a row come first. The others take the place of their events.
         """
-        peer, members, runs, unread = self._peer, self._members, self.cursor.runs, self.cursor.unread
-        reports, lost_runs, events = list[bytes](), list[StoredRun](), dict[TopicState, int]()
+        peer = self._peer
+        members = self._members
+        runs = self.cursor.runs
+        unread = self.cursor.unread
+        reports = list[bytes]()
+        lost_runs = list[StoredRun]()
+        events = dict[TopicState, int]()
         for loss in self.cursor.losses:
             self.cursor.events.setdefault(loss.topic, 0)
             if (run := loss.run) is None:
@@ -71,9 +80,12 @@ class StoredFrames:
 
     def _report(self, loss: LostRange) -> list[bytes]:
         """Return the frames that report events which retention has removed, or which the engine cannot find."""
-        lagging, peer, topic = self._lagging, self._peer, loss.topic
+        lagging = self._lagging
+        peer = self._peer
+        topic = loss.topic
         state, cursor = self._members[topic]
-        sequences, frames = state.ring.sequences, list[bytes]()
+        sequences = state.ring.sequences
+        frames = list[bytes]()
         if sequences.newest_evicted_index >= loss.start and peer in lagging.last_watermarks:
             frames.append(encode("topic.begin", {"gap": "forgot", "topics": [topic.name]}))
         if loss.reason == MISSING:
@@ -93,7 +105,9 @@ def frames_for_range(
 ) -> tuple[list[bytes], int, list[Span]]:
     """Build the reply to a request for a publisher's events ``first`` to ``last``: the stored events in order, and
     ``topic.lost`` messages for the rest. Return the frames, how many of them are events, and what is lost."""
-    frames, lost, now = list[bytes](), list[Span](), store.now()
+    frames = list[bytes]()
+    lost = list[Span]()
+    now = store.now()
 
     def lose(until: int, reason: str) -> None:
         nonlocal first

@@ -111,9 +111,15 @@ class Watermarks:
         max_frame_bytes: int,
         clock: Clock,
     ) -> None:
-        self._node_id, self._max_frame_bytes, self._clock = node_id, max_frame_bytes, clock
-        self._registry, self._lagging, self._subscriptions = registry, lagging, subscriptions
-        self._store, self._losses, self._cluster = store, losses, cluster
+        self._node_id = node_id
+        self._max_frame_bytes = max_frame_bytes
+        self._clock = clock
+        self._registry = registry
+        self._lagging = lagging
+        self._subscriptions = subscriptions
+        self._store = store
+        self._losses = losses
+        self._cluster = cluster
         self._number = losses.saved_watermark
         self._evicting: dict[TopicState, list[SequenceStart]] = {}
         """The evicted topics whose deletion is not committed yet, each with its publishers' last sequence numbers. A
@@ -240,13 +246,17 @@ class Watermarks:
             since: The start on ``states``, which replaces that of the request.
             listed: For the topics of which the reply omits sequences, the other ones.
         """
-        peer, tag, patterns = request.peer, request.tag, request.patterns
-        resubscribe, continuations = request.resubscribe, request.continuations
+        peer = request.peer
+        tag = request.tag
+        patterns = request.patterns
+        resubscribe = request.resubscribe
+        continuations = request.continuations
         is_durable = self._store.persistent and all(all_durable(self._store.rules, one) for one in patterns)
         if not is_durable:
             self._always_owed.add(peer)
         is_stored = is_durable or not self._cluster.shares_store
-        number, known = self.advance(), self.watermark_of(since, is_stored=is_stored)
+        number = self.advance()
+        known = self.watermark_of(since, is_stored=is_stored)
         last_sent = self._lagging.last_watermarks.setdefault(peer, number)
         checked = () if since == "last" else states  # forgotten publishers do not matter for a last value
         if known == 0 and isinstance(since, Mapping):
@@ -337,7 +347,8 @@ class Watermarks:
         """
         behind = self._lagging.behind
         for peer in [peer for peer in self.awaiting_catch_up if peer not in behind]:
-            tags, number = self.awaiting_catch_up[peer], self._lagging.last_watermarks.get(peer, self._number)
+            tags = self.awaiting_catch_up[peer]
+            number = self._lagging.last_watermarks.get(peer, self._number)
             self._any_stale = self._any_stale or number < self._number
             self._owed.add(peer)
             details = [
@@ -377,7 +388,9 @@ class Watermarks:
         Gossip subscribers get it only if ``swarms`` is true, and those of idle, durable topics only if ``idle`` is.
         """
         in_swarms = [state for state in self._registry.by_name.values() if state.gossip_subscribers]
-        number, skipped, last_sent = self.advance(), set(self._lagging.behind), self._lagging.last_watermarks
+        number = self.advance()
+        skipped = set(self._lagging.behind)
+        last_sent = self._lagging.last_watermarks
         self._owe_subscribers(self._owed_topics)
         owed = set(last_sent) if idle else last_sent.keys() & (self._owed | self._always_owed)
         for state in in_swarms:

@@ -39,8 +39,14 @@ class StoreWriter(StoreListener):
         watermarks: Watermarks,
         sessions: Sessions,
     ) -> None:
-        self._store, self._registry, self._by_name, self._ingress = store, registry, registry.by_name, ingress
-        self._fan_out, self._lagging, self._watermarks, self._sessions = fan_out, lagging, watermarks, sessions
+        self._store = store
+        self._registry = registry
+        self._by_name = registry.by_name
+        self._ingress = ingress
+        self._fan_out = fan_out
+        self._lagging = lagging
+        self._watermarks = watermarks
+        self._sessions = sessions
         self._warned: set[int] = set()
         """Connections of publishers that have been told of the current store failure."""
 
@@ -62,7 +68,8 @@ class StoreWriter(StoreListener):
 
     def _cut_runs(self, state: TopicState, topic: StoredTopic, now: float, watermark: int) -> list[StoredRun]:
         """Return the events that the store does not have yet, as runs whose ``offsets`` hold arrival numbers."""
-        ring, runs = state.ring, []
+        ring = state.ring
+        runs = []
         taken = topic.runs[-1].end if topic.runs else ring.stored
         arrivals = ring.arrivals(taken, ring.next_index)
         for start, sequence, first, all_frames in ring.runs(taken, BLOCK_OFFSETS, MAX_RUN_BYTES):
@@ -76,7 +83,8 @@ class StoreWriter(StoreListener):
                     frames, arrivals[start - taken : end - taken],
                 )  # fmt: skip
                 runs.append(tuple.__new__(StoredRun, row))  # three times as fast as the constructor
-                start, first = end, first + events
+                start = end
+                first = first + events
         return list(_with_expiries(runs, state, topic)) if state.expiries else runs
 
     def _update_sequences(self, state: TopicState, topic: StoredTopic) -> None:
@@ -84,7 +92,8 @@ class StoreWriter(StoreListener):
         table = state.ring.sequences
         topic.forgot = table.newest_evicted_index
         for changed in state.changed_sequences:
-            one, key = table.get(changed.publisher, changed.epoch), (topic.name, changed.publisher, changed.epoch)
+            one = table.get(changed.publisher, changed.epoch)
+            key = (topic.name, changed.publisher, changed.epoch)
             if one is not None and (index := one.newest_index) >= 0:
                 row = one.first, one.newest, one.removed, index, one.watermark
                 topic.sequences[key] = tuple.__new__(SequenceRow, row)
@@ -109,7 +118,8 @@ class StoreWriter(StoreListener):
             self._lagging.announce_forgotten_sequences(state)
 
     def on_events_removed(self, topic: str) -> None:
-        state, stored = self._by_name[topic], self._store.topics[topic]
+        state = self._by_name[topic]
+        stored = self._store.topics[topic]
         ring = state.ring
         for run, end in stored.removed:
             if (sequence := ring.sequences.get(run.publisher, run.epoch)) is not None:
@@ -135,7 +145,8 @@ class StoreWriter(StoreListener):
 def _with_expiries(runs: list[StoredRun], state: TopicState, topic: StoredTopic) -> Iterator[StoredRun]:
     """Split new rows so that the events which another hub has replayed expire when they do there."""
     for run in runs:
-        seqs, end = range(run.first, run.last + 1), run.start
+        seqs = range(run.first, run.last + 1)
+        end = run.start
         for expires, same in groupby(state.expiries.pop((run.publisher, run.epoch, seq), run.expires) for seq in seqs):
             part = part_of(run, end, end := end + len(list(same)))
             topic.expires = expires
@@ -156,10 +167,14 @@ class SharedWriter(StoreWriter):
         Those are all that publishers have sent to it, and any that another hub has failed to append in time. Only the
         former are in their publisher's order across topics.
         """
-        ring, begin, owns_all = state.ring, topic.stored, self._store.owns_all
+        ring = state.ring
+        begin = topic.stored
+        owns_all = self._store.owns_all
         arrivals = ring.arrivals(begin, ring.next_index)
         for start, sequence, first, all_frames in ring.runs(begin, BLOCK_OFFSETS, MAX_RUN_BYTES):
-            at, publisher, epoch = start - begin, sequence.publisher, sequence.epoch
+            at = start - begin
+            publisher = sequence.publisher
+            epoch = sequence.epoch
             is_own = owns_all or (publisher, epoch) in state.publishers
             count = max(0, sequence.newest_direct + 1 - first) if is_own else 0
             if count < len(all_frames) and self._store.adopt(topic, arrivals[at + count]):
@@ -169,7 +184,8 @@ class SharedWriter(StoreWriter):
                 expires = 0.0 if ttl is None else topic.time_of(arrivals[end - 1]) + ttl
                 row = topic.name, 0, publisher, epoch, first, events, size, 0, 0.0, expires, frames, arrivals[at:end]
                 yield tuple.__new__(StoredRun, row)
-                at, first = end, first + events
+                at = end
+                first = first + events
 
     def _update_sequences(self, state: TopicState, topic: StoredTopic) -> None:
         """Tell the log which sequences are forgotten, and how far the others are removed.
@@ -187,7 +203,8 @@ class SharedWriter(StoreWriter):
     def on_restoring(self, snapshot: StoreState) -> None:
         version = self._store.log_head.version
         for name, row in snapshot.topics.items():
-            table, end = self._by_name[name].ring.sequences, row.next
+            table = self._by_name[name].ring.sequences
+            end = row.next
             snapshot.topics[name] = row._replace(forgot=table.newest_evicted_index)
             for one in table.all():
                 if one.watermark:

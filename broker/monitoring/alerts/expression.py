@@ -183,7 +183,8 @@ class Increase(Growth):
     stored_by: str = ""
 
     def promql(self, selector: str) -> str:
-        series, window = self.metric.series(selector), duration(self.window)
+        series = self.metric.series(selector)
+        window = duration(self.window)
         query = f"increase({series}[{window}])"
         if self.stored_by:
             same = ", ".join((*GROUP_LABELS, self.stored_by))

@@ -27,7 +27,8 @@ MAX_DISCONNECTS, MAX_DISCONNECTS_EACH, CHURN_WINDOW = 10, 2, 300
 counted. One outage disconnects every spoke once."""
 LATE_SECONDS, MAX_LATE_SHARE, MAX_SECONDS_LOST = 0.25, 0.01, 5
 """When a timer of the event loop is late (a bucket's bound), the share that may be, and the most lag in a window."""
-MAX_MEMORY_SHARE, MAX_MEMORY_BYTES = 0.9, 2e9
+MAX_MEMORY_SHARE = 0.9
+MAX_MEMORY_BYTES = 2e9
 CERTIFICATE_DAYS: Final = WARNING_PERIOD // 86_400
 
 _spokes = Metric("broker_spokes_connected", ("transport", "path"))
@@ -41,7 +42,8 @@ _disconnects = Increase(
 _reconnects = Increase(Metric("broker_spoke_reconnects_total"), CHURN_WINDOW) | Increase(
     Metric("broker_spoke_connects_total"), CHURN_WINDOW
 ).unless(Metric("broker_spoke_reconnects_total"))
-_lag, _timers = Increase(Metric("broker_loop_lag_seconds_sum")), Increase(Metric("broker_loop_lag_seconds_count"))
+_lag = Increase(Metric("broker_loop_lag_seconds_sum"))
+_timers = Increase(Metric("broker_loop_lag_seconds_count"))
 _late = _timers - Increase(Metric("broker_loop_lag_seconds_bucket", ("le",), only={"le": str(LATE_SECONDS)}))
 _memory = Metric("process_resident_memory_bytes") & Metric(MARKERS["hub"])
 _memory_limit = Metric("broker_memory_limit_bytes")
@@ -659,7 +661,8 @@ MAX_BACKLOG_SECONDS: Final = 300
 
 _commits = Increase(Metric("broker_store_commit_seconds_count"))
 _quick_commits = Increase(Metric("broker_store_commit_seconds_bucket", ("le",), only={"le": str(SLOW_COMMIT_SECONDS)}))
-_waiting, _members = Metric("broker_name_waiting"), Metric("broker_name_members")
+_waiting = Metric("broker_name_waiting")
+_members = Metric("broker_name_members")
 
 _STORAGE_RULES: Final = (
     Rule(

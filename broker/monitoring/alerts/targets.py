@@ -84,7 +84,9 @@ class Record(NamedTuple):
 
 def records(selector: str) -> list[Record]:
     """Return the recording rules for the targets that match ``selector``, in the order of their evaluation."""
-    up, presumed, window = targets(selector), select(_PRESUMED, selector), duration(WINDOW)
+    up = targets(selector)
+    presumed = select(_PRESUMED, selector)
+    window = duration(WINDOW)
     copy = {SELECTOR_LABEL: selector} if selector else {}
     calls, lag = (select(f"broker_{name}_seconds_bucket", selector) for name in ("call", "loop_lag"))
     return [
@@ -139,7 +141,9 @@ def records(selector: str) -> list[Record]:
 
 
 def _known(selector: str, role: Role) -> Record:
-    up, marker, memory = select("up", selector), select(MARKERS[role], selector), duration(REMEMBERED_FOR[role])
+    up = select("up", selector)
+    marker = select(MARKERS[role], selector)
+    memory = duration(REMEMBERED_FOR[role])
     query = (
         f"{up} and on (job, instance) {marker}\n"
         f"or {up} == 0 and last_over_time({marker}[{memory}])\n"
@@ -155,7 +159,8 @@ def of_copy(record: str, selector: str, *matchers: str) -> str:
 
 
 def _shared(selector: str) -> str:
-    up, named = select("up", selector), select("up", f'job=~"{"|".join(TESTBED_JOBS.values())}"', selector)
+    up = select("up", selector)
+    named = select("up", f'job=~"{"|".join(TESTBED_JOBS.values())}"', selector)
     ours = " or ".join(select(marker, selector) for marker in MARKERS.values())
     before = f"last_over_time({of_copy(_SHARED, selector)}[{duration(REMEMBERED_FOR['hub'])}])"
     return (
@@ -168,7 +173,8 @@ def _shared(selector: str) -> str:
 
 
 def _presumed(selector: str, role: Role) -> Record:
-    up, named = select("up", selector), select("up", f'job=~"{TESTBED_JOBS[role]}"', selector)
+    up = select("up", selector)
+    named = select("up", f'job=~"{TESTBED_JOBS[role]}"', selector)
     alike, unlike = (of_copy(_GROUP_SIZE, selector, f'{ROLE_LABEL}{sign}"{role}"') for sign in ("=", "!="))
     query = (
         f"{up} == 0 and {up} offset {duration(SILENCE)} == 0 unless ignoring ({ROLE_LABEL}) {targets(selector)}\n"
@@ -196,7 +202,8 @@ def _stopped(selector: str) -> str:
 
 def _expected(selector: str) -> str:
     size = of_copy(_GROUP_SIZE, selector)
-    history, expected = f"{size}[{duration(USUAL_SIZE_WINDOW)}]", select(_EXPECTED, selector)
+    history = f"{size}[{duration(USUAL_SIZE_WINDOW)}]"
+    expected = select(_EXPECTED, selector)
     same_group = f"on ({_GROUP}, {ROLE_LABEL}) group_left ()"
     recent = "\n  or ".join(
         f"last_over_time({targets(selector, role)}[{duration(seconds)}])" for role, seconds in VANISHED_FOR.items()
@@ -218,7 +225,9 @@ def down(selector: str, role: Role) -> str:
     A target that is scraped at least every 7 s is down immediately, and any other after `SILENCE` seconds. These
     need not be consecutive, because a process in a crash loop answers now and then.
     """
-    marker, up, window = select(MARKERS[role], selector), select("up", selector), duration(2 * SILENCE)
+    marker = select(MARKERS[role], selector)
+    up = select("up", selector)
+    window = duration(2 * SILENCE)
     return (
         f"{down_targets(selector, role)} unless ignoring ({ROLE_LABEL}) (\n"
         f"  last_over_time({marker}[{duration(SILENCE)}])\n"

@@ -108,10 +108,12 @@ class Board:
     def lines(self) -> Iterator[tuple[str, list[Panel]]]:
         """Yield the panels that stand side by side, from the top, each line with the heading above it or ``""``."""
         for heading, panels in self.rows.items():
-            above, line = heading, list[Panel]()
+            above = heading
+            line = list[Panel]()
             for panel in panels:
                 if sum(one.width for one in line) + panel.width > COLUMNS:
                     yield above, line
-                    above, line = "", []
+                    above = ""
+                    line = []
                 line.append(panel)
             yield above, line

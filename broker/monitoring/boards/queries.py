@@ -57,7 +57,8 @@ def total(counter: str, stored_by: str = "") -> str:
     ``stored_by`` is for a count that hubs load from their store, and is the label that names its subject. Such a series
     continues at another hub, or after an outage.
     """
-    within, highest = f"{counter}[$__range]", f"max by ({', '.join((*GROUP_LABELS, stored_by))}) " if stored_by else ""
+    within = f"{counter}[$__range]"
+    highest = f"max by ({', '.join((*GROUP_LABELS, stored_by))}) " if stored_by else ""
     # Not `offset $__range`: Grafana's ad hoc filters can mistake that variable outside brackets for a metric.
     before = " or ".join(
         f"{highest}(last_over_time({counter}[{window}] @ ${{__from:date:seconds}}))"

@@ -133,7 +133,8 @@ def _panels(board: Board, matchers: str) -> Iterator[Json]:
             position = {"x": 0, "y": top, "w": COLUMNS, "h": 1}
             yield {"type": "row", "title": heading, "collapsed": False, "panels": [], "gridPos": position}
             top += 1
-        left, height = 0, max(HEIGHTS[panel.kind] for panel in panels)
+        left = 0
+        height = max(HEIGHTS[panel.kind] for panel in panels)
         for panel in panels:
             yield {**_panel(panel, matchers), "gridPos": {"x": left, "y": top, "w": panel.width, "h": height}}
             left += panel.width
@@ -171,7 +172,8 @@ def _table(panel: Panel) -> Json:
 
 
 def _panel(panel: Panel, matchers: str) -> Json:
-    defaults, is_graph = _field_config(panel), panel.kind == "series"
+    defaults = _field_config(panel)
+    is_graph = panel.kind == "series"
     if panel.kind == "table":
         options: Json = {"cellHeight": "sm", "sortBy": [{"displayName": panel.sort_by, "desc": not panel.ascending}]}
     elif panel.kind == "stat":

@@ -139,7 +139,8 @@ class AdmissionState:
         self._digests: Digests | None = None
         self.admitted_count = len(self.admitted)
         """The length of ``admitted``, for which a draft would have to visit every entry."""
-        devices, self.devices = self.devices, {}
+        devices = self.devices
+        self.devices = {}
         self.apply(Change(devices=devices))
 
     @property
@@ -191,7 +192,8 @@ class AdmissionState:
         self.admitted_count += sum(node_id not in self.admitted for node_id in change.admitted)
         self.admitted.update(change.admitted)
         for node_id, device in change.devices.items():
-            before, self.devices[node_id] = self.devices.get(node_id, Device()), device
+            before = self.devices.get(node_id, Device())
+            self.devices[node_id] = device
             for invite_id in before.invites:
                 self._uses[invite_id] -= 1
             for invite_id in device.invites:
@@ -236,7 +238,8 @@ class AdmissionState:
         Raises:
             ValueError: The invite refuses the name.
         """
-        device, devices = self.devices.get(node_id, Device()), {}
+        device = self.devices.get(node_id, Device())
+        devices = {}
         if invite.id in device.invites:
             return Change()
         if invite.uses:
@@ -249,7 +252,8 @@ class AdmissionState:
 
     def assigned(self, name: str, node_id: str) -> Change:
         """Return the change that gives a name to a NodeId, which replaces the device that has it."""
-        former, own = self.holder_of(name), self.devices.get(node_id, Device())
+        former = self.holder_of(name)
+        own = self.devices.get(node_id, Device())
         if former == node_id:
             return Change()
         devices = {one: Device(self.devices[one].version + 1) for one in self._claimants.get(name, ())}
@@ -312,7 +316,8 @@ class AdmissionState:
         change = Change(admitted=admitted, devices=devices, bans=newer)
         if not with_invites:
             return change
-        spent, rows = set(detail.get("spent", ())), {**detail.get("invites", {}), **detail.get("naming", {})}
+        spent = set(detail.get("spent", ()))
+        rows = {**detail.get("invites", {}), **detail.get("naming", {})}
         known = {one.hash for one in self.invites}.union(self.ended, spent)
         unknown = [_parse_invite({**row, "hash": key}) for key, row in rows.items() if key not in known]
         change = replace(

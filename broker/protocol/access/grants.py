@@ -89,7 +89,9 @@ def read(value: Any, hubs: Collection[str], verify: Callable[[str, bytes, bytes]
     """
     if not isinstance(value, dict):
         raise BadGrant("malformed", "a grant must be an object")
-    hub, text, signature = value.get("hub"), value.get("claims"), value.get("signature")
+    hub = value.get("hub")
+    text = value.get("claims")
+    signature = value.get("signature")
     if not isinstance(hub, str) or not isinstance(text, str) or not isinstance(signature, str):
         raise BadGrant("malformed", "a grant must have the strings hub, claims and signature")
     if len(text) > MAX_CLAIMS_LENGTH or not _SIGNATURE.fullmatch(signature):

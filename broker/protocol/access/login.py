@@ -61,7 +61,9 @@ def authenticate(
         raise ValueError("the first message must be hub.register with a login")
     if "token" in login:
         return node_id_of(secret_of(login["token"]))
-    node_id, host, signature = login.get("id"), login.get("host"), login.get("signature")
+    node_id = login.get("id")
+    host = login.get("host")
+    signature = login.get("signature")
     if not (is_hex(node_id) and is_hex(signature, 128) and isinstance(host, str)):
         raise ValueError("a login must have either a token, or a host with an id and a signature in lower-case hex")
     if host not in hosts:

@@ -103,7 +103,9 @@ class Permissions:
     def __init__(
         self, scopes: tuple[str, ...], allowed: Iterable[Scope], *, everything: bool = False, name: str | None = None
     ) -> None:
-        self.scopes, self.everything, self.name = scopes, everything, name
+        self.scopes = scopes
+        self.everything = everything
+        self.name = name
         every = tuple(allowed)
         self.lacks_name = name is None and any(scope.needs_name for scope in every)
         self._patterns: dict[Action, tuple[str, ...]] = {

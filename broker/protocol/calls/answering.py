@@ -226,13 +226,17 @@ class CallRefused(Exception):
 
     def __init__(self, code: str, message: str, details: dict[str, Any] | None = None):
         super().__init__(message)
-        self.code, self.message, self.details = code, message, details
+        self.code = code
+        self.message = message
+        self.details = details
 
 
 def parse_request(detail: dict[str, Any]) -> tuple[str, bool, bool | None, dict[str, Any] | None]:
     """Return the fields ``operationId``, ``all``, ``stream`` and ``again`` of a ``call.requested``, or raise
     CallRefused."""
-    operation, is_roll_call, stream = detail.get("operationId"), detail.get("all"), detail.get("stream")
+    operation = detail.get("operationId")
+    is_roll_call = detail.get("all")
+    stream = detail.get("stream")
     if type(operation) is not str:
         raise CallRefused("VALIDATION_ERROR", "operationId must be a string")
     if is_roll_call is not None and type(is_roll_call) is not bool:
@@ -248,9 +252,11 @@ def parse_timeout(detail: dict[str, Any], now_ms: float | None, max_timeout: flo
     The absolute ``deadline`` is used only if ``timeoutMs`` is absent and ``now_ms`` is given. Raise CallRefused if the
     value is not a number or has passed.
     """
-    until, start = detail.get("timeoutMs"), 0.0
+    until = detail.get("timeoutMs")
+    start = 0.0
     if until is None and now_ms is not None:
-        until, start = detail.get("deadline"), now_ms
+        until = detail.get("deadline")
+        start = now_ms
     if until is None:
         return None
     if type(until) is not int and type(until) is not float:

@@ -46,7 +46,8 @@ class Provider:
     __slots__ = ("is_remote", "legs", "liveness", "name", "node_id", "operations")
 
     def __init__(self, node_id: str, name: str | None):
-        self.node_id, self.name = node_id, name
+        self.node_id = node_id
+        self.name = name
         self.operations: dict[str, Operation] = {}
         self.legs: dict[str, Any] = {}
         self.liveness = Liveness.RESPONSIVE
@@ -105,7 +106,8 @@ class LoadBalancer(Generic[P]):
             return None
         if providers.is_stale:
             providers.find_candidates()
-        local, remote = providers.local, providers.remote
+        local = providers.local
+        remote = providers.remote
         if not remote.peers:
             return local.peers[0] if len(local.peers) == 1 else local.take(local.least_busy())
         there = remote.least_busy()
@@ -144,14 +146,17 @@ class _Rotation(Generic[P]):
 
     def least_busy(self) -> int:
         """Return the index of the next provider in turn among those with the fewest calls in flight."""
-        peers, count = self.peers, len(self.peers)
+        peers = self.peers
+        count = len(self.peers)
         start = self.next_index % count
-        best, least = start, len(peers[start].legs)
+        best = start
+        least = len(peers[start].legs)
         for index in range(start + 1, start + min(count, MAX_SCANNED)):
             if not least:
                 break
             if (load := len(peers[index % count].legs)) < least:
-                best, least = index % count, load
+                best = index % count
+                least = load
         return best
 
     def take(self, index: int) -> P:

@@ -346,7 +346,8 @@ class OutgoingCalls:
             return [self._fail(call, "EXECUTION_ERROR", message, None), abort]
         if not call.is_roll_call:
             return [StreamItem(call.request_id, output)]
-        sender, error = _parse_responder(detail.get("from")), detail.get("error")
+        sender = _parse_responder(detail.get("from"))
+        error = detail.get("error")
         if sender is None:
             self.stray += 1
             return []
@@ -388,7 +389,8 @@ def _milliseconds(timeout: float) -> int:
 
 
 def _parse_error(detail: dict[str, Any]) -> ErrorInfo:
-    code, message = detail.get("code"), detail.get("message")
+    code = detail.get("code")
+    message = detail.get("message")
     return ErrorInfo(
         code if isinstance(code, str) and code else "UNKNOWN_ERROR",
         message if isinstance(message, str) else "the call failed without a message",

@@ -35,7 +35,8 @@ class ReplicaPace:
 
         ``running`` has the operation and the age of each unfinished call. All times are in seconds.
         """
-        durations, self.durations = self.durations, defaultdict(list)
+        durations = self.durations
+        self.durations = defaultdict(list)
         frequent = {operation for operation, times in durations.items() if len(times) >= MANY_CALLS}
         for operation, age in running:
             durations[operation].append(age)

@@ -98,8 +98,10 @@ class RoutedCall:
         is_roll_call: bool,
         stream: bool | None,
     ):
-        self.caller, self.request_id = caller, request_id
-        self.operation, self.kind = operation, kind
+        self.caller = caller
+        self.request_id = request_id
+        self.operation = operation
+        self.kind = kind
         self.started = started
         self.due: float | None = None
         self.returns = 0
@@ -143,7 +145,9 @@ class Leg:
     __slots__ = ("call", "children", "credit", "id", "spoke")
 
     def __init__(self, id: str, call: RoutedCall, spoke: CallPeer, credit: int):
-        self.id, self.call, self.spoke = id, call, spoke
+        self.id = id
+        self.call = call
+        self.spoke = spoke
         self.credit = credit
         self.children: dict[RoutedCall, None] | None = None
         """The nested calls that the provider made while handling this request, oldest first."""

@@ -82,7 +82,10 @@ class CallResults:
     )
 
     def __init__(self, connection: ConnectionResults, request_id: str, operation: str, *, stream: bool) -> None:
-        self.connection, self.request_id, self.operation, self.stream = connection, request_id, operation, stream
+        self.connection = connection
+        self.request_id = request_id
+        self.operation = operation
+        self.stream = stream
         self.running = True
         self.frames: list[tuple[float, bytes]] = []
         """The call's cached responses, as (serial number, encoded response).
@@ -116,7 +119,8 @@ class ConnectionResults:
     __slots__ = ("caller", "calls", "closed_at", "connection_id", "finished", "last_dropped", "sealed", "sent")
 
     def __init__(self, caller: str, connection_id: str) -> None:
-        self.caller, self.connection_id = caller, connection_id
+        self.caller = caller
+        self.connection_id = connection_id
         self.calls: dict[str, CallResults] = {}
         self.finished: deque[tuple[int, str]] = deque()
         """The connection's finished calls whose responses are still cached, oldest first.
@@ -177,7 +181,9 @@ class ResultCache:
         it."""
         if (call := results.calls.pop(request_id, None)) is not None and call.frames:
             self.bytes -= call.bytes
-            call.last_evicted, call.frames, call.bytes = call.frames[-1][0], [], 0
+            call.last_evicted = call.frames[-1][0]
+            call.frames = []
+            call.bytes = 0
             del self._eviction_order[call]
 
     def end_call(self, results: ConnectionResults, request_id: str, answer: bytes) -> bool:

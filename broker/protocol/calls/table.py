@@ -208,7 +208,8 @@ class CallTable:
         if spoke is None:
             spoke = self._peers[peer] = CallPeer(peer, node_id, name)
         self._targets.remove(spoke)
-        spoke.node_id, spoke.name = node_id, name
+        spoke.node_id = node_id
+        spoke.name = name
         self._balancer.replace(spoke, registration.operations, now)
         if peer != HUB:
             self._targets.add(spoke)
@@ -269,7 +270,8 @@ class CallTable:
     def can_deliver(self, request: dict[str, Any]) -> bool:
         """Return whether the spoke to which another hub has addressed a request still provides the operation, with the
         kind that the other hub assumed."""
-        to, id = request["to"], request.get("operationId")
+        to = request["to"]
+        id = request.get("operationId")
         spoke = self._peers.get(to) if type(to) is int and to != HUB else None
         operation = spoke.operations.get(id) if spoke is not None and type(id) is str else None
         return operation is not None and (operation.kind == "subscription") == ("credit" in request)
@@ -385,7 +387,8 @@ class CallTable:
         if call.missing is not None:
             self._forward_roll_call_answer(leg, {"output": output}, now, effects)
             return effects
-        caller, request_id = call.caller.peer, call.request_id
+        caller = call.caller.peer
+        request_id = call.request_id
         effects.append(SendToPeer(caller, "call.responded", {"requestId": request_id, "output": output}))
         if call.windowed:
             self._count_item(leg, now, effects)
@@ -418,7 +421,9 @@ class CallTable:
         effects: list[Effect] = []
         if leg is None:
             return effects
-        code, message, call = detail.get("code"), detail.get("message"), leg.call
+        code = detail.get("code")
+        message = detail.get("message")
+        call = leg.call
         if code == "TIMEOUT" and leg.spoke.is_remote and call.due is not None and now > call.due - TIMEOUT_RESOLUTION:
             return effects  # `tick` ends the call, and lists the provider as missing from a scatter-gather call
         if not isinstance(code, str) or not 0 < len(code) <= MAX_CODE_LENGTH:
@@ -538,7 +543,8 @@ class CallTable:
         spoke = self._peers.get(send.peer)
         if spoke is None:
             return effects
-        request_id, details = send.detail["requestId"], {"retryable": retryable}
+        request_id = send.detail["requestId"]
+        details = {"retryable": retryable}
         error = {"code": "EXECUTION_ERROR", "message": reason, "details": details}
         if send.type == "call.requested" and (leg := spoke.legs.get(request_id)) is not None:
             self._fail_leg(leg, "EXECUTION_ERROR", reason, details, now, effects)
@@ -628,7 +634,8 @@ class CallTable:
         id = request["requestId"] = f"{self._prefix}{self._legs_made}"
         leg = call.legs[id] = spoke.legs[id] = Leg(id, call, spoke, window)
         if spoke.link is not None:
-            spoke.link.legs[id], request["to"] = leg, spoke.number
+            spoke.link.legs[id] = leg
+            request["to"] = spoke.number
         return SendToPeer(spoke.peer, "call.requested", request)
 
     def _select_providers(self, operation: str, again: dict[str, Any] | None, now: float) -> list[CallPeer]:
@@ -753,7 +760,9 @@ class CallTable:
 
         The legs must be aborted unless their own response ended the call, in which case their child calls continue.
         """
-        caller, request_id, answerer = call.caller, call.request_id, None
+        caller = call.caller
+        request_id = call.request_id
+        answerer = None
         call.live = False
         del caller.calls[request_id]
         self._calls -= 1

@@ -38,7 +38,9 @@ class Targets:
         may_list: Callable[[Peer], bool] = lambda caller: True,
         on_absent: Callable[[str], None] = lambda operation: None,
     ) -> None:
-        self._holder_of, self._may_list, self._on_absent = holder_of, may_list, on_absent
+        self._holder_of = holder_of
+        self._may_list = may_list
+        self._on_absent = on_absent
         self._by_key: dict[str, tuple[CallPeer, ...]] = {}
 
     def add(self, spoke: CallPeer) -> None:
@@ -59,7 +61,8 @@ class Targets:
 
     def find(self, caller: Peer, request: dict[str, Any], *, knows_all_hubs: bool) -> CallPeer:
         """Return the connection that gets a ``call.requested`` with a ``target``, or raise CallRefused."""
-        operation, target = request["operationId"], _parse_target(request)
+        operation = request["operationId"]
+        target = _parse_target(request)
         holder = target.lower() if NODE_ID.fullmatch(target) else self._holder_of(target)
         node_ids = {holder} if holder else {one.node_id for one in self._by_key.get(target, ())}
         present = [one for id in node_ids for one in self._by_key.get(id, ()) if one.liveness is not Liveness.ABSENT]
@@ -76,11 +79,14 @@ class Targets:
         if offering:
             return min(reversed(offering), key=lambda one: one.liveness)
         if present:
-            reason, problem = "not_offered", f"is connected, but does not offer {operation}"
+            reason = "not_offered"
+            problem = f"is connected, but does not offer {operation}"
         elif node_ids:
-            reason, problem = "offline", "is offline"
+            reason = "offline"
+            problem = "is offline"
         else:
-            reason, problem = "unknown", "is unknown: no connected spoke claims this name, and it is not recorded"
+            reason = "unknown"
+            problem = "is unknown: no connected spoke claims this name, and it is not recorded"
         if not present and not knows_all_hubs:
             problem += "; it may be at a hub of the cluster that this hub cannot call"
         # A spoke that offers nothing may be starting or draining.

@@ -52,7 +52,8 @@ class Mesh:
     """The links between receivers. ``tell`` is called for each end of a new link, and with None for one that ends."""
 
     def __init__(self, tell: Callable[[Node, Node, Role | None], None], random: Callable[[], float]) -> None:
-        self._tell, self._random = tell, random
+        self._tell = tell
+        self._random = random
         self._sites: dict[str, dict[Node, None]] = {}
         """The nodes of each site that have room for a child."""
         self._unsettled: dict[Node, None] = {}
@@ -134,7 +135,8 @@ class Mesh:
                 self._link(node, other, "remote", "remote")
 
     def _link(self, node: Node, other: Node, role: Role, own_role: Role) -> None:
-        node.links[other], other.links[node] = role, own_role
+        node.links[other] = role
+        other.links[node] = own_role
         self._tell(node, other, role)
         self._tell(other, node, own_role)
 

@@ -54,7 +54,8 @@ class HeartbeatSchedule:
     __slots__ = ("_next", "_until")
 
     def __init__(self) -> None:
-        self._next, self._until = 0.0, -math.inf
+        self._next = 0.0
+        self._until = -math.inf
 
     @property
     def due(self) -> float | None:
@@ -64,7 +65,8 @@ class HeartbeatSchedule:
     def extend(self, now: float) -> None:
         """Keep sending heartbeats for `HEARTBEAT_LINGER` seconds, because the gossip swarm's members have changed or
         one depends on them."""
-        self._next, self._until = max(self._next, now) if self.due is None else self._next, now + HEARTBEAT_LINGER
+        self._next = max(self._next, now) if self.due is None else self._next
+        self._until = now + HEARTBEAT_LINGER
 
     def on_invitation(self, now: float, members: int) -> None:
         """Bring the hub's next heartbeat forward, because a spoke has been invited to the gossip swarm and is waiting

@@ -82,7 +82,8 @@ class ModeSelector:
 
     def change(self, cause: Cause, peer: int | None = None) -> None:
         """Apply a cause. With ``peer``, the swarm lasts until that connection's withdrawal."""
-        before, peers = self.gossip, set() if peer is None else {peer}
+        before = self.gossip
+        peers = set() if peer is None else {peer}
         match cause:
             case "request" if self.setting != "stream":
                 self._pins |= peers
@@ -99,7 +100,9 @@ class ModeSelector:
             case "light" | "slower":
                 self.mode = "standby"
             case "unfit":
-                self.setting, self.mode, self._pins = "stream", "standby", set()
+                self.setting = "stream"
+                self.mode = "standby"
+                self._pins = set()
         if self.gossip != before:
             self._cheap_since = None
 
@@ -147,8 +150,10 @@ def select_modes(
     causes: dict[str, Cause] = {}
     for cost, topic, selector, load in reversed(by_cost):
         if not selector.gossip and (cause := selector.evaluate(load, budget, now, others=max(spent - cost, 0.0))):
-            spent, causes[topic] = spent - cost, cause
+            spent = spent - cost
+            causes[topic] = cause
     for cost, topic, selector, load in by_cost:
         if selector.gossip and (cause := selector.evaluate(load, budget, now, others=max(spent, 0.0))):
-            spent, causes[topic] = spent + cost, cause
+            spent = spent + cost
+            causes[topic] = cause
     return causes

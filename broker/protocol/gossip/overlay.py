@@ -226,7 +226,9 @@ class Overlay:
     def __init__(
         self, hub: str, generation: int, sample: Sample, *, inherited: bool, mode: Mode, width: tuple[int, int]
     ) -> None:
-        self._hub, self.generation, self.ending = hub, generation, False
+        self._hub = hub
+        self.generation = generation
+        self.ending = False
         self.mode: Mode = mode
         self._entered = [generation]
         self._effects: list[Effect] = [Action("join", generation)]
@@ -378,7 +380,8 @@ class Overlay:
             if not (self._members if self.ending else self._joining) and len(self._entered) > (not self.ending):
                 self._timers.by(now, self._finish_migration)
             if (due := self.next_due()) is None or due > now:
-                effects, self._effects = self._effects, []
+                effects = self._effects
+                self._effects = []
                 return effects
             self._timers.run(now)
 
@@ -539,7 +542,8 @@ class Overlay:
 
     def set_mode(self, mode: Mode, now: float) -> None:
         """Change the source of the swarm's events to nobody ("standby"), the hub or the publishers ("gossip")."""
-        was_standby, self.mode = self.mode == "standby", mode
+        was_standby = self.mode == "standby"
+        self.mode = mode
         for member in () if self.ending else self._members.values():
             if mode == "standby":
                 self._resume_stream(member)
@@ -585,7 +589,9 @@ class Overlay:
         if self.ending or not (agreed or any(map(self.may_know_id, node_ids))):
             return
         self._grant_claims(now)
-        self.generation, self._informed, self._all_informed = generation, set(), False
+        self.generation = generation
+        self._informed = set()
+        self._all_informed = False
         self._timers.set(now + MIGRATION_TIMEOUT, self._finish_migration)
         self._effects += [Action("join", generation), *(Action("leave", old) for old in self._entered[:-1])]
         self._entered = [self._entered[-1], generation]
@@ -616,7 +622,8 @@ class Overlay:
         self._effects.append(Action(name, member.peer))
 
     def _on_joined(self, member: Member, claim: Place | None, now: float) -> None:
-        member.joined_generation, member.joined_at = self.generation, now
+        member.joined_generation = self.generation
+        member.joined_at = now
         self._founders.discard(member)
         self._joining.discard(member)
         self._timers.cancel(self._reinvite, member)
@@ -701,7 +708,8 @@ class Overlay:
     def _place_newcomers(self, now: float) -> None:
         if self.ending:
             return
-        waiting, self._unplaced = self._unplaced, {}
+        waiting = self._unplaced
+        self._unplaced = {}
         sizes = Counter(map(_site, waiting))
         turns = _turns_by_address(member for member in waiting if member.is_stranger)
 
@@ -714,13 +722,15 @@ class Overlay:
             if not self._in_reserve(member) and member not in self._claims:
                 self._topology.add(_node(member), avoid=waiting[member])
         self._note_changes()
-        lacking, self._without_contacts = self._without_contacts | dict.fromkeys(waiting), {}
+        lacking = self._without_contacts | dict.fromkeys(waiting)
+        self._without_contacts = {}
         for member in lacking:
             if self._draw_contacts(member) or member in waiting:
                 self._uninvited[member] = True
 
     def _grant_claims(self, now: float) -> None:
-        claims, self._claims = self._claims, {}
+        claims = self._claims
+        self._claims = {}
         for node_id in list(self._topology.nodes) if claims else ():
             self._replace(self._by_node[node_id], now)
         self._topology.restore((_node(member), place) for member, place in claims.items())
@@ -731,7 +741,8 @@ class Overlay:
 
     def _draw_contacts(self, member: Member) -> bool:
         """Replace a member's contacts, and return whether they have changed."""
-        in_reserve, before = self._in_reserve(member), member.contacts
+        in_reserve = self._in_reserve(member)
+        before = member.contacts
         if member in self._claims or (member.version < 3 and not in_reserve):
             return False  # an older spoke would take them for its neighbours
         drawn = [self._by_node[one] for one in self._topology.sample(CONTACTS + 1) if one != member.node_id][:CONTACTS]
@@ -856,7 +867,9 @@ class Overlay:
             member.strikes = 0
         least = int(slow) if member.has_linked or member.joined_at else 2
         member.strikes = min(max(member.strikes, least) + 1, len(REJOIN_BACKOFF))
-        member.attempts, member.linked, member.linked_parent = MAX_JOIN_ATTEMPTS - 1, False, None
+        member.attempts = MAX_JOIN_ATTEMPTS - 1
+        member.linked = False
+        member.linked_parent = None
         self._timers.set(now + REJOIN_BACKOFF[member.strikes - 1], self._retry, member)
         self._blame(member, now)
         if slow and member.stream_stopped and member.version > 1:
@@ -883,7 +896,8 @@ class Overlay:
     def _note_changes(self) -> None:
         """Queue invitations for everybody whose neighbours have changed."""
         topology = self._topology
-        changed, topology.changed = topology.changed, {}
+        changed = topology.changed
+        topology.changed = {}
         if self.ending:
             return
         if self._hub in changed:
@@ -897,7 +911,8 @@ class Overlay:
     def _reinvite(self, member: Member, now: float) -> None:
         """Invite a member with all addresses: a spoke in its turn, and a hub immediately."""
         if member.version:
-            self._uninvited[member], member.has_addresses = True, False
+            self._uninvited[member] = True
+            member.has_addresses = False
         else:
             self._invite(member, now, is_owed=True)
 

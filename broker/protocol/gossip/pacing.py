@@ -116,7 +116,8 @@ class _PacedMember:
     __slots__ = ("left_behind", "max_block", "path_delay", "seq", "spent")
 
     def __init__(self, seq: int, max_block: float) -> None:
-        self.seq, self.max_block = seq, max_block
+        self.seq = seq
+        self.max_block = max_block
         self.spent = 0.0
         self.left_behind = False
         self.path_delay = math.inf
@@ -165,10 +166,12 @@ class _PacedSequence:
         if member is None:
             self.members[peer] = _PacedMember(seq, max_block)
             if self.slowest_seq is None or seq < self.slowest_seq:
-                self.slowest_seq, self.slowest_count = seq, 0
+                self.slowest_seq = seq
+                self.slowest_count = 0
             self.slowest_count += seq == self.slowest_seq
             return False
-        before, member.max_block = member.seq, max_block
+        before = member.seq
+        member.max_block = max_block
         if seq <= before:
             return False
         if self.blocked_since is not None and before == self.slowest_seq and not member.left_behind:
@@ -178,7 +181,8 @@ class _PacedSequence:
         if member.left_behind:
             if seq < self.newest - REPORT_EVENTS:
                 return False
-            member.left_behind, member.spent = False, 0.0
+            member.left_behind = False
+            member.spent = 0.0
             self.find_slowest()
             return False
         self._adjust_lead(member, now)
@@ -281,7 +285,8 @@ class Pacing:
 
         The result is below the normal window (`size`) while slow swarm members hold the publisher back.
         """
-        size, sequence = self.size, self._sequences.get(key)
+        size = self.size
+        sequence = self._sequences.get(key)
         if sequence is None:
             return size
         sequence.on_ack(acked, now)

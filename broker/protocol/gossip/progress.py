@@ -189,7 +189,8 @@ class SwarmProgress:
         """
         self._streams_until = -math.inf
         """The time until which the topic's streams keep the hub's uplink busy."""
-        self._due, self._awake_at = 0.0, -math.inf
+        self._due = 0.0
+        self._awake_at = -math.inf
 
     # -- queries
 
@@ -271,7 +272,8 @@ class SwarmProgress:
         if not self._members:
             return
         if self.idle:
-            self._due, self._busy_offset = now + REPORT_DELAY, self._bytes
+            self._due = now + REPORT_DELAY
+            self._busy_offset = self._bytes
             self._busy_since = now
         if self._open is None:
             self._open = _Checkpoint(now, self._bytes)
@@ -306,7 +308,8 @@ class SwarmProgress:
         for member in self._members.values():
             self._advance(member, now)
         self._forget_confirmed()
-        found, late = [], []
+        found = []
+        late = []
         for peer, member in self._members.items():
             if (index := member.next - self._first) >= len(self._closed):
                 continue
@@ -317,7 +320,8 @@ class SwarmProgress:
             elif now > self._late_at(checkpoint, checkpoint.half_at):
                 late.append((missing / self._rate(checkpoint, now), missing, peer, checkpoint, checkpoint.half_at))
         for remaining, missing, peer, checkpoint, half_at in sorted(late, key=lambda one: -one[0]):
-            member, done_at = self._members[peer], max(self._streams_until, now) + missing / self.uplink
+            member = self._members[peer]
+            done_at = max(self._streams_until, now) + missing / self.uplink
             usual = (half_at - checkpoint.at) * (TRAIL_FACTOR if self.capacity > 0 else 1)
             lagging = Lagging(peer, member.moved_at > half_at, "wait")
             if has_room and done_at + SWITCH_TIME < now + remaining:
@@ -332,7 +336,8 @@ class SwarmProgress:
         late = next((checkpoint for checkpoint in self._closed if checkpoint.half_at is None), None)
         if late is None or self._bytes - late.offset < CHECKPOINT_BYTES:
             return None
-        rate, members = self._rate(late, now), len(self._members)
+        rate = self._rate(late, now)
+        members = len(self._members)
         if self.mostly_repairs:
             return rate
         # If even the hub's neighbours are late, its uplink is slower than estimated. Streams may fill it too.
@@ -377,9 +382,11 @@ class SwarmProgress:
             for key, seq in checkpoint.newest.items():
                 if member.positions.get(key) == seq:
                     del member.positions[key]
-            member.next, member.moved_at = member.next + 1, now
+            member.next = member.next + 1
+            member.moved_at = now
             checkpoint.waiting -= 1
-            checkpoint.confirmed, checkpoint.spread_at = checkpoint.confirmed + 1, now
+            checkpoint.confirmed = checkpoint.confirmed + 1
+            checkpoint.spread_at = now
             checkpoint.update_times(now)
 
     def _forget_confirmed(self) -> None:

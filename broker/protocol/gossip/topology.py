@@ -88,7 +88,9 @@ class Topology:
     """
 
     def __init__(self, hub: str, width: tuple[int, int], sample: Sample, is_linked: Callable[[str], bool]) -> None:
-        self.hub, self._sample, self._is_linked = Node(hub, ""), sample, is_linked
+        self.hub = Node(hub, "")
+        self._sample = sample
+        self._is_linked = is_linked
         self._max_children, self._max_sites = width
         self.nodes: dict[str, Node] = {}
         self.changed: dict[str, None] = {}
@@ -108,7 +110,8 @@ class Topology:
     def place(self, node_id: str) -> Place:
         """Return a member's neighbours."""
         node = self.nodes[node_id]
-        parent, children = (node.parent or self.hub).id, tuple(child.id for child in node.children)
+        parent = (node.parent or self.hub).id
+        children = tuple(child.id for child in node.children)
         spares = tuple(other for other in self._beside(node) if other not in (node_id, parent, *children))
         return Place(node.number, parent, children, spares)
 
@@ -206,7 +209,8 @@ class Topology:
 
     def _hand_over(self, node: Node, heir: Node | None) -> None:
         """Detach a member. Its children go to its heir, or else further down, with all that is below them."""
-        parent, orphans = node.parent, [child for child in node.children if child is not heir]
+        parent = node.parent
+        orphans = [child for child in node.children if child is not heir]
         for member in (*orphans, node):
             self._move(member, None)
         if heir is not None:
@@ -244,7 +248,8 @@ class Topology:
     def _enter(self, node: Node, number: int) -> None:
         site = self._sites.setdefault(node.site, _Site(number))
         self._resize(site, 1)
-        self.nodes[node.id], node.number = node, site.number
+        self.nodes[node.id] = node
+        node.number = site.number
         self._chain_in(node)
 
     def _resize(self, site: _Site, change: int) -> None:
@@ -301,7 +306,8 @@ class Topology:
         self._move(node, parent or self.hub)
 
     def _move(self, node: Node, parent: Node | None) -> None:
-        before, node.parent = node.parent, parent
+        before = node.parent
+        node.parent = parent
         if before is not None:
             before.children.remove(node)
             self._sites[before.site].uploads -= before.site != node.site
@@ -315,9 +321,11 @@ class Topology:
 
     def _key(self, node: Node) -> _Key | None:
         """Return a member's order among the possible parents, or None while it has no path to the hub."""
-        depth, above = PENALTY_LEVELS * (node.rank + node.is_public + (self._sites[node.site].size > 1)), node
+        depth = PENALTY_LEVELS * (node.rank + node.is_public + (self._sites[node.site].size > 1))
+        above = node
         while above.parent is not None:
-            depth, above = depth + 1, above.parent
+            depth = depth + 1
+            above = above.parent
         return (depth, len(node.children), node.number, node.id) if above is self.hub else None
 
     def _offer(self, node: Node) -> None:

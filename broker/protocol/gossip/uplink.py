@@ -48,8 +48,11 @@ class Uplink:
 
     def __init__(self, configured: float | None) -> None:
         self._configured = configured
-        self._carried, self._full_until, self._was_full = MIN_UPLINK, -math.inf, False
-        self._total, self._read_at = 0, -math.inf
+        self._carried = MIN_UPLINK
+        self._full_until = -math.inf
+        self._was_full = False
+        self._total = 0
+        self._read_at = -math.inf
         self.rate = 0.0
         """What the uplink carried in the last interval."""
 
@@ -83,8 +86,10 @@ class Uplink:
     def observe(self, acknowledged: int, now: float) -> None:
         """Note the total bytes that distant peers have acknowledged. A rate counts if two intervals have had it."""
         if now >= self._read_at + MIN_INTERVAL:
-            before, self.rate = self.rate, (acknowledged - self._total) / (now - self._read_at)
-            self._total, self._read_at = acknowledged, now
+            before = self.rate
+            self.rate = (acknowledged - self._total) / (now - self._read_at)
+            self._total = acknowledged
+            self._read_at = now
             if not self.is_full(now) or min(before, self.rate) > GROWTH**2 * self._carried:  # or else it was a bunch
                 self.on_carried(min(before, self.rate))
 
@@ -96,7 +101,8 @@ class Uplink:
 
     def on_full(self, rate: float, now: float) -> None:
         """Note that the uplink carries no more than a rate."""
-        self._carried, self._full_until = max(rate, MIN_UPLINK), now + MEASUREMENT_LIFETIME
+        self._carried = max(rate, MIN_UPLINK)
+        self._full_until = now + MEASUREMENT_LIFETIME
         self._was_full = True
 
 
@@ -110,10 +116,17 @@ class Ramp:
     """
 
     def __init__(self, uplink: Uplink, subscribers: int, round_trip: float, acknowledged: int, now: float) -> None:
-        self._uplink, self._subscribers, self._stage = uplink, subscribers, max(2 * round_trip, MIN_INTERVAL)
+        self._uplink = uplink
+        self._subscribers = subscribers
+        self._stage = max(2 * round_trip, MIN_INTERVAL)
         self._halvings = max(int(math.log2(subscribers / FIRST_MEMBERS)), MIN_DOUBLINGS)
-        self._began, self._total, self._updated_at = now, acknowledged, now
-        self._stages, self._best, self._was_starved, self._has_doubled = 0, 0.0, False, False
+        self._began = now
+        self._total = acknowledged
+        self._updated_at = now
+        self._stages = 0
+        self._best = 0.0
+        self._was_starved = False
+        self._has_doubled = False
         self.line_rate = 0.0
         """The most that the members have had on average. If all subscribers get less, their lines are not the limit."""
         self._lowest: dict[int, tuple[int, float]] = {}
@@ -148,7 +161,8 @@ class Ramp:
 
     def on_starved(self) -> None:
         """Note that the members have been sent everything, and the window has room for more."""
-        self._halvings, self._was_starved = max(self._halvings - 1, 0), True
+        self._halvings = max(self._halvings - 1, 0)
+        self._was_starved = True
 
     def update(self, acknowledged: int, now: float) -> Literal["full", "lines", "unknown"] | None:
         """Note the total bytes that distant peers have acknowledged, and return the result once there is one."""
@@ -262,7 +276,9 @@ class StreamWatch:
 
     def update(self, readings: Mapping[int, ConnectionReading], now: float) -> float | None:
         """Add new readings, and return the streams' average rate if they are saturated."""
-        windows, self._updated_at, known = (now - self._updated_at) / RATE_WINDOW, now, self._sampled
+        windows = (now - self._updated_at) / RATE_WINDOW
+        self._updated_at = now
+        known = self._sampled
         self._sampled = {peer: known.get(peer) or _Connection(one, one) for peer, one in readings.items()}
         for peer, connection in self._sampled.items():
             acknowledged = readings[peer].acknowledged - connection.last.acknowledged
@@ -279,6 +295,7 @@ class StreamWatch:
             for connection in sampled:
                 connection.first = connection.last
         carried = sum(one.last.acknowledged - one.first.acknowledged for one in sampled) / len(sampled)
-        seconds, lossy = now - self._behind_since, sum(connection.has_loss for connection in behind)
+        seconds = now - self._behind_since
+        lossy = sum(connection.has_loss for connection in behind)
         is_saturated = seconds >= RATE_WINDOW and 2 * lossy >= len(sampled)
         return carried / seconds if is_saturated else None

@@ -41,7 +41,8 @@ class Cursor:
 
     def on_taken(self, track: TopicProgress, run: EventRun, size: int) -> None:
         """Add events that the dispatcher has taken to the window, unless their topic's record describes them."""
-        start, offsets = run.start, run.offsets
+        start = run.start
+        offsets = run.offsets
         end = start + len(offsets)
         if start < track.listed or start < track.passed:
             if end > track.listed:
@@ -80,7 +81,8 @@ class Cursor:
 
         ``limit`` is an offset before which the dispatcher has taken every unsettled event that no record describes.
         """
-        window, settled = self._window, self._settled
+        window = self._window
+        settled = self._settled
         while window:
             track, start, end, offset, size = window[0]
             if track.settled.first_missing(start) < end:

@@ -212,7 +212,9 @@ class Dispatcher:
     """
 
     def __init__(self, progress: GroupProgress, rules: GroupRules, *, in_order: bool) -> None:
-        self.progress, self.in_order, self._rules = progress, in_order, rules
+        self.progress = progress
+        self.in_order = in_order
+        self._rules = rules
         self.members: dict[str, MemberState] = {}
         self.dead_letters: list[DeadLetter] = []
         self.counts = WorkCounts()
@@ -259,7 +261,8 @@ class Dispatcher:
         retries that are already scheduled keep their time."""
         self.policy = policy
         effective = policy.over(GroupPolicy(self._rules.max_attempts, exponential_backoff(self._rules.delay)))
-        self._max_attempts, self._backoff = effective.max_attempts or math.inf, effective.backoff or (0.0,)
+        self._max_attempts = effective.max_attempts or math.inf
+        self._backoff = effective.backoff or (0.0,)
         for item in [item for item in self._open.values() if item.id[2] in item.track.attempts]:
             self._close_if_finished(item)
 
@@ -297,7 +300,9 @@ class Dispatcher:
 
     def _stop_expecting(self, member: MemberState) -> None:
         if self._expected == {member.id}:
-            self._paused_until, self._reserved, self._claimed_keys = None, {}, set()
+            self._paused_until = None
+            self._reserved = {}
+            self._claimed_keys = set()
             while self._delayed:
                 item = self._delayed.pop()[1]
                 heapq.heappush(self._free, (item.order, item))
@@ -316,7 +321,8 @@ class Dispatcher:
         It gets no events until it has reported which events it is already processing.
         """
         member = self.members.setdefault(id, MemberState(id, now))
-        member.expires_at, member.concurrency = now + self._rules.session_timeout, concurrency
+        member.expires_at = now + self._rules.session_timeout
+        member.concurrency = concurrency
         member.ready = member.is_congested = False
         member.claimed.clear()
         return member
@@ -345,7 +351,8 @@ class Dispatcher:
             self._claim(member, id, key)
         if report.more:
             return
-        member.last_report, member.prefetch = report.ref, report.ahead
+        member.last_report = report.ref
+        member.prefetch = report.ahead
         if report.only:
             self._take_back([item for id, item in member.in_flight.items() if id not in member.claimed])
             member.ready = not report.drains
@@ -398,9 +405,13 @@ class Dispatcher:
         self._stop_expecting(member)
         if not self.members:  # a group without members holds no events in memory
             self.progress.unload(list(self.unstarted()))
-            self._open, self._key_queues, self._without_payload = {}, {}, {}
+            self._open = {}
+            self._key_queues = {}
+            self._without_payload = {}
             self._bytes = self._keyed_count = 0
-            self._free, self._delayed, self._suspects = [], [], []
+            self._free = []
+            self._delayed = []
+            self._suspects = []
 
     def _reportable_track(self, id: EventId) -> TopicProgress | None:
         """Check that a member's report about an event may be accepted, and return the consumer group's progress in that
@@ -531,7 +542,8 @@ class Dispatcher:
         """Discard the consumer group's queued events that the store has removed, so that they do not block later events
         with the same key."""
         for queue in dict.fromkeys(item.queue for item in self._open.values() if item.id[2] < item.track.first):
-            waiting, queue.waiting = queue.waiting, deque()
+            waiting = queue.waiting
+            queue.waiting = deque()
             for item in waiting:
                 (self._close if self._settle_if_finished(item) else queue.waiting.append)(item)
             if len(queue.waiting) < len(waiting):
@@ -725,7 +737,9 @@ class Dispatcher:
         return self._key_queues.get(key) or self._key_queues.setdefault(key, KeyQueue(key))
 
     def _assign(self, item: OpenEvent, member: MemberState) -> None:
-        queue, track, index = item.queue, item.track, item.id[2]
+        queue = item.queue
+        track = item.track
+        index = item.id[2]
         member.queue_count += not queue.in_flight
         item.member = queue.member = member
         queue.in_flight += 1
@@ -743,7 +757,8 @@ class Dispatcher:
     def _take_back(self, items: list[OpenEvent], *, are_settled: bool = False) -> None:
         queues: dict[KeyQueue, None] = {}
         for item in items:
-            member, queue = item.member, item.queue
+            member = item.member
+            queue = item.queue
             assert member is not None
             del member.in_flight[item.id]
             member.suspects.pop(item.id, None)
@@ -770,7 +785,8 @@ class Dispatcher:
 
         An event that is rejected or out of attempts becomes a dead letter, and one that the store lacks is lost.
         """
-        track, index = item.track, item.id[2]
+        track = item.track
+        index = item.id[2]
         if index in track.settled:
             return True
         attempts = item.attempts
@@ -802,7 +818,8 @@ class Dispatcher:
                     for item in self._open.values()
                     if item.queue.waiting and item.queue.waiting[0] is item
                 )
-                self._delayed, self._suspects = [], []
+                self._delayed = []
+                self._suspects = []
         elif queue.key is not None:
             del self._key_queues[queue.key]
 

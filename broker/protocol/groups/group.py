@@ -57,7 +57,9 @@ class ConsumerGroup:
     def __init__(
         self, name: str, patterns: Sequence[str], rules: GroupRules, generation: int, *, in_order: bool, cursor: int = 0
     ) -> None:
-        self.name, self.patterns, self._generation = name, sorted(set(patterns)), generation
+        self.name = name
+        self.patterns = sorted(set(patterns))
+        self._generation = generation
         self.dead_letter_topic = DEAD_LETTER_PREFIX + name
         self.progress = GroupProgress(cursor)
         self.dispatcher = Dispatcher(self.progress, rules, in_order=in_order)
@@ -106,7 +108,8 @@ class ConsumerGroup:
 
     def on_topic_created(self, track: TopicProgress, created: int) -> None:
         """Record the offset at which a shared log has created a topic that the group has tracked without events."""
-        track.generation, track.created = self._generation + created, created
+        track.generation = self._generation + created
+        track.created = created
         self.progress.cursor.changed[track.topic] = None
 
     def start_topic(self, bounds: TopicBounds, start: int, *, at_cursor: bool = False) -> TopicProgress:
@@ -116,8 +119,10 @@ class ConsumerGroup:
         ``at_cursor`` says that ``start`` is the topic's first event from the group's cursor on. Otherwise the topic is
         an exception until its stored events are settled.
         """
-        track, progress = self.track(bounds.topic, bounds.created), self.progress
-        known, start = track.end, max(start, bounds.first)
+        track = self.track(bounds.topic, bounds.created)
+        progress = self.progress
+        known = track.end
+        start = max(start, bounds.first)
         progress.extend(track, max(start, bounds.stored), bounds.last_offset if start <= bounds.stored else math.inf)
         progress.skip(track, known, max(start, bounds.aged))
         if at_cursor:
@@ -196,14 +201,16 @@ class ConsumerGroup:
         for key, value in stored.items():
             match key.split():
                 case [topic] if topic != CURSOR:
-                    self._topic_records[topic], self.progress.cursor.changed[topic] = value, None
+                    self._topic_records[topic] = value
+                    self.progress.cursor.changed[topic] = None
                 case [topic, index]:
                     self.progress.changed_attempts[topic, int(index)] = None
 
     def take_changes(self, now: float, wall: float) -> Iterator[tuple[str, Any]]:
         """Yield the key and value of each of the consumer group's store records that has changed since the last call.
         None as a value deletes the record."""
-        progress, cursor = self.progress, self.progress.cursor
+        progress = self.progress
+        cursor = self.progress.cursor
         progress.advance()
         counts = {"settled": progress.total - progress.waiting, "deleted": list(self.deleted)}
         for key, value in (
@@ -214,7 +221,8 @@ class ConsumerGroup:
                 self._written[key] = value
                 yield key, value
         yield from self._take_topic_changes()
-        retried, progress.changed_attempts = progress.changed_attempts, {}
+        retried = progress.changed_attempts
+        progress.changed_attempts = {}
         for topic, index in retried:
             attempts = progress.tracks[topic].attempts.get(index) if topic in progress.tracks else None
             yield f"{self.name} {topic} {index}", attempts and list(attempts._replace(due=attempts.due - now + wall))
@@ -240,11 +248,15 @@ class ConsumerGroup:
         }
 
     def _take_topic_changes(self) -> Iterator[tuple[str, Any]]:
-        tracks, records, cursor = self.progress.tracks, self._topic_records, self.progress.cursor
-        changed, cursor.changed = cursor.changed, {}
+        tracks = self.progress.tracks
+        records = self._topic_records
+        cursor = self.progress.cursor
+        changed = cursor.changed
+        cursor.changed = {}
         reviewed = dict.fromkeys(islice(records, MAX_REVIEWED_RECORDS if self.progress.waiting else None))
         for topic in changed | reviewed:
-            track, before = tracks.get(topic), records.pop(topic, ())
+            track = tracks.get(topic)
+            before = records.pop(topic, ())
             if track is None or not self._is_exception(track):
                 if before:
                     yield f"{self.name} {topic}", None
@@ -268,7 +280,9 @@ class ConsumerGroup:
 
 
 def _topic_record(track: TopicProgress) -> list[Any]:
-    settled, unstarted, parked = list(track.settled.edges), list(track.unstarted.edges), list(track.parked.edges)
+    settled = list(track.settled.edges)
+    unstarted = list(track.unstarted.edges)
+    parked = list(track.parked.edges)
     return [track.generation, settled, track.end, track.dispatched, track.listed, unstarted, track.created, parked]
 
 
@@ -287,7 +301,8 @@ def restore(
         topics: The stored topics that the group consumes, and that of its dead letters.
         head: The offset at which the log ends.
     """
-    saved, cursor = records[""], records.get(CURSOR)
+    saved = records[""]
+    cursor = records.get(CURSOR)
     offset = head if cursor is None else min(cursor["offset"], head)
     group = ConsumerGroup(name, saved["patterns"], rules, saved["generation"], in_order=saved["inOrder"], cursor=offset)
     progress = group.progress
@@ -333,7 +348,8 @@ def _restore_track(group: ConsumerGroup, topic: str, record: TopicRecord, bounds
         listed=record.listed,
     )
     if bounds is not None:
-        track.created, track.last_offset = bounds.created, bounds.last_offset
+        track.created = bounds.created
+        track.last_offset = bounds.last_offset
     group.progress.add(track)
     if bounds is None or record.created not in (None, bounds.created):
         group.drop_topic(track)

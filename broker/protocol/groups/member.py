@@ -96,7 +96,8 @@ class GroupMember:
     """
 
     def __init__(self, join: GroupJoin) -> None:
-        self._join, self._dead_letter_topic = join, DEAD_LETTER_PREFIX + join.name
+        self._join = join
+        self._dead_letter_topic = DEAD_LETTER_PREFIX + join.name
         self.status: GroupStatus | None = None
         """The consumer group's latest status from the hub; None until a hub has accepted this member."""
         self.connected = False
@@ -154,7 +155,8 @@ class GroupMember:
 
         Unconfirmed acknowledgements and failures are reported again.
         """
-        self.connected, self._lease_until = True, -math.inf
+        self.connected = True
+        self._lease_until = -math.inf
         self._unreported[:0] = [outcome for _, outcome in self._unstored]
         self._unstored.clear()
         self._sent.clear()
@@ -164,7 +166,8 @@ class GroupMember:
         return replace(self._join, store=self.status.store, commit=self.status.commit, time=None)
 
     def on_disconnected(self) -> None:
-        self.connected, self._lease_until = False, -math.inf
+        self.connected = False
+        self._lease_until = -math.inf
         self._release_prefetched()
 
     def on_hub_silent(self) -> None:
@@ -188,7 +191,9 @@ class GroupMember:
             self._parts.append(work.part)
         for id, failed_attempts, redelivered, text in work.events:
             if self._parts:
-                text, self._parts, self._part_size = "".join([*self._parts, text]), [], 0
+                text = "".join([*self._parts, text])
+                self._parts = []
+                self._part_size = 0
             event = decode(text.encode())
             if event.type == self._dead_letter_topic:
                 event = unwrap_dead_letter(self._join.name, event)
@@ -214,7 +219,8 @@ class GroupMember:
             self.unknown_history = status.unsure
         else:
             self.unknown_history |= status.unsure or previous.store != status.store
-        self.status, self._status_is_stale = status, False
+        self.status = status
+        self._status_is_stale = False
         while self._unstored and self._unstored[0][0] <= status.ref:
             self._unstored.popleft()
         while self._sent and self._sent[0][0] <= status.ref:
@@ -232,12 +238,14 @@ class GroupMember:
             self._paused = bool(self.finishing) and self._is_full() and not self._join.in_order
             self._release_prefetched()
         if now > self._batch_due + LATE_BATCH:
-            self._batch_from, self._quick_streak = now + BATCHING_PAUSE, 0
+            self._batch_from = now + BATCHING_PAUSE
+            self._quick_streak = 0
         self._batch_due = math.inf
         self._ref += 1
         self._sent.append((self._ref, now))
         self._report_due = now + (self.status or GroupStatus("")).silence / 3
-        outcomes, self._unreported = self._unreported, []
+        outcomes = self._unreported
+        self._unreported = []
         self._unstored.extend((self._ref, outcome) for outcome in outcomes)
         only = self._released_at_ref == self._ref
         failures = [outcome for outcome in outcomes if isinstance(outcome, Failure)]
@@ -256,7 +264,8 @@ class GroupMember:
         )
 
     def _count_to_prefetch(self, now: float) -> int:
-        samples, window = self._samples, PREFETCH_WINDOW * self._join.at_once
+        samples = self._samples
+        window = PREFETCH_WINDOW * self._join.at_once
         while samples and (samples[0][0] < now - MAX_SAMPLE_AGE or samples[0][1] < self._busy - window):
             samples.popleft()
         if not samples:
@@ -287,7 +296,8 @@ class GroupMember:
                 return None
             self._free.remove(job := chosen)
         del self._arrived_at[job.order]
-        self.running[job.order], self._started_at[job.order] = job, now
+        self.running[job.order] = job
+        self._started_at[job.order] = now
         return job
 
     def ack(self, job: Job, now: float) -> None:
@@ -416,6 +426,9 @@ class GroupMember:
         return next(iter(self._arrived_at.values())) + MAX_PREFETCH_AGE if ahead else math.inf
 
     def _release_prefetched(self) -> None:
-        self._free, self._arrived_at, self._parts, self._part_size = [], OrderedDict(), [], 0
+        self._free = []
+        self._arrived_at = OrderedDict()
+        self._parts = []
+        self._part_size = 0
         self._key_queues = {job.key: deque() for job in self.running.values() if job.key is not None}
         self._released_at_ref = self.request_report()

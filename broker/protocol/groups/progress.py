@@ -105,7 +105,8 @@ class GroupProgress:
         if end >= track.end:
             self.total += end - track.end
             self.waiting += track.settled.count_missing(track.end, end)
-            track.end, track.last_offset = end, last_offset
+            track.end = end
+            track.last_offset = last_offset
             if self._head <= last_offset < math.inf:
                 self._head = int(last_offset) + 1
 
@@ -145,8 +146,10 @@ class GroupProgress:
         consumer group had not finished as lost. Those before ``aged`` are too old, and are treated in the same way."""
         track.removed = first
         if aged > first:
-            first, reason = aged, "age"
-        track.first, track.removal_reason = first, reason
+            first = aged
+            reason = "age"
+        track.first = first
+        track.removal_reason = reason
         if track.settled.first_missing(0) < first:
             self.lose(track, 0, first, reason)
         if track.parked.edges:
@@ -193,7 +196,8 @@ class GroupProgress:
     def lose(self, track: TopicProgress, begin: int, end: int, reason: str) -> None:
         """Count as lost to the consumer group the events from the index ``begin`` to before ``end``, unless they are
         finished or a member is processing them."""
-        span, count = range(begin, min(end, track.end)), 0
+        span = range(begin, min(end, track.end))
+        count = 0
         for until in [*sorted(_intersect(span, track.in_flight)), span.stop]:
             count += self._settle_range(track, begin, until)
             begin = until + 1
@@ -281,7 +285,8 @@ class GroupProgress:
         """
         if request.turn != self._turn:
             return
-        buffered, count = len(self._buffer), 0
+        buffered = len(self._buffer)
+        count = 0
         for track, run in runs:
             self._fetch(track, run)
             count += 1
@@ -296,7 +301,8 @@ class GroupProgress:
         """Return the consumer group's next events to dispatch, as runs with the progress in their topic. The list is
         empty if they have not been read yet, and ends with the run that reaches ``max_events`` or `PAGE_BYTES`."""
         taken: list[tuple[TopicProgress, EventRun]] = []
-        buffer, rest = self._buffer, self._size - PAGE_BYTES
+        buffer = self._buffer
+        rest = self._size - PAGE_BYTES
         while buffer and max_events > 0 and self._size > rest:
             track, run, size = buffer.popleft()
             self._size -= size
@@ -318,7 +324,8 @@ class GroupProgress:
         self._buffer.clear()
         self._turn += 1
         self._size = self._position = 0
-        self._fetched_at, self._must_search = 0.0, True
+        self._fetched_at = 0.0
+        self._must_search = True
         for track in self.tracks.values():
             track.fetched = track.read
             if track.settled.first_missing(track.read) < track.location.topic_index:
@@ -344,10 +351,12 @@ class GroupProgress:
         start, at, _, frames, offsets = run
         end = start + len(offsets)
         if start != track.fetched or end > track.end:
-            run, end = run.part(track.fetched, track.end), min(end, track.end)
+            run = run.part(track.fetched, track.end)
+            end = min(end, track.end)
             if not run.offsets:
                 return
-            start, frames = run.start, run.frames
+            start = run.start
+            frames = run.frames
             self._lose_damaged(track, start)
         if not frames:
             self._lose_damaged(track, end)
@@ -355,7 +364,8 @@ class GroupProgress:
             size = len(frames[0]) if end == start + 1 else sum(map(len, frames))
             self._buffer.append((track, run, size))
             self._size += size
-        track.fetched, self._fetched_at = end, at
+        track.fetched = end
+        self._fetched_at = at
 
     def _lose_damaged(self, track: TopicProgress, end: int) -> None:
         """Count as lost a topic's unfetched events before the index ``end``, which the store could not supply."""

@@ -105,11 +105,14 @@ def unfold(records: GroupRecords, topics: Mapping[str, TopicLog]) -> GroupRecord
     Events that were removed or damaged since the records were written now seem to lie before the cursor. They show as a
     rise in the number of settled events, and are counted as lost.
     """
-    unfolded, head, cursor = dict(records), records[""], records[CURSOR]
+    unfolded = dict(records)
+    head = records[""]
+    cursor = records[CURSOR]
     for topic, log in topics.items():
         passed = log.at_cursor.topic_index
         one = TopicRecord(*records.get(topic, (head["generation"] + log.created, (), 0, 0)))
-        settled, listed = IndexRanges(one.settled), one.listed
+        settled = IndexRanges(one.settled)
+        listed = one.listed
         settled.add(listed, passed)
         for index in log.in_window:
             if index >= one.listed:

@@ -63,7 +63,8 @@ class LogProgress(Generic[M]):
     """
 
     def __init__(self, since: Any, window: int, into: type[M]) -> None:
-        self.window, self._into = window, into
+        self.window = window
+        self._into = into
         self._since, self._seen_positions = parse_log_since(since)
         self._seen = {(topic, *at[:2]): at.seq for topic, at in iter_positions(self._seen_positions)}
         """By topic, publisher and epoch, the last sequence number that an ordinary subscription has read."""
@@ -89,7 +90,10 @@ class LogProgress(Generic[M]):
 
     def on_connected(self) -> Any:
         """Begin a new connection, and return the ``since`` with which to open the subscription on it."""
-        self._chunks, self._chunk_chars, self.asked, self.answered = [], 0, 0, -1
+        self._chunks = []
+        self._chunk_chars = 0
+        self.asked = 0
+        self.answered = -1
         return self._since if self._token is None else {LOG_KEY: self._token.encode()}
 
     def on_batch(self, batch: LogBatch) -> list[M]:
@@ -104,7 +108,9 @@ class LogProgress(Generic[M]):
             raise FrameError("topic.log: the chunks of a text exceed any event", close_code=CloseCode.BAD_MESSAGE)
         if batch.more:
             return []
-        text, self._chunks, self._chunk_chars = "".join(self._chunks), [], 0
+        text = "".join(self._chunks)
+        self._chunks = []
+        self._chunk_chars = 0
         try:
             token = Token.decode(batch.token)
             offsets, events = self._decode(text) if text else ([], [])
@@ -157,7 +163,8 @@ class LogProgress(Generic[M]):
     def on_read(self, read: int) -> None:
         """Forget the batches that the program has finished, given that it has read so many events in all."""
         while self._batches and (batch := self._batches[0]).start + len(batch.offsets) <= read:
-            self._read, self._read_keeps_seen = batch.token, batch.keeps_seen
+            self._read = batch.token
+            self._read_keeps_seen = batch.keeps_seen
             self._batches.popleft()
 
     def positions(self, read: int) -> dict[str, Any]:

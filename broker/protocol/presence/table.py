@@ -175,7 +175,8 @@ class PresenceTable:
     later send what `frames` yields."""
 
     def __init__(self, hub: str, limits: PresenceLimits, *, is_shared: bool = False) -> None:
-        self._hub, self._limits = hub, limits
+        self._hub = hub
+        self._limits = limits
         self.is_shared = is_shared
         """Whether the hub has been in a cluster. Otherwise it retains no records of offline spokes."""
         self.peers = Peers(hub)

@@ -196,7 +196,8 @@ class Broadcast:
             return
         before = self.target
         if self.next_target and not 0 <= now - self.next_target.at < grace:
-            self.target, self.next_target = self.next_target, None
+            self.target = self.next_target
+            self.next_target = None
         if self.target is None or (self.target.events != newest and not self.next_target):
             target = _Target(newest, topic_index, now, _received(newest))
             is_busy = self.target and 0 <= now - self.target.at < 2 * grace
@@ -392,7 +393,8 @@ class CoverageTable:
         """
         broadcast = self.topics[topic]
         target = broadcast.target
-        stale, broadcast.stale = broadcast.stale, set()
+        stale = broadcast.stale
+        broadcast.stale = set()
         if not stale or target is None:
             return []
         changed = []

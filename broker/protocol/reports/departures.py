@@ -95,7 +95,9 @@ class Departures:
     """
 
     def __init__(self, capacity: int = MAX_DEPARTURES, on_changed: Callable[[str], None] = lambda _: None) -> None:
-        self._capacity, self._size, self._on_changed = capacity, 0, on_changed
+        self._capacity = capacity
+        self._size = 0
+        self._on_changed = on_changed
         self._by_node: dict[str, dict[str, Departure]] = {}
         self._by_time: list[tuple[float, str, str]] = []
         """A heap of (time, NodeId, pattern), since entries are not restored in order. Some may be stale."""

@@ -48,11 +48,14 @@ class ReportedPosition(NamedTuple):
     def merged(self, row: SequenceReport) -> ReportedPosition:
         """Return this record of a subscriber's received events, updated with a row of its newest report. What was once
         received stays received."""
-        first, last, known = row.first, row.last, self.received
+        first = row.first
+        last = row.last
+        known = self.received
         if not row.lost and first <= last and (not known or (first <= known[0][0] and known[-1][1] <= last)):
             known = ((first, last),)  # the usual report, which includes all earlier ones
         else:
-            received, start = list(known), first
+            received = list(known)
+            start = first
             for a, b in (*sorted(row.lost), (last + 1, last + 1)):
                 if start <= (end := min(a - 1, last)):
                     add_range(received, start, end)
@@ -88,7 +91,9 @@ class PositionTable:
     def __init__(
         self, capacity: int = MAX_POSITIONS, is_newest: Callable[[SequenceKey], bool] = lambda _: False
     ) -> None:
-        self._capacity, self._size, self._is_newest = capacity, 0, is_newest
+        self._capacity = capacity
+        self._size = 0
+        self._is_newest = is_newest
         self._subscribers: OrderedDict[str, _Subscriber] = OrderedDict()
         self._files: OrderedDict[str, dict[str, FileState]] = OrderedDict()
         """The latest file receipts, by NodeId and topic. They overrule the positions."""
@@ -133,7 +138,8 @@ class PositionTable:
 
     def record_file(self, node_id: str, receipt: FileReceipt, now: float) -> int:
         """Store a file receipt if it replaces the known one, and return the number of records evicted."""
-        known, evicted = self.file(node_id, receipt.topic), 0
+        known = self.file(node_id, receipt.topic)
+        evicted = 0
         if known is not None and not receipt.replaces(known):
             if receipt.last:
                 self._files[node_id][receipt.topic].copy = receipt
@@ -182,7 +188,8 @@ class PositionTable:
 
         It is no longer late for a topic that it had there.
         """
-        here, evicted = self._subscribers.get(node_id, _Subscriber()).positions, 0
+        here = self._subscribers.get(node_id, _Subscriber()).positions
+        evicted = 0
         for key, ranges in [*((key, ()) for key in here if had_topic(key[0])), *received]:
             known = self.get(node_id, key) or ReportedPosition(1, 0, ())
             merged = list(known.received)

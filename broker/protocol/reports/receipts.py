@@ -47,11 +47,15 @@ def select_receipts(rows: Collection[dict[str, Any]], max_offline: float) -> tup
     This removes the fields that only hubs exchange: ``rank``, ``connected_for``, ``is_look``, and ``is_gone``, which
     marks a subscriber without a key that closed normally before the events. It expands ``file`` into its fields.
     """
-    listed, left_out, youngest = dict[str, Any](), Counter[str](), dict[str, float]()
+    listed = dict[str, Any]()
+    left_out = Counter[str]()
+    youngest = dict[str, float]()
     for row in rows:
         youngest[row["name"]] = min(row.pop("connected_for", math.inf), youngest.get(row["name"], math.inf))
     for row in rows:
-        node_id, name, offline_for = row["node_id"], row["name"], row["offline_for"]
+        node_id = row["node_id"]
+        name = row["name"]
+        offline_for = row["offline_for"]
         row.pop("rank", None)
         is_gone = row.pop("is_gone", False) and row["status"] == "offline"
         if "file" in row:

@@ -47,7 +47,8 @@ class BackpressureClock:
         lagging subscribers, and ``next_index`` is the index that the topic's next event will get.
         """
         if next_index - self._period_start >= self._capacity_events:
-            self._period_start, self._spent = next_index, 0.0
+            self._period_start = next_index
+            self._spent = 0.0
         if not blockers and self._blocked_since is None:
             return []
         for peer, cursor in cursors.items():

@@ -45,7 +45,8 @@ class Checkpoints:
     """
 
     def __init__(self, sequences: Sequences[Any], watermarks: Mapping[str, tuple[str, int]]) -> None:
-        self._sequences, self._watermarks = sequences, dict(watermarks)
+        self._sequences = sequences
+        self._watermarks = dict(watermarks)
         self.max_covered = MAX_COVERED_SEQUENCES
         self._first: HubWatermark | None = None
         self._newest: HubWatermark | None = None
@@ -60,7 +61,9 @@ class Checkpoints:
         """Record the arrival of any watermark. The hub repeats them, and only the first arrival shows that the events
         received until then lie before it."""
         if watermark != self._newest:
-            self._first, self._newest, self._newest_at = self._first or watermark, watermark, now
+            self._first = self._first or watermark
+            self._newest = watermark
+            self._newest_at = now
 
     def add(
         self, watermark: HubWatermark, now: float, queued: int, read: int, covers: Callable[[str], bool] | None = None
@@ -93,7 +96,8 @@ class Checkpoints:
                 self._watermarks[self._first.hub] = self._first.incarnation, self._first.number
             has_unread = self._sequences.is_from_last and self._reached_at == -math.inf
             self._watermarks[COMPACT_KEY] = UNREAD_LAST_VALUES if has_unread else (COMPACT_KEY, 1)
-        covering, self._covering = self._covering, None
+        covering = self._covering
+        self._covering = None
         if covering and covering.covers and self._sequences.cover(covering.at, covering.covers, self.max_covered):
             self._watermarks[COMPACT_KEY] = COMPACT_KEY, 1
         found = self._sequences.consumed_positions(unread, self._reached_at)

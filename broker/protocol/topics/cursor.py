@@ -134,11 +134,14 @@ class RingSequence:
     )
 
     def __init__(self, publisher: str, epoch: str, first: int) -> None:
-        self.publisher, self.epoch, self.first = publisher, epoch, first
+        self.publisher = publisher
+        self.epoch = epoch
+        self.first = first
         self.newest = self.acked = self.stored = self.removed = first - 1
         self.dirty = False
         self.indexes: deque[int] = deque()
-        self.last_evicted_index, self.watermark = -1, 0
+        self.last_evicted_index = -1
+        self.watermark = 0
         self.forwarded: range | None = None
         self._first_watermark = -1
         """The last watermark before the sequence's first event, once that is removed; otherwise -1."""
@@ -214,7 +217,8 @@ class Cursor:
     )
 
     def __init__(self, index: int, options: SubscribeOptions) -> None:
-        self.index, self.options = index, options
+        self.index = index
+        self.options = options
         self.overtaken_at: dict[RingSequence, int] | None = None
         self.skip: dict[RingSequence, int] = {}
         self.lost: list[LostSpan] = []

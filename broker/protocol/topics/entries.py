@@ -154,7 +154,8 @@ class Entries:
     def batch_end(self, begin: int, max_events: int, max_bytes: int) -> int:
         """Return the log position after the largest batch of events that starts at ``begin`` and fits the limits. A
         batch has at least one entry if any is left."""
-        at, count = begin - self._base, len(self._frames)
+        at = begin - self._base
+        count = len(self._frames)
         offsets = self._byte_offsets
         end = bisect_right(offsets, offsets[at] + max_bytes, at, min(at + max_events, count) + 1) - 1
         return min(max(end, at + 1), count) + self._base
@@ -165,7 +166,8 @@ class Entries:
         sequence, _ = self.origin_at(index)
         at = index - self._base
         size = len(self._frames[at])
-        self._sequences[at], self._frames[at] = None, b""
+        self._sequences[at] = None
+        self._frames[at] = b""
         if at >= COMPACTION_THRESHOLD and at * 2 >= len(self._frames):
             for column in (self._sequences, self._seqs, self._arrivals, self._frames, self._byte_offsets):
                 del column[: at + 1]

@@ -159,7 +159,9 @@ class Handshake(Generic[T]):
     def __init__(
         self, patterns: tuple[str, ...], since: Since, sequences: Sequences[T], gossip_topics: Collection[str] = ()
     ) -> None:
-        self._patterns, self._sequences, self._gossip_topics = patterns, sequences, gossip_topics
+        self._patterns = patterns
+        self._sequences = sequences
+        self._gossip_topics = gossip_topics
         self.since = without_extra_epochs(since) if isinstance(since, Mapping) else since
         """Where the subscription was asked to start (its ``since`` argument), in the form that is sent to the hub."""
         self.phase = Phase.UNCONFIRMED
@@ -294,7 +296,8 @@ class Handshake(Generic[T]):
 
     def add_backlog_end(self, positions: dict[str, dict[str, tuple[str, int]]], unread: Mapping[Key, int]) -> None:
         """Add the entry `BACKLOG_KEY` to positions that a program saves, if it holds and may be needed."""
-        end, watermarks = self._adopted, positions.get(WATERMARKS_KEY)
+        end = self._adopted
+        watermarks = positions.get(WATERMARKS_KEY)
         if end and watermarks and watermarks.get(end.hub) != end[1:] and not self.lasting_reason:
             begun = (key for key, seq in self._sequences.unfinished(unread).items() if seq > 1)
             if without_extra_epochs(positions) != positions and all(_is_main(positions, *key) for key in begun):
@@ -329,7 +332,8 @@ class Handshake(Generic[T]):
     def cancel_requests(self) -> set[str]:
         """Stop waiting for the hub's replies to subscribe requests because the subscription ends, and return the tags
         of the open requests."""
-        tags, self.open_requests = self.open_requests, set()
+        tags = self.open_requests
+        self.open_requests = set()
         return tags
 
     def on_connected(self) -> None:
@@ -424,14 +428,16 @@ class Handshake(Generic[T]):
         if not self.has_start:
             self.phase = Phase.PARTLY_CONFIRMED
             self._sequences.expect_starts()
-        early_heads, self._early_heads = self._early_heads, {}
+        early_heads = self._early_heads
+        self._early_heads = {}
         changed = [key for key, seq in early_heads.items() if self.on_swarm_head(key, seq, now)]
         # Events that were published between two replies may still be in transit, so the lower watermark counts.
         lowest = min(self._lowest_reply or watermark, watermark)
         if self.open_requests:
             self._lowest_reply = lowest
             return ReplyOutcome(changed, None)
-        self.phase, self._lowest_reply = CONFIRMED, None
+        self.phase = CONFIRMED
+        self._lowest_reply = None
         if self.unlisted:
             self.watermarks.setdefault(lowest.hub, (lowest.incarnation, lowest.number))
             return ReplyOutcome(changed, None)

@@ -33,7 +33,9 @@ def decode_interleaved(frames: Iterable[bytes], max_bytes: float, into: type[M])
     events: list[M] = []
     keys: list[Key] = []
     meta: Any
-    previous, repeats, loads = None, 0, orjson.loads
+    previous = None
+    repeats = 0
+    loads = orjson.loads
     try:
         for frame in frames:
             if (size := len(frame)) > max_bytes:
@@ -51,7 +53,8 @@ def decode_interleaved(frames: Iterable[bytes], max_bytes: float, into: type[M])
             events.append(event)
             keys.append(key)
             if key != previous:
-                previous, repeats = key, 0
+                previous = key
+                repeats = 0
             elif (repeats := repeats + 1) == MAX_REPEATS:
                 break
     except (FrameError, ValueError, LookupError, TypeError):

@@ -51,14 +51,16 @@ def with_mark(frame: bytes, previous: Origin) -> bytes:
 
 def split_at_marks(first: int, events: Sequence[Any]) -> Iterator[tuple[int, Sequence[Any], Origin | None]]:
     """Remove the marks from consecutive events. Yield each part between marks with its first number and predecessor."""
-    begin, previous = 0, None
+    begin = 0
+    previous = None
     for at, event in enumerate(events):
         with suppress(FrameError):
             if isinstance(mark := event.meta.get(MARK), dict) and (origin := parse_origin(mark)):
                 del event.meta[MARK]
                 if at:
                     yield first + begin, events[begin:at], previous
-                begin, previous = at, origin
+                begin = at
+                previous = origin
     yield first + begin, events[begin:], previous
 
 
@@ -84,7 +86,9 @@ class GossipOrder:
     """Holds one subscription's gossiped events, up to ``max_bytes``, until they are next in the hub's order."""
 
     def __init__(self, sequences: Sequences[Any], max_bytes: int) -> None:
-        self._sequences, self._bytes_left, self._serials = sequences, max_bytes, count()
+        self._sequences = sequences
+        self._bytes_left = max_bytes
+        self._serials = count()
         self._held: dict[Key, list[tuple[int, int, GossipRun]]] = {}
         """By sequence, a heap of the waiting runs."""
         self.awaited: dict[str, str] = {}
@@ -123,7 +127,8 @@ class GossipOrder:
 
     def is_next(self, run: GossipRun) -> bool:
         """Return whether the subscription has all that is known to come before a run."""
-        topic, next_seq = run.key[0], self._sequences.next_seq
+        topic = run.key[0]
+        next_seq = self._sequences.next_seq
         if run.first > next_seq(run.key) or topic in self.awaited:
             return run.last < next_seq(run.key)
         if run.previous is not None and next_seq((topic, *run.previous[:2])) <= run.previous.seq:

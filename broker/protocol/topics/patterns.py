@@ -128,7 +128,8 @@ def _check_token(token: str, name: str, kind: str, code: str) -> None:
 
 def matches(pattern: str, topic: str) -> bool:
     """Return whether ``topic`` matches ``pattern``. Both must be valid."""
-    wanted, tokens = pattern.split("."), topic.split(".")
+    wanted = pattern.split(".")
+    tokens = topic.split(".")
     if wanted[0] != "hub" and topic.startswith(HUB_TOPIC_PREFIXES):
         return False
     if wanted[-1] == ">":

@@ -109,7 +109,9 @@ def parse_origin(meta: Mapping[str, Any] | None) -> Origin | None:
     """
     if meta is None or not ("author" in meta or "epoch" in meta or "seq" in meta):
         return None
-    publisher, epoch, seq = meta.get("author"), meta.get("epoch"), meta.get("seq")
+    publisher = meta.get("author")
+    epoch = meta.get("epoch")
+    seq = meta.get("seq")
     if not (_is_id(publisher) and _is_id(epoch) and type(seq) is int and 1 <= seq <= MAX_SEQ):
         raise _bad_message("meta: author and epoch must be strings, and seq an integer from 1")
     return Origin(publisher, epoch, seq)  # type: ignore[arg-type]

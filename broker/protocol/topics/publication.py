@@ -101,7 +101,9 @@ class Publication:
     )
 
     def __init__(self, topic: str, publisher: str, epoch: str, limits: PublicationLimits | None = None) -> None:
-        self.topic, self.publisher, self.epoch = topic, publisher, epoch
+        self.topic = topic
+        self.publisher = publisher
+        self.epoch = epoch
         self.next_seq = 1
         self.gossiped_offline: int | None = None
         """While the hub is disconnected, the highest sequence number that was handed to the topic's gossip swarm;
@@ -196,7 +198,8 @@ class Publication:
 
         The buffer shrinks to the limits for retained events. The remaining events are sent to the hub when it is back.
         """
-        limits, settled = self._limits, max(self.acked, self.gossiped_offline or 0)
+        limits = self._limits
+        settled = max(self.acked, self.gossiped_offline or 0)
         while self.first <= settled and (
             len(self._frames) > limits.retained_events
             or self.retained_bytes + self.unacked_bytes > limits.retained_bytes
@@ -297,7 +300,8 @@ class Publication:
         """
         runs: list[tuple[int, list[bytes]]] = []
         first, last = max(first, self.first), min(last, self.next_seq - 1)
-        left, end = max_bytes, 0
+        left = max_bytes
+        end = 0
         for seq, frame in enumerate(self._slice(first, last), first):
             if frame is DISCARDED:
                 continue

@@ -57,7 +57,8 @@ class RetentionBudget:
         Each topic gets an equal share, smallest first. What one does not use goes to the rest.
         """
         publications = sorted(self._sizes, key=self._sizes.__getitem__)
-        left, self._sizes = int(self._max_bytes * LOW_WATER), {}
+        left = int(self._max_bytes * LOW_WATER)
+        self._sizes = {}
         for done, publication in enumerate(publications):
             publication.trim(left // (len(publications) - done))
             if size := publication.retained_bytes:

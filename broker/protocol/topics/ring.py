@@ -110,7 +110,8 @@ class Ring:
         arrivals: Iterator[int] | None = None,
     ) -> None:
         self._arrivals = arrivals or itertools.count()
-        self._capacity_events, self._capacity_bytes = capacity_events, capacity_bytes
+        self._capacity_events = capacity_events
+        self._capacity_bytes = capacity_bytes
         self._entries = Entries()
         self.first_index = self.next_index = 0
         self.bytes = 0
@@ -209,7 +210,8 @@ class Ring:
         found: list[SequenceHead] = []
         waiting: list[RingSequence] = []
         for sequence in self._dirty:
-            before, sequence.acked = sequence.acked, self.ack_limit(sequence)
+            before = sequence.acked
+            sequence.acked = self.ack_limit(sequence)
             if sequence.acked < sequence.newest:
                 waiting.append(sequence)
                 if sequence.acked == before:
@@ -275,11 +277,14 @@ class Ring:
         """
         self._entries = Entries(index)
         self.first_index = self.next_index = self.stored = index
-        self.durable, self.sequences.newest_evicted_index = True, newest_evicted_index
+        self.durable = True
+        self.sequences.newest_evicted_index = newest_evicted_index
         for publisher, epoch, first, newest, removed, newest_index, watermark in sorted(sequences, key=itemgetter(5)):
             sequence = self.sequences.admit(publisher, epoch, first)
             sequence.newest = sequence.acked = sequence.stored = newest
-            sequence.removed, sequence.last_evicted_index, sequence.watermark = removed, newest_index, watermark
+            sequence.removed = removed
+            sequence.last_evicted_index = newest_index
+            sequence.watermark = watermark
             self.sequences.deactivate((publisher, epoch))
             if self.watermarks.floor[1] <= newest_evicted_index < newest_index:
                 self.watermarks.floor = watermark + 1, newest_evicted_index + 1
@@ -289,7 +294,8 @@ class Ring:
     def make_durable(self) -> None:
         """Mark the topic as durable. The buffered events, and all later ones, must be stored before they
         are evicted."""
-        self.durable, self.stored = True, self.first_index
+        self.durable = True
+        self.stored = self.first_index
         for sequence in self.sequences.all():
             sequence.stored = sequence.removed = self.oldest_seq(sequence) - 1
 
@@ -352,7 +358,9 @@ class Ring:
         """
         for cursor in self._cursors.values():
             if cursor.in_ring and cursor.index < index:
-                cursor.reads_store, cursor.blocking_since, self._bounds_stale = True, None, True
+                cursor.reads_store = True
+                cursor.blocking_since = None
+                self._bounds_stale = True
         self.shed(index - self.first_index)
 
     def cursor(self, peer: Peer) -> Cursor:
@@ -374,7 +382,9 @@ class Ring:
         cursor = self._cursors[peer]
         cursor.index = min(index, cursor.index) if back else index
         cursor.reads_store = from_store or cursor.index < self.first_index
-        cursor.overtaken_at, cursor.caught_up, cursor.blocking_since = None, False, None
+        cursor.overtaken_at = None
+        cursor.caught_up = False
+        cursor.blocking_since = None
         self._put_cursor(peer, cursor)
 
     def advance_store_cursor(self, peer: Peer, index: int) -> None:
@@ -385,7 +395,8 @@ class Ring:
 
     def add_watermark(self, number: int, index: int | None = None) -> None:
         """Record that a subscriber that resumes from a watermark needs the events from ``index``, or from now, on."""
-        table, index = self.watermarks, self.next_index if index is None else index
+        table = self.watermarks
+        index = self.next_index if index is None else index
         if table.end != index:
             table.end = index
             table.numbers.append(number)
@@ -455,8 +466,10 @@ class Ring:
             cursor.passed_bytes -= self._entries.bytes(max(index, self.first_index), cursor.index)
             cursor.index = index
         if cursor.index < self.first_index and cursor.in_ring:
-            cursor.reads_store, cursor.overtaken_at = self.durable, None if self.durable else {}
-        cursor.options, cursor.paused = options, False
+            cursor.reads_store = self.durable
+            cursor.overtaken_at = None if self.durable else {}
+        cursor.options = options
+        cursor.paused = False
         self._put_cursor(peer, cursor)
         if self.blocked:
             self._refill_budgets(now)
@@ -487,7 +500,8 @@ class Ring:
             }
             if before is not None:
                 # Seeking is not progress. Otherwise a subscriber could block the ring forever by seeking every second.
-                cursor.blocked_for, cursor.blocking_since = before.blocked_for, before.blocking_since
+                cursor.blocked_for = before.blocked_for
+                cursor.blocking_since = before.blocking_since
                 cursor.demoted = before.demoted
             self._put_cursor(peer, cursor)
         if self.blocked:
@@ -504,7 +518,10 @@ class Ring:
         self._refill_budgets(now)
         cursor = self._cursors.get(peer) or Cursor(self.next_index, options)
         cursor.index = min(cursor.index, max(index, self.first_index))
-        cursor.skip, cursor.options, cursor.paused, cursor.caught_up = {}, options, False, False
+        cursor.skip = {}
+        cursor.options = options
+        cursor.paused = False
+        cursor.caught_up = False
         self._put_cursor(peer, cursor)
         if self.blocked:
             self._evict_and_charge(now)
@@ -606,12 +623,15 @@ class Ring:
         self._refill_budgets(now)
         if self.blocked and self._backpressure.charge_one(cursor, self._capacity_start(), now):
             self._charge_blockers(now)
-        lost, cursor.lost, too_slow = cursor.lost, [], 0
+        lost = cursor.lost
+        cursor.lost = []
+        too_slow = 0
         if cursor.overtaken_at is not None:
             missed = self._missed(cursor.overtaken_at)
             too_slow = sum(last - first + 1 for _, _, first, last in missed)
             lost += missed
-            cursor.overtaken_at, cursor.index = None, self.first_index
+            cursor.overtaken_at = None
+            cursor.index = self.first_index
             self._put_cursor(peer, cursor)
         frames, indexes = self._advance(cursor, min(end, self.next_index), max(1, max_events), max_bytes)
         cursor.caught_up = cursor.index == self.next_index
@@ -635,7 +655,8 @@ class Ring:
             frames, indexes, cursor.index = self._entries.read_skipping(begin, end, cursor.skip, *limits)
         else:
             cursor.index = self._entries.batch_end(begin, min(max_events, end - begin), max_bytes)
-            frames, indexes = self._entries.frames(begin, cursor.index), range(begin, cursor.index)
+            frames = self._entries.frames(begin, cursor.index)
+            indexes = range(begin, cursor.index)
         cursor.passed_events += cursor.index - begin
         cursor.passed_bytes += self._entries.bytes(begin, cursor.index)
         return frames, indexes
@@ -650,7 +671,8 @@ class Ring:
         """
         self._refill_budgets(now)
         self._evict_and_charge(now)
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
     def next_deadline(self) -> float | None:
@@ -697,7 +719,8 @@ class Ring:
         blockers = self._blockers() if self.blocked else {}
         spent = self._backpressure.charge_all(blockers, self._cursors, self.next_index, now)
         for peer in spent:
-            blockers[peer].demoted, blockers[peer].blocking_since = True, None
+            blockers[peer].demoted = True
+            blockers[peer].blocking_since = None
             self._effects.append(Demoted(peer))
             self._bounds_stale = True
         return bool(spent)
@@ -775,7 +798,8 @@ class Ring:
 
         Events that a slow subscriber with policy ``block`` needs stay, up to `MAX_GROWTH_FACTOR` times the capacity.
         """
-        events, size = self._capacity_events, self._capacity_bytes
+        events = self._capacity_events
+        size = self._capacity_bytes
         while (count := self.next_index - self.first_index) > 1 and (count > events or self.bytes > size):
             if (
                 self.first_index >= self._min_blocking_index
@@ -823,7 +847,8 @@ class Ring:
             if not cursor.in_ring or cursor.index > self.first_index:
                 continue
             if self.durable and cursor.options.policy == "block":
-                cursor.reads_store, cursor.blocking_since = True, None
+                cursor.reads_store = True
+                cursor.blocking_since = None
                 continue
             if cursor.options.policy == "disconnect":
                 self._effects.append(Disconnect(peer, self.next_index - cursor.index))

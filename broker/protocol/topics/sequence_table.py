@@ -121,7 +121,8 @@ class SequenceTable:
         announced to every subscriber, oldest first."""
         self.late_starts: list[RingSequence] = []
         self.evicted: list[RingSequence] = []
-        self.newest_evicted_index, self.evicted_count = -1, 0
+        self.newest_evicted_index = -1
+        self.evicted_count = 0
 
     def __len__(self) -> int:
         return len(self.current) + len(self._buffered) + len(self._idle)
@@ -163,7 +164,8 @@ class SequenceTable:
         """Record that a sequence is not expected to continue. If it does, it appears in ``returned``."""
         if (sequence := self.active.pop(key, None)) is not None:
             if (index := sequence.newest_index) >= self._newest_inactive_index:
-                self._newest_inactive, self._newest_inactive_index = key, index
+                self._newest_inactive = key
+                self._newest_inactive_index = index
             sequence.indexes = sequence.indexes or _NO_INDEXES
             insort(self._inactive, (index, sequence), key=_BY_INDEX)
 

@@ -48,7 +48,8 @@ class SharedRing(Ring):
 
     def note_logged(self, sequence: RingSequence, newest: int, newest_index: int, watermark: int) -> None:
         """Record how far the log has a sequence, so that its publisher is sent an acknowledgement."""
-        sequence.stored, sequence.watermark = max(sequence.stored, newest), watermark
+        sequence.stored = max(sequence.stored, newest)
+        sequence.watermark = watermark
         sequence.newest = max(sequence.newest, newest)
         if newest_index < self.first_index:
             sequence.last_evicted_index = newest_index
@@ -91,7 +92,9 @@ class SharedRing(Ring):
 
     def take_tentative(self) -> list[Tentative]:
         """Remove and return the tentative events. A lagging subscriber that has passed some of them goes back."""
-        entries, begin, end = self._entries, self.stored, self.next_index
+        entries = self._entries
+        begin = self.stored
+        end = self.next_index
         taken = [
             Tentative(*entries.origin_at(index), entries.frame(index), arrival)
             for index, arrival in enumerate(entries.arrivals(begin, end), begin)
@@ -102,7 +105,8 @@ class SharedRing(Ring):
         self.next_index = begin
         entries.truncate(begin)
         for peer, cursor in self._cursors.items():
-            cursor.index, cursor.caught_up = min(cursor.index, begin), False
+            cursor.index = min(cursor.index, begin)
+            cursor.caught_up = False
             self._put_cursor(peer, cursor)
         return taken
 

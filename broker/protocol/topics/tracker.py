@@ -88,7 +88,9 @@ class ReorderBudget:
     __slots__ = ("bytes_left", "events_left", "size_of")
 
     def __init__(self, events_left: int, bytes_left: float, size_of: Callable[[Any], int]) -> None:
-        self.events_left, self.bytes_left, self.size_of = events_left, bytes_left, size_of
+        self.events_left = events_left
+        self.bytes_left = bytes_left
+        self.size_of = size_of
 
 
 class Gap:
@@ -104,7 +106,11 @@ class Gap:
     __slots__ = ("due", "early", "first", "last", "requests")
 
     def __init__(self, first: int, last: int, due: float, requests: int = 0, *, early: bool = False) -> None:
-        self.first, self.last, self.due, self.requests, self.early = first, last, due, requests, early
+        self.first = first
+        self.last = last
+        self.due = due
+        self.requests = requests
+        self.early = early
 
 
 class Tracker:
@@ -212,7 +218,8 @@ class Tracker:
     def on_replayed(self, count: int, now: float) -> bool:
         """Accept the next ``count`` events in one step if they are part of a replay that the hub has announced, and
         return True. Otherwise change nothing: they need `on_event`."""
-        gap, last = self.gaps[0], self.next + count - 1
+        gap = self.gaps[0]
+        last = self.next + count - 1
         if gap.due != IN_TRANSIT or gap.requests or gap.first != self.next or last >= gap.last:
             return False
         if last > self.catchup and not gap.early:
@@ -239,7 +246,8 @@ class Tracker:
         Return it if it is the next in order. Otherwise hold it back if there is capacity, and record the gap before it.
         """
         if seq == self.next:
-            self.next, self.top = seq + 1, seq
+            self.next = seq + 1
+            self.top = seq
             self.received += 1
             return [item]
         opens_gap = seq > self.top + 1
@@ -281,7 +289,8 @@ class Tracker:
         self.announce(seq, now, now + ANNOUNCED_REPAIR_DELAY)
         if (index := self._find_gap(seq)) is not None:
             gap = self.gaps[index]
-            gap.requests, gap.due = min(gap.requests, 1), now + ANNOUNCED_REPAIR_DELAY
+            gap.requests = min(gap.requests, 1)
+            gap.due = now + ANNOUNCED_REPAIR_DELAY
 
     def lose(self, lost_first: int, lost_last: int, now: float) -> list[Any]:
         """Mark the missing events in an inclusive range as lost, and return the later events that can be delivered now.
@@ -340,7 +349,8 @@ class Tracker:
         if self.next > self.start or first <= self.next:
             return []
         self.start = self.next = first
-        self.top, self.beyond = max(self.top, first - 1), max(self.beyond, first - 1)
+        self.top = max(self.top, first - 1)
+        self.beyond = max(self.beyond, first - 1)
         self.gaps = [gap for gap in self.gaps if gap.last >= first]
         if self.gaps and self.gaps[0].first < first:
             self.gaps[0].first = first

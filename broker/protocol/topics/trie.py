@@ -37,7 +37,8 @@ class TopicTrie:
 
     def remove(self, name: str) -> None:
         """Remove a topic name or pattern from the trie. Raises KeyError if it is not there."""
-        tokens, path = name.split("."), [self._root(name)]
+        tokens = name.split(".")
+        path = [self._root(name)]
         for token in tokens:
             path.append(path[-1][token])
         del path.pop()[_END]
@@ -78,7 +79,8 @@ class TopicTrie:
 
 def _names(node: dict[str, Any]) -> list[str]:
     """Return all topic names or patterns stored at or below a trie node."""
-    found, stack = list[str](), [node]
+    found = list[str]()
+    stack = [node]
     while stack:
         for key, child in stack.pop().items():
             (found if key == _END else stack).append(child)

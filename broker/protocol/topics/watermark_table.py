@@ -36,13 +36,18 @@ class WatermarkTable:
     __slots__ = ("_blocks", "end", "floor", "indexes", "numbers")
 
     def __init__(self) -> None:
-        self.numbers, self.indexes, self.end, self.floor = array("q"), array("q"), -1, (0, 0)
+        self.numbers = array("q")
+        self.indexes = array("q")
+        self.end = -1
+        self.floor = (0, 0)
         self._blocks: list[bytes] = []
         """The older entries. A block has its first watermark, by which it sorts, and then compressed differences."""
 
     def compress(self, index: int) -> None:
         """Compress the entries up to a topic index, as far as they fill blocks, and drop those beyond the limit."""
-        numbers, indexes, size = self.numbers, self.indexes, BLOCK_WATERMARKS
+        numbers = self.numbers
+        indexes = self.indexes
+        size = BLOCK_WATERMARKS
         while len(numbers) > size and (indexes[size] <= index or len(numbers) > MAX_WATERMARKS + size):
             values = numbers[:size] + indexes[:size]
             self._blocks.append(numbers[0].to_bytes(8) + zlib.compress(array("q", map(sub, values, [0, *values])), 1))

@@ -39,7 +39,8 @@ class BlockingSubscription:
     """
 
     def __init__(self, owner: OwnerLoop, events: Subscription | GroupSubscription, client: object) -> None:
-        self._owner, self._events = owner, events
+        self._owner = owner
+        self._events = events
         self._client = client
         """The object that created the subscription, kept because a discarded `Client` closes."""
         self._taken: tuple[AsyncIterator[Event], Event] | None = None
@@ -164,7 +165,8 @@ class _LoopIterator:
     turn of a loop from a new loop."""
 
     def __init__(self, subscription: BlockingSubscription, source: AsyncIterator[Event]) -> None:
-        self._subscription, self._source = subscription, source
+        self._subscription = subscription
+        self._source = source
 
     def __iter__(self) -> _LoopIterator:
         return _LoopIterator(self._subscription, aiter(self._source))

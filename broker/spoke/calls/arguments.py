@@ -50,7 +50,8 @@ class Arguments:
     """
 
     def __init__(self, function: HandlerFunction, id: str) -> None:
-        hints, fixed = _hints(function), bound_keywords(function.call)
+        hints = _hints(function)
+        fixed = bound_keywords(function.call)
         try:
             parameters = inspect.signature(function.call).parameters
         except ValueError:
@@ -150,7 +151,8 @@ def build_output_writer(
 def _item_type(hint: Any, id: str) -> Any:
     """Return the type of a generator's items, given its return annotation: an iterable of that type, or the type
     itself."""
-    kind, first = get_origin(hint) or hint, (get_args(hint) or (Any,))[0]
+    kind = get_origin(hint) or hint
+    first = (get_args(hint) or (Any,))[0]
     is_container = isinstance(kind, type) and kind.__module__ in ("builtins", "collections", "collections.abc")
     if (
         is_container

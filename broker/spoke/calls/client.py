@@ -132,7 +132,10 @@ class CallClient(Component):
 
     def __init__(self, link: Link, owner: OwnerLoop) -> None:
         self._owner = owner
-        self._link, self._send, self._control, self._clock = link, link.send, link.control, link.clock
+        self._link = link
+        self._send = link.send
+        self._control = link.control
+        self._clock = link.clock
         self.controls = {
             type: partial(self.on_response, type) for type in ("call.responded", "call.completed", "call.error")
         }
@@ -381,7 +384,8 @@ class CallClient(Component):
         It is None if the hub does not support resuming and might pick another provider; the calls then fail.
         """
         now = self._clock.monotonic()
-        in_flight, route.in_flight = route.in_flight, {}
+        in_flight = route.in_flight
+        route.in_flight = {}
         max_credit = MAX_RESUMED_STREAM_BYTES // (
             max(route.largest_frame, 1) * max(len(in_flight.keys() & self._streams.keys()), 1)
         )
@@ -389,7 +393,8 @@ class CallClient(Component):
             del self._routes[request_id]
             if request_id not in self._outgoing:
                 continue
-            stream, left = request_id in self._streams, detail.get("timeoutMs", inf) - (now - since) * 1000
+            stream = request_id in self._streams
+            left = detail.get("timeoutMs", inf) - (now - since) * 1000
             if again is None or left < 1 or (stream and not route.resumes_streams):
                 self._apply(self._outgoing.fail(request_id, "the direct connection to the spoke that answers was lost"))
                 continue

@@ -75,7 +75,8 @@ class OutputWriter:
     """The converter of one operation's results to JSON. It logs where they differ from the declared return type."""
 
     def __init__(self, adapter: TypeAdapter[Any], hint: Any, operation: str) -> None:
-        schema, self._operation = adapter.core_schema, operation
+        schema = adapter.core_schema
+        self._operation = operation
         builder = _Builder(written=True, removes=True)
         self._root = builder.build_annotated(schema, hint)
         self._unwritten = _Builder(written=False, removes=_has_custom(schema)).build_annotated(schema, hint)
@@ -227,7 +228,8 @@ class _Root(_TypeNode):
 
     def __init__(self, model: type[RootModel[Any]], inner: _TypeNode) -> None:
         super().__init__(model)
-        self._model, self._inner = model, inner
+        self._model = model
+        self._inner = inner
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
         if isinstance(value, RootModel):
@@ -256,10 +258,12 @@ class _Array(_TypeNode):
 
     def __init__(self, rest: _TypeNode, first: tuple[_TypeNode, ...] = ()) -> None:
         super().__init__(*([list] if rest is ANY and not first else []))
-        self._first, self._rest = first, rest
+        self._first = first
+        self._rest = rest
 
     def filter(self, value: Any, where: str, findings: _Findings) -> Any:
-        first, rest = self._first, self._rest
+        first = self._first
+        rest = self._rest
         if not isinstance(value, list | tuple | deque | Iterator):
             findings.mismatch(where, "an array", value)
             return rest.filter(value, where, findings) if isinstance(value, Mapping) else value  # one row for many
@@ -301,7 +305,8 @@ class _Object(_TypeNode):
         self.keeps_class = keeps_class
         """Whether a mapping in an operation's result keeps its class if filtering changes nothing in it. Otherwise it
         becomes a plain dict. A custom serializer may need the class."""
-        self.name, self.extra = name, extra
+        self.name = name
+        self.extra = extra
         self.fields: dict[str, _Field | None] = {}
         """The declared fields of a model, dataclass or TypedDict, by name and by alias. None marks a field that is
         excluded from serialization."""
@@ -315,7 +320,8 @@ class _Object(_TypeNode):
             if type(value) in (list, tuple):  # many rows in place of one
                 return type(value)([self.filter(item, where, findings) for item in value])
             return value
-        fields, kept = self.fields, {}
+        fields = self.fields
+        kept = {}
         extra = None if self.extra is None else _Field(self.extra, "a value of " + where.removeprefix("a value of "))
         for key, item in value.items():
             if (declared := fields.get(key, extra)) is None:
@@ -408,7 +414,8 @@ class _Builder:
     """
 
     def __init__(self, *, written: bool, removes: bool) -> None:
-        self._written, self._removes = written, removes
+        self._written = written
+        self._removes = removes
         self.has_base_model = False
         self._definitions: dict[str, CoreSchema] = {}
         self._built: dict[str, _TypeNode] = {}
@@ -418,7 +425,8 @@ class _Builder:
         """Build the filter that removes undeclared fields from a result or one of its fields, given its pydantic schema
         and type annotation. Pydantic gives a bound TypeVar the same schema as ``SerializeAsAny``, so only the
         annotation ``hint`` tells them apart."""
-        outer, self._uses_bounds = self._uses_bounds, _uses_bounds(hint)
+        outer = self._uses_bounds
+        self._uses_bounds = _uses_bounds(hint)
         node = self.build(schema)
         self._uses_bounds = outer
         return node
@@ -426,7 +434,8 @@ class _Builder:
     def build(self, schema: CoreSchema | None) -> _TypeNode:
         if schema is None:
             return ANY
-        kind, serializer = schema["type"], schema.get("serialization")
+        kind = schema["type"]
+        serializer = schema.get("serialization")
         if _is_any(serializer) and not self._uses_bounds:
             return ANY
         if serializer is not None and self._written and _is_custom(serializer):
@@ -457,7 +466,8 @@ class _Builder:
             case "literal" | "enum" if not issubclass(schema.get("cls", object), Flag):  # flags can be combined
                 return _Literal(schema.get("expected") or schema["members"])
             case "tuple":
-                items, variadic = tuple(map(self.build, schema["items_schema"])), schema.get("variadic_item_index")
+                items = tuple(map(self.build, schema["items_schema"]))
+                variadic = schema.get("variadic_item_index")
                 if variadic is None:
                     return _Array(_Union([*items, _TypeNode()]), items)  # surplus items are filtered like the others
                 return _Array(_Union([*items[variadic:]]) if items[variadic + 1 :] else items[-1], items[:variadic])
@@ -494,7 +504,8 @@ class _Builder:
         is_open = allows_extra or config.get("polymorphic_serialization") or not self._removes
         name = getattr(schema.get("cls"), "__name__", "the return type")
         node = _Object(name, self.build(inner.get("extras_schema")) if is_open else None)
-        fields, hints = inner["fields"], _annotations(schema.get("cls"))
+        fields = inner["fields"]
+        hints = _annotations(schema.get("cls"))
         is_class = schema is not inner and not self._written  # a TypedDict is a dict, and is written as declared
         node.accepts = (schema["cls"],) if is_class else ()
         named = list(fields.items()) if isinstance(fields, dict) else [(one["name"], one) for one in fields]

@@ -138,8 +138,13 @@ class CallServer(Component):
         at a hub that the spoke has left.
         """
         self._moved = moved
-        self._offers, self._send, self._control, self._new_call = offers, send, control, call
-        self._clock, self._listeners, self._resume = clock, listeners, resume or unknown_result_offer
+        self._offers = offers
+        self._send = send
+        self._control = control
+        self._new_call = call
+        self._clock = clock
+        self._listeners = listeners
+        self._resume = resume or unknown_result_offer
         self.controls = {
             "call.requested": self.on_requested,
             **{type: partial(self.on_message, type) for type in ("call.aborted", "call.credit")},
@@ -191,7 +196,8 @@ class CallServer(Component):
             if start is not None:
                 self._send_error(start.detail)
             return
-        request_id, operation = start.request_id, start.operation
+        request_id = start.request_id
+        operation = start.operation
         offer = self._offers.get(operation) if start.resume is None else self._resume(start)
         if offer is None:
             message = f"this spoke does not offer {operation}"
@@ -344,7 +350,8 @@ class CallServer(Component):
         current_call.set(call)
         if _current.get() is not None:
             _current.set(None)  # an inline handler ends before it could make a child call
-        began, code = self._clock.monotonic(), "OK"
+        began = self._clock.monotonic()
+        code = "OK"
         try:
             output = inline(start.input, call)
         except (KeyboardInterrupt, SystemExit):
@@ -385,13 +392,15 @@ class CallServer(Component):
         up."""
         current_call.set(call)
         _current.set(running)  # each task has its own context
-        began, code = self._clock.monotonic(), "ABORTED"
+        began = self._clock.monotonic()
+        code = "ABORTED"
         try:
             code = await work
         except asyncio.CancelledError as error:
             if running.timed_out and not was_stopped(running.task):
                 running.task.uncancel()
-                code, message = "TIMEOUT", f"{call.operation} did not finish within {timeout} s"
+                code = "TIMEOUT"
+                message = f"{call.operation} did not finish within {timeout} s"
                 self._apply(self._incoming.fail(call.request_id, code, message))
             elif running.task.cancelling():  # by the spoke, or with all tasks at the end of the program
                 message = f"the spoke stopped before {call.operation} was done"  # another provider may succeed

@@ -86,9 +86,15 @@ class DirectLink:
 
     def __init__(self, owner: DirectLinkOwner, conn: int, peer: PeerStatus, *, dialled: bool, since: float) -> None:
         hub = self._hub = owner.hub
-        self._owner, self._calls, self._offers = owner, owner.calls, owner.offers
-        self._resumer, self._cache = owner.resumer, owner.resumer.cache
-        self.conn, self.node_id, self.dialled, self.since = conn, peer.node_id, dialled, since
+        self._owner = owner
+        self._calls = owner.calls
+        self._offers = owner.offers
+        self._resumer = owner.resumer
+        self._cache = owner.resumer.cache
+        self.conn = conn
+        self.node_id = peer.node_id
+        self.dialled = dialled
+        self.since = since
         self.peer = peer
         self.registered = self.ended = False
         # Outgoing calls.
@@ -177,7 +183,8 @@ class DirectLink:
 
     def _on_requested(self, detail: Any) -> None:
         request_id = request_id_of(detail, "call.requested")
-        claims, operation = self.peer_claims, detail.get("operationId")
+        claims = self.peer_claims
+        operation = detail.get("operationId")
         if claims is None or not isinstance(operation, str) or operation not in claims.operations:
             self._owner.counts["denied"] += 1
             message = f"{self.node_id[:10]} has no valid grant that covers {str(operation)[:80]!r}"
@@ -285,7 +292,8 @@ class DirectLink:
             self.results = results
             self.server.on_connected(peer_gives_credit=True, max_frame_bytes=self._max_frame)
         self.registered, self.name = True, registration.name
-        self.accepted, self.resumes_streams = direct.granted, DIRECT_STREAMS in registration.capabilities
+        self.accepted = direct.granted
+        self.resumes_streams = DIRECT_STREAMS in registration.capabilities
         self.operations = {one.id: one.kind for one in registration.operations} if self.accepted else {}
         if direct.grant is not None:
             self._on_grant(direct.grant)
@@ -302,7 +310,8 @@ class DirectLink:
             else:
                 self.control("hub.error", {"code": "ACCESS_DENIED", "message": str(error), "about": None})
             return
-        new, self.peer_claims = self.peer_claims is None, claims
+        new = self.peer_claims is None
+        self.peer_claims = claims
         if new or self.granted_operations() != self._announced:
             self.send_registration()
 

@@ -48,17 +48,21 @@ class Replicas:
     __slots__ = ("_next_index", "_turns", "links")
 
     def __init__(self, links: list[DirectLink]) -> None:
-        self.links, self._next_index = links, 0
+        self.links = links
+        self._next_index = 0
         followed = [(link, (index + 1) % len(links)) for index, link in enumerate(links)]
         self._turns = [followed[start:] + followed[:start] for start in range(len(links))]
         """For each position, the connections in the order of their turns, each with the position that follows it."""
 
     def pick(self) -> DirectLink:
         """Return the connection with the fewest calls in flight, breaking ties round-robin as the hub does."""
-        best, least = self.links[0], sys.maxsize
+        best = self.links[0]
+        least = sys.maxsize
         for link, following in self._turns[self._next_index]:
             if (load := len(link.in_flight)) < least:
-                best, least, self._next_index = link, load, following
+                best = link
+                least = load
+                self._next_index = following
                 if not load:
                     break
         return best
@@ -81,7 +85,8 @@ def find_complete_routes(
     for operation, rows in found.items():
         # The hub reports a change in one message for each provider, so the numbers can disagree for a moment.
         if all(count == len(rows) for _, count in rows) and (len(rows) == 1 or operation in balanced):
-            links, old = [link for link, _ in rows], previous.get(operation)
+            links = [link for link, _ in rows]
+            old = previous.get(operation)
             routes[operation] = old if old is not None and old.links == links else Replicas(links)
     return routes
 
@@ -118,7 +123,11 @@ class DirectManager(Component):
         name: Callable[[], str | None],
         listeners: list[CallEndedListener],
     ) -> None:
-        self.hub, self.calls, self.offers, self.name, self.listeners = link, calls, offers, name, listeners
+        self.hub = link
+        self.calls = calls
+        self.offers = offers
+        self.name = name
+        self.listeners = listeners
         self.clock = link.clock
         self.connections = link.peer_connections
         self.resumer = CallResumer(offers, link.clock, link.timers)
@@ -262,7 +271,9 @@ class DirectManager(Component):
             peer.signal()
 
     def on_opened(self, conn: int, node_id: str, token: int) -> None:
-        peer, now, dialled = self.peers.by_id.get(node_id), self.clock.monotonic(), token != 0
+        peer = self.peers.by_id.get(node_id)
+        now = self.clock.monotonic()
+        dialled = token != 0
         if peer is not None and token == peer.token:
             peer.token = 0
         older = None if peer is None else peer.link
@@ -342,7 +353,8 @@ class DirectManager(Component):
         calls are cancelled when that connection ends, as they would be at the hub."""
         self.resumer.on_caller_gone(node_id)
         if (peer := self.peers.by_id.get(node_id)) is not None and peer.calls_by_shortcut:
-            peer.left_hub, peer.inbound_until = True, 0.0
+            peer.left_hub = True
+            peer.inbound_until = 0.0
             self.peers.check_grants(peer)
 
     # Lifecycle.

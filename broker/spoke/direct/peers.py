@@ -177,8 +177,10 @@ class DirectPeers:
         dial: Callable[[DirectPeer], None],
         on_change: Callable[[], None],
     ) -> None:
-        self._link, self._calls = link, calls
-        self._dial, self._on_change = dial, on_change
+        self._link = link
+        self._calls = calls
+        self._dial = dial
+        self._on_change = on_change
         self.counts: Counter[str] = Counter()
         """Counters of the permissions for direct calls that this spoke refused (``refused_<reason>``), and of the
         direct connections that the hub revoked (``cut``)."""
@@ -191,7 +193,8 @@ class DirectPeers:
         """The NodeIds whose permission for direct calls the hub has revoked, each with the expiry of its last known
         permission."""
         self._hubs: tuple[str, ...] = ()
-        self._hub_time, self._hub_time_at = 0.0, 0.0
+        self._hub_time = 0.0
+        self._hub_time_at = 0.0
 
     def find(self, spoke: str) -> list[DirectPeer]:
         """Return the peers whose name or NodeId is ``spoke``."""
@@ -236,7 +239,8 @@ class DirectPeers:
         self._revoked.pop(introduction.node_id, None)
         peer = self._add_or_update(introduction)
         peer.inbound_until = max(peer.inbound_until, until)
-        peer.calls_by_shortcut, peer.left_hub = introduction.shortcut, False
+        peer.calls_by_shortcut = introduction.shortcut
+        peer.left_hub = False
         self._update_allow_list()
         self._link.control("hub.introduced", {"ref": introduction.ref, **self.own_addresses()})
         self.check_grants(peer)
@@ -278,7 +282,9 @@ class DirectPeers:
         except BadGrant as error:
             raise ExecutionFailed(f"the hub issued an invalid grant: {error}") from None
         peer = self._add_or_update(introduction)
-        peer.grant, peer.claims, peer.failure = introduction.grant, claims, None
+        peer.grant = introduction.grant
+        peer.claims = claims
+        peer.failure = None
         peer.explicit |= explicit
         self._on_change()
         self._update_allow_list()
@@ -328,7 +334,9 @@ class DirectPeers:
     def _add_or_update(self, introduction: Introduction) -> DirectPeer:
         if (peer := self.by_id.get(introduction.node_id)) is None:
             peer = self.by_id[introduction.node_id] = DirectPeer(introduction.node_id)
-        peer.name, peer.addrs, peer.relays = introduction.name or peer.name, introduction.addrs, introduction.relays
+        peer.name = introduction.name or peer.name
+        peer.addrs = introduction.addrs
+        peer.relays = introduction.relays
         return peer
 
     def add_from_grant(self, node_id: str, claims: Claims) -> bool:
@@ -356,7 +364,9 @@ class DirectPeers:
     def drop(self, peer: DirectPeer, code: int, reason: str) -> None:
         """Forget a direct peer, and close the connection to it with this code and reason."""
         self.by_id.pop(peer.node_id, None)
-        peer.wanted, peer.grant, peer.claims = False, None, None
+        peer.wanted = False
+        peer.grant = None
+        peer.claims = None
         peer.failure = peer.failure or Refused(reason, close_code=code, reason=reason)
         for timer in (peer.timer, peer.renewal):
             if timer is not None:
@@ -382,7 +392,8 @@ class DirectPeers:
     def keep_connected(self, peer: DirectPeer) -> None:
         """Keep renewing the permission to call ``peer`` directly, and restoring the connection, until the peer is
         dropped."""
-        peer.wanted, peer.attempt = True, 0
+        peer.wanted = True
+        peer.attempt = 0
         if peer.claims is not None:
             peer.renew_at = peer.claims.until - peer.claims.lifetime_ms / 2
         self.check_grants(peer)
@@ -401,7 +412,8 @@ class DirectPeers:
         timer for the next such check."""
         if not self.is_current(peer):
             return
-        now, link = self.hub_time(), peer.link
+        now = self.hub_time()
+        link = peer.link
         if peer.claims is not None and peer.claims.until - EXPIRY_MARGIN_MS <= now:
             peer.claims = peer.grant = None
             self._on_change()

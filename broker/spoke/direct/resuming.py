@@ -52,7 +52,9 @@ class CallResumer:
     result cache, and answers from that and from the handlers that are still running."""
 
     def __init__(self, offers: Mapping[str, Offer], clock: Clock, timers: TimerGroup) -> None:
-        self._offers, self._clock, self._timers = offers, clock, timers
+        self._offers = offers
+        self._clock = clock
+        self._timers = timers
         self.cache = ResultCache()
         self.counts = {"resumed": 0, "forgotten": 0}
         """Counters of the calls of lost direct connections that were ``resumed`` here through the hub, and of those
@@ -95,8 +97,10 @@ class CallResumer:
         """Return the handler for a call that its caller resumes through the hub after losing a direct connection.
         Return None if the call never started here and its operation is not provided."""
         assert start.resume is not None
-        caller, again = str((start.identity or {}).get("id")), start.resume
-        connection, request_id = again["connection"], again["requestId"]
+        caller = str((start.identity or {}).get("id"))
+        again = start.resume
+        connection = again["connection"]
+        request_id = again["requestId"]
         results = self.cache.find_connection(caller, connection)
         found = self.cache.resume(caller, connection, request_id, again["heard"], start.operation)
         self.counts["resumed"] += 1

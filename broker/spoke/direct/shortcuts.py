@@ -88,7 +88,10 @@ class Shortcuts(Component):
     connection."""
 
     def __init__(self, link: Link, manager: DirectManager) -> None:
-        self._link, self._manager, self._peers, self._clock = link, manager, manager.peers, link.clock
+        self._link = link
+        self._manager = manager
+        self._peers = manager.peers
+        self._clock = link.clock
         self.controls = {"hub.shortcut": self._on_update}
         self._enabled = False
         self._demands: dict[str, _Demand] = {}
@@ -132,7 +135,8 @@ class Shortcuts(Component):
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         able = SHORTCUT in hub.registration.capabilities and hub.max_frame_bytes >= MAX_FRAME_BYTES
-        self._enabled, self._in_flight = able and self._link.options.direct is not False, 0
+        self._enabled = able and self._link.options.direct is not False
+        self._in_flight = 0
 
     def on_hub_disconnected(self) -> None:
         """Stop using automatic direct connections, because no hub could withdraw them now. Calls that are already on
@@ -163,11 +167,14 @@ class Shortcuts(Component):
         return self._demands.setdefault(operation, _Demand(self._clock.monotonic()))
 
     def _maybe_start(self, operation: str, demand: _Demand) -> None:
-        now, since = self._clock.monotonic(), demand.since
-        demand.calls, demand.since = 0, now
+        now = self._clock.monotonic()
+        since = demand.since
+        demand.calls = 0
+        demand.since = now
         due = now - since <= TRIGGER_WINDOW and now >= demand.not_before and len(operation) <= MAX_OPERATION_ID
         if due and not demand.is_connecting and len(self._tasks) < MAX_TRACKED_OPERATIONS:
-            demand.is_connecting, demand.not_before = True, now + INITIAL_COOLDOWN
+            demand.is_connecting = True
+            demand.not_before = now + INITIAL_COOLDOWN
             self._spawn(self._connect(operation, demand))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -233,7 +240,10 @@ class Shortcuts(Component):
     async def _monitor(self, peer: DirectPeer, link: DirectLink) -> None:
         """Monitor an automatic direct connection and renew the hub's permission for it, until that is withdrawn or has
         been unused for half of its lifetime. Raise Unreachable if the connection is lost."""
-        received, silent, renewed, last_count = self._bytes_received(link), 0, link.call_count, link.call_count
+        received = self._bytes_received(link)
+        silent = 0
+        renewed = link.call_count
+        last_count = link.call_count
         pace = ReplicaPace()
         while not peer.explicit and peer.shortcut_allowed and peer.claims is not None:
             if link.ended:
@@ -247,8 +257,10 @@ class Shortcuts(Component):
                 renewed = link.call_count
                 await self._request(min(peer.shortcut_allowed), peer.node_id)
             else:
-                before, received = received, self._bytes_received(link)
-                used, last_count = bool(link.in_flight or silent) or link.call_count != last_count, link.call_count
+                before = received
+                received = self._bytes_received(link)
+                used = bool(link.in_flight or silent) or link.call_count != last_count
+                last_count = link.call_count
                 silent = silent + 1 if used and received == before else 0
                 if received is None or silent >= MAX_SILENT_POLLS:
                     link.close(CloseCode.NORMAL, "the caller sends its calls through the hub")
@@ -262,7 +274,8 @@ class Shortcuts(Component):
 
     def _check_pace(self, peer: DirectPeer, link: DirectLink, pace: ReplicaPace) -> None:
         """Return to the hub the operations that are slow at ``peer`` and have other providers."""
-        now, stats = self._clock.monotonic(), self._direct_path(link)
+        now = self._clock.monotonic()
+        stats = self._direct_path(link)
         running = ((detail["operationId"], now - since) for detail, since in link.in_flight.values())
         for operation in pace.check(running, 0.0 if stats is None else stats.rtt):
             if operation in peer.replicas and operation in self._manager.balanced:
@@ -326,7 +339,8 @@ class Shortcuts(Component):
         if (peer := self._peers.by_id.get(update.id)) is not None:
             # Calls to a single provider start in order, so an operation with only one left is activated anew.
             peer.shortcut_active &= update.operations - (peer.replicas.keys() - update.replicas.keys())
-            peer.shortcut_allowed, peer.replicas = update.operations, update.replicas
+            peer.shortcut_allowed = update.operations
+            peer.replicas = update.replicas
             self._manager.update_routes()
 
     def _record_call(self, pace: ReplicaPace, request_id: str, operation: str, code: str, seconds: float) -> None:
@@ -343,7 +357,10 @@ class Shortcuts(Component):
             self._send_report()
 
     def _send_report(self) -> None:
-        ended, last, self._durations, self._last_request_ids = self._durations, self._last_request_ids, {}, {}
+        ended = self._durations
+        last = self._last_request_ids
+        self._durations = {}
+        self._last_request_ids = {}
         if not self._enabled:
             return
         links = (peer.link for peer in self._peers.by_id.values())

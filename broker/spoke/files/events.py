@@ -108,7 +108,8 @@ class EventFetcher(Fetcher):
 
     async def _list_files(self, **query: Any) -> FileList:
         context = self._context
-        after, self._finished = self._finished, None
+        after = self._finished
+        self._finished = None
         if after is not None:
             with suppress(CallError):  # a hub that has restarted may never have it
                 return await list_files(context.runtime, context.topic, LAG_TIMEOUT, after=list(after), **query)
@@ -141,7 +142,8 @@ class EventFetcher(Fetcher):
             gap_patience=subscriptions.repair_delays,
         )
         self._events._resumes = False
-        former, self._subscribed = self._subscribed, AsyncExitStack()
+        former = self._subscribed
+        self._subscribed = AsyncExitStack()
         async with former:
             await self._subscribed.enter_async_context(self._events)
         with suppress(ConnectionLost):

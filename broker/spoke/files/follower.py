@@ -79,7 +79,8 @@ class _Dispatcher(Component):
             wire_bytes = len(detail)
         else:
             message = PacketMessage.read(detail)
-            number, packet = message.number, message.unwrap()
+            number = message.number
+            packet = message.unwrap()
             wire_bytes = len(message.data)
         if share := self.shares.get(number):
             share.on_packet(packet, wire_bytes)
@@ -134,7 +135,8 @@ class Follower:
         self._wanted = list[Transfer]()
         self._shares = dict[_Key, Share]()
         self._refused = deque[_Key](maxlen=MAX_REMEMBERED)
-        self._news, self._must_ask = asyncio.Event(), False
+        self._news = asyncio.Event()
+        self._must_ask = False
         self._progress: tuple[int, int] | None = None
         self.prefers_events = False
 
@@ -207,7 +209,8 @@ class Follower:
 
     def report(self, progress: Progress | None) -> None:
         """Pass on the latest progress."""
-        done, self._progress = self._progress, None
+        done = self._progress
+        self._progress = None
         if done and progress:
             progress(*done)
 
@@ -246,8 +249,10 @@ class Follower:
 
     def _choose(self, one: Transfer, uploads: bool) -> list[_Key]:
         """Return the exchanges to be in for a file: that of its patch, that of the whole file, or both."""
-        origin, target = one.origin(one.first), self._target
-        whole, patch = (origin, None), (origin, target.sha256)
+        origin = one.origin(one.first)
+        target = self._target
+        whole = (origin, None)
+        patch = (origin, target.sha256)
         if target.has(one):
             joined = [key for key, share in self._shares.items() if key[0] == origin and share.name]
             return [*joined, whole] if uploads else joined

@@ -73,7 +73,8 @@ class Neighbour:
         if now >= self._deadline:
             self._on_failed(False)
         elif not self._conns and now >= self._dial_at:
-            self._dial_at, contact = self._deadline, self._contact
+            self._dial_at = self._deadline
+            contact = self._contact
             with suppress(ValueError, Closed):
                 self._connections.dial(self, contact.id, contact.addrs, contact.relays, timeout=DIAL_TIMEOUT)
 

@@ -13,13 +13,16 @@ __all__ = ["list_files"]
 
 QUERY_TIMEOUT: Final = 30.0
 """Seconds for the first query. They double after a timeout, since on a slow link the answer waits behind files."""
-FIRST_PAUSE, LONGEST_PAUSE = 0.2, 5.0
+FIRST_PAUSE = 0.2
+LONGEST_PAUSE = 5.0
 
 
 async def list_files(runtime: SpokeRuntime, topic: str, patience: float, **query: Any) -> FileList:
     """Call ``hub.files``, and try again for ``patience`` seconds while the hub is away or busy."""
     now = asyncio.get_running_loop().time
-    deadline, pause, timeout = now() + patience, FIRST_PAUSE, QUERY_TIMEOUT
+    deadline = now() + patience
+    pause = FIRST_PAUSE
+    timeout = QUERY_TIMEOUT
     while True:
         try:
             output = await runtime.calls.call(

@@ -154,8 +154,10 @@ class Share:
         return result
 
     async def _write_and_read(self, assembly: Assembly) -> None:
-        writes, self._writes = self._writes, {}
-        reads, self._reads = self._reads, []
+        writes = self._writes
+        self._writes = {}
+        reads = self._reads
+        self._reads = []
 
         def work() -> dict[int, bytes]:
             if writes:

@@ -45,7 +45,8 @@ class Target:
     def __init__(self, path: Path) -> None:
         self.given = self._path = self._directory = path.absolute()
         """The path before its links are resolved."""
-        self._shown, self._thread_lock = path, threading.Lock()
+        self._shown = path
+        self._thread_lock = threading.Lock()
         self._lock: system.DirectoryLock | None = None
         self._verified: tuple[str, tuple[int, ...]] | None = None
         """The name and stamp of a part that matches its hash, while it waits for a path that is held."""
@@ -119,7 +120,8 @@ class Target:
             with suppress(OSError):  # it stays if it has parts
                 self._directory.rmdir()
             self._lock.close()
-        self._lock, self.parts = None, {}
+        self._lock = None
+        self.parts = {}
 
     def refresh(self) -> None:
         """Update `sha256` if the file at the path has changed."""
@@ -128,7 +130,8 @@ class Target:
                 if (stamp := _stamp(os.fstat(file.fileno()))) != self._stamp:
                     self._stamp, self.sha256 = stamp, hashlib.file_digest(file, "sha256").hexdigest()
         except FileNotFoundError:
-            self._stamp, self.sha256 = None, ""
+            self._stamp = None
+            self.sha256 = ""
 
     def append(self, sha256: str, size: int, data: bytes, spare: str) -> None:
         """Add data to the part of a file of ``size`` bytes. If the disk cannot hold that file, delete the part.

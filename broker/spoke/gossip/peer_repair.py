@@ -98,7 +98,10 @@ class PeerRepair(Component):
     """
 
     def __init__(self, link: Link, swarms: SpokeSwarms, repairs: RepairResponder) -> None:
-        self._link, self._connections, self._swarms, self._repairs = link, link.peer_connections, swarms, repairs
+        self._link = link
+        self._connections = link.peer_connections
+        self._swarms = swarms
+        self._repairs = repairs
         self._counts = repairs.counts
         self._members: dict[str, _RepairPeer] = {}
         self._dials: dict[int, _RepairPeer] = {}
@@ -143,7 +146,8 @@ class PeerRepair(Component):
             if len(self._attempts) >= MAX_TRACKED_SEQUENCES:
                 self._attempts.clear()
             attempts = self._attempts[key] = _Attempts()
-        responder, attempts.last_responder = attempts.last_responder, None
+        responder = attempts.last_responder
+        attempts.last_responder = None
         if not self._swarms.ids(repair.topic):
             return None
         candidates = {repair.publisher, *self._swarms.neighbours_of(repair.topic)}
@@ -235,7 +239,8 @@ class PeerRepair(Component):
         )
 
     def _is_proof_valid(self, node_id: str, claim: Mapping[str, Any]) -> bool:
-        topic, proof = claim.get("topic"), claim.get("proof")
+        topic = claim.get("topic")
+        proof = claim.get("proof")
         if not isinstance(topic, str) or not isinstance(proof, str):
             return False
         offered = proof.encode("utf-8", "replace")
@@ -267,7 +272,8 @@ class PeerRepair(Component):
         if not self._incoming and not self._outgoing:
             return
         message = PeerList.read(detail)
-        add, remove = set(message.add), set(message.remove)
+        add = set(message.add)
+        remove = set(message.remove)
         live = [(conn, node_id) for conn, (node_id, _) in self._incoming.items()]
         live += [(conn, member.node_id) for conn, member in self._outgoing.items()]
         for conn, node_id in live:
@@ -285,7 +291,8 @@ class PeerRepair(Component):
         if self._members.get(node_id) is not member:
             self._connections.close(conn, CloseCode.NORMAL, "no more repair requests")
             return
-        member.conn, self._outgoing[conn] = conn, member
+        member.conn = conn
+        self._outgoing[conn] = member
         requests = list(member.requests)
         member.requests.clear()
         claim = self._claim(requests[0].topic, member)
@@ -295,7 +302,8 @@ class PeerRepair(Component):
         self._restart_idle_timer(member)
 
     def on_frames(self, conn: int, frames: list[bytes]) -> None:
-        member, incoming = self._outgoing.get(conn), self._incoming.get(conn)
+        member = self._outgoing.get(conn)
+        incoming = self._incoming.get(conn)
         try:
             for frame in frames:
                 type, detail, _ = decode(frame)

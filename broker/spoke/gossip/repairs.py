@@ -59,10 +59,15 @@ class RepairResponder(Component):
     def __init__(
         self, link: Link, swarms: SpokeSwarms, publisher: Publisher, *, open_batch: Callable[..., Any] = ext.open_batch
     ) -> None:
-        self._link, self._swarms, self._publisher, self._open_batch = link, swarms, publisher, open_batch
-        self._send, self._control = link.send_topics, link.control
+        self._link = link
+        self._swarms = swarms
+        self._publisher = publisher
+        self._open_batch = open_batch
+        self._send = link.send_topics
+        self._control = link.control
         self.controls = {"topic.repair": self.on_hub_request, "topic.batch": self.on_batch}
-        self._tokens, self._refilled_at = float(MAX_BYTES_PER_SECOND), 0.0
+        self._tokens = float(MAX_BYTES_PER_SECOND)
+        self._refilled_at = 0.0
         self.counts: Counter[str] = Counter()
         self._ask_outboxes: Callable[[Repair], int] = lambda repair: repair.last
 
@@ -72,7 +77,8 @@ class RepairResponder(Component):
 
     def on_hub_request(self, detail: Any) -> None:
         """Respond to the hub's request (``topic.repair``) to resend a range of events that it lacks."""
-        repair, hub = RepairMessage.read(detail).range, Requester(self._send, self._control, self._link.max_frame_bytes)
+        repair = RepairMessage.read(detail).range
+        hub = Requester(self._send, self._control, self._link.max_frame_bytes)
         publication = self._publisher.publication_of(repair.topic, repair.epoch)
         if publication is None or publication.publisher != repair.publisher:
             # The hub acknowledges what a publisher calls lost, and an outbox would then delete it.
@@ -113,7 +119,8 @@ class RepairResponder(Component):
 
     def _send_batches(self, requester: Requester, repair: Repair) -> None:
         batches = self._swarms.batches(*repair, MAX_RESPONSE_BYTES)
-        at, size = repair.first, 0
+        at = repair.first
+        size = 0
         for data in batches:
             if not (held := self._ranges_in_batch(repair, data)):
                 continue  # the batch has only references to the requested events
@@ -167,7 +174,8 @@ class RepairResponder(Component):
         """Verify the signature of a resent batch of events (``topic.batch``), and deliver the events to the
         subscriptions. Return its topic, publisher and epoch, or None if it is invalid."""
         message = SignedBatch.read(detail)
-        topic, data = message.topic, message.data
+        topic = message.topic
+        data = message.data
         try:
             opened = self._open_batch(topic, b64decode(data, validate=True), self._swarms.hubs(topic))
         except ValueError as error:

@@ -100,7 +100,8 @@ class SwarmTopic:
     newest sequence number seen from each publisher."""
 
     def __init__(self, name: str, counts: Counter[str], rng: random.Random) -> None:
-        self.name, self._counts = name, counts
+        self.name = name
+        self._counts = counts
         self.membership = Membership(rng.random)
         self.swarms: dict[str, ext.Swarm] = {}
         self.hubs: tuple[str, ...] = ()
@@ -165,7 +166,10 @@ class SpokeSwarms(Component):
     publisher's batches."""
 
     def __init__(self, link: Link, subscriptions: SubscriptionManager, publisher: Callable[[], Publisher]) -> None:
-        self._link, self._subscriptions, self._publisher, self._clock = link, subscriptions, publisher, link.clock
+        self._link = link
+        self._subscriptions = subscriptions
+        self._publisher = publisher
+        self._clock = link.clock
         self.controls = {"topic.swarm": self.on_invitation, "hub.peers": self.on_peers}
         self._topics: dict[str, SwarmTopic] = {}
         self._handles: dict[int, _Handle] = {}
@@ -291,7 +295,8 @@ class SpokeSwarms(Component):
         """Handle ``topic.swarm``: the hub's invitation to join a topic's gossip swarm or, if it has no swarm id, its
         instruction to leave."""
         message = InvitationMessage.read(detail)
-        topic, entry = message.topic, self._topics.get(message.topic)
+        topic = message.topic
+        entry = self._topics.get(message.topic)
         if entry is not None:
             entry.hub_answered = True
         if message.id is None and entry is not None:
@@ -303,7 +308,8 @@ class SpokeSwarms(Component):
             self._send_state(topic, m.SendState(message.generation, False, 0))
         else:
             entry = self._get_or_create(topic)
-            entry.hubs, entry.publishers = message.hubs, None if message.authors is None else frozenset(message.authors)
+            entry.hubs = message.hubs
+            entry.publishers = None if message.authors is None else frozenset(message.authors)
             entry.is_hub_fed |= message.mode in ("hub", "standby")
             for swarm in entry.swarms.values():
                 swarm.allow(hubs=message.hubs, authors=_sorted(entry.publishers))
@@ -561,7 +567,8 @@ class SpokeSwarms(Component):
         of an unknown topic or publisher, and ``mismatched`` events that differ from their signed reference.
         """
         counts: Counter[str] = Counter(self._counts)
-        counts["swarms"], counts["mismatched"] = len(self._handles), self._link.references.refused
+        counts["swarms"] = len(self._handles)
+        counts["mismatched"] = self._link.references.refused
         for entry in list(self._topics.values()):  # copies, because a scrape may run in another thread
             for swarm in list(entry.swarms.values()):
                 counts.update(swarm.counters())
@@ -652,7 +659,8 @@ class SpokeSwarms(Component):
         elif self._managed and sequence.newest > sequence.reported:
             before = entry.report_due
             if before is None:
-                entry.unreported_since, entry.unreported_bytes = self._clock.monotonic(), 0
+                entry.unreported_since = self._clock.monotonic()
+                entry.unreported_bytes = 0
             entry.unreported[publisher, epoch] = sequence
             entry.unreported_bytes += size
             if entry.unreported_bytes >= REPORT_BYTES or len(entry.unreported) >= MAX_HEADS:

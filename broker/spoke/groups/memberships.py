@@ -40,7 +40,9 @@ class Memberships(Component):
     """
 
     def __init__(self, link: Link, pipeline: Pipeline, wait_published: WaitPublished = nothing_published) -> None:
-        self._link, self.pipeline, self.wait_published = link, pipeline, wait_published
+        self._link = link
+        self.pipeline = pipeline
+        self.wait_published = wait_published
         self._hub: ConnectedHub | None = None
         self._subscriptions: dict[str, GroupSubscription] = {}
         self._closed = self.draining = False
@@ -64,7 +66,8 @@ class Memberships(Component):
         check_group_name(name)
         time: Any = None
         if (start := StartTime.of(since)) is not None:
-            since, time = None, start.to_wire()
+            since = None
+            time = start.to_wire()
         elif since not in (None, "start", "last"):
             raise ValueError(
                 f"since must be 'start', 'last', a datetime, a timedelta or None for a group; got {since!r:.60}"
@@ -122,7 +125,8 @@ class Memberships(Component):
     def _join(self, subscription: GroupSubscription) -> None:
         if self._hub is None:
             return
-        join, capabilities = subscription.member.join(), self._hub.registration.capabilities
+        join = subscription.member.join()
+        capabilities = self._hub.registration.capabilities
         if GROUPS_CAPABILITY not in capabilities:
             subscription.finish(TopicError("this hub is too old for consumer groups; upgrade it", code="NOT_KEPT"))
         elif why := join.unsupported(capabilities):

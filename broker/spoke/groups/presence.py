@@ -85,7 +85,9 @@ class PresenceAnnouncer(Component):
     orderly close unless the program crashed."""
 
     def __init__(self, link: Link, calls: CallClient, presence: Presence | None) -> None:
-        self._link, self._calls, self._presence = link, calls, presence
+        self._link = link
+        self._calls = calls
+        self._presence = presence
         self._announced = self._left = self._hub_counts_crashes = False
         self.crashed = False
         """Whether the program has crashed. If set before the spoke is closed, the close is not announced, and the hub

@@ -168,7 +168,8 @@ class _LoopIterator:
     next turn from a new loop."""
 
     def __init__(self, subscription: GroupSubscription, source: object) -> None:
-        self._subscription, self._source = subscription, source
+        self._subscription = subscription
+        self._source = source
 
     def __aiter__(self) -> _LoopIterator:
         return _LoopIterator(self._subscription, self)
@@ -204,9 +205,13 @@ class GroupSubscription:
     """
 
     def __init__(self, join: GroupJoin, owner: GroupOwner, clock: Clock) -> None:
-        self.id, self.name, self.patterns = join.member, join.name, tuple(join.topics)
-        self.member, self._concurrency = GroupMember(join), join.at_once
-        self._owner, self._clock = owner, clock
+        self.id = join.member
+        self.name = join.name
+        self.patterns = tuple(join.topics)
+        self.member = GroupMember(join)
+        self._concurrency = join.at_once
+        self._owner = owner
+        self._clock = clock
         self._owner_loop = OwnerLoop("this subscription")
         self._alarm = Alarm(clock, self._send_report)
         self._change = asyncio.Event()
@@ -494,7 +499,8 @@ class GroupSubscription:
             log.warning("consumer group %s may have missed events: %s", self.name, self.why)
         more_lost = standing.lost > self._logged_lost
         if more_lost and (now := self._clock.monotonic()) >= self._logged_lost_at + LOSS_LOG_INTERVAL:
-            self._logged_lost, self._logged_lost_at = standing.lost, now
+            self._logged_lost = standing.lost
+            self._logged_lost_at = now
             log.warning(
                 "consumer group %s has lost %s so far; the last: %s",
                 self.name,
@@ -589,7 +595,8 @@ class GroupSubscription:
         self._end_current(reader, source)
         if (job := await self._next_job()) is None:
             raise StopAsyncIteration
-        self._current, self._current_reader = job, reader
+        self._current = job
+        self._current_reader = reader
         return self._start(job, None)
 
     def _record(self, job: Job, error: BaseException | None) -> None:
@@ -694,7 +701,8 @@ class GroupSubscription:
             works = self._executor_work.items()
             return sum(len(work.abandoned()) for order, work in works if order not in self._held_failures)
 
-        first, self._waits_to_leave = not self._waits_to_leave, True
+        first = not self._waits_to_leave
+        self._waits_to_leave = True
         if first and not self._last_verdict and (count := count_cancelled()):
             self._warn_of_threads(count, THREAD_WAIT_ON_LEAVE)
         try:
@@ -727,7 +735,8 @@ class GroupSubscription:
             work = self._executor_work[job.order] = ExecutorWork(partial(self._on_call_end, job))
             work.track()
         event = new_tuple(_GroupEvent, job.event)
-        event._job, event._subscription = job, self
+        event._job = job
+        event._subscription = self
         return event
 
     async def _run_handler(self, run: Next, job: Job) -> None:

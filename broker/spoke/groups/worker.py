@@ -44,7 +44,8 @@ class GroupWorker:
     """
 
     def __init__(self, first: Declared, groups: Memberships) -> None:
-        self.declared, self.group = [first], _options(first).name
+        self.declared = [first]
+        self.group = _options(first).name
         self.has_begun = False
         self._groups = groups
         self._served: Sequence[Declared] = ()
@@ -70,7 +71,8 @@ class GroupWorker:
             run = self._served[0].handler.run
             if len(self._served) > 1:
                 router = _Router(self._served)
-                run, member.member.choose = router.run, router.choose
+                run = router.run
+                member.member.choose = router.choose
             try:
                 await member._dispatch(run)
             except BrokerError as error:

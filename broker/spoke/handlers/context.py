@@ -32,14 +32,16 @@ class SerialRunner:
     """
 
     def __init__(self, run: Next, on_error: Callable[[BaseException], None]) -> None:
-        self._run, self._on_error = run, on_error
+        self._run = run
+        self._on_error = on_error
         self.is_waiting = self.is_cancelled = False
         self.teardown = TeardownWatch()
 
     @coroutine
     def process(self, messages: AsyncIterator[Any]) -> Generator[Any, Any, None]:
         """Process messages until the iterator ends. Await the result."""
-        run, read = self._run, cast("Any", messages.__anext__)
+        run = self._run
+        read = cast("Any", messages.__anext__)
         thrown: Any = None
         while True:  # with a condition here, CPython 3.11 would not specialise the loop
             if self.is_cancelled:

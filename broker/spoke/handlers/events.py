@@ -68,10 +68,13 @@ class EventHandler:
     ) -> None:
         if not callable(function):
             raise _bad_handler_error(function)
-        handler, is_async = HandlerFunction(function), inspect.iscoroutinefunction(function)
+        handler = HandlerFunction(function)
+        is_async = inspect.iscoroutinefunction(function)
         if handler.is_generator and not is_async:
             raise TypeError(f"{handler.name} yields, so it cannot be an event handler")
-        self.name, self._pipeline, self._may_adapt = handler.name, pipeline, may_adapt
+        self.name = handler.name
+        self._pipeline = pipeline
+        self._may_adapt = may_adapt
         self._call = function if unchecked else _bind_event(handler)
         self._in_thread = not (is_async or handler.is_async)
         if self._in_thread and may_adapt and (use := find_asyncio_use(handler.inner)):

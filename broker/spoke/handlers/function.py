@@ -172,7 +172,8 @@ def _describe(name: str, value: Any) -> str:
 
 def _waits_for_loop(function: Any) -> bool:
     """Return whether a function blocks until an event loop has done something, and so can never run inside it."""
-    names, values = names_in_order(function), [value for _, value in named_values(function)]
+    names = names_in_order(function)
+    values = [value for _, value in named_values(function)]
     submits = "run_coroutine_threadsafe" in names or any(one is asyncio.run_coroutine_threadsafe for one in values)
     waits = not {"result", "exception", "wait", "as_completed"}.isdisjoint(names)
     return (submits and waits) or not WAITS_FOR_LOOP.isdisjoint(pairwise(names))

@@ -57,7 +57,8 @@ class TeardownWatch:
         return self
 
     def __exit__(self, *_exception: object) -> None:
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None:
             with suppress(RuntimeError):  # the loop is closed
                 task.cancel()

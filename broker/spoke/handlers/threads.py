@@ -43,7 +43,8 @@ class _ThreadPool:
         self.contexts: WeakValueDictionary[int, Context] = WeakValueDictionary()
         """The context of each job that is running or waiting, even if nobody waits for it, by its future's id."""
         self._idle: deque[Jobs] = deque()
-        self._count, self._max_threads = 0, max_threads
+        self._count = 0
+        self._max_threads = max_threads
         self._has_warned = False
         """Whether a job that was given up for lack of a thread has been logged since a thread was last idle."""
         finalize(loop, _stop_idle_threads, self._idle)
@@ -95,7 +96,8 @@ class _ThreadPool:
 
 
 _Pools = WeakKeyDictionary[asyncio.AbstractEventLoop, _ThreadPool]
-_pools, _event_pools = _Pools(), _Pools()
+_pools = _Pools()
+_event_pools = _Pools()
 
 
 async def in_thread(function: Callable[[], Any]) -> Any:
@@ -149,9 +151,11 @@ def _work(jobs: Jobs, pool: _ThreadPool) -> None:
     while (job := jobs.get()) is not None:
         function, context, result = job
         try:
-            value, error = context.run(function), None
+            value = context.run(function)
+            error = None
         except BaseException as raised:  # every exception is passed to the waiting task
-            value, error = None, raised
+            value = None
+            error = raised
         loop = result.get_loop()
         try:
             loop.call_soon_threadsafe(pool.finish, jobs, result, value, error)

@@ -89,7 +89,10 @@ class PeerConnections:
     def __init__(
         self, transport: Callable[[], Transport | None], admit: AdmissionCheck, clock: Clock, rng: Random
     ) -> None:
-        self._transport, self.admit, self._clock, self._rng = transport, admit, clock, rng
+        self._transport = transport
+        self.admit = admit
+        self._clock = clock
+        self._rng = rng
         self._pending: dict[int, str] = {}
         """The NodeId of each incoming connection whose first message will decide whether it is admitted."""
         self._handlers: dict[int, OpenConnectionHandler] = {}
@@ -189,7 +192,8 @@ class PeerConnections:
         """Pass received frames to their connection's handler. If the connection is not admitted yet, its first frame
         decides whether it is accepted, as a peer or as the hub, or closed."""
         if conn in self._pending:
-            node_id, registration = self._pending.pop(conn), _read_registration(frames[0])
+            node_id = self._pending.pop(conn)
+            registration = _read_registration(frames[0])
             if registration is None or (accept := self.admit(node_id, registration)) is None:
                 self.close(conn, CloseCode.NOT_ADMITTED, f"not admitted: {NOT_ADMITTED_REASON}")
             else:
@@ -261,7 +265,8 @@ class HubSender:
     """The priority lane of one connection to a hub, with the control messages that wait for capacity in it."""
 
     def __init__(self, connections: PeerConnections, conn: int) -> None:
-        self._connections, self.conn = connections, conn
+        self._connections = connections
+        self.conn = conn
         self._backlog: deque[bytes] = deque()
         self._backlog_bytes = 0
 

@@ -117,7 +117,10 @@ class MemberSearch:
         *,
         is_reconnect: bool,
     ) -> None:
-        self.cluster, self._options, self._rng, self._on_result = cluster, options, rng, on_result
+        self.cluster = cluster
+        self._options = options
+        self._rng = rng
+        self._on_result = on_result
         self._results: dict[str, MemberListError | None] = {}
         """The outcome of the latest request to each URL; None for a success."""
         delay = MEMBER_LIST_DELAY if is_reconnect else 0.0
@@ -147,9 +150,11 @@ class MemberSearch:
         for attempt in itertools.count():
             await asyncio.sleep(delay)
             try:
-                hubs, self._results[url] = await fetch_members(url, self.cluster.key, options.hub_ca), None
+                hubs = await fetch_members(url, self.cluster.key, options.hub_ca)
+                self._results[url] = None
             except MemberListError as error:
-                hubs, self._results[url] = [], error
+                hubs = []
+                self._results[url] = error
             self._on_result(hubs)
             backoff = backoff_delay(self._rng.uniform, attempt, options.backoff_first, options.backoff_most)
             delay = max(backoff, MIN_MEMBER_LIST_INTERVAL)
@@ -159,7 +164,8 @@ class HubDialler:
     """Dials a link's hubs whenever it has no connection. ``is_urgent`` returns whether the backoff must stay short."""
 
     def __init__(self, link: _Link, is_urgent: Callable[[], bool]) -> None:
-        self._link, self._is_urgent = link, is_urgent
+        self._link = link
+        self._is_urgent = is_urgent
         self._dials: dict[int, _Dial] = {}
         """The dials in progress, by token."""
         self._dial_counts = Counter[str]()
@@ -213,8 +219,10 @@ class HubDialler:
         self._changed.set()
 
     def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
-        node_id, hubs = self._dials.pop(token).node_id, self._link.hubs
-        findings, failure = findings_of(message), None
+        node_id = self._dials.pop(token).node_id
+        hubs = self._link.hubs
+        findings = findings_of(message)
+        failure = None
         if Fact.WRONG_NODE in facts_of(findings):
             self._replaced.add(node_id)
             # A refusal would end the program's wait.
@@ -279,7 +287,10 @@ class HubDialler:
                 await asyncio.sleep(self._restart_delay)
                 self._cancel_dials()
                 self._dial_counts.clear()
-                self._restart_delay, attempt, tried, lost = None, 0, set(), None
+                self._restart_delay = None
+                attempt = 0
+                tried = set()
+                lost = None
             if link.conn is None:
                 await self._prepare()
                 self._search_members()
@@ -291,7 +302,8 @@ class HubDialler:
                     await self._dial(ticket)
             if link.conn is not None:
                 if await self._wait_for_disconnect():
-                    attempt, tried = 0, set()
+                    attempt = 0
+                    tried = set()
                 lost = link.hub_node_id
                 tried.add(link.hub_node_id)
             if len(link.hubs) > 1 and not tried.issuperset(link.hubs.dial_order()):
@@ -308,7 +320,8 @@ class HubDialler:
 
     def _search_members(self) -> MemberSearch | None:
         """Start asking for the member list if the ticket has URLs for it, and return the search that is running."""
-        link, cluster = self._link, self._link.hubs.cluster
+        link = self._link
+        cluster = self._link.hubs.cluster
         if self._search is not None and self._search.cluster != cluster:  # the ticket file has been rewritten
             self._stop_search()
         if self._search is None and cluster is not None and cluster.urls and link.conn is None:
@@ -345,8 +358,10 @@ class HubDialler:
 
     async def _dial(self, ticket: Ticket) -> None:
         """Dial a hub unless a recent dial of it is in progress, and wait until it is time to move on."""
-        link, timeout = self._link, self._link.options.dial_timeout
-        now, is_listed = link.clock.monotonic(), ticket.node_id not in link.hubs.unlisted
+        link = self._link
+        timeout = self._link.options.dial_timeout
+        now = link.clock.monotonic()
+        is_listed = ticket.node_id not in link.hubs.unlisted
         for overdue in [token for token, dial in self._dials.items() if now >= dial.overdue]:
             link.connector.cancel(overdue)
             del self._dials[overdue]
@@ -379,7 +394,8 @@ class HubDialler:
         Such a dial does not delay a hub that has not been dialled in this outage. While the program waits for the hub
         it is also given up, because a new dial finds a restarted hub sooner than its retransmissions do.
         """
-        link, dial = self._link, self._dials[token]
+        link = self._link
+        dial = self._dials[token]
         may_skip = len(self._dial_counts) < len(link.hubs)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):

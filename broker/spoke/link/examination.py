@@ -56,7 +56,8 @@ async def examine(ticket: Ticket, secret: bytes | None, options: SpokeOptions) -
         BindError: No local socket can be opened.
         ConfigError: The file of certificate authorities cannot be used.
     """
-    key, options = secret or ext.generate_secret(), replace(options, gossip=False, direct=False)
+    key = secret or ext.generate_secret()
+    options = replace(options, gossip=False, direct=False)
     ticket, member_lists = await _with_present_hubs(ticket, options)
     hubs = [with_relays(hub, options.relays) for hub in (ticket, *ticket.others)]
     urls = [] if ticket.url else plan_endpoint(ticket, options.relays)[1]
@@ -202,7 +203,8 @@ async def _test_relay(endpoint: ext.Endpoint, url: str, options: SpokeOptions) -
 async def _test_network(endpoint: ext.Endpoint, urls: list[str], others: list[asyncio.Task[Any]]) -> NetworkTest:
     """Return the fullest of the network reports that iroh makes while the other tests run. Reports are paused
     after a few seconds, and a paused one is empty."""
-    best, deadline = _read_network(endpoint), time.monotonic() + REPORT_TIMEOUT
+    best = _read_network(endpoint)
+    deadline = time.monotonic() + REPORT_TIMEOUT
     while not all(one.done() for one in others) or (len(best.discovering) < len(urls) and time.monotonic() < deadline):
         await asyncio.sleep(POLL_INTERVAL)
         best = max(best, _read_network(endpoint), key=lambda one: (len(one.discovering), one.public_v6 is not None))

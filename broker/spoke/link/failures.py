@@ -74,7 +74,8 @@ class FailureLog:
         lasting = (one for one in findings if one.fact is not Fact.UNANSWERED and one.fact not in ADDRESS_WORDING)
         cause = tuple(re.sub(r"\d+", "", " ".join(one)) for one in lasting)
         key = type(failure), cause if names_a_cause(findings) else None
-        is_repeated, self._latest = failure is self._latest, failure
+        is_repeated = failure is self._latest
+        self._latest = failure
         if is_repeated or key in self._seen or len(self._seen) >= MAX_LOGGED_FAILURES:
             return False
         self._seen.add(key)
@@ -84,7 +85,8 @@ class FailureLog:
 def unreachable_error(findings: Sequence[DialFinding], timeout: float | None = None) -> Unreachable:
     """Build the error for a hub that has not answered, within ``timeout`` seconds if those have ended the wait."""
     within = "" if timeout is None else f" within {round(timeout, 1) or round(timeout, 2):g} s"
-    text, advice = with_advice(unanswered(findings, within), findings, QUESTION), udp_advice(findings)
+    text = with_advice(unanswered(findings, within), findings, QUESTION)
+    advice = udp_advice(findings)
     return Unreachable(f"{text} ({advice})" if advice else text)
 
 
@@ -109,7 +111,8 @@ def refusal_text(code: int | None, reason: str, node_id: str) -> str:
 
 def refusal_error(code: int | None, reason: str, node_id: str, *, has_invite: bool = False) -> Refused:
     """Build the Refused error for a hub's close code and reason, with advice if the spoke was not admitted."""
-    text, refusal = f"the hub refused this spoke: {refusal_text(code, reason, node_id)}", read_hub_refusal(reason)
+    text = f"the hub refused this spoke: {refusal_text(code, reason, node_id)}"
+    refusal = read_hub_refusal(reason)
     if code in ADMISSION_CODES and not refusal.is_about_origin:
         text += f" (code {code}); its NodeId is {node_id}: "
         text += NAME_ADVICE if refusal.is_about_name else "ask whoever runs the hub to admit it"

@@ -45,7 +45,10 @@ class HealthWatch(Component):
         on_silent: Callable[[], None],
         has_swarm: Callable[[], bool],
     ) -> None:
-        self._link, self._probe, self._on_silent, self._has_swarm = link, probe, on_silent, has_swarm
+        self._link = link
+        self._probe = probe
+        self._on_silent = on_silent
+        self._has_swarm = has_swarm
         self._alarm = Alarm(link.clock, lambda: self._poll(link.clock.monotonic()))
         self._health: LinkHealth | None = None
         self._pending: dict[Action, asyncio.Future[Any] | None] = {}
@@ -81,7 +84,8 @@ class HealthWatch(Component):
         self.on_hub_disconnected()
 
     def _poll(self, now: float, has_moved: bool | None = None) -> None:
-        link, health = self._link, self._health
+        link = self._link
+        health = self._health
         assert health is not None
         effects = health.poll(now, self._read(has_moved))
         self._alarm.set(health.next_poll(now))
@@ -105,15 +109,19 @@ class HealthWatch(Component):
                     return
 
     def _read(self, has_moved: bool | None) -> Reading:
-        link, endpoint = self._link, self._link.endpoint
+        link = self._link
+        endpoint = self._link.endpoint
         assert endpoint is not None
         assert link.conn is not None
-        silence, counters = dict(endpoint.silences()).get(link.conn, 0.0), endpoint.progress(link.conn)
-        trial, answer = self._pending.get(Action.SEEK_WAY), self._pending.get(Action.PROBE_WAY)
+        silence = dict(endpoint.silences()).get(link.conn, 0.0)
+        counters = endpoint.progress(link.conn)
+        trial = self._pending.get(Action.SEEK_WAY)
+        answer = self._pending.get(Action.PROBE_WAY)
         if trial is not None and trial.done() and (error := trial.exception()):
             log.error("the search for another way to the hub has failed", exc_info=error)
             trial = self._pending[Action.SEEK_WAY] = None
-        is_back, self._network_is_back = self._network_is_back, False
+        is_back = self._network_is_back
+        self._network_is_back = False
         return Reading(
             progress=None if counters is None else Progress(*counters),
             is_direct=(stats := link.stats()) is not None and stats.path == "direct",
@@ -150,7 +158,9 @@ class HealthWatch(Component):
         self._replace(Action.SEEK_WAY, None)
         if self._network is not None:
             self._network.stop()
-        self._network, self._network_is_back, self._network_is_new = None, False, False
+        self._network = None
+        self._network_is_back = False
+        self._network_is_new = False
 
     def _address(self) -> str:
         """Return the hub's address on the path in use; empty if QUIC has abandoned all paths."""

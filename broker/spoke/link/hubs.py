@@ -72,7 +72,9 @@ class KnownHubs:
         """Replace the hubs that the spoke can connect to with those that ``ticket`` names. ``file`` is the ticket file
         that it was read from, if any."""
         self._hubs = {one.node_id: one for one in (ticket, *ticket.others)}
-        self.ticket, self.ticket_file, self.unlisted = ticket, file, []
+        self.ticket = ticket
+        self.ticket_file = file
+        self.unlisted = []
         self._invite = ticket.secret
         self._may_shuffle |= ticket.cluster is not None
 
@@ -96,12 +98,14 @@ class KnownHubs:
             self.set_ticket(ticket, self.ticket_file)
             return ticket
         # The same hub or cluster has moved. Its ticket may list fewer hubs than the cluster has announced.
-        announced, unlisted = self._hubs, self.unlisted
+        announced = self._hubs
+        unlisted = self.unlisted
         self.set_ticket(replace(ticket, secret=ticket.secret or self._invite), self.ticket_file)
         self.ticket = ticket
         for one in (ticket, *ticket.others) if not ticket.url else ():
             self._book.record(Ticket.at(one.place()))
-        listed, self.unlisted = [*self._hubs, *(one for one in announced if one not in unlisted)], unlisted
+        listed = [*self._hubs, *(one for one in announced if one not in unlisted)]
+        self.unlisted = unlisted
         self._hubs |= {node_id: one for node_id, one in announced.items() if node_id not in self._hubs}
         self._set_listed(listed)
         return ticket

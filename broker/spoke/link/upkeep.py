@@ -77,14 +77,17 @@ class RelayRenewal:
     def on_network_change(self, presumed_dead: bool) -> None:
         """Note a change of the network. With ``presumed_dead``, as after sleep, a relay connection that iroh takes to
         be open is renewed too."""
-        self._network_changed, self._presumed_dead = True, self._presumed_dead or presumed_dead
+        self._network_changed = True
+        self._presumed_dead = self._presumed_dead or presumed_dead
 
     def is_due(self, former_hub: int | None) -> bool:
         """Return whether the relay connection is dead or stuck, and no connection but ``former_hub`` depends on it.
         Each network change counts for one call."""
-        changed, dead = self._network_changed, self._presumed_dead
+        changed = self._network_changed
+        dead = self._presumed_dead
         self._network_changed = self._presumed_dead = False
-        counters, home = self._endpoint.counters(), self._endpoint.home_relay()
+        counters = self._endpoint.counters()
+        home = self._endpoint.home_relay()
         failures = counters["relay_connects_failed"]
         # A metered endpoint has no home relay.
         if counters["relay_connects"] > counters["relay_disconnects"] if home is None else home[1]:
@@ -118,7 +121,10 @@ class EndpointUpkeep:
     def __init__(
         self, link: _Link, endpoint: ext.Endpoint, bound_for: Ticket | None, has_swarms: Callable[[], bool]
     ) -> None:
-        self._link, self._endpoint, self._bound_for, self._has_swarms = link, endpoint, bound_for, has_swarms
+        self._link = link
+        self._endpoint = endpoint
+        self._bound_for = bound_for
+        self._has_swarms = has_swarms
         self._relays = plan_endpoint(bound_for, link.options.relays)[1]
         self.renewal = RelayRenewal(endpoint) if self._relays else None
         """None if the endpoint does not support relays."""
@@ -201,7 +207,8 @@ class EndpointUpkeep:
         return needs_new_endpoint(self._bound_for, ticket, options.relays, fixed_bind=bool(options.bind))
 
     async def _replace(self, known: Ticket) -> None:
-        link, new = self._link, None
+        link = self._link
+        new = None
         try:
             new = link.open_transport(link.options, known, link)
         except (BindError, ConfigError, ValueError) as error:

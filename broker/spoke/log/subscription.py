@@ -51,7 +51,8 @@ class LogSubscription(Readable):
         self, patterns: tuple[str, ...], *, since: Any, owner: LogSubscriptions, max_bytes: int | None
     ) -> None:
         super().__init__(patterns, owner)
-        self.since, self.progress = since, LogProgress(since, max_bytes or DEFAULT_WINDOW, Event)
+        self.since = since
+        self.progress = LogProgress(since, max_bytes or DEFAULT_WINDOW, Event)
         self._loss_log = LossLog(self.patterns, partial(_summary, self.progress), drops_by_choice=False)
         self._failure = ""
         """The text of the error with which the hub has ended the subscription."""
@@ -120,7 +121,8 @@ class LogSubscription(Readable):
     def take_credit(self) -> int:
         """Return the bytes that have been read since the hub was last given credit, and count them as given."""
         progress = self.progress
-        freed, progress.used_credit = progress.used_credit - self._unread.bytes, self._unread.bytes
+        freed = progress.used_credit - self._unread.bytes
+        progress.used_credit = self._unread.bytes
         return freed
 
     def _resume_if_drained(self) -> None:
@@ -159,7 +161,9 @@ class LogSubscriptions(Component):
     """
 
     def __init__(self, link: Link, wait_published: WaitPublished = nothing_published) -> None:
-        self._link, self.clock, self.wait_published = link, link.clock, wait_published
+        self._link = link
+        self.clock = link.clock
+        self.wait_published = wait_published
         self._hub: ConnectedHub | None = None
         self._subscriptions: dict[str, LogSubscription] = {}
         self._ids = itertools.count(1)
@@ -218,7 +222,8 @@ class LogSubscriptions(Component):
         if (hub := self._hub) is None:
             return
         subscription.take_credit()
-        progress, patterns = subscription.progress, list(subscription.patterns)
+        progress = subscription.progress
+        patterns = list(subscription.patterns)
         credit = progress.window - progress.used_credit
         frame = LogOpen(subscription.tag, patterns, credit, progress.on_connected(), hub.max_event_bytes).frame()
         if LOG_CAPABILITY not in hub.registration.capabilities:

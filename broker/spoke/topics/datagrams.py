@@ -25,7 +25,8 @@ class SpokeDatagrams:
     """Publishes a spoke's datagrams, passes received ones to its subscriptions, and counts both."""
 
     def __init__(self, link: Link, subscriptions: SubscriptionManager) -> None:
-        self._link, self._subscriptions = link, subscriptions
+        self._link = link
+        self._subscriptions = subscriptions
         self.sent = self.unsent = self.received = self.bad = 0
 
     def publish(self, topic: str, detail: Any, extra_meta: dict[str, Any] | None = None) -> Published:

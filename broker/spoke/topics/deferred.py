@@ -58,7 +58,9 @@ class DeferredEvents(Component):
     """
 
     def __init__(self, owner: OwnerLoop, link: Link, publisher: Publisher) -> None:
-        self._owner, self._link, self._publisher = owner, link, publisher
+        self._owner = owner
+        self._link = link
+        self._publisher = publisher
         self.queue: deque[_DeferredEvent] = deque()
         """The events that other threads published while the spoke's event loop was blocked. Each stays queued until it
         is published, and an operation that must not overtake it calls `wait`."""

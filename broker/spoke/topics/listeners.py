@@ -61,7 +61,11 @@ class TopicListeners(Component):
         clock: Clock,
         rng: Random,
     ) -> None:
-        self.pipeline, self._subscribe, self._groups, self._clock, self._rng = pipeline, subscribe, groups, clock, rng
+        self.pipeline = pipeline
+        self._subscribe = subscribe
+        self._groups = groups
+        self._clock = clock
+        self._rng = rng
         self._declared: list[Declared] = []
         self._runners: dict[Runner, asyncio.Task[None]] = {}
         self._is_running = self._is_draining = False
@@ -129,7 +133,9 @@ class TopicListeners(Component):
     # Lifecycle.
 
     def on_started(self) -> None:
-        self._is_running, self._is_draining, self.unknown_backlogs = True, False, []
+        self._is_running = True
+        self._is_draining = False
+        self.unknown_backlogs = []
         for declared in self._declared:
             declared.refusal = ""
             self._start(declared)
@@ -166,7 +172,8 @@ class TopicListeners(Component):
         self._is_draining = True
         self._retry_now()
         listeners = {one: task for one, task in self._runners.items() if isinstance(one, Listener)}
-        me, now = asyncio.current_task(), asyncio.get_running_loop().time
+        me = asyncio.current_task()
+        now = asyncio.get_running_loop().time
         deadline = now() + timeout
         await asyncio.gather(*(one.stop(deadline, is_caller=task is me) for one, task in listeners.items()))
         self.unknown_backlogs = [str(one.declared[0]) for one in listeners if one.has_unknown_backlog]
@@ -176,7 +183,9 @@ class TopicListeners(Component):
 
     async def leave(self) -> None:
         """Cancel all handlers and wait for them, except one that is itself closing the spoke."""
-        runners, self._runners, self._is_running = self._runners, {}, False
+        runners = self._runners
+        self._runners = {}
+        self._is_running = False
         for runner in runners:
             if isinstance(runner, Listener):
                 runner.abandon()
@@ -236,7 +245,8 @@ class _Backlog:
     """The backlog of one subscription. Creating it asks the hub which events exist."""
 
     def __init__(self, events: Subscription) -> None:
-        self._events, handshake = events, events.handshake
+        self._events = events
+        handshake = events.handshake
         self._requests: set[str] = set()
         self._was_asked = events._owner.connected and not events._ended
         if self._was_asked and handshake.phase is not Phase.ASSUMED:
@@ -286,7 +296,8 @@ class _LogBacklog:
     """The events that wait in the log for a listener that stops. Creating it asks the hub where the log ends."""
 
     def __init__(self, events: Subscription, progress: LogProgress[Event]) -> None:
-        self._events, self._progress = events, progress
+        self._events = events
+        self._progress = progress
         events._owner.resubscribe(events)
 
     @property
@@ -320,7 +331,8 @@ class Listener:
 
     def __init__(self, declared: Declared, subscribe: Callable[..., Subscription], pipeline: Pipeline) -> None:
         self.declared = [declared]
-        self._subscribe, self._pipeline = subscribe, pipeline
+        self._subscribe = subscribe
+        self._pipeline = pipeline
         self._events: Subscription | None = None
         self._runner = SerialRunner(declared.handler.run, self._on_error)
         self._since = declared.since

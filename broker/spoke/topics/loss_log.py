@@ -34,7 +34,9 @@ class LossLog:
     """
 
     def __init__(self, patterns: tuple[str, ...], summary: Callable[[], Summary], *, drops_by_choice: bool) -> None:
-        self._patterns, self._summary, self._drops_by_choice = patterns, summary, drops_by_choice
+        self._patterns = patterns
+        self._summary = summary
+        self._drops_by_choice = drops_by_choice
         self._timer: Timer | None = None
         self._logged = 0
         """The number of lost events that earlier warnings have covered."""
@@ -87,5 +89,6 @@ class LossLog:
             noun, verb = ("event", "is") if count == 1 else ("events", "are")
             patterns = ", ".join(self._patterns[:MAX_LISTED_PATTERNS])
             log.warning("%d %s of %s %s lost: %s", count, noun, patterns, verb, reason)
-            self._logged, self._fell_behind = lost, False
+            self._logged = lost
+            self._fell_behind = False
         self._too_large = 0

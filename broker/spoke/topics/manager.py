@@ -117,8 +117,13 @@ class SubscriptionManager(Component):
         arriving: Callable[[], Iterable[tuple[str, str, str, int]]] = tuple,
         wait_published: WaitPublished = nothing_published,
     ) -> None:
-        self._arriving, self._withdraw, self.wait_published = arriving, withdraw, wait_published
-        self._send, self.clock, self.swarm, self.ask_members = send, clock, swarm, ask_members
+        self._arriving = arriving
+        self._withdraw = withdraw
+        self.wait_published = wait_published
+        self._send = send
+        self.clock = clock
+        self.swarm = swarm
+        self.ask_members = ask_members
         self._all: dict[Subscription, None] = {}
         self._count = 0
         self._by_pattern: dict[str, dict[Subscription, None]] = {}
@@ -329,7 +334,9 @@ class SubscriptionManager(Component):
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         """Send every subscription to a newly connected hub. Each resumes after the events that it has received."""
-        self._connected, self._hub, self.frame_bytes = True, hub.node_id, hub.max_frame_bytes
+        self._connected = True
+        self._hub = hub.node_id
+        self.frame_bytes = hub.max_frame_bytes
         self._capabilities = hub.registration.capabilities
         self._hub_reports_starts = BEGIN in self._capabilities
         self._max_event_bytes = hub.max_event_bytes or math.inf
@@ -350,7 +357,8 @@ class SubscriptionManager(Component):
         self._schedule_repairs()
 
     def on_hub_disconnected(self) -> None:
-        self._connected, self._sync_deadline = False, None
+        self._connected = False
+        self._sync_deadline = None
         self._alarm.cancel()
         self._end_taps()
         for subscription in [one for one in self._all if not one._resumes]:
@@ -367,14 +375,20 @@ class SubscriptionManager(Component):
         shared fields. If they hold events of other sequences, those are delivered as one batch.
         """
         topic, detail, meta = event
-        route, now = self._routes.get(topic) or self.matching(topic), self.clock.monotonic()
-        size, limit = len(frames[at]), self._max_event_bytes
+        route = self._routes.get(topic) or self.matching(topic)
+        now = self.clock.monotonic()
+        size = len(frames[at])
+        limit = self._max_event_bytes
         if meta is not None and "author" in meta:
-            publisher, epoch, seq = meta["author"], meta.get("epoch"), meta.get("seq")
+            publisher = meta["author"]
+            epoch = meta.get("epoch")
+            seq = meta.get("seq")
             if type(publisher) is not str or type(epoch) is not str or type(seq) is not int or seq < 1:
                 raise FrameError(f"an event of {topic} has a malformed meta", close_code=CloseCode.BAD_MESSAGE)
         else:
-            publisher, epoch, seq = "", "", 0
+            publisher = ""
+            epoch = ""
+            seq = 0
         for subscription in route:
             self._to_wake[subscription] = None
         if size > limit:
@@ -417,7 +431,8 @@ class SubscriptionManager(Component):
             return 0
         events.insert(0, event)
         keys.insert(0, key)
-        sizes, end = list(map(len, frames[at : at + len(events)])), 0
+        sizes = list(map(len, frames[at : at + len(events)]))
+        end = 0
         self.observer.on_interleaved(keys, events, sizes, now)
         if self.taps:
             self._tap_each(keys, events)
@@ -616,7 +631,8 @@ class SubscriptionManager(Component):
         that number too."""
         if self._hub_reports_starts:
             return
-        message, now = HeadMessage.read(detail), self.clock.monotonic()
+        message = HeadMessage.read(detail)
+        now = self.clock.monotonic()
         for subscription in self.matching(message.topic):
             if message.tag in (None, subscription.tag):  # another subscription may start elsewhere
                 subscription.head(
@@ -628,7 +644,8 @@ class SubscriptionManager(Component):
     def on_lost(self, detail: Any) -> None:
         """Handle a ``topic.lost`` message, which names a range of events that will never arrive, by marking them as
         lost in that topic's subscriptions."""
-        message, now = LostMessage.read(detail), self.clock.monotonic()
+        message = LostMessage.read(detail)
+        now = self.clock.monotonic()
         if tap := self.taps.get(message.topic):
             tap.on_lost(message.range)
         for subscription in self.matching(message.topic):
@@ -798,7 +815,8 @@ class SubscriptionManager(Component):
         return any((due := one.next_due()) is not None and due <= now for one in self._with_gaps)
 
     def _request_repairs(self) -> None:
-        now, self._sync_deadline = self.clock.monotonic(), None
+        now = self.clock.monotonic()
+        self._sync_deadline = None
         asked: dict[Repair, None] = {}
         for subscription in list(self._with_gaps):
             if len(asked) < MAX_REPAIR_REQUESTS:  # the hub queues twice as many; the rest stay due

@@ -53,7 +53,8 @@ class _Backlog:
     """Follows the events that are unacknowledged now on their way to the hub."""
 
     def __init__(self, link: Link, boxes: SendBuffers, start: float, seconds: float, *, closing: bool) -> None:
-        self._link, self._closing = link, closing
+        self._link = link
+        self._closing = closing
         self._boxes = list(boxes.unacked)
         self._acked = list(map(_ACKED_BYTES, self._boxes))
         """Each topic's acknowledged bytes at the last poll."""
@@ -67,9 +68,11 @@ class _Backlog:
         """Return the deadline, given the progress until ``now``."""
         if (stream := self._read_stream()) is not None:
             before = self._offset if self._link.conn == self._conn else 0
-            self._conn, self._offset = self._link.conn, stream.acknowledged
+            self._conn = self._link.conn
+            self._offset = stream.acknowledged
             self._by_stream.on_delivered(now, self._offset - before, min(ROUND_TRIPS * stream.rtt, MAX_GRACE))
-        earlier, self._acked = self._acked, list(map(_ACKED_BYTES, self._boxes))
+        earlier = self._acked
+        self._acked = list(map(_ACKED_BYTES, self._boxes))
         if earlier != self._acked:
             # Acknowledgements that lag behind the stream follow a slow subscriber's pace. The hub has those events.
             all_count = not self._closing or self._link.endpoint is None

@@ -51,7 +51,8 @@ class Readable(ABC):
 
     def __init__(self, patterns: tuple[str, ...], owner: Any, policy: Policy = "block") -> None:
         self.patterns = tuple(dict.fromkeys(patterns))
-        self._owner, self.policy = owner, policy
+        self._owner = owner
+        self.policy = policy
         self.patience: float | None = None
         self.only_datagrams = False
         self.dropped = self.datagrams = self.datagrams_dropped = 0
@@ -270,7 +271,8 @@ class Readable(ABC):
             if not registering.done():
                 registering.set_result(None)
         if self._settling and (self._ended or self._is_settled()):
-            settling, self._settling = self._settling, []
+            settling = self._settling
+            self._settling = []
             for settled in settling:
                 if not settled.done():
                     settled.set_result(None)
@@ -279,7 +281,8 @@ class Readable(ABC):
         """End the subscription. The queued events can still be read; after them, ``error`` is raised if given."""
         if not self._ended:
             self._error = None if error is None else self._on_failed(error)
-            self._last_verdict, self._ended = self._status(pending=bool(self._publishing)), True
+            self._last_verdict = self._status(pending=bool(self._publishing))
+            self._ended = True
             for limit in self._publishing:
                 if not limit.expired():
                     limit.reschedule(0)

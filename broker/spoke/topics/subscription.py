@@ -213,7 +213,9 @@ class Subscription(Readable):
         if hint:
             log.warning("%s", hint)
         super().__init__(patterns, owner, policy)
-        self.patience, self.only_datagrams, self.gossip = patience, only_datagrams, gossip
+        self.patience = patience
+        self.only_datagrams = only_datagrams
+        self.gossip = gossip
         if problem := _max_block_problem(patience):
             # Not an error yet: it is not sent while another subscription to the pattern is stricter, and hubs of other
             # implementations ignore it.
@@ -222,7 +224,8 @@ class Subscription(Readable):
         """The object that is notified when this subscription drops or loses events, or learns of new ones, so that it
         can report that to the hub."""
 
-        self._bound, self._hard_bound = bound, bound + (under_way or MAX_IN_TRANSIT_EVENTS)
+        self._bound = bound
+        self._hard_bound = bound + (under_way or MAX_IN_TRANSIT_EVENTS)
         self._max_bytes = max(DEFAULT_QUEUE_BYTES, bound * DEFAULT_BYTES_PER_EVENT) if max_bytes is None else max_bytes
         spare_bytes = max(self._max_bytes, MIN_SPARE_BYTES)
         self._hard_max_bytes = self._max_bytes + spare_bytes
@@ -295,7 +298,8 @@ class Subscription(Readable):
     def attach(self, tag: str, observer: Observer) -> None:
         """Give a starting subscription its id for messages to the hub (``tag``), and the object to notify of dropped
         and lost events."""
-        self.tag, self.observer = tag, observer
+        self.tag = tag
+        self.observer = observer
 
     def wake(self) -> None:
         """Queue the gossiped events that are now next in the hub's order, and wake the tasks that can continue."""
@@ -370,7 +374,8 @@ class Subscription(Readable):
             for key, event, size in zip(keys, events, sizes, strict=True):
                 self.receive(*key, event.meta["seq"], [event], now, size)
             return
-        ready, on_run = Interleaved(), self._sequences.on_run
+        ready = Interleaved()
+        on_run = self._sequences.on_run
         for (topic, publisher, epoch), event in zip(keys, events, strict=True):
             ready += on_run(topic, publisher, epoch, event.meta["seq"], (event,), now)
         if ready:
@@ -497,7 +502,8 @@ class Subscription(Readable):
         self._paused = False
         if self._ended:
             return
-        overflowed, self._overflowed = self._overflowed, False
+        overflowed = self._overflowed
+        self._overflowed = False
         self._owner.resume(self, again=overflowed or bool(self._awaited))
 
     # Control messages. The handshake and the trackers decide; these methods carry out the effects.

@@ -46,7 +46,9 @@ class _ClientConnection(WebSocketConnection):
 
     def __init__(self, owner: WebSocketClient, host: str, token: int, expected_hub: str) -> None:
         super().__init__(owner, host)
-        self._host, self._token, self._expected_hub = host, token, expected_hub
+        self._host = host
+        self._token = token
+        self._expected_hub = expected_hub
         self._login: dict[str, str] | None = None
         self.dial_finished = asyncio.Event()
         """An event that is set when the WebSocket connection to the hub has opened, has been abandoned, or has ended
@@ -75,7 +77,9 @@ class _ClientConnection(WebSocketConnection):
     def write(self, data: list[tuple[bytes, ...]]) -> None:
         frames = data[0] if len(data) == 1 else tuple(frame for batch in data for frame in batch)
         if self._login is not None:
-            first, login, self._login = decode(frames[0]), self._login, None
+            first = decode(frames[0])
+            login = self._login
+            self._login = None
             frames = (encode(first.type, {**first.detail, "login": login}), *frames[1:])
         if len(frames) > 1 and sum(map(len, frames)) < MAX_COMBINED_FRAME_BYTES * len(frames):
             self.write_framed(client_frames(frames))
@@ -123,13 +127,15 @@ class WebSocketClient(WebSocketTransport):
         task.add_done_callback(self._dials.discard)
 
     async def _dial(self, token: int, node_id: str, url: HubUrl, timeout: float) -> None:
-        connection, fact = _ClientConnection(self, url.host, token, node_id), Fact.OTHER
+        connection = _ClientConnection(self, url.host, token, node_id)
+        fact = Fact.OTHER
         try:
             async with asyncio.timeout(timeout):
                 await self._connect(connection, url, timeout)
                 if connection in self.sockets:
                     await connection.dial_finished.wait()
-            kind, reason = "unreachable", connection.reason
+            kind = "unreachable"
+            reason = connection.reason
         except Exception as error:  # proxy errors share no base class with the other connection errors
             kind, reason = _classify_error(error)
             if isinstance(error, WSHandshakeError) and error.response is not None and error.response.status == 429:

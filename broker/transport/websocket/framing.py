@@ -28,7 +28,11 @@ MAX_CONTROL_FRAMES: Final = 1_000
 """Maximum number of pings, pongs and empty fragments that a peer may send in one ping interval. No other limit counts
 them."""
 MAX_REASON_BYTES: Final = 123
-NORMAL, PROTOCOL_ERROR, INVALID_TEXT, POLICY, TOO_BIG = 1000, 1002, 1007, 1008, 1009
+NORMAL = 1000
+PROTOCOL_ERROR = 1002
+INVALID_TEXT = 1007
+POLICY = 1008
+TOO_BIG = 1009
 INVALID_CLOSE_CODES: Final = (0, 1006)
 """Close codes that a peer must never send, but that picows does not reject."""
 TEXT: Final = WSMsgType.TEXT
@@ -79,9 +83,12 @@ def read_server_frames(data: bytes) -> Iterator[bytes]:
 
 def client_frames(texts: Sequence[bytes]) -> bytes:
     """Encode text messages as WebSocket frames with a random mask each, as a client must send them."""
-    keys, plain, masks = os.urandom(4 * len(texts)), bytearray(), bytearray()
+    keys = os.urandom(4 * len(texts))
+    plain = bytearray()
+    masks = bytearray()
     for number, text in enumerate(texts):
-        key, size = keys[4 * number : 4 * number + 4], len(text)
+        key = keys[4 * number : 4 * number + 4]
+        size = len(text)
         head = _header(size, 0x80) + key
         plain += head + text
         masks += bytes(len(head)) + (key * (size // 4 + 1))[:size]
@@ -95,7 +102,8 @@ class FramedSocket(WSListener):
     ws: WSTransport
 
     def __init__(self, clock: Clock, max_bytes: int) -> None:
-        self._clock, self._max_bytes = clock, max_bytes
+        self._clock = clock
+        self._max_bytes = max_bytes
         self._alarm = Alarm(clock, self._check_liveness)
         self._fragments: tuple[bytearray, bool] | None = None
         """The data received so far of a fragmented message, and whether the message is text."""
@@ -135,7 +143,8 @@ class FramedSocket(WSListener):
     def send_close_frame(self, code: int, reason: str, *, remote: bool = False) -> None:
         """Start the closing handshake, or with ``remote`` answer the peer's. Only the first call has an effect."""
         if self._close_info is None:
-            self._close_info, self._fragments = (code, reason, remote), None
+            self._close_info = (code, reason, remote)
+            self._fragments = None
             truncated = reason.encode(errors="replace")[:MAX_REASON_BYTES].decode(errors="ignore")
             self.ws.send_close(cast(Any, code), truncated)  # picows's enum lacks the application codes
             self._alarm.cancel()
@@ -258,7 +267,8 @@ class FramedSocket(WSListener):
             return
         self._alive = False
         self.ping()
-        now, read_space = self._clock.monotonic(), self._free_read_space()
+        now = self._clock.monotonic()
+        read_space = self._free_read_space()
         if read_space != self._read_space:
             self._heartbeat.set(now + PING_SECONDS / 2)
         self._read_space, self._unsent = read_space, wire.get_write_buffer_size()

@@ -62,7 +62,8 @@ def hand_over(request: web.Request, listener: FramedSocket, max_bytes: int) -> w
     handshake = web.WebSocketResponse(protocols=_select_subprotocols(request), compress=False).can_prepare(request)
     lines = ["GET /ws HTTP/1.1", "Host: hub", *(f"{name}: {request.headers.get(name)}" for name in UPGRADE_HEADERS)]
     upgrade_request = "\r\n".join([*lines, "", ""]).encode(errors="replace")
-    wire, http = request.transport, request.protocol
+    wire = request.transport
+    http = request.protocol
     if not handshake.ok or len(upgrade_request) > 1_024 or wire is None or wire.is_closing() or http.writing_paused:
         raise web.HTTPUpgradeRequired(
             text="this endpoint requires a WebSocket upgrade\n", headers={"Upgrade": "websocket"}
@@ -112,7 +113,8 @@ class PendingLogins(Generic[C]):
     """
 
     def __init__(self, budget: int) -> None:
-        self._budget, self._total = budget, 0
+        self._budget = budget
+        self._total = 0
         self._by_address: dict[bytes, dict[C, int]] = {}
         self._address_totals: dict[bytes, int] = {}
 
@@ -122,7 +124,8 @@ class PendingLogins(Generic[C]):
     def charge(self, address: bytes, connection: C, size: int) -> list[C]:
         """Charge ``size`` bytes to a new or known connection. Remove and return the connections that must be closed to
         stay within the budget, which may include this one."""
-        charges, totals = self._by_address.setdefault(address, {}), self._address_totals
+        charges = self._by_address.setdefault(address, {})
+        totals = self._address_totals
         charges[connection] = charges.get(connection, 0) + size
         totals[address] = totals.get(address, 0) + size
         self._total += size
@@ -149,7 +152,8 @@ class CountingProtocol(asyncio.BufferedProtocol):
     reports nothing until a frame is complete."""
 
     def __init__(self, inner: asyncio.BufferedProtocol, on_read: Callable[[int], None]) -> None:
-        self.inner, self._on_read = inner, on_read
+        self.inner = inner
+        self._on_read = on_read
 
     def get_buffer(self, sizehint: int) -> Any:
         return self.inner.get_buffer(sizehint)
@@ -175,12 +179,15 @@ class _ServerConnection(WebSocketConnection):
 
     def __init__(self, owner: WebSocketServer, address: Address, hosts: Container[str]) -> None:
         super().__init__(owner, str(address))
-        self.address_key, self._hosts, self._nonce = _address_key(address), hosts, secrets.token_hex(32)
+        self.address_key = _address_key(address)
+        self._hosts = hosts
+        self._nonce = secrets.token_hex(32)
         self._frames_at_ping = 0
         self._round_trip_due = 0.0
 
     def on_ws_connected(self, transport: WSTransport) -> None:
-        owner, timeout_reason = self.owner, f"no login within {LOGIN_SECONDS:g} s"
+        owner = self.owner
+        timeout_reason = f"no login within {LOGIN_SECONDS:g} s"
         owner.connections_by_address[self.address_key] += 1
         self._deadline = owner.clock.call_later(LOGIN_SECONDS, self.close, CloseCode.NO_STREAM, timeout_reason)
         super().on_ws_connected(transport)
@@ -197,7 +204,8 @@ class _ServerConnection(WebSocketConnection):
                 evicted.abort()  # until the peer answered, it could send more
 
     def on_login_message(self, message: Message) -> None:
-        owner, detail = self.owner, message.detail
+        owner = self.owner
+        detail = message.detail
         login = detail.pop("login", None) if message.type == "hub.register" and isinstance(detail, dict) else None
         try:
             node_id = authenticate(login, self._nonce, self._hosts, verify=ext.verify, node_id_of=ext.node_id)
@@ -208,7 +216,8 @@ class _ServerConnection(WebSocketConnection):
             owner.remember_refused(node_id, refusal[0])
             self.close(*refusal)
             return
-        self.logged_in, self._hosts = True, ()
+        self.logged_in = True
+        self._hosts = ()
         self._deadline.cancel()
         owner.pending_logins.discard(self.address_key, self)
         wire = self.ws.underlying_transport
@@ -281,7 +290,8 @@ class WebSocketServer(WebSocketTransport):
         on_refused: Callable[[int], None],
     ) -> None:
         super().__init__(node_id, clock, bounds)
-        self._per_address, self.on_refused = per_address, on_refused
+        self._per_address = per_address
+        self.on_refused = on_refused
         self._login_bytes = max(MAX_LOGIN_BYTES, 2 * bounds.max_frame_bytes)
         self.pending_logins = PendingLogins[_ServerConnection](self._login_bytes)
         self.connections_by_address: Counter[bytes] = Counter()
@@ -293,7 +303,8 @@ class WebSocketServer(WebSocketTransport):
 
     def take_refused(self) -> list[tuple[str, int]]:
         """Return (NodeId, close code) of the peers refused since the last call, as the extension's endpoint does."""
-        refused, self._refused = self._refused, {}
+        refused = self._refused
+        self._refused = {}
         return list(refused.items())
 
     def socket_bytes(self, *, tls: bool) -> int:
