@@ -118,7 +118,8 @@ def receive(
     command = None if exec is None else Command.from_command_line(topic, exec, "--exec")
     if path == "-" or (path.endswith("/") and not target.is_dir()):
         log.warning("PATH is neither stdout nor a directory: this writes a file named %r", str(target))
-    status, variables = 0, {"BROKER_FILE": str(target.absolute())}
+    status = 0
+    variables = {"BROKER_FILE": str(target.absolute())}
 
     async def install(file: ReceivedFile) -> None:
         assert command is not None

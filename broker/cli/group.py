@@ -143,7 +143,8 @@ async def _list_dead(common: ClientOptions, admin: Admin, group: str) -> None:
 
 
 def _describe(answer: dict[str, Any]) -> str:
-    group, count = answer["name"], answer.get("dropped")  # an older hub does not count
+    group = answer["name"]
+    count = answer.get("dropped")  # an older hub does not count
     dropped = f"; dropped {format_count(count, 'unacknowledged event')}" if count else ""
     match answer:
         case {"accepted": accepted}:

@@ -93,7 +93,9 @@ def stdin_is_redirected() -> bool:
 
 
 async def _values(fd: int, name: str, progress: ProgressBar, *, close: bool) -> Lines:
-    number, parts, size = 0, list[str](), 0  # complete lines so far; pieces and length of the next line
+    number = 0  # complete lines so far
+    parts = list[str]()  # the pieces of the next line
+    size = 0  # their total length
     try:
         with progress.shown():
             async for text in _text(fd, name, progress):

@@ -459,7 +459,8 @@ class FileSearch:
             for frame in ring.read_range(*origin, origin.seq).frames:
                 event = decode(frame, Event)
                 sequence = ring.sequences.get(*origin[:2])
-                span, at = spans[origin[:2]], event.timestamp or now  # a ring has no times of arrival
+                span = spans[origin[:2]]
+                at = event.timestamp or now  # a ring has no times of arrival
                 index = ring.index_after({sequence: origin.seq - 1}) if sequence else 0
                 return Found(index, event.detail, min(now - at, max_age), span.oldest, at, span.is_trimmed)
             return None

@@ -198,7 +198,8 @@ class Chaos:
             self.expect(f"({counted} <= sum(broker_spoke_connected))", DEAD_SPOKE_TIMEOUT)
         with contextlib.suppress(CheckFailed):
             self.expect("(sum(broker_spokes_silent) or vector(0)) == bool 0", SILENT_SPOKE_TIMEOUT)
-        hub, before = busiest_hub(self._faults.prometheus), time.time()  # spokes may have moved until now
+        hub = busiest_hub(self._faults.prometheus)  # spokes may have moved until now
+        before = time.time()
         self.note(f"the hub with the most spokes is {hub}")
         if self._hub not in (None, hub):
             raise OtherHubChosen

@@ -255,7 +255,8 @@ class SpokeCollector(Collector):
         self._totals = Totals()
         # Reentrant, because the garbage collector can close an abandoned spoke in the middle of a scrape.
         self._totals_lock = threading.RLock()
-        self._calls, self._lag = CallStats(MAX_OPERATION_LABELS), Histogram(LAG_BUCKETS)
+        self._calls = CallStats(MAX_OPERATION_LABELS)
+        self._lag = Histogram(LAG_BUCKETS)
         self._timings_lock = threading.Lock()
         """Guards the call statistics and the loop lag. It is a second lock so that calls do not wait for a scrape."""
         self._timed_loops = weakref.WeakSet[asyncio.AbstractEventLoop]()

@@ -118,8 +118,12 @@ class LinkHealth:
         self._bytes_at_silence: int | None = None
         self._outage: float | None = None
         """The longest silence since the spoke began to seek a way to the hub, or None if it seeks none."""
-        self._way, self._bytes_at_way, self._resume_by = "", 0, math.inf
-        """The way that is being probed, the bytes that the stream had carried by then, and the probe's deadline."""
+        self._way = ""
+        """The way that is being probed."""
+        self._bytes_at_way = 0
+        """The bytes that the stream had carried when the probe began."""
+        self._resume_by = math.inf
+        """The probe's deadline."""
         self.is_silent = False
         """Whether the hub had been silent for the timeout at the last poll."""
 

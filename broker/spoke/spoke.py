@@ -158,8 +158,10 @@ class Spoke:
         self._lifespan = lifespan
         self._blocks: list[AbstractAsyncContextManager[None]] = []
         """The ``async with spoke`` blocks that are open, innermost last."""
-        self._process, self._has_generated_key = os.getpid(), not secret
+        self._process = os.getpid()
         """The id of the process that the runtime and a generated key belong to."""
+        self._has_generated_key = not secret
+        """Whether the spoke made up its key because it was given none."""
         if not isinstance(middleware, Iterable):
             raise WrongTypeError(f"middleware must be a list, such as [OpenTelemetry()]; got {middleware!r:.80}")
         self._middleware = tuple(middleware)

@@ -114,9 +114,11 @@ class RedisBridge:
         self._listening = asyncio.Event()
         self._inbound_lock = asyncio.Lock()
         self._batch = 0
-        self._outbound_position, self._inbound_position = b"null", END
-        """The offsets up to which events have been forwarded from the hub and from the Redis stream, as last stored in
-        Redis. The bridge resumes from these copies if Redis comes back empty."""
+        self._outbound_position = b"null"
+        """The offset up to which events have been forwarded from the hub, as last stored in Redis. The bridge resumes
+        from this copy if Redis comes back empty."""
+        self._inbound_position = END
+        """The offset up to which events have been forwarded from the Redis stream, kept in the same way."""
         self._next_warning: dict[str, float] = {}
         self.counts = Counter({"out": 0, "in": 0, "lost": 0, "gaps": 0, "bad": 0})
         """The bridge's counters of events forwarded (``out``, ``in``), ``lost`` and invalid (``bad``). ``gaps`` counts

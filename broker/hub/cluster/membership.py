@@ -163,7 +163,8 @@ class Membership:
                 links.update_members(running, ended if links.can_store() else ended.intersection(self._released))
                 problem = "" if self._has_lease else CLUSTER_IS_FULL
             except RedisFails as error:
-                problem, self._expire_from = str(error), time.monotonic() + LEASE_SECONDS
+                problem = str(error)
+                self._expire_from = time.monotonic() + LEASE_SECONDS
             links.status.has_lease = not problem
             if problem and not before:
                 log.warning("this hub cannot renew its membership, and keeps its list of hubs: %s", problem)

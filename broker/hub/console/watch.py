@@ -55,8 +55,10 @@ MAX_ITEM_BYTES: Final = 65_536
 MAX_ROWS: Final = 5_000
 MAX_LIST_BYTES: Final = 4 * 1024 * 1024
 """The JSON size at which a list that is streamed to the web console, such as that of topics, is truncated."""
-MAX_WATCHERS, MAX_WATCHERS_PER_NODE = 512, 64
-"""The maximum number of ``hub.watch`` streams per hub and per NodeId. A console tab uses up to six."""
+MAX_WATCHERS = 512
+"""The maximum number of ``hub.watch`` streams per hub."""
+MAX_WATCHERS_PER_NODE = 64
+"""The maximum number of ``hub.watch`` streams per NodeId. A console tab uses up to six."""
 MAX_DEPARTURES: Final = 100
 CLUSTER_LISTS: Final = ("spokes", "operations", "topics", "departures", "broadcasts", "broadcast", "missing")
 """The lists of which each hub of a cluster has a part."""
@@ -111,7 +113,8 @@ class ConsoleWatch(Component):
         self._topics = topics
         self._listings = listings
         self._health = health
-        self._clock, self._schedule_flush = clock, partial(scheduler.schedule_flush, self)
+        self._clock = clock
+        self._schedule_flush = partial(scheduler.schedule_flush, self)
         self._broadcasts = broadcasts
         self._hub: Row = {"name": name, "version": VERSION, "started": round(clock.time())}
         self._departures: deque[tuple[str, Row]] = deque(maxlen=MAX_DEPARTURES)

@@ -313,7 +313,8 @@ class GroupLog(StoreListener):
             reader.group.progress.on_found(asked, found)
             self._on_answered(reader)
 
-        reader.is_busy, indexes = True, {track.topic: index for track, index in asked.items()}
+        reader.is_busy = True
+        indexes = {track.topic: index for track, index in asked.items()}
         self._store.query(lambda store: store.rows_at(indexes, None), on_found)
 
     def _on_read(self, reader: _Reader, request: LogRead, page: LogPage) -> None:

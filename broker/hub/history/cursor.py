@@ -86,7 +86,8 @@ class LogCursor:
             if unread[topic] != start or run.expires or run.size > max_bytes or not run.frames or topic in skips:
                 self._take_parts(topic, run)
             else:
-                unread[topic], events[topic] = start + count, events.get(topic, 0) + count
+                unread[topic] = start + count
+                events[topic] = events.get(topic, 0) + count
                 self.runs.append(run)
         self._finish(page.end)
 

@@ -358,7 +358,8 @@ class LogService(Component, StoreListener):
         """Begin a reader's next step, and return whether it has the connection's turn at the store until it ends."""
         store = self._store
         connection = self._connections[reader.peer]
-        connection.turn, done = reader, partial(self._end_turn, connection, reader)
+        connection.turn = reader
+        done = partial(self._end_turn, connection, reader)
         if reader.is_caught_up and reader.token.numbering != self._losses.numbering:
             start = self._starts.at_head(reader.patterns)
             reader.token = start.token._replace(origin=reader.token.origin)

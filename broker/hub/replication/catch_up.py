@@ -237,7 +237,9 @@ class CatchUps(Component):
             self._context.store.mark_changed(state.stored)
 
     def _resume(self, one: _CatchUp) -> None:
-        pause, one.pause, one.progress_at = one.pause, None, self._context.clock.monotonic()
+        pause = one.pause
+        one.pause = None
+        one.progress_at = self._context.clock.monotonic()
         for accept in pause.events if pause else ():
             accept()
 

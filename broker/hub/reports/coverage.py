@@ -42,8 +42,10 @@ REPORT_GRACE: Final = 5.0
 """Seconds that subscribers have to report an event of a busy topic. They report every 2 to 3 s."""
 SEARCH_INTERVAL: Final = 60.0
 """The most seconds between two searches for broadcast topics. A new topic or subscriber prompts one sooner."""
-SAVE_INTERVAL, MAX_SAVED = 30.0, 1_000
-"""The least seconds between two saves of the standings of connected subscribers, and the most subscribers in one."""
+SAVE_INTERVAL = 30.0
+"""The least seconds between two saves of the standings of connected subscribers."""
+MAX_SAVED = 1_000
+"""The most subscribers in one save."""
 MAX_NAMED: Final = 100
 """The most series that name missing subscribers, and likewise those that are gone and those that have shut down."""
 FLEET_SIZE: Final = 10

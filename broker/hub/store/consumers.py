@@ -83,8 +83,10 @@ class Consumption:
         self.protected: dict[str, int] = {}
         """The size of each protected topic that has had events, including those that wait for a commit."""
         self.protected_bytes = 0
-        self.spare, self.spare_protected = SizeIndex(), SizeIndex()
-        """The unprotected and the protected topics whose oldest stored row may be one that no group waits for."""
+        self.spare = SizeIndex()
+        """The unprotected topics whose oldest stored row may be one that no group waits for."""
+        self.spare_protected = SizeIndex()
+        """The protected topics whose oldest stored row may be one that no group waits for."""
         self.awaited = SizeIndex()
         """The unprotected topics whose oldest stored row a group waits for."""
         self.files = SizeIndex()

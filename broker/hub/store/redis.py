@@ -118,8 +118,10 @@ class RedisStore:
         self._thread.start()
         self.loaded = LogUpdate(LogHead(), ())
         self.clock = LogClock(self._server.name, SystemClock())
-        self._head, self._eras = LogHead(), list[Era]()
-        """The log as of the last update. A recovery adds its era at once."""
+        self._head = LogHead()
+        """The log's head as of the last update."""
+        self._eras = list[Era]()
+        """The log's eras as of the last update. A recovery adds its era at once."""
         self._confirmed = self._position
         """The era and the version of the last update."""
         self._ends: dict[str, tuple[int, int]] = {}

@@ -22,8 +22,10 @@ MIN_PLAUSIBLE_LIMIT: Final = 16 << 20
 CROWDED_SHARE: Final = 0.9
 """The share of ``maxmemory`` from which `RETAINED_SHARE` does not apply if most of it is the overhead of topics. Then
 the log itself fills Redis, with few bytes of events."""
-RUN_OVERHEAD, TOPIC_OVERHEAD = 1_024, 8_192
-"""Approximate bytes that Redis needs beyond those of the events: for a run, and for a topic that has any."""
+RUN_OVERHEAD = 1_024
+"""Approximate bytes that Redis needs for a run, beyond those of its events."""
+TOPIC_OVERHEAD = 8_192
+"""Approximate bytes that Redis needs for a topic that has events, beyond those of the events."""
 
 _FIELDS: Final = re.compile(rb"^(maxmemory|used_memory|mem_not_counted_for_evict):(\d+)", re.MULTILINE)
 

@@ -76,9 +76,10 @@ MAX_REPORT_DELAY: Final = 10.0
 """Seconds for which that warning waits for the end of a shortage, so that it can give the total."""
 MAX_REPORTED: Final = 5
 """Maximum number of topics or consumer groups that one log line about deleted events lists."""
-MANY_EVENTS, LARGE_SHARE = 1_000, 0.1
-"""The thresholds for warning that the hub deleted unusually many old events at startup: a number of events, and a
-share of all stored events."""
+MANY_EVENTS = 1_000
+"""The hub warns if it deletes this many old events at startup."""
+LARGE_SHARE = 0.1
+"""The hub also warns if the old events that it deletes at startup are this share of all stored events."""
 
 
 class _Store(Protocol):

@@ -72,9 +72,11 @@ CHUNK_ROWS: Final = 16_384
 topic in it, and holds their old content in memory."""
 PROGRESS_INTERVAL: Final = 10.0
 """Seconds between log lines about the progress of a copy."""
-SPARE_SHARE, SPARE_BYTES = 1.25, 1 << 20
-"""A copy is assumed to need this multiple of the original's used pages, and these bytes more. Format 2 has another
-index, which adds most to small events with long topic names."""
+SPARE_SHARE = 1.25
+"""A copy is assumed to need this multiple of the original's used pages. Format 2 has another index, which adds most to
+small events with long topic names."""
+SPARE_BYTES = 1 << 20
+"""The bytes that a copy is assumed to need on top of ``SPARE_SHARE``."""
 
 _OLD_RUNS: Final = f"""
     SELECT rowid * {BLOCK_OFFSETS} + events - 1, topic, next, author, epoch, last, events, size, mark, at, expires, x'',

@@ -25,8 +25,10 @@ MIN_FREED_BYTES: Final = 1 << 20
 """The least space that is worth recovering."""
 WASTE_SHARE: Final = 8
 """Rows are packed once deletions have left more than one in this many of the file's bytes unused inside pages."""
-STEP_ROWS, STEP_PAGES = 128, 256
-"""The most rows that one step packs, and the most pages that it cuts off the file, so that commits do not wait long."""
+STEP_ROWS = 128
+"""The most rows that one step packs, so that commits do not wait long."""
+STEP_PAGES = 256
+"""The most pages that one step cuts off the file, so that commits do not wait long."""
 BALLAST_BYTES: Final = 8 << 20
 """Disk space that is set aside for deleting on a full disk: 4 MiB for a pending checkpoint, and as much for a step."""
 

@@ -91,9 +91,11 @@ class StoredTopic:
         self.removed_offset = row.removed_offset
         self.created_offset = row.created_offset
         self.forgot = row.forgot
-        self.aged, self.aged_at = 0, 0.0
-        """The index after the latest event that retention has spared as the last value, and when that became too old.
-        Consumer groups regard it as deleted. Neither is stored, because retention finds them again."""
+        self.aged = 0
+        """The index after the latest event that retention has spared as the last value. Consumer groups regard that
+        event as deleted. The index is not stored, because retention finds it again."""
+        self.aged_at = 0.0
+        """When the event before ``aged`` became too old. This is not stored either."""
         self.waiting_bytes = 0
         """Bytes of this topic's events that are not committed yet, as last added to the store's total."""
         self.runs: list[StoredRun] = []

@@ -25,9 +25,11 @@ __all__ = ["Continuations", "find_continuations", "find_unnamed_epochs"]
 
 MAX_SEARCHES: Final = 128
 """Maximum number of sequences that one store query searches, so that commits need not wait long."""
-NEARBY_PER_SEARCH, MAX_NEARBY = 4, 4_096
-"""The events before a watermark whose headers are read first: for each sequence to search, and at most for one topic.
-That finds the publishers that were active then, each of which would otherwise take about seven reads."""
+NEARBY_PER_SEARCH = 4
+"""The events before a watermark whose headers are read first, for each sequence to search. That finds the publishers
+that were active then, each of which would otherwise take about seven reads."""
+MAX_NEARBY = 4_096
+"""The most events of one topic whose headers are read first."""
 
 _Query = Callable[[Callable[[StoreReader], Any], Callable[[Any], None]], None]
 """Reads from the store, like `TopicStore.query`."""

@@ -232,7 +232,8 @@ class Holding(Component, Collector):
             self._admitted_bytes += size
             self._scheduler.dirty.setdefault(self)
             if topic != self._last_topic and self._retention.free_memory < math.inf:
-                self._last_topic, stored = topic, self._store.topics.get(topic)
+                self._last_topic = topic
+                stored = self._store.topics.get(topic)
                 overhead = RUN_OVERHEAD if stored and stored.first < stored.next else TOPIC_OVERHEAD
                 self._add_overhead(overhead)
                 self._store.when_stored(partial(self._add_overhead, -overhead))

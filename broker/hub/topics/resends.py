@@ -108,7 +108,8 @@ class Resends:
         if state is None or key not in state.announced or (resend := state.resends.get(key)) is None:
             return
         if (received := state.ring.newest(*key)) > resend.received:
-            resend.received, resend.deadline = received, self._clock.monotonic() + RESEND_TIMEOUT
+            resend.received = received
+            resend.deadline = self._clock.monotonic() + RESEND_TIMEOUT
         first = max(first, received + 1)
         if first <= (end := min(last, resend.first - 1)):
             if resend.only_source and state.ingress.is_direct:  # the members of a swarm may have them

@@ -57,7 +57,8 @@ class StoreWriter(StoreListener):
         for state in self._ingress.dirty:
             if state.stored and self._by_name.get(state.topic) is state:
                 store.on_appended(state.stored)
-        now, watermark = store.now(), self._watermarks.number  # a jump of the clock is recorded in this commit
+        now = store.now()  # a jump of the clock is recorded in this commit
+        watermark = self._watermarks.number
         runs: list[StoredRun] = []
         for topic in store.due_topics():
             state = self._by_name[topic.name]

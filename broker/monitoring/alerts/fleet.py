@@ -17,8 +17,10 @@ __all__ = ["MAX_FAILED", "MAX_FAILED_SHARE", "MAX_MISSING_SECONDS", "incomplete_
 
 MAX_MISSING_SECONDS: Final = 5
 """Seconds for which a subscriber may lack a broadcast. The alert's wait also covers a spoke's longest backoff."""
-MAX_FAILED, MAX_FAILED_SHARE = 2, 0.1
-"""An outage concerns more devices than this number, and more than this share of the fleet."""
+MAX_FAILED = 2
+"""An outage concerns more devices than this number."""
+MAX_FAILED_SHARE = 0.1
+"""An outage also concerns more than this share of the fleet."""
 
 _GROUP: Final = ", ".join(GROUP_LABELS)
 _TOPIC: Final = f"{_GROUP}, topic"

@@ -22,11 +22,18 @@ __all__ = ["FAILED_CALLS", "RULES"]
 MAX_RELAYED_SHARE: Final = 0.5
 MAX_REFUSAL_RATE: Final = 0.2
 """Refused connections a second."""
-MAX_DISCONNECTS, MAX_DISCONNECTS_EACH, CHURN_WINDOW = 10, 2, 300
-"""The lost connections that are tolerated in total and for each connected spoke, and the seconds in which they are
-counted. One outage disconnects every spoke once."""
-LATE_SECONDS, MAX_LATE_SHARE, MAX_SECONDS_LOST = 0.25, 0.01, 5
-"""When a timer of the event loop is late (a bucket's bound), the share that may be, and the most lag in a window."""
+MAX_DISCONNECTS = 10
+"""The lost connections that are tolerated in total."""
+MAX_DISCONNECTS_EACH = 2
+"""The lost connections that are tolerated for each connected spoke. One outage disconnects every spoke once."""
+CHURN_WINDOW = 300
+"""The seconds in which lost connections are counted."""
+LATE_SECONDS = 0.25
+"""The lag beyond which a timer of the event loop is late. It is a bucket's bound."""
+MAX_LATE_SHARE = 0.01
+"""The share of timers that may be late."""
+MAX_SECONDS_LOST = 5
+"""The most total lag that is tolerated in a window with a late timer."""
 MAX_MEMORY_SHARE = 0.9
 MAX_MEMORY_BYTES = 2e9
 CERTIFICATE_DAYS: Final = WARNING_PERIOD // 86_400
@@ -380,12 +387,15 @@ _PROCESS_RULES: Final = (
 
 # The alerts about events and calls.
 
-MAX_FAILURES, FAILURE_WINDOW = 5, 600
-"""The failed or slow calls, or failed handlers, that never raise an alert, so that a mistyped command is ignored.
-Failures are counted over this many seconds, so that those of a rarely used operation add up."""
+MAX_FAILURES = 5
+"""The failed or slow calls, or failed handlers, that never raise an alert, so that a mistyped command is ignored."""
+FAILURE_WINDOW = 600
+"""Failures are counted over this many seconds, so that those of a rarely used operation add up."""
 MAX_FAILED_SHARE: Final = 0.05
-SLOW_CALL_SECONDS, MAX_SLOW_SHARE = 1.0, 0.01
-"""When a call is slow (a bucket's bound), and the share of calls that may be."""
+SLOW_CALL_SECONDS = 1.0
+"""The duration beyond which a call is slow. It is a bucket's bound."""
+MAX_SLOW_SHARE = 0.01
+"""The share of calls that may be slow."""
 
 FAILED_CALLS: Final = Metric("broker_calls_total", ("code",), skip={"code": ("OK", "ABORTED")})
 """Failed calls by operation. A call that its caller aborted has not failed."""
@@ -654,8 +664,10 @@ _TRAFFIC_RULES: Final = (
 
 # The alerts about the store and about consumer groups.
 
-SLOW_COMMIT_SECONDS, MAX_SLOW_COMMIT_SHARE = 1.0, 0.01
-"""When a commit is slow (a bucket's bound), and the share of commits that may be."""
+SLOW_COMMIT_SECONDS = 1.0
+"""The duration beyond which a commit is slow. It is a bucket's bound."""
+MAX_SLOW_COMMIT_SHARE = 0.01
+"""The share of commits that may be slow."""
 MAX_AGED_SHARE: Final = 0.5
 MAX_BACKLOG_SECONDS: Final = 300
 

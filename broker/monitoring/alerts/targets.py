@@ -59,8 +59,10 @@ SILENCE: Final = 150
 quick restart at a new address can hide a process for two minutes."""
 DELISTING_TIME: Final = 30
 """Seconds that service discovery gets to drop an interchangeable hub that has stopped in order."""
-MAX_RESTARTS, RESTART_WINDOW = 2, 900
-"""More restarts than this within this many seconds are a crash loop."""
+MAX_RESTARTS = 2
+"""More restarts than this within ``RESTART_WINDOW`` are a crash loop."""
+RESTART_WINDOW = 900
+"""The seconds in which restarts are counted."""
 TESTBED_JOBS: Final[dict[Role, str]] = {"hub": "hub", "spoke": "spoke|observer", "relay": "relay"}
 """The job names that suggest a role, as regular expressions. The testbed uses them, and earlier rules required them."""
 

@@ -210,7 +210,8 @@ class AdmissionState:
     def draft(self, change: Change) -> AdmissionState:
         """Return this state as it would be after a change, without copying it. It is valid until this one changes."""
         draft = copy(self)
-        draft.admitted, draft.devices = ChainMap({}, self.admitted), ChainMap({}, self.devices)
+        draft.admitted = ChainMap({}, self.admitted)
+        draft.devices = ChainMap({}, self.devices)
         draft._claimants = ChainMap({}, self._claimants)
         draft._uses = ChainMap({}, self._uses)
         draft._digests = None

@@ -20,8 +20,10 @@ RANDOM_LINKS: Final = 2
 LINKS_AFTER_FAILURE: Final = 3
 """The most links for a receiver with a failed link, since handshakes may be what fills its uplink."""
 CANDIDATES: Final = 24
-MAX_FAILURES, MAX_LOCAL_FAILURES = 12, 2
-"""The failed links after which a receiver gets no further neighbour, and no further parent."""
+MAX_FAILURES = 12
+"""The failed links after which a receiver gets no further neighbour."""
+MAX_LOCAL_FAILURES = 2
+"""The failed links after which a receiver gets no further parent."""
 
 
 @dataclass(slots=True, eq=False)

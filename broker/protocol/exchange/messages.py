@@ -24,8 +24,10 @@ STARVED_AFTER: Final = 2.0
 SPAN: Final = 1_024
 """The pieces, from its first missing one on, among which a receiver takes any. This bounds every bitmap."""
 HASH_BYTES: Final = 8
-MAX_PIECES, MAX_STEP = 1 << 20, 65_536
-"""A file with more or larger pieces travels as events."""
+MAX_PIECES = 1 << 20
+"""A file with more pieces travels as events."""
+MAX_STEP = 65_536
+"""A file whose pieces have more bytes travels as events."""
 MAX_RUN: Final = 16
 """The most pieces in a run. No run that a node offers crosses a multiple of this."""
 MAX_PACKET_BYTES: Final = 768 * 1024

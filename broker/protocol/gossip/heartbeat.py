@@ -106,7 +106,8 @@ class HeadSchedule:
 
     def on_publish(self, now: float) -> None:
         """Restart the schedule for announcing the publisher's newest sequence number, after a new event."""
-        self._sent, self.due = 0, now + FIRST_HEAD_DELAYS[0]
+        self._sent = 0
+        self.due = now + FIRST_HEAD_DELAYS[0]
 
     def stop(self) -> None:
         """Stop announcing the publisher's newest sequence number until it publishes again."""

@@ -606,7 +606,8 @@ class Overlay:
     def end(self, now: float) -> None:
         """Dismiss all members, because the topic returns to streams."""
         if not self.ending:
-            self.ending, self._timers = True, Timers()
+            self.ending = True
+            self._timers = Timers()
             self._timers.set(now + MIGRATION_TIMEOUT, self._finish_migration)
             self._uninvited.clear()
             self._founders.clear()

@@ -325,9 +325,11 @@ class SwarmProgress:
             usual = (half_at - checkpoint.at) * (TRAIL_FACTOR if self.capacity > 0 else 1)
             lagging = Lagging(peer, member.moved_at > half_at, "wait")
             if has_room and done_at + SWITCH_TIME < now + remaining:
-                self._streams_until, lagging = done_at, lagging._replace(remedy="stream")
+                self._streams_until = done_at
+                lagging = lagging._replace(remedy="stream")
             elif now > max(half_at + usual, max(half_at, member.overdue_at, self._awake_at) + MAX_LAG):
-                member.overdue_at, lagging = now, lagging._replace(remedy="place")
+                member.overdue_at = now
+                lagging = lagging._replace(remedy="place")
             found.append(lagging)
         return found
 

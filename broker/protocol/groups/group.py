@@ -184,7 +184,8 @@ class ConsumerGroup:
     def mark_all_dispatched(self) -> None:
         """Presume that some member has started every stored event."""
         for track in self.progress.tracks.values():
-            track.dispatched, track.unstarted = track.end, IndexRanges()
+            track.dispatched = track.end
+            track.unstarted = IndexRanges()
 
     # Records.
 

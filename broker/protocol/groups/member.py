@@ -119,8 +119,10 @@ class GroupMember:
         A handler can keep running after it has acknowledged its event, and the hub would otherwise count its slot as
         free.
         """
-        self._batch_due, self._batch_from = math.inf, -math.inf
-        """When the member must send its batched acknowledgements to the hub, and from when it may batch them."""
+        self._batch_due = math.inf
+        """When the member must send its batched acknowledgements to the hub."""
+        self._batch_from = -math.inf
+        """From when the member may batch acknowledgements."""
         self._wants_refill = False
         """Whether the member has reported early to get more events, and none has arrived since."""
         self._ref = self._released_at_ref = self._order = 0
@@ -137,8 +139,10 @@ class GroupMember:
         self._unstored: deque[tuple[int, EventId | Failure]] = deque()
         self._sent: deque[tuple[int, float]] = deque(maxlen=MAX_UNANSWERED)
         self._started_at: dict[int, float] = {}
-        self._busy, self._quick_streak = 0.0, 0
-        """The total duration of the acknowledged jobs, and how many in a row were too short to delay a batch."""
+        self._busy = 0.0
+        """The total duration of the acknowledged jobs."""
+        self._quick_streak = 0
+        """How many jobs in a row were too short to delay a batch."""
         self._samples: deque[tuple[float, float]] = deque(maxlen=MAX_PREFETCH)
         """For each of the latest acknowledged jobs, when it ended and the value of ``_busy`` without it."""
         self._report_due = self._lease_until = -math.inf

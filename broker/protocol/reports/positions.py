@@ -27,8 +27,11 @@ MAX_AGE: Final = 86_400.0
 MAX_FILE_RECEIVERS: Final = MAX_ADMITTED
 MAX_FILE_TOPICS: Final = 50
 """The most NodeIds whose file receipts are kept, and the most topics of each. The oldest go first."""
-SEARCHED_SUBSCRIBERS, SEARCHED_POSITIONS = 4, 16
-"""How far one eviction searches for a position that is not of a topic's newest event. The next goes on from there."""
+SEARCHED_SUBSCRIBERS = 4
+"""How many further subscribers one eviction searches for a position that is not of a topic's newest event. The next
+eviction goes on from there."""
+SEARCHED_POSITIONS = 16
+"""How many positions of each subscriber one eviction searches."""
 
 Received = tuple[SequenceKey, tuple[Range, ...]]
 """The events of one sequence that a subscriber has."""

@@ -38,9 +38,11 @@ __all__ = ["Shortcuts"]
 
 log = logging.getLogger("broker.spoke")
 
-TRIGGER_CALLS, TRIGGER_WINDOW = 32, 10.0
-"""An automatic direct connection is requested after this many calls of one operation within this many seconds, which
+TRIGGER_CALLS = 32
+"""An automatic direct connection is requested after this many calls of one operation within ``TRIGGER_WINDOW``, which
 justifies a handshake and keep-alives."""
+TRIGGER_WINDOW = 10.0
+"""The seconds in which calls count towards ``TRIGGER_CALLS``."""
 INITIAL_COOLDOWN, MAX_COOLDOWN = 2.0, 600.0
 """The initial and maximum seconds before an automatic direct connection is requested again for an operation. The time
 quadruples after each failed attempt."""

@@ -83,7 +83,9 @@ class Neighbour:
         self._disconnect()
 
     def _disconnect(self) -> None:
-        peer, self._peer, self._dial_at = self._peer, None, self._now() + DIAL_PAUSE
+        peer = self._peer
+        self._peer = None
+        self._dial_at = self._now() + DIAL_PAUSE
         while self._conns:
             self._connections.close(self._conns.pop(), CloseCode.NORMAL, "no longer a neighbour")
         if peer:

@@ -42,8 +42,10 @@ MAX_RELAYS_IN_USE: Final = 32
 """Number of relays beyond which an endpoint gets no more to choose its home relay from. Dials use the others too."""
 STUCK_AFTER: Final = 8
 """Failed attempts to connect to a relay after which iroh's backoff, which doubles from 10 ms, exceeds a second."""
-REBUILD_TIMEOUT, REBUILD_POLL = 2.0, 0.01
-"""Seconds that a dial waits for a new socket, and between checks for it."""
+REBUILD_TIMEOUT = 2.0
+"""Seconds that a dial waits for a new socket."""
+REBUILD_POLL = 0.01
+"""Seconds between checks for the new socket."""
 GOSSIP_ALPN: Final = "/iroh-gossip/1"
 
 

@@ -51,7 +51,8 @@ class LossLog:
     def on_unknown(self, why: str) -> None:
         """Warn once that the subscription may have missed events, unless ``why`` is empty."""
         if why and not self._is_unknown:
-            self._is_unknown, patterns = True, ", ".join(self._patterns[:MAX_LISTED_PATTERNS])
+            self._is_unknown = True
+            patterns = ", ".join(self._patterns[:MAX_LISTED_PATTERNS])
             log.warning("the subscription to %s may have missed events (verdict unknown): %s", patterns, why)
 
     def on_paused(self) -> None:

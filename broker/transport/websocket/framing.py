@@ -185,7 +185,8 @@ class FramedSocket(WSListener):
         self.paused = True
 
     def resume_writing(self) -> None:
-        self.paused, self._alive = False, True  # a peer that reads is alive, even if our ping is still queued
+        self.paused = False
+        self._alive = True  # a peer that reads is alive, even if our ping is still queued
         if (ping := self._unanswered_ping) is not None:
             self._unanswered_ping = None
             self.ws.send_pong(ping)
