@@ -49,6 +49,7 @@ class LabFaults:
                 else f"{scenario.name} needs a lab that was started without --nat"
             )
         if any(step.shape for step in scenario.steps):
+            # Shaping a line takes the programs of the emulated network.
             check_requirements()
         if scenario.needs and shutil.which(scenario.needs) is None:
             raise UsageError(f"{scenario.name} needs {scenario.needs}; as root, run: apt-get install {scenario.needs}")

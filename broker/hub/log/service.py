@@ -404,6 +404,8 @@ class LogService(Component, StoreListener):
         return batches
 
     def _end_turn(self, connection: _Connection, reader: LogReader, batches: Sequence[Batch] = ()) -> None:
+        """Send what a reader's step has read, and free the connection's turn at the store."""
+
         def send() -> None:
             connection.turn = None
             connection.reads.wake()
@@ -413,6 +415,7 @@ class LogService(Component, StoreListener):
 
         connection.reads.finish()
         if batches and reader.has_removals:
+            # The reader's token counts removed events. Commit their removal first, or a crash could bring them back.
             reader.has_removals = False
             self._losses.confirm(send)
         else:

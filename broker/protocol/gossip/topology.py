@@ -234,6 +234,7 @@ class Topology:
         """Return the candidate that best replaces a member, among those without children at their own site."""
 
         def order(one: Node) -> tuple[float, ...]:
+            """Prefer members known to link, then those with few children. The last in the chain wins a tie."""
             lacks_room = one.max_children < len(node.children)
             return not self._is_linked(one.id), len(one.children), lacks_room, one.rank, one.round_trip, -one.number
 

@@ -185,6 +185,7 @@ class GroupProgress:
             if track.attempts:
                 self._forget_attempts(track, index)
             if index >= track.fetched:
+                # The event was settled before it was fetched, so its topic may have nothing left to fetch.
                 self._review(track)
         return len(new)
 

@@ -359,6 +359,7 @@ class PresenceTable:
         for node_id, pending in [item for item in self.pending.items() if item[1].due <= now.monotonic]:
             pending.due, record = now.monotonic + CHECK_INTERVAL, self.online[node_id]
             if self._publisher_of(record) != self._hub:
+                # Another hub publishes this will. Keep one check, in case that falls to this hub later.
                 pending.checks_left = max(pending.checks_left, 1)
             elif self._may_be_cut_off(record, pending, now, surroundings, has_links=has_links):
                 pending.checks_left = CHECKS_AFTER_OUTAGE
