@@ -7,7 +7,7 @@ from benchmarks.delivery import count_errors
 from benchmarks.ordinary.measure import summarise
 from benchmarks.ordinary.report import tables
 from benchmarks.ordinary.rows import make_rows
-from benchmarks.tuned.rows import hub_rows, store_rows
+from benchmarks.tuned.rows import native_rows
 
 
 @pytest.mark.parametrize(
@@ -58,16 +58,14 @@ def test_a_paced_row_shows_the_99th_percentile_of_each_system():
 
 
 def test_a_system_s_name_chooses_the_event_loop_only_in_tuned_rows():
-    rows, names = make_rows() | dict(hub_rows([10], 1, 5)), ["driven", "threaded", "nats-asyncio", "websocket"]
+    rows, names = make_rows() | dict(native_rows([10], 1)), ["driven", "threaded", "nats-asyncio", "websocket"]
     assert selection.systems_of(rows["one"], names) == ["ours", "nats", "websocket"]
-    assert selection.systems_of(rows["native10"], names) == ["bare", "ours", "threaded", "nats-asyncio"]
+    assert selection.systems_of(rows["native10"], names) == ["ours", "threaded"]
 
 
 def test_older_names_choose_the_rows_that_replace_them():
-    chosen = selection.select(
-        ["calls", "direct", "fanout", "memory", "kept"], make_rows([8], [10]) | dict(store_rows())
-    )
-    assert chosen == {"routed8", "call8", "fanout10", "many-iroh", *dict(store_rows()), "ack1", "ack50"}
+    chosen = selection.select(["calls", "direct", "fanout", "memory", "kept"], make_rows([8], [10]))
+    assert chosen == {"routed8", "call8", "fanout10", "many-iroh", "one-paced", "replay", "ack1", "ack50"}
     assert selection.ordinary_systems(["before", "driven", "threaded", "nats-asyncio"]) == ["before", "ours", "nats"]
     with pytest.raises(ValueError, match="unknown benchmark 'cals'"):
         selection.select(["cals"], make_rows())
