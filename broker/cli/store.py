@@ -95,6 +95,8 @@ def store(
     with contextlib.closing(SqliteStore(path, read_only=True)) as opened:
         state = opened.load()
         if move_id_of(state.records):
+            if copy is not None and has_used_redis:  # a nightly job must not go on saving the old events alone
+                raise UsageError(f"{path} has been moved, so a copy of it is no backup\n{ON_REDIS}")
             print_stderr(logging.WARNING, [f"{path} has been moved to Redis, and lacks the events since"])
         elif not restored and not is_backup and _is_stale(directory, state):
             advice = ON_REDIS if has_used_redis else "it was restored since, or the hub ran with another store.engine"

@@ -54,7 +54,7 @@ from broker.hub.scrape.routes import ScrapeRoutes
 from broker.hub.spokes.dial_list import DialList
 from broker.hub.spokes.dialling import Dialler
 from broker.hub.store.confirmed_commit import FILE as CONFIRMED_COMMIT_FILE
-from broker.hub.store.opening import open_store, wait_until_stored
+from broker.hub.store.opening import check_return_to_moved_store, open_store, wait_until_stored
 from broker.hub.store.redis import RedisStore
 from broker.hub.store.shared_log import GROUP_RECORDS
 from broker.hub.store.shared_store import SharedStore
@@ -385,7 +385,10 @@ class Hub:
         cluster = await load_or_join_cluster(
             config, endpoint, own_address(), join, redis_url=redis_url, has_groups=has_groups
         )
-        cluster.shares_store, admins, shared = redis_url is not None, self._load_admins(cluster), None
+        check_return_to_moved_store(store, config.data, has_other_hubs=cluster.has_other_hubs)
+        cluster.shares_store = redis_url is not None
+        admins = self._load_admins(cluster)
+        shared = None
         if redis_url is not None:
             shared = await self._stack.enter_async_context(redis_cluster(redis_url, cluster, own_address))
         router = self._router = HubRouter(

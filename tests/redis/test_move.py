@@ -16,7 +16,7 @@ from unittest.mock import patch
 import pytest
 
 from broker import connect
-from broker.errors import StoreError
+from broker.errors import ConfigError, StoreError
 from broker.hub.move import source
 from broker.hub.store.redis_commits import Committer
 from broker.hub.store.sqlite import SqliteStore
@@ -232,6 +232,31 @@ async def test_a_return_to_the_file_is_a_restore(server, data, start, release):
                 await (await anext(group)).ack(TIMEOUT)
             assert await group.settle(TIMEOUT) == "unknown"
     assert "restored" in hub.errors
+
+
+async def test_a_hub_of_a_cluster_does_not_return_to_the_file_by_mistake(server, data, tmp_path, caplog):
+    await move(data, server.url)
+    cluster = {"secret": (data / "realm.key").read_text().strip()}
+    async with running(tmp_path / "second", server.url, cluster=cluster), running(data, server.url, cluster=cluster):
+        pass
+    with pytest.raises(ConfigError, match="has been moved to Redis"):
+        await assert_whole(data, "sqlite")
+    assert "is no backup" in refusal(data, "--copy", tmp_path / "nightly.db")
+    await assert_whole(data, server.url)
+
+    (data / "realm.key").unlink()
+    (data / "realm.json").unlink()
+    async with running(data):
+        assert "Unless you mean to go back" in caplog.text
+
+
+async def test_a_restored_file_beside_the_moved_log_gets_no_advice_to_move_again(server, data, tmp_path, caplog):
+    backup = shutil.copy(data / "topics.db", tmp_path / "backup.db")
+    await move(data, server.url)
+    shutil.copy(backup, data / "topics.db")
+    await assert_whole(data, server.url)
+    assert "already has a moved store" in caplog.text
+    assert "--move-to" not in caplog.text
 
 
 def test_the_warning_tells_how_to_move_the_store_after_all(server, data, caplog):

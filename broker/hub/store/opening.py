@@ -18,7 +18,7 @@ from broker.hub.store import INCARNATION_RECORD, StoreError, StoreState
 from broker.hub.store.confirmed_commit import ConfirmedCommitFile
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.redis import STOP_TIMEOUT, RedisStore
-from broker.hub.store.redis_migration import MOVING_FORMAT, move_id_of
+from broker.hub.store.redis_migration import MOVE_FIELD, MOVING_FORMAT, move_id_of
 from broker.hub.store.redis_scripts import PREFIX
 from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.hub.store.worker import LoopWorker, ThreadWorker
@@ -28,7 +28,7 @@ from broker.runtime.clock import Clock
 if TYPE_CHECKING:
     from broker.hub.store.sqlite import SqliteStore
 
-__all__ = ["open_memory_store", "open_store", "wait_for_redis", "wait_until_stored"]
+__all__ = ["check_return_to_moved_store", "open_memory_store", "open_store", "wait_for_redis", "wait_until_stored"]
 
 log = logging.getLogger("broker.hub")
 
@@ -63,8 +63,8 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
         try:
             if isinstance(store, RedisStore):
                 await wait_for_redis(store.url)
-                await _refuse_unfinished_move(store.url)
-                await worker.run(lambda: _warn_of_unmoved_store(config.data))
+                is_from_move = await _check_move(store.url)
+                await worker.run(lambda: _warn_of_unmoved_store(config.data, is_from_move))
             state = await worker.run(store.load)
         except (StoreError, RedisFails) as error:
             raise StoreError(f"the store cannot be opened: {error}") from None
@@ -85,32 +85,70 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
         worker.stop()
 
 
-async def _refuse_unfinished_move(url: str) -> None:
-    """Raise StoreError if the log is half copied. The engine would refuse it too, but as a newer format."""
+def check_return_to_moved_store(opened: OpenedStore, directory: Path | None, *, has_other_hubs: bool) -> None:
+    """Warn if a hub starts on a file that has been moved to Redis.
+
+    Raises:
+        ConfigError: The hub has other hubs. They would go on with Redis, and the fleet would be split between stores.
+    """
+    if isinstance(opened.engine, RedisStore) or not move_id_of(opened.state.records):
+        return
+    if has_other_hubs:
+        raise ConfigError(
+            f"the store in {directory} has been moved to Redis, and this hub belongs to a cluster\n"
+            "set store.engine and cluster.secret as at its other hubs. To give up all events since the move instead, "
+            "stop all hubs, and delete realm.key and realm.json in that directory",
+            key="store.engine",
+        )
+    log.warning(
+        "the store in %s has been moved to Redis, and lacks all events since. Unless you mean to go back to it, stop "
+        "this hub and set store.engine to the URL of Redis",
+        directory,
+    )
+
+
+async def _check_move(url: str) -> bool:
+    """Return whether a log was made by a move.
+
+    Raises:
+        StoreError: The log is half copied. The engine would refuse it too, but as a newer format.
+    """
     async with contextlib.aclosing(Server(url)) as server:
-        if await server.execute(("HGET", f"{PREFIX}:head", "format")) == MOVING_FORMAT.encode():
-            raise StoreError(
-                f"the move of a store to {server.name} is unfinished\n"
-                "let `broker store DIR --move-to REDIS_URL` finish, or run it again"
-            )
+        log_format, move_id = await server.execute(("HMGET", f"{PREFIX}:head", "format", MOVE_FIELD))
+    if log_format == MOVING_FORMAT.encode():
+        raise StoreError(
+            f"the move of a store to {server.name} is unfinished\n"
+            "let `broker store DIR --move-to REDIS_URL` finish, or run it again"
+        )
+    return move_id is not None
 
 
-def _warn_of_unmoved_store(directory: Path | None) -> None:
-    """Warn if the data directory of a hub on Redis has a readable SQLite store that was not moved."""
+def _warn_of_unmoved_store(directory: Path | None, is_log_from_move: bool) -> None:
+    """Warn if the data directory of a hub on Redis has a readable SQLite store that is not marked as moved."""
     if directory is None:
         return
-    with contextlib.suppress(ImportError, StoreError):
+    try:
         from broker.hub.store.sqlite import FILE, SqliteStore
 
         with contextlib.closing(SqliteStore(directory / FILE, read_only=True)) as store:
             marks = store.read_records(INCARNATION_RECORD[0])
-        if not move_id_of(marks):
-            log.warning(
-                "%s was not moved to Redis, so its events and consumer groups are not in use. To use them instead of "
-                "those in this database, stop all hubs, run `broker store %s --move-to REDIS_URL` with an unused "
-                "database, and make that their store.engine. To give them up, remove the file",
-                *(store.path, shlex.quote(str(directory))),
-            )
+    except (ImportError, StoreError):
+        return
+    if move_id_of(marks):
+        return
+    if is_log_from_move:  # another move would give up all that the hubs have stored since the first
+        log.warning(
+            "%s is not in use, because Redis already has a moved store. If a hub has run on this file since that move, "
+            "publish the events of that time again. Then remove the file",
+            store.path,
+        )
+    else:
+        log.warning(
+            "%s was not moved to Redis, so its events and consumer groups are not in use. To use them instead of "
+            "those in this database, stop all hubs, run `broker store %s --move-to REDIS_URL` with an unused "
+            "database, and make that their store.engine. To give them up, remove the file",
+            *(store.path, shlex.quote(str(directory))),
+        )
 
 
 async def wait_for_redis(url: str) -> None:
