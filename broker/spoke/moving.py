@@ -17,7 +17,7 @@ from broker.errors import Closed, FrameError
 from broker.protocol.codec import decode, encode, request_id_of
 from broker.protocol.messages import LeavingMessage
 from broker.protocol.ticket import ANYBODY, Ticket
-from broker.protocol.wire import LEAVING, CloseCode
+from broker.protocol.wire import BINARY_PACKET_MARK, LEAVING, CloseCode
 from broker.spoke.calls.client import CallClient
 from broker.spoke.calls.server import CallServer
 from broker.spoke.component import Component, Control
@@ -193,7 +193,7 @@ class _FormerHub:
     """Takes over the spoke's present hub connection with its open calls. Create it just before `Link.switch_to`.
 
     It withdraws the spoke's operations there, and closes the connection when no call is left. Only ``call.*`` messages
-    are read: events and consumer groups continue at the new hub, as after any failover.
+    are read: events, files and consumer groups continue at the new hub, as after any failover.
     """
 
     def __init__(self, spoke: MovingSpoke, on_ended: Callable[[_FormerHub], None]) -> None:
@@ -256,6 +256,8 @@ class _FormerHub:
     def on_frames(self, conn: int, frames: list[bytes]) -> None:
         try:
             for frame in frames:
+                if frame[0] == BINARY_PACKET_MARK:  # a piece of a file that was under way, which is not JSON
+                    continue
                 type, detail, _ = decode(frame)
                 if type == "hub.pong":
                     self._on_pong(detail)
