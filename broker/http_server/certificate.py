@@ -38,7 +38,10 @@ class Certificate:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         pem = _load_into(context, cert, key, "web.cert")
         self.context = context
-        self._cert, self._key, self._files, self.expiry = cert, key, files, CertificateExpiry(cert, log)
+        self.expiry = CertificateExpiry(cert, log)
+        self._cert = cert
+        self._key = key
+        self._files = files
         self.expiry.on_loaded(pem)
 
     def reload_if_changed(self) -> None:
