@@ -80,7 +80,14 @@ class _Span(NamedTuple):
 
 
 class FileSearch:
-    """Serves ``hub.files`` to callers that may publish or subscribe to the topic."""
+    """Serves ``hub.files`` to callers that may publish or subscribe to the topic.
+
+    Args:
+        is_behind: Returns whether this hub waits for another hub's events on a topic, or to hear if there are any.
+        on_query: Takes the NodeId and topic of a call, so that receipts can tell receivers of files from senders.
+            Returns whether all connections of that NodeId subscribe to the topic or follow it.
+        on_found: Takes a topic and the transfers that a call or `search` has found, so that followers hear of changes.
+    """
 
     def __init__(
         self,
@@ -100,6 +107,7 @@ class FileSearch:
         self._on_found = on_found
         self._losses = losses
         self._refreshing: set[str] = set()
+        """The topics that `refresh` is searching."""
         self._config = config
         self._topics = topics
         self._store = store
@@ -107,7 +115,8 @@ class FileSearch:
         self._clock = clock
         self._started_at = clock.monotonic()
         self._pending = 0
-        store.retention.find_file = self._find_kept
+        """The number of answers that wait for the store."""
+        store.retention.find_file = self._find_kept  # so that retention can spare a topic's newest file
         operations.add(FileList.TYPE, "Find the newest file that was sent to a topic", self._answer)
 
     def _answer(self, input: Any, caller: str) -> Future[Row]:

@@ -74,7 +74,9 @@ class RedisChannels:
         self._last_received_at = time.monotonic()
         """The monotonic time of the last message from the Redis server."""
         self._disconnected_since: float | None = None
+        """The monotonic time of the last message before an outage that `listen` has yet to report."""
         self._in_doubt = False
+        """Whether Redis has not confirmed the last batch of `send`, so that any part of it may have been published."""
         self._subscriptions_changed = asyncio.Event()
         self._ping_answered = asyncio.Event()
 

@@ -83,13 +83,13 @@ def exit_exception(number: signal.Signals) -> BaseException:
 
 
 def install_handlers(*, force: bool = False) -> list[signal.Signals]:
-    """Install handlers for SIGINT and SIGTERM, and return the signals that are now handled.
+    """Install handlers for SIGINT and SIGTERM, and return the signals to pass to `restore_handlers`.
 
     A signal that the program or its parent has already set a handler for, or ignores, is left alone unless ``force`` is
     set.
     """
     if threading.current_thread() is not threading.main_thread():
-        return []
+        return []  # only the main thread may set handlers
     free = [number for number, default in DEFAULT_HANDLERS.items() if force or signal.getsignal(number) == default]
     for number in free:
         signal.signal(number, on_signal)

@@ -125,17 +125,23 @@ class LogCursor:
                 self.pass_to(topic, end, offset)
 
     def _take_parts(self, topic: StoredTopic, run: StoredRun) -> None:
-        self.is_plain, start, end = False, self.unread[topic], run.end
-        if start >= end:
+        """Advance past a row that may follow a gap, or have events that are already read, unwanted or lost."""
+        self.is_plain = False
+        start = self.unread[topic]
+        end = run.end
+        if start >= end:  # a page has one start for all topics, and the reader may be further in this one
             return
         if start < run.start:
-            self.pass_to(topic, start := run.start, run.offsets[0])
+            start = run.start
+            self.pass_to(topic, start, run.offsets[0])
         self.unread[topic] = end
         if topic in self._skips and start < (wanted := min(self._first_wanted(topic, run), end)):
             part = part_of(run, start, wanted)
             self.losses.append(LostRange(topic, start, wanted, UNWANTED, part.offsets, part))
             start = wanted
-        for part, reason in sift(run.from_index(start), self._now, self._max_bytes) if start < end else ():
+        if start >= end:
+            return
+        for part, reason in sift(run.from_index(start), self._now, self._max_bytes):
             if reason:
                 self.losses.append(LostRange(topic, part.start, part.end, reason, part.offsets, part))
             else:

@@ -95,20 +95,25 @@ class FileState:
 
 
 def merge_details(rows: Sequence[Mapping[str, Any]], status: str) -> FileDetails:
-    """Return the details of a device with this merged status, from the ``file`` in the rows of several hubs."""
+    """Return the details of a device with this merged status, from the ``file`` in the rows of several hubs.
+
+    At least one row must have a ``file``.
+    """
     oldest_first = sorted(rows, key=_recency)
     found = [FileDetails(*row["file"]) for row in oldest_first if "file" in row]
-    latest = max(found, key=lambda one: one.installed_at)
+    last_install = max(found, key=lambda one: one.installed_at)
     if status == "received":
-        return FileDetails("installed", 1.0, None, latest.installed)
+        return FileDetails("installed", 1.0, None, last_install.installed)
     # It does not matter that a hub which the device has left lacks the file.
     earlier = [one for one in found[:-1] if one.step != "unavailable"]
     working = [one for one in (*earlier, found[-1]) if one.step not in ("waiting", "installed")]
     work = working[-1] if working else FileDetails("waiting")
-    is_withdrawn = latest.step == "installed"
-    return work._replace(installed=None if is_withdrawn else latest.installed)
+    # The status is not "received", so a later receipt has undone this install, as after a fallback to old firmware.
+    is_withdrawn = last_install.step == "installed"
+    return work._replace(installed=None if is_withdrawn else last_install.installed)
 
 
 def _recency(row: Mapping[str, Any]) -> tuple[bool, float, float]:
+    """Order rows by whether the device is connected, then by its latest receipt (``rank``), then by when it left."""
     offline_for = row["offline_for"]
     return offline_for is None, row.get("rank", 0), -(offline_for or 0)

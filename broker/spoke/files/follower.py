@@ -50,15 +50,19 @@ class _Dispatcher(Component):
         self._link = runtime.link
         self._connections = runtime.link.peer_connections
         self.followers: dict[str, Follower] = {}
+        """The active follower of each topic."""
         self.shares: dict[int, Share] = {}
-        self.numbers = itertools.count()
+        """The followers' shares in exchanges, by the number that names each in messages to and from the hub."""
+        self.share_numbers = itertools.count()
         self.connected = asyncio.Event()
+        """Wakes `Follower.start` when a hub connects, and also when the spoke closes."""
         self.controls = {
             FollowMessage.TYPE: self._on_follow,
             ContentMessage.TYPE: partial(self._on_message, ContentMessage),
             NeighboursMessage.TYPE: partial(self._on_message, NeighboursMessage),
             PacketMessage.TYPE: self._on_packet,
         }
+        # This `admit` must come first, or a direct peer's connection for a file would be taken as one for calls.
         runtime.add_first(self)
 
     def _on_follow(self, detail: Any) -> None:
@@ -238,7 +242,7 @@ class Follower:
                 self._leave(key)
         owner = Owner(self._runtime, self._target, self._uploaded, self._limits, self._on_state, self._on_progress)
         for key in wanted.keys() - self._shares.keys() - set(self._refused):
-            number = next(self._dispatcher.numbers)
+            number = next(self._dispatcher.share_numbers)
             one = replace(wanted[key], label=None, sent_at=None)  # as from 0.5.0, so that both join the same exchange
             join = JoinMessage(
                 number, self._topic, one, key[1], uploads, self._target.has(one), self._version, self._rate

@@ -73,7 +73,8 @@ class FailureLog:
         # Times, and the results of addresses, change from one dial to the next.
         lasting = (one for one in findings if one.fact is not Fact.UNANSWERED and one.fact not in ADDRESS_WORDING)
         cause = tuple(re.sub(r"\d+", "", " ".join(one)) for one in lasting)
-        key = type(failure), cause if names_a_cause(findings) else None
+        key = (type(failure), cause if names_a_cause(findings) else None)
+        # The dialler passes a failure a second time without its findings, which can give it another key.
         is_repeated = failure is self._latest
         self._latest = failure
         if is_repeated or key in self._seen or len(self._seen) >= MAX_LOGGED_FAILURES:
