@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "broker"
 IO_MODULES = {
     "hub/hub.py", "hub/relay_watch.py", "hub/addresses.py", "hub/cluster/joining.py",
-    "hub/store/redis_commits.py",
+    "hub/store/redis_commits.py", "hub/store/redis_restoring.py",
     "hub/store/opening.py", "hub/store/redis.py", "hub/store/worker.py",
     "hub/cluster/opening.py", "hub/cluster/membership.py", "hub/cluster/stored_access.py",
     "hub/store/sqlite.py", "hub/store/sqlite_checkpoint.py", "hub/store/sqlite_format.py",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import shutil
 import tempfile
 from collections import Counter
@@ -32,7 +33,13 @@ ON_REDIS = "this hub has stored events in Redis: check and back those up with th
 
 
 def store(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="A hub's data directory, or a backup file.")],
+    place: Annotated[
+        str,
+        typer.Argument(
+            metavar="DIR",
+            help="A hub's data directory, or a backup file. For --restored, also a Redis URL as for --move-to.",
+        ),
+    ],
     check: Annotated[
         bool, typer.Option("--check", help="Read every event, and exit with status 1 if any is damaged.")
     ] = False,
@@ -54,13 +61,14 @@ def store(
         typer.Option(
             envvar="BROKER_CONFIG",
             metavar="FILE",
-            help="The hub's config, for the settings of --move-to.",
+            help="The hub's config, for the settings of a store in Redis.",
             readable=False,  # a user who makes backups may have the variable, and no access to the file
         ),
     ] = None,
     json: Json = False,
 ) -> None:
     """List, check, back up or move the durable topics in a hub's data directory."""
+    from broker.cli.store_redis import mark_restored, move, names_redis
     from broker.hub.data_dir import claim_data_dir
     from broker.hub.restoring import mark_file_restored
     from broker.hub.store import confirmed_commit as witness
@@ -70,6 +78,13 @@ def store(
     def report(text: str, **facts: object) -> None:
         typer.echo(dumps(facts) if json else f"{text}\n", nl=False)
 
+    if names_redis(place) and not os.path.exists(place):
+        if not restored or check or copy is not None or move_to is not None:
+            raise UsageError("a store in Redis takes only --restored\nback it up with `redis-cli --rdb FILE`")
+        raise typer.Exit(mark_restored(place, config, json))
+    if os.path.exists(place) and not os.access(place, os.R_OK):
+        raise UsageError(f"{place} is not readable\nrun this command as the hub's user")
+    directory = Path(place)
     path = directory if directory.is_file() else directory / FILE
     is_backup = path.name != FILE
     directory = path.parent
@@ -78,8 +93,6 @@ def store(
         advice = ON_REDIS if has_used_redis else "give the directory of `broker hub --data DIR`"
         raise UsageError(f"there is no {path}\n{advice}")
     if move_to is not None:
-        from broker.cli.store_move import move
-
         if check or restored or copy is not None:
             raise UsageError("--move-to cannot be combined with --check, --copy or --restored: run those first")
         if is_backup:

@@ -12,12 +12,13 @@ from tests.docs.runner import run
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
+TESTED_ELSEWHERE = {"growing.md", "cluster-backup.md"}
+"""test_growing_guide.py and test_cluster_backup.py run these pages, with clients beside them."""
 DOCUMENTS = [
     path.relative_to(ROOT).as_posix()
     for path in [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
-    if "```" in path.read_text() and path.parent.name != "decisions" and path.name != "growing.md"
+    if "```" in path.read_text() and path.parent.name != "decisions" and path.name not in TESTED_ELSEWHERE
 ]
-"""growing.md continues another page, so test_growing_guide.py runs it."""
 TUTORIAL = "docs/start/tutorial.md"
 """Its `docker compose` commands are run by tests/testbed/test_testbed.py."""
 MARKS = {"docs/operate/redis.md": pytest.mark.system, TUTORIAL: pytest.mark.system}

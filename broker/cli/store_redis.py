@@ -1,4 +1,4 @@
-"""``broker store --move-to``: finds the settings for a move to Redis, and prints its progress and its result."""
+"""The parts of ``broker store`` that write to Redis: moving a store there, and marking one there as restored."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ import typer
 from broker.cli.logs import start_logging
 from broker.cli.output import counting_bar, note, print_json, print_stderr
 from broker.cli.running import INTERRUPTED, run
-from broker.config import load_config
+from broker.config import StoreConfig, load_config
 from broker.errors import ConfigError, UsageError
 from broker.hub.data_dir import claim_data_dir
 from broker.hub.move.steps import Moved, OnProgress, move_store
+from broker.hub.store.redis_restoring import mark_log_restored
 from broker.protocol.text import format_count
 from broker.redis.server import SCHEMES, redact_url
 
-__all__ = ["move"]
+__all__ = ["mark_restored", "move", "names_redis"]
 
 CONFIGURED: Final = "store.engine"
 """Stands for the URL in the hub's settings, which keeps a password off the command line."""
@@ -30,14 +31,34 @@ PROGRESS_INTERVAL: Final = 5.0
 """Seconds between two lines of progress where there is no bar."""
 
 
+def names_redis(argument: str) -> bool:
+    """Return whether an argument stands for a Redis database."""
+    return argument == CONFIGURED or argument.startswith(SCHEMES)
+
+
+def mark_restored(url: str, config: Path | None, json: bool) -> int:
+    """Mark the store in Redis as restored, and return the exit status."""
+    start_logging("warning", "text")
+    settings = load_config(config).store
+    url = _resolve(url, settings)
+    place = redact_url(url)
+
+    async def main() -> int:
+        await mark_log_restored(url, settings)
+        if json:
+            print_json({"event": "restored", "url": place})
+        else:
+            typer.echo(f"{place} is marked as restored: its hubs report `unknown`")
+        return 0
+
+    return run(main())
+
+
 def move(directory: Path, url: str, config: Path | None, json: bool) -> int:
     """Move a data directory's store to Redis, and return the exit status."""
     start_logging("warning", "text")
     settings = load_config(config, overrides={"data": directory}).store
-    if url == CONFIGURED:
-        url = settings.engine or ""
-        if not url.startswith(SCHEMES):
-            raise UsageError("store.engine is not a Redis URL\nset BROKER_STORE_ENGINE, or give the hub's --config")
+    url = _resolve(url, settings)
     place = redact_url(url)
 
     async def main() -> int:
@@ -56,6 +77,15 @@ def move(directory: Path, url: str, config: Path | None, json: bool) -> int:
     if status == INTERRUPTED:
         note("the move was interrupted: run the command again to finish it")
     return status
+
+
+def _resolve(url: str, settings: StoreConfig) -> str:
+    if url != CONFIGURED:
+        return url
+    engine = settings.engine or ""
+    if not engine.startswith(SCHEMES):
+        raise UsageError("store.engine is not a Redis URL\nset BROKER_STORE_ENGINE, or give the hub's --config")
+    return engine
 
 
 @contextmanager
