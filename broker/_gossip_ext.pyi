@@ -755,6 +755,9 @@ class Voucher:
     def add(self, members: Sequence[str]) -> None:
         """Add members, without visiting the others."""
 
+    def set_invites(self, invites: Sequence[tuple[str, float | None, int]]) -> None:
+        """Replace the invites, without visiting the members. The relays disconnect the holders of ended ones."""
+
     def take_refused(self) -> list[tuple[str, int]]:
         """Return and clear up to 64 NodeIds for which the hub has declined to vouch, each with its answer's code
         (gossip_ext/src/wire/vouch.rs)."""

@@ -175,10 +175,13 @@ class Admission(Component):
         An open hub vouches for no more than these, or it would open its relays to everybody.
         """
         policy = self.policy
-        state = self.state
-        invites = [(key, expires, 0) for key, expires in state.ended.items()]
-        invites += [(one.hash, one.expires, one.uses or 1) for one in state.invites]
-        return Membership([*policy.allow, *policy.admins], list(policy.deny), invites)
+        return Membership([*policy.allow, *policy.admins], list(policy.deny), self.vouched_invites())
+
+    def vouched_invites(self) -> list[tuple[str, float | None, int]]:
+        """Return only the invites of `membership`, without visiting the members."""
+        ended = [(key, expires, 0) for key, expires in self.state.ended.items()]
+        unspent = [(one.hash, one.expires, one.uses or 1) for one in self.state.invites]
+        return [*ended, *unspent]
 
     def holder_of(self, name: str) -> str | None:
         """Return the NodeId that has a recorded name, even if it is offline or banned, or None if nobody has it."""

@@ -27,10 +27,14 @@ def vouching(endpoint: ext.Endpoint, admission: Admission) -> Iterator[ext.Vouch
     voucher = ext.Voucher(endpoint, *admission.membership())
 
     def on_change(change: Change) -> None:
-        if change and not change.can_revoke:
-            voucher.add(list(change.admitted))
-        else:
+        has_new_rules = not change
+        if has_new_rules or change.bans:  # somebody may have ceased to be a member
             voucher.update(*admission.membership())
+            return
+        # Members come first, or the relays would disconnect the device that has just spent its invite.
+        voucher.add(list(change.admitted))
+        if change.invites is not None:
+            voucher.set_invites(admission.vouched_invites())
 
     admission.add_listener(on_change)
     try:

@@ -110,13 +110,8 @@ class Change:
     def node_ids(self) -> set[str]:
         return {*self.admitted, *self.devices, *self.bans}
 
-    @property
-    def can_revoke(self) -> bool:
-        """Whether it changes bans or invites, and so may keep somebody from connecting."""
-        return bool(self.bans or self.invites)
-
     def __bool__(self) -> bool:
-        return bool(self.admitted or self.devices or self.can_revoke)
+        return bool(self.admitted or self.devices or self.bans or self.invites)
 
 
 @dataclass(kw_only=True)

@@ -1,6 +1,6 @@
 //! The Python side of admission at relays: an endpoint's grounds for being admitted, and a hub's voucher.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
 
 use pyo3::prelude::*;
@@ -13,6 +13,7 @@ use crate::relay::voucher;
 use crate::runtime::error::Result;
 use crate::runtime::executor;
 use crate::runtime::lock;
+use crate::wire::claim::InviteHash;
 use crate::wire::token::encode_hex;
 use crate::wire::vouch::{Answer, Membership, Node};
 
@@ -33,14 +34,18 @@ pub struct Voucher {
 
 type Invites = Vec<(String, Option<f64>, usize)>;
 
-fn membership(members: &[String], banned: &[String], invites: &Invites) -> Result<Membership> {
-    let invites = invites
+fn invites_by_hash(invites: &Invites) -> Result<HashMap<InviteHash, (Option<f64>, usize)>> {
+    invites
         .iter()
-        .map(|(hash, expires, uses)| Ok((bytes_32(hash)?, (*expires, *uses))));
+        .map(|(hash, expires, uses)| Ok((bytes_32(hash)?, (*expires, *uses))))
+        .collect()
+}
+
+fn membership(members: &[String], banned: &[String], invites: &Invites) -> Result<Membership> {
     Ok(Membership {
         members: node_set(members)?,
         banned: node_set(banned)?,
-        invites: invites.collect::<Result<_>>()?,
+        invites: invites_by_hash(invites)?,
         replacements: 0,
     })
 }
@@ -83,6 +88,12 @@ impl Voucher {
     fn add(&self, members: Vec<String>) -> Result<()> {
         let added = node_set(&members)?;
         self.membership.send_modify(|all| all.members.extend(added));
+        Ok(())
+    }
+
+    fn set_invites(&self, invites: Invites) -> Result<()> {
+        let invites = invites_by_hash(&invites)?;
+        self.membership.send_modify(|all| all.invites = invites);
         Ok(())
     }
 
