@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib.util
 import os
 import subprocess
 import sys
@@ -15,7 +16,7 @@ from typing import Annotated, Any
 import orjson
 import typer
 
-from benchmarks import fleet, selection
+from benchmarks import fleet, fleet_plot, selection
 from benchmarks.build import check_same_build, warn_of_development_build
 from benchmarks.delivery import describe_errors
 from benchmarks.files import measure as measure_files
@@ -50,7 +51,7 @@ FLEET_MODULES = {"fleet": fleet, "brokers": fleet, "transfer": transfer, "thousa
 ALWAYS_SAVED = (HEADLINE, "thousand", "sweep")
 VERIFIED = (*TITLES, "many", *FLEET_MODULES, "files")
 """The results whose delivery errors fail the run."""
-RETIRED_OPTIONS = ("--gossip-spokes", "--gossip-cost", "--gossip-parts", "--plot")
+RETIRED_OPTIONS = ("--gossip-spokes", "--gossip-cost", "--gossip-parts")
 LOG_TAIL_CHARS = 6_000
 log = partial(print, file=sys.stderr, flush=True)
 
@@ -130,6 +131,7 @@ def main(
     fleet_parallel: Annotated[
         int, typer.Option(min=1, max=16, help="Runs of stream and of other products at a time.")
     ] = 1,
+    plot: Annotated[Path, typer.Option(help="Where sweep writes its picture.")] = fleet_plot.PICTURE,
     against: Annotated[
         str, typer.Option(help="Directory of another checkout with a built extension; it is the system `before`.")
     ] = "",
@@ -182,6 +184,8 @@ def main(
     compared = {system for row in rows.values() for system in selection.systems_of(row, names)}
     check_installed(SYSTEMS[system].server for system in compared)
     check_installed(case.variant for case in cases)
+    if "sweep" in chosen and importlib.util.find_spec("matplotlib") is None:
+        raise SystemExit("sweep needs matplotlib: .venv/bin/python -m pip install --group pictures")
     if against:
         os.environ[AGAINST_VARIABLE] = str(Path(against).resolve())
     results = Results(keep or next((name for name in ALWAYS_SAVED if name in chosen), ""))
@@ -221,6 +225,8 @@ def main(
             log(markdown(results.lines))
             if results.stem is not None:
                 log(f"Saved as {results.stem}.md and .json")
+    if "sweep" in chosen:
+        fleet_plot.draw(results.lines, plot)
     if failed:
         raise SystemExit("\n".join(["Not every message arrived exactly once and in order:", *failed]))
 

@@ -7,13 +7,11 @@ The plot needs matplotlib (the dependency group ``pictures``).
 
 from __future__ import annotations
 
-import argparse
 import importlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-import orjson
-
+from benchmarks.fleet_plot import draw_saved
 from benchmarks.fleet_report import NAMES, Figure, describe_delivery, format_seconds
 from benchmarks.fleet_rows import REALISTIC_ROWS
 from benchmarks.table import Table
@@ -75,14 +73,5 @@ def draw(figures: Sequence[Figure], path: Path) -> None:
     picture.savefig(path, dpi=110)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description="Draw the plot of saved runs of brokers.")
-    parser.add_argument("results", type=Path, nargs="+")
-    parser.add_argument("--picture", type=Path, default=PICTURE)
-    arguments = parser.parse_args()
-    lines = [line for path in arguments.results for line in path.read_bytes().splitlines()]
-    draw([orjson.loads(line) for line in lines], arguments.picture)
-
-
 if __name__ == "__main__":
-    main()
+    draw_saved("brokers", draw, PICTURE)
