@@ -122,14 +122,14 @@ async def _host(name: str, ticket: str) -> AsyncIterator[None]:
     """Run a spoke that publishes this machine's load and offers its readings as operations."""
     spoke = Spoke(name)
     offer_readings(spoke)
-    serving = asyncio.create_task(spoke.run(ticket))
+    spoke.start(ticket)  # `run` would take Ctrl-C first, and withdraw the operations while the viewer still calls them
     publishing = asyncio.create_task(_publish_load(spoke, f"host.{name}.load"))
     try:
         await spoke.wait_connected(10.0)
         yield
     finally:
         await spoke.close()
-        await cancel_and_wait(serving, publishing)
+        await cancel_and_wait(publishing)
 
 
 async def _publish_load(spoke: Spoke, topic: str) -> None:

@@ -35,6 +35,7 @@ def test_a_demo_shows_calls_and_events(start: Start) -> None:
     assert ready["ticket"].startswith("hub1")
     events = [row for row in happenings if "type" in row]
     assert {row["type"] for row in events} == {"host.host-1.load", "host.host-2.load"}
+    assert [row for row in happenings if "error" in row] == []
     calls = {row["operation"]: row for row in happenings if row.get("event") == "call"}
     assert calls["host.memory"]["output"]["total"] == psutil.virtual_memory().total
     assert all(row["ms"] > 0 for row in calls.values())
