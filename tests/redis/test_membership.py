@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import secrets
+import time
 from contextlib import AsyncExitStack
 
 import pytest
@@ -13,6 +14,7 @@ from broker.hub.cluster import membership, stored_access
 from broker.hub.cluster.secret import ClusterSecret
 from broker.hub.cluster_state import MAX_HUBS
 from broker.protocol.ticket import Ticket
+from tests.hub.access.rig import identity
 from tests.rig import FAST, TIMEOUT, a_hub, details, take, until
 from tests.spoke.link.rig import hub_link
 
@@ -209,6 +211,19 @@ async def test_a_hub_over_the_limit_is_refused_and_unsigned_entries_are_ignored(
     server.client.zadd(DERIVED.redis_key("leases"), {"f" * 64: forever})
     with pytest.raises(ConfigError, match="9 hubs already"):
         await hubs.start()
+
+
+@pytest.mark.extended
+async def test_a_hub_that_has_waited_for_a_place_still_waits_to_be_known(hubs, server):
+    _, frozen = identity()
+    entry = DERIVED.sign(f"member {frozen}", {"address": {"id": frozen}, "knows": []})
+    server.client.hset(DERIVED.redis_key("members"), frozen, entry)
+    free_at = time.time() + membership.INTRODUCTION_TIMEOUT + 1
+    leases = {f"{number:064x}": free_at * 1000 for number in range(MAX_HUBS - 1)}
+    leases[frozen] = (free_at + 3_600) * 1000
+    server.client.zadd(DERIVED.redis_key("leases"), leases)
+    await hubs.start()
+    assert time.time() - free_at > membership.INTRODUCTION_TIMEOUT / 2
 
 
 async def test_an_invite_works_once_at_any_hub(hubs):

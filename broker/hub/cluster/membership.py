@@ -126,16 +126,20 @@ class Membership:
             ConfigError: The cluster is full.
             RedisFails: Redis cannot be used.
         """
-        started = time.monotonic()
+        # By then, the lease of a killed hub that this one replaces has ended.
+        place_deadline = time.monotonic() + LEASE_SECONDS + RENEW_INTERVAL
+        introduction_deadline = time.monotonic() + INTRODUCTION_TIMEOUT
         while True:
             self._cluster.update_members(*await self._renew())
-            waited = time.monotonic() - started
+            now = time.monotonic()
             if self._has_lease:
                 is_known = all(self._cluster.hub in entry["knows"] for entry in self._entries.values())
-                if is_known or waited > INTRODUCTION_TIMEOUT:
+                if is_known or now > introduction_deadline:
                     return
-            elif waited > LEASE_SECONDS + RENEW_INTERVAL:  # the lease of a hub that this one replaces has ended by now
+            elif now > place_deadline:
                 raise ConfigError(f"{CLUSTER_IS_FULL}\nstop one of them before you start this hub", key="cluster")
+            else:  # the other hubs cannot learn of this one before it has a lease
+                introduction_deadline = now + INTRODUCTION_TIMEOUT
             await asyncio.sleep(JOIN_POLL_INTERVAL)
 
     @contextlib.asynccontextmanager
