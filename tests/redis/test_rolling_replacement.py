@@ -71,6 +71,8 @@ class Load:
         self.acknowledged, self.failed_calls, self.runs = set(), [], Counter()
         self.received = defaultdict(Counter)
         self.subscriptions = {}
+        self._may_send = asyncio.Event()
+        self._may_send.set()
         self.progress = defaultdict(list)
         """The times at which each part of the load has completed a step."""
 
@@ -123,10 +125,12 @@ class Load:
 
     async def verdicts(self):
         """Wait until each reader has all acknowledged events, or clearly never will. Return the verdicts."""
+        self._may_send.clear()  # a consumer group is `pending` for as long as events keep coming
         with suppress(TimeoutError):
             expected = set(self.acknowledged)
             await until(lambda: all(expected <= self.received[name].keys() for name in self.subscriptions), TIMEOUT)
         settled = await asyncio.gather(*(one.settle(TIMEOUT / 2) for one in self.subscriptions.values()))
+        self._may_send.set()
         return dict(zip(self.subscriptions, map(str, settled), strict=True))
 
     def longest_pauses(self, since):
@@ -153,6 +157,7 @@ class Load:
             if await step(spoke, next(self._numbers)):
                 self.progress[name].append(time.monotonic())
             await asyncio.sleep(INTERVAL)
+            await self._may_send.wait()
 
     async def _call(self, spoke, number):
         try:
@@ -212,8 +217,10 @@ async def test_replacing_every_hub_fails_no_call_and_killing_one_loses_no_event(
                 await load.advance()
             seconds, failures = time.monotonic() - began, len(load.failed_calls)
             print(f"round {number} after {seconds:.0f} s: {failures} of {len(load.runs)} calls failed", flush=True)  # noqa: T201
-        after_replacement, failed = await load.verdicts(), list(load.failed_calls)
         pauses = load.longest_pauses(began)
+        after_replacement = await load.verdicts()
+        await load.advance()  # so that the kill meets the full load again
+        failed = list(load.failed_calls)
 
         load.failed_calls.clear()
         began = time.monotonic()
