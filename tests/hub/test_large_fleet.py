@@ -17,6 +17,7 @@ from broker.hub.access.admissions_file import AdmissionsFile
 from broker.hub.reports import receipts, snapshots
 from broker.protocol.access.admissions import SMALL_FLEET, AdmissionState
 from broker.protocol.reports import summaries
+from broker.relay import RelayConfig, RelayServer
 from tests.hub.access.rig import admin_of, closed_hub, identity
 from tests.rig import TIMEOUT, until
 
@@ -64,6 +65,19 @@ async def test_invites_are_made_and_spent_without_the_fleet_and_survive_a_kill(t
         await until(lambda: node_id in admit.call_args.kwargs["allow"])
     state = AdmissionsFile(tmp_path).load()
     assert (unspent(state), state.holder_of("new")) == (["kept"], node_id)
+
+
+async def test_relays_learn_of_invites_without_the_fleet(tmp_path):
+    config = RelayConfig.model_validate({"bind": "127.0.0.1:0", "http": "", "data": tmp_path / "relay"})
+    async with RelayServer(config) as relay, closed_hub(tmp_path / "hub", relays=[relay.ticket]) as hub:
+        admission = hub.router.admission
+        _, node_id = identity()
+        with patch.object(admission, "membership", wraps=admission.membership) as whole_lists:
+            secret, _ = admission.create_invite((), 600)
+            assert admission.redeem(node_id, secret)
+            whole_lists.assert_not_called()
+            admission.ban(node_id)
+            whole_lists.assert_called_once()
 
 
 async def test_the_file_has_no_invite_that_an_earlier_release_would_reject_or_accept_again(tmp_path):

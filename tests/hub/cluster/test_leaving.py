@@ -17,6 +17,7 @@ from broker import Hub, Spoke, SpokeOptions, Will, connect
 from broker.errors import HubAway, OperationNotFound, ValidationFailed
 from broker.hub.spokes import registrations
 from broker.protocol.calls.remote import CLUSTER_CALLS
+from broker.protocol.exchange.messages import wrap_binary
 from tests.hub.cluster.rig import dial, hold_pings, invite_ticket
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, details, serving, take, until
 
@@ -79,6 +80,8 @@ async def test_open_calls_and_streams_finish_at_the_old_hub_and_new_ones_use_the
             await started.wait()
             stopping = asyncio.create_task(cluster.stop(old))
             await until(lambda: service.hub_node_id == caller.hub_node_id == new.node_id)
+            [former] = old.router.sessions.open_peers(caller.node_id)
+            old.router.transport.send(former, [wrap_binary(1, b"a piece of a file that was under way")])
             assert await caller.call("quick") == "quick"
             assert [number async for number in stream] == list(range(1, 20))
             assert not stopping.done()
