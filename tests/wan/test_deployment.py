@@ -119,5 +119,7 @@ async def test_auto_moves_a_flood_to_gossip_when_the_uplink_is_full(lab):
     assert await fleet.wait(count, timeout=60)
     reports = (await fleet.report()).values()
     assert all((report.numbers, report.duplicates) == (burst.numbers, 0) for report in reports)
-    assert "gossip" in {report.carriers[TOPIC] for report in reports}
+    # The topic returns to streams once it is quiet, so its carrier by now proves nothing.
+    forwarded = sum(meter(sender).bytes_to.get(receiver, 0) for sender in hosts for receiver in hosts)
+    assert forwarded > count * size
     assert meter(HUB).sent_bytes < len(hosts) * count * size
