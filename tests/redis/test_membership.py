@@ -214,12 +214,13 @@ async def test_a_hub_over_the_limit_is_refused_and_unsigned_entries_are_ignored(
 
 
 @pytest.mark.extended
-async def test_a_hub_that_has_waited_for_a_place_still_waits_to_be_known(hubs, server):
+async def test_a_hub_that_has_waited_for_a_place_still_waits_to_be_known(hubs, server, monkeypatch):
+    monkeypatch.setattr("broker.hub.hub.LINK_TIMEOUT", 0)  # the later wait for a link would hide a missing one
     _, frozen = identity()
     entry = DERIVED.sign(f"member {frozen}", {"address": {"id": frozen}, "knows": []})
     server.client.hset(DERIVED.redis_key("members"), frozen, entry)
     free_at = time.time() + membership.INTRODUCTION_TIMEOUT + 1
-    leases = {f"{number:064x}": free_at * 1000 for number in range(MAX_HUBS - 1)}
+    leases = {f"{number:064x}": free_at * 1000 for number in range(MAX_HUBS)}
     leases[frozen] = (free_at + 3_600) * 1000
     server.client.zadd(DERIVED.redis_key("leases"), leases)
     await hubs.start()
