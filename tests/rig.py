@@ -6,6 +6,7 @@ Helpers wait for events where there are any, and poll other state such as gauges
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from typing import Any
@@ -263,9 +264,13 @@ class Pkarr:
         app.router.add_get("/pkarr/{key}", server.get)
         runner = web.AppRunner(app)
         await runner.setup()
+        listener = socket.create_server(("127.0.0.1", 0))
         try:
-            site = web.TCPSite(runner, "127.0.0.1", 0)
-            await site.start()
+            await web.SockSite(runner, listener).start()
             yield server, f"http://127.0.0.1:{runner.addresses[0][1]}/pkarr"
         finally:
+            # Endpoints publish at any moment, and asyncio leaks a connection that it accepts as its server closes.
+            asyncio.get_running_loop().remove_reader(listener)
+            for _ in range(3):  # the turns in which an accepted connection gets its transport and its handler
+                await asyncio.sleep(0)
             await runner.cleanup()
