@@ -2,15 +2,20 @@
 
 An entry has a NodeId, its addresses (newest first), its relays and host names, and the secret of its ticket if it had
 one. The file is therefore readable only by its owner. An unreadable file is logged and treated as empty.
+
+A spoke's file also lists the further hubs of its cluster. The list holds only for the ticket with which the spoke has
+learned it, because another ticket may be for another cluster, or may leave out a hub that is no longer trusted.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import logging
 import os
 import stat
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -43,12 +48,19 @@ class _Entry:
     """Whether an administrator has pinned this peer, so that the hub dials it after a restart too."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Cluster:
+    ticket_digest: str
+    hubs: tuple[Ticket, ...]
+
+
 class AddressBook:
     """The last known addresses of peers, by NodeId. Call `save` at shutdown. Without a ``path`` nothing is saved."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self._entries: dict[str, _Entry] = {}
+        self._cluster: _Cluster | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._changed = False
         if path is not None:
@@ -80,6 +92,19 @@ class AddressBook:
             self._schedule_save()
         return entry.address
 
+    def record_cluster(self, ticket: Ticket, hubs: Sequence[Ticket]) -> None:
+        """Record the further hubs of a ticket's cluster, in place of those known before."""
+        cluster = _Cluster(_digest(ticket), tuple(hubs)) if hubs else None
+        if cluster != self._cluster:
+            self._cluster = cluster
+            self._schedule_save()
+
+    def find_cluster(self, ticket: Ticket) -> tuple[Ticket, ...]:
+        """Return the further hubs that were recorded for this very ticket."""
+        if self._cluster is None or self._cluster.ticket_digest != _digest(ticket):
+            return ()
+        return self._cluster.hubs
+
     def set_pinned(self, node_id: str, pinned: bool) -> bool:
         """Set whether a peer is pinned, which makes the hub dial it again after a restart. Return whether the address
         book changed."""
@@ -100,9 +125,11 @@ class AddressBook:
             self._timer = None
         if self._path is None or not self._changed:
             return
-        content = orjson.dumps({"version": 1, "peers": [_row(entry) for entry in self._entries.values()]})
+        content = {"version": 1, "peers": [_row(entry) for entry in self._entries.values()]}
+        if (cluster := self._cluster) is not None:
+            content["cluster"] = {"ticket": cluster.ticket_digest, "hubs": [hub.place() for hub in cluster.hubs]}
         try:
-            write_atomically(self._path, content + b"\n", mode=0o600)
+            write_atomically(self._path, orjson.dumps(content) + b"\n", mode=0o600)
         except OSError as error:
             log.error("the address book %s cannot be written: %s", self._path, error.strerror)
             return
@@ -125,9 +152,11 @@ class AddressBook:
                 content, mode = file.read(MAX_FILE_BYTES + 1), stat.S_IMODE(os.fstat(file.fileno()).st_mode)
             if len(content) > MAX_FILE_BYTES:
                 raise ValueError(f"it is longer than {MAX_FILE_BYTES} bytes")
-            for row in _rows(orjson.loads(content)):
+            fields = orjson.loads(content)
+            for row in _rows(fields):
                 place = replace(Ticket.at(row), secret=_secret(row))
                 self._entries[place.node_id] = _Entry(place, pinned=row.get("kept") is True)
+            self._cluster = _read_cluster(fields)
             if system.shared_permissions(mode):
                 log.warning("others could read the address book %s (mode %04o), and the secrets in it", path, mode)
                 self._schedule_save()  # saving again restricts the file to its owner
@@ -175,6 +204,20 @@ def _rows(content: Any) -> list[dict[str, Any]]:
             raise ValueError(f"it has format version {version}, but this program reads only version 1")
         case _:
             raise ValueError(f"it is not an object with at most {MAX_PEERS} peers")
+
+
+def _read_cluster(content: Any) -> _Cluster | None:
+    match content:
+        case {"cluster": {"ticket": str(digest), "hubs": list(hubs)}}:
+            return _Cluster(digest, tuple(map(Ticket.at, hubs)))
+        case _:
+            return None
+
+
+def _digest(ticket: Ticket) -> str:
+    hubs = [hub.place() for hub in (ticket, *ticket.others)]
+    cluster_key = None if ticket.cluster is None else ticket.cluster.key
+    return hashlib.sha256(orjson.dumps([hubs, cluster_key])).hexdigest()
 
 
 def _secret(row: dict[str, Any]) -> str | None:

@@ -78,6 +78,21 @@ class KnownHubs:
         self._invite = ticket.secret
         self._may_shuffle |= ticket.cluster is not None
 
+    def recall_cluster(self) -> None:
+        """Add the hubs that the spoke knew before its restart. They are `unlisted` until the cluster names them."""
+        if self.ticket is None or self.ticket.is_pinned:
+            return
+        for hub in self._book.find_cluster(self.ticket):
+            if hub.node_id not in self._hubs and len(self._hubs) < MAX_HUBS:
+                self._hubs[hub.node_id] = hub
+                self.unlisted.append(hub.node_id)
+
+    def _record_cluster(self) -> None:
+        if self.ticket is not None and self._book.persistent:
+            left_out = {self.primary, *self.unlisted}
+            further = [hub for hub in self._hubs.values() if hub.node_id not in left_out]
+            self._book.record_cluster(self.ticket, further)
+
     def rewritten_ticket(self) -> Ticket | None:
         """Read the ticket file again, and return its ticket if that is not the spoke's."""
         if self.ticket_file is None:
@@ -201,6 +216,7 @@ class KnownHubs:
         """Stop dialling these hubs, until a list or a ticket names them again, unless no other would be left."""
         self._hubs = {node_id: one for node_id, one in self._hubs.items() if node_id not in node_ids} or self._hubs
         self.unlisted = [one for one in self.unlisted if one in self._hubs]
+        self._record_cluster()
 
     def on_registered(self, node_id: str, registration: Registration, seen: str | None) -> None:
         """Save a known hub's announced addresses in the address book, preceded by ``seen``, the address at which it
@@ -213,6 +229,7 @@ class KnownHubs:
         if node_id in self._hubs and (addrs or registration.relays or registration.hosts):
             with contextlib.suppress(TicketError):
                 self._book.record(Ticket(node_id, addrs, registration.relays, hosts=registration.hosts))
+        self._record_cluster()  # a hub that runs alone again announces no list
 
     def save(self) -> None:
         self._book.save()

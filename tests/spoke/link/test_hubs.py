@@ -21,6 +21,7 @@ from broker.protocol.messages import ClusterHubsMessage
 from broker.protocol.registration import Registration
 from broker.protocol.ticket import Ticket
 from broker.spoke.link.hubs import MAX_HUBS, KnownHubs
+from tests.hub.cluster.test_leaving import a_cluster
 from tests.rig import FAST, TIMEOUT, Pkarr, a_hub, spokes, until
 from tests.spoke.link.rig import hub_link, hub_message_handlers
 
@@ -140,6 +141,46 @@ async def test_a_spoke_finds_its_hub_by_its_address_book_alone(tmp_path: Path, d
         stale = replace(Ticket.decode(hub.ticket), addrs=(dead_address,))
         async with connect(stale, options=options, timeout=TIMEOUT) as spoke:
             assert spoke.hub_node_id == hub.node_id
+
+
+@pytest.mark.slow
+async def test_a_restarted_spoke_finds_a_hub_that_joined_after_its_ticket_was_made(tmp_path: Path) -> None:
+    options = replace(FAST, address_book=tmp_path / "peers.json")
+    async with a_cluster(tmp_path, 2) as cluster:
+        first, second = cluster.hubs
+        old_ticket = replace(Ticket.decode(first.ticket), others=())
+        async with connect(old_ticket, options=options, timeout=TIMEOUT) as spoke:
+            await spoke.call("hub.topics")
+        await cluster.stop(first)
+        for _ in range(2):
+            async with connect(old_ticket, options=options, timeout=TIMEOUT) as spoke:
+                assert spoke.hub_node_id == second.node_id
+
+
+@pytest.mark.parametrize("change", [None, "another ticket", "pinned", "removed", "alone again"])
+def test_a_remembered_hub_is_dialled_only_while_it_belongs_to_the_ticket(tmp_path: Path, change) -> None:
+    def boot(ticket):
+        hubs = KnownHubs(tmp_path / "peers.json")
+        hubs.set_ticket(ticket)
+        hubs.recall_cluster()
+        return hubs
+
+    ticket = Ticket(HUB, ("192.0.2.1:1",))
+    hubs = boot(ticket)
+    hubs.on_cluster_update([Ticket(OTHER, ("192.0.2.2:1",)).place()], HUB)
+    hubs.save()
+    hubs = boot(ticket)
+    match change:
+        case "another ticket":
+            ticket = Ticket(HUB, ("192.0.2.3:1",))
+        case "pinned":
+            ticket = Ticket.decode(f"{HUB}@192.0.2.1:1")
+        case "removed":
+            hubs.forget([OTHER])
+        case "alone again":
+            hubs.on_registered(HUB, Registration(), None)
+    hubs.save()
+    assert boot(ticket).dial_order() == ([HUB] if change else [HUB, OTHER])
 
 
 async def test_a_hub_that_moves_tells_its_spokes_and_they_follow_it(tmp_path: Path) -> None:
