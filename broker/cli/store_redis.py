@@ -119,6 +119,8 @@ def _report(moved: Moved | None, place: str, json: bool) -> None:
             _warn(f"readers will report {format_count(moved.damaged, 'damaged event')} as lost")
         if moved.loss:
             _warn(f"the store {moved.loss}, so earlier history is `unknown` until `broker group TICKET --accept-loss`")
+        if moved.is_cramped:
+            _warn("Redis has little room left: double its memory (maxmemory), or the hubs soon delete events and files")
     if json:
         print_json(facts | {"to": place})
     else:

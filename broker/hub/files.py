@@ -492,7 +492,8 @@ class FileSearch:
             others = self._store.size - (stored.size if stored else 0)
             room = max(room - others, int(room * FILES_SHARE))
         text = f"{retention.policies.describe(topic)}, and the whole store has room for {room} bytes"
-        text += " (store.bytes; the newest files of all topics share half of a full store)"
+        limit = retention.space_limit if retention.is_disk_short else "store.bytes"
+        text += f" ({limit}; the newest files of all topics share half of a full store)"
         return int(min(policy.bytes or math.inf, room)), policy.events, text
 
 

@@ -336,7 +336,8 @@ async def test_a_large_store_needs_the_memory_that_is_named_in_redis_and_little_
     server.client.config_set("maxmemory", f"{needed}mb")
     tracemalloc.start()
     try:
-        assert (await move(data, server.url)).events == 303
+        moved = await move(data, server.url)
+        assert (moved.events, moved.is_cramped) == (303, True)
         assert tracemalloc.get_traced_memory()[1] < 12_000_000
     finally:
         tracemalloc.stop()

@@ -28,6 +28,8 @@ ROW_OVERHEAD: Final = 700
 """Approximate bytes that Redis needs for a row beyond its events. With events of 316 bytes, 640 were measured."""
 ENTRY_OVERHEAD: Final = 256
 """Approximate bytes that Redis needs for a sequence, or for a record without its value."""
+HEADROOM: Final = 2
+"""The advised memory as a multiple of the needed. With less, the newest files may exceed their half of a full store."""
 
 OnProgress = Callable[[int, int], None]
 """Takes the number of events that are copied, and the number of all."""
@@ -39,6 +41,8 @@ class Moved(NamedTuple):
     events: int
     damaged: int
     loss: str
+    is_cramped: bool = False
+    """Whether Redis has less than the advised `HEADROOM`."""
 
 
 async def move_store(directory: Path, url: str, config: StoreConfig, on_progress: OnProgress) -> Moved | None:
@@ -59,14 +63,14 @@ async def move_store(directory: Path, url: str, config: StoreConfig, on_progress
             try:
                 if not target.progress.is_whole:
                     await _copy(source, log, target, on_progress)
-                await _check_room(target, 0)  # the first check had only an estimate
+                full_share = await _check_room(target, 0)  # the first check had only an estimate
                 # In the other order, a kill would leave two stores that both claim the whole history.
                 source.mark(target.progress.id)
                 await target.commit()
             except (StoreError, RedisFails) as error:
                 raise StoreError(f"{error}\nthe move is unfinished: run the command again") from None
             copied = target.progress.events
-            return Moved(copied, _count_events(log) - copied, target.progress.loss)
+            return Moved(copied, _count_events(log) - copied, target.progress.loss, HEADROOM * full_share > 1)
 
 
 def _convert(source: Source) -> Conversion:
@@ -122,13 +126,20 @@ def _estimate_bytes(source: Source) -> float:
     return content * ALLOCATION_FACTOR + overhead
 
 
-async def _check_room(target: Target, added: float) -> None:
-    """Raise StoreError if that many more bytes would fill Redis so far that the hubs delete events."""
+async def _check_room(target: Target, added: float) -> float:
+    """Return the share of Redis's usable memory that is full with that many more bytes.
+
+    Raises:
+        StoreError: Redis would be so full that the hubs delete events.
+    """
     memory = await target.memory()
     needed = (memory.used + added) / USABLE_SHARE
     if needed > memory.limit:
         raise StoreError(
             f"the store does not fit: {target.name} may use {memory.limit // 10**6:.0f} MB, "
-            f"and needs about {math.ceil(needed / 10**6)} MB\n"
-            "raise its maxmemory or its machine's memory, or first shrink the store by retention or `broker purge`"
+            f"and needs about {math.ceil(needed / 10**6)} MB for what is stored now\n"
+            f"raise its maxmemory or its machine's memory to {math.ceil(HEADROOM * needed / 10**6)} MB or more, "
+            "because hubs delete events and files from a full Redis; "
+            "or first shrink the store by retention or `broker purge`"
         )
+    return needed / memory.limit

@@ -25,7 +25,8 @@ ADVICE: Final[Mapping[Step | None, str]] = {
     ),
     "unavailable": (
         "the hub no longer has this file, so devices that lack it cannot get it. Send it again, or another one. "
-        "Unless it was purged, first raise the limit in topics.retention or store.bytes"
+        "Unless it was purged, first raise the limit in topics.retention or store.bytes, "
+        "or give the store more disk space or Redis a higher maxmemory"
     ),
 }
 """The cause and the remedy of the steps that wait for an operator. They hold no secrets, so everybody sees them."""
