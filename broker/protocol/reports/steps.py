@@ -107,6 +107,7 @@ def merge_details(rows: Sequence[Mapping[str, Any]], status: str) -> FileDetails
         return FileDetails("installed", 1.0, None, last_install.installed)
     # It does not matter that a hub which the device has left lacks the file.
     earlier = [one for one in found[:-1] if one.step != "unavailable"]
+    # "waiting" says only that one hub knows of no work on this file, and the status has overruled "installed".
     working = [one for one in (*earlier, found[-1]) if one.step not in ("waiting", "installed")]
     work = working[-1] if working else FileDetails("waiting")
     # The status is not "received", so a later receipt has undone this install, as after a fallback to old firmware.

@@ -452,7 +452,10 @@ class HubDialler:
         self._log_failure(findings)
 
     def _log_failure(self, findings: Sequence[DialFinding] = ()) -> None:
-        if not isinstance(failure := self._link.failure(), Closed) and self._logged.is_new(failure, findings):
+        failure = self._link.failure()
+        if failure is None or isinstance(failure, Closed):  # the spoke is connected, or tries no more
+            return
+        if self._logged.is_new(failure, findings):
             log.warning("not connected yet, still trying: %s", failure)
 
     def _cancel_dial(self, token: int) -> None:

@@ -62,13 +62,16 @@ class DialProgress(NamedTuple):
 
 
 class FailureLog:
-    """Decides which failed dials of one outage are logged: the first of each type, and each new cause."""
+    """Decides which failed dials of one outage are logged: the first of each type, and each new cause.
+
+    Failures of the ``known`` types are logged only if they name a cause.
+    """
 
     def __init__(self, known: Iterable[type[ConnectError]] = ()) -> None:
         self._seen: set[tuple[type, tuple[str, ...] | None]] = {(kind, None) for kind in known}
         self._latest: Exception | None = None
 
-    def is_new(self, failure: Exception | None, findings: Sequence[DialFinding] = ()) -> bool:
+    def is_new(self, failure: Exception, findings: Sequence[DialFinding] = ()) -> bool:
         """Record a failure with the findings behind it, and return whether to log it."""
         # Times, and the results of addresses, change from one dial to the next.
         lasting = (one for one in findings if one.fact is not Fact.UNANSWERED and one.fact not in ADDRESS_WORDING)
