@@ -194,10 +194,10 @@ class Admin:
             force: Also move spokes between hubs without a shared Redis, which makes their verdicts ``unknown``.
             progress: Called after each batch with the number of spokes moved, and an estimate of the total.
         Returns:
-            ``moved``: the number of moves. ``is_even``: whether the hubs that took part now have about equally many
-            spokes. ``hubs``: each hub's ``node_id``, ``name``, number of spokes ``before`` and now (``spokes``), those
-            ``staying`` by reason, and ``not_ready``, which is None or says why it was left out. ``unanswered``: the
-            ``node_id``, ``name`` and ``reason`` of each hub that did not answer.
+            ``moved``: the number of moves. ``is_even``: whether all hubs have answered, and the ready ones now have
+            about equally many spokes. ``hubs``: each hub's ``node_id``, ``name``, number of spokes ``before`` and now
+            (``spokes``), those ``staying`` by reason, and ``not_ready``, which is None or says why it was left out.
+            ``unanswered``: the ``node_id``, ``name`` and ``reason`` of each hub that did not answer.
         Raises:
             ValueError: ``rate`` is out of range.
         """
@@ -235,7 +235,7 @@ class _Rebalance:
         hubs = [self._describe(hub) for hub in sorted(state["hubs"], key=lambda hub: hub["name"])]
         return {
             "moved": self._moved,
-            "is_even": is_even(_counts(state)),
+            "is_even": is_even(_counts(state)) and not state["unanswered"],
             "hubs": hubs,
             "unanswered": state["unanswered"],
         }

@@ -66,9 +66,9 @@ async def _rebalance(common: ClientOptions, ticket: str, rate: int, force: bool)
     title = f"moved {format_count(result['moved'], 'spoke')}"
     await common.print_result({"event": "rebalanced", **result}, partial(table, title, columns, result["hubs"]))
     warn_unanswered(result["unanswered"], "it was left out")
-    if not result["is_even"]:
+    if not result["is_even"] and not result["unanswered"]:
         print_stderr(logging.WARNING, ["warning: the hubs are still uneven (docs/operate/cluster.md#spokes-that-stay)"])
-    return 0 if result["is_even"] and not result["unanswered"] else 1
+    return 0 if result["is_even"] else 1
 
 
 def _notes(hub: dict[str, Any]) -> str:

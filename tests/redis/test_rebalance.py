@@ -12,6 +12,7 @@ from broker import Spoke, Will, connect, keys
 from broker import _gossip_ext as ext
 from broker.admin import Admin
 from broker.errors import AccessDenied, OperationNotFound, ValidationFailed
+from broker.hub import cluster_queries
 from broker.hub.cluster import rebalancing
 from broker.hub.reports import coverage, handover
 from broker.protocol import balance
@@ -211,6 +212,17 @@ async def test_a_spoke_that_does_not_answer_holds_up_nobody_for_long(hubs, stack
     (stuck,) = await fleet(stack, own_ticket(full), 1)
     with not_reading(stuck):
         assert row_of(full, await rebalance(full))["staying"] == {"pinned": 1, "failed": 1}
+
+
+async def test_a_cluster_is_not_called_even_if_a_hub_does_not_answer(hubs, stack, monkeypatch):
+    full, empty = await hubs.cluster(2)
+    await fleet(stack, own_ticket(full), 2)
+    monkeypatch.setattr(cluster_queries, "QUERY_TIMEOUT", 0.1)
+    with monkeypatch.context() as muted:
+        muted.setattr(full.router.sessions, "queue", lambda *_: None)
+        result = await rebalance(empty)
+    assert [hub["node_id"] for hub in result["unanswered"]] == [full.node_id]
+    assert not result["is_even"]
 
 
 async def test_a_draining_hub_gets_no_spokes_and_two_runs_at_once_end_even(hubs, stack):
