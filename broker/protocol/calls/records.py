@@ -8,7 +8,18 @@ from typing import Any, Final, TypeAlias
 from broker.protocol.calls.balancing import Provider
 from broker.protocol.registration import Kind
 
-__all__ = ["HUB", "CallEnded", "CallPeer", "Effect", "Leg", "Peer", "RoutedCall", "SendHubError", "SendToPeer"]
+__all__ = [
+    "HUB",
+    "CallEnded",
+    "CallPeer",
+    "Effect",
+    "Leg",
+    "Peer",
+    "RoutedCall",
+    "SendHubError",
+    "SendToPeer",
+    "TargetedCall",
+]
 
 Peer: TypeAlias = int
 HUB: Final[Peer] = 0
@@ -137,6 +148,12 @@ class RoutedCall:
         if leg.spoke.link is not None:
             del leg.spoke.link.legs[leg.id]
         self.caller.outgoing_legs -= 1
+
+
+class TargetedCall(RoutedCall):
+    """A call that names its provider in ``target``, and so never goes to another spoke."""
+
+    __slots__ = ()
 
 
 class Leg:

@@ -24,8 +24,8 @@ Invariants:
 9. A leg to a provider at another hub (remote.py) goes over the link to that hub, and names the provider in ``to``.
    There the link is the caller, and the call goes to that provider or is returned, but never to a third hub. Only a
    returned call, which has not run, is sent to another provider.
-10. A call with a ``target`` (targets.py) goes to that spoke or fails, also if it is returned. The caller's hub finds
-    the spoke, so the provider's hub need not know the field.
+10. A call with a ``target`` (targets.py) goes to that spoke or fails. If it is returned, it follows the spoke to its
+    new hub. The caller's hub finds the spoke, so the provider's hub need not know the field.
 
 This project extends ``call.requested`` with ``timeoutMs``, ``all``, ``credit``, ``again``, ``headers``, ``target`` and
 ``stream`` (true: items until ``call.completed``, even from a query; false: only the first response, even from a
@@ -61,6 +61,7 @@ from broker.protocol.calls.records import (
     RoutedCall,
     SendHubError,
     SendToPeer,
+    TargetedCall,
 )
 from broker.protocol.calls.remote import OffersMessage, RemoteProviders
 from broker.protocol.calls.targets import Targets
@@ -286,7 +287,12 @@ class CallTable:
             self._remove_roll_call_leg(leg, now, effects)
             return effects
         call.returns += 1
-        spoke = None if "again" in request or call.returns > MAX_RETURNS else self._balancer.pick(call.operation)
+        if "again" in request or call.returns > MAX_RETURNS:
+            spoke = None
+        elif isinstance(call, TargetedCall):
+            spoke = self._targets.find_again(leg.spoke.node_id, call.operation)
+        else:
+            spoke = self._balancer.pick(call.operation)
         if (
             spoke is None
             or spoke.operations[call.operation].kind != call.kind
@@ -587,11 +593,10 @@ class CallTable:
         else:
             spokes = self._select_providers(operation, again, now)
         kind = spokes[0].operations[operation].kind if spokes else "query"
-        call = RoutedCall(caller, request_id, operation, kind, now, is_roll_call, stream)
+        record = TargetedCall if has_target else RoutedCall
+        call = record(caller, request_id, operation, kind, now, is_roll_call, stream)
         if unreachable:
             call.missing = unreachable
-        if has_target:
-            call.returns = MAX_RETURNS  # so that it never goes to another provider
         request = {"requestId": "", "operationId": operation, "input": detail.get("input"), "identity": identity}
         window = 0
         if kind == "subscription":

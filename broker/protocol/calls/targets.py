@@ -59,6 +59,12 @@ class Targets:
     def connections_of(self, node_id: str) -> tuple[CallPeer, ...]:
         return self._by_key.get(node_id, ())
 
+    def find_again(self, node_id: str, operation: str) -> CallPeer | None:
+        """Return the connection that gets a returned call, whose target may have moved to another hub."""
+        present = [one for one in self.connections_of(node_id) if one.liveness is not Liveness.ABSENT]
+        offering = [one for one in present if operation in one.operations]
+        return min(reversed(offering), key=lambda one: one.liveness, default=None)
+
     def find(self, caller: Peer, request: dict[str, Any], *, knows_all_hubs: bool) -> CallPeer:
         """Return the connection that gets a ``call.requested`` with a ``target``, or raise CallRefused."""
         operation = request["operationId"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from broker.protocol.calls.remote import OffersMessage
 from broker.protocol.liveness import Liveness
 from tests.protocol.calls.rig import ANN, BOB, CARL, TableRig, code_of, offering
 from tests.protocol.calls.test_remote_providers import LINK, messages, with_link
@@ -39,10 +40,21 @@ def test_a_spoke_that_registers_again_gives_up_its_former_name():
     assert code_of(rig.request(ANN, "2", "get", target="robert"))[1] == {"reason": "not_offered", "retryable": False}
 
 
+def test_a_returned_call_follows_its_target_to_another_hub():
+    rig = with_link(TableRig(), id=FAR, name="k1")
+    (sent,) = rig.request(ANN, "1", "get", target="k1")
+    rig.join(BOB, "get")
+    rig.table.register(CARL, FAR, "k1", offering("get"))
+    rig.table.on_offers(LINK, OffersMessage(spoke=7, id=FAR, name="k1"), rig.now)
+    assert messages(rig.table.on_returned(LINK, sent.detail, rig.now)) == [(CARL, "call.requested")]
+
+
 def test_a_returned_call_does_not_go_to_another_provider():
     rig = with_link(TableRig(), name="k1")
     rig.join(BOB, "get")
     (sent,) = rig.request(ANN, "1", "get", target="k1")
+    rig.table.on_offers(LINK, OffersMessage(spoke=7, gone=True), rig.now)
+    rig.table.register(CARL, "id-carl", "k1", offering("get"))
     assert code_of(rig.table.on_returned(LINK, sent.detail, rig.now)) == ("EXECUTION_ERROR", {"retryable": True})
     assert rig.empty()
 
