@@ -3,6 +3,9 @@
 The two connections overlap. The spoke registers at the new hub while it still works at the old one, and switches in one
 step when the new hub has answered. So no call finds it without a hub, and its operations always have a provider. The
 old connection then only finishes its calls.
+
+The spoke offers its operations at the new hub only after the switch. So no call is sent over a connection that may yet
+be given up.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from broker.protocol.wire import BINARY_PACKET_MARK, LEAVING, CloseCode
 from broker.spoke.calls.client import CallClient
 from broker.spoke.calls.server import CallServer
 from broker.spoke.component import Component, Control
+from broker.spoke.direct.manager import DirectManager
 from broker.spoke.link.link import Link
 
 __all__ = ["HubMover"]
@@ -28,9 +32,12 @@ __all__ = ["HubMover"]
 log = logging.getLogger("broker.spoke")
 
 ATTEMPT_TIMEOUT: Final = 4.0
-"""Seconds that one hub has to accept a moving spoke before the next is tried. A drain lasts 10 s by default."""
+"""Seconds for the dial of one hub, and again for its answer, before the next is tried. A default drain lasts 10 s."""
+LAST_ANSWER_TIMEOUT: Final = 20.0
+"""Seconds for the answer when no other hub is left to try. A rebalance waits 25 s for a spoke."""
 MAX_ATTEMPT_TIMEOUT: Final = 32.0
-"""Seconds up to which that time doubles when a hub that cannot store asks again, so that a slow link gets through."""
+"""Seconds up to which `ATTEMPT_TIMEOUT` doubles, so that a slow link gets through: when a URL has been slow, and when
+a hub that cannot store asks again."""
 URL_ATTEMPTS: Final = 5
 """How often a URL is dialled in the hope that a load balancer picks another hub."""
 CONFIRM_TIMEOUT: Final = 1.0
@@ -39,7 +46,7 @@ HANDOVER_DELAY: Final = 0.5
 """Seconds for which a spoke offers its operations at both hubs, so that every hub learns of the new offer before the
 old one ends."""
 PING_TIMEOUT: Final = 10.0
-"""Seconds that the former hub has to confirm what the spoke has sent."""
+"""Seconds that a hub has to confirm what the spoke has sent."""
 POLL_INTERVAL: Final = 0.05
 """Seconds between checks whether the calls on the connection have ended."""
 
@@ -50,6 +57,7 @@ class MovingSpoke(Protocol):
     link: Link
     calls: CallClient
     answers: CallServer
+    directs: DirectManager
     controls: dict[str, Control]
 
     def registration(self, *, offering: bool = True) -> dict[str, Any]: ...
@@ -97,11 +105,17 @@ class HubMover(Component):
         """Try the hubs until one accepts the spoke, which cancels this task. If none does, tell the present hub not to
         wait."""
         timeout = self._retry_timeout if notice.needs_store else ATTEMPT_TIMEOUT
-        for ticket in self._tickets(notice.hubs):
+        tickets = self._tickets(notice.hubs)
+        while tickets:
+            ticket = tickets.pop(0)
+            answer_timeout = timeout if tickets else max(timeout, LAST_ANSWER_TIMEOUT)
             attempt = _Attempt(self._spoke, notice, self._former)
+            began = self._link.clock.monotonic()
             with suppress(TimeoutError, ValueError, Closed):
-                async with asyncio.timeout(timeout):
-                    await attempt.run(ticket, timeout)
+                await attempt.run(ticket, timeout, answer_timeout)
+            was_slow = self._link.clock.monotonic() - began > timeout / 2
+            if ticket.url and was_slow:
+                timeout = min(2 * timeout, MAX_ATTEMPT_TIMEOUT)
         self._retry_timeout = min(2 * timeout, MAX_ATTEMPT_TIMEOUT)
         log.info("hub %s sends its spokes away, but this one has reached no other hub", self._link.hub_node_id[:10])
         self._link.control(LEAVING, {})
@@ -130,17 +144,21 @@ class _Attempt:
         self._conn: int | None = None
         self._node_id = ""
         self._registration: dict[str, Any] = {}
+        self._dialled = asyncio.Event()
         self._failed = asyncio.Event()
 
-    async def run(self, ticket: Ticket, timeout: float) -> None:
-        """Return when the attempt has failed. A success cancels the calling task."""
+    async def run(self, ticket: Ticket, dial_timeout: float, answer_timeout: float) -> None:
+        """Return or raise TimeoutError when the attempt has failed. A success cancels the calling task."""
         link = self._link
         connections = self._link.peer_connections
         token = connections.expect(self)
         try:
             # A search for the right address would replace the socket, and so end the present connection.
-            link.connector.dial(token, ticket, timeout, search=False, hub_link=True)
-            await self._failed.wait()
+            link.connector.dial(token, ticket, dial_timeout, search=False, hub_link=True)
+            async with asyncio.timeout(dial_timeout):
+                await self._dialled.wait()
+            async with asyncio.timeout(answer_timeout):
+                await self._failed.wait()
         finally:
             if link.connector.cancel(token):
                 connections.on_dial_failed(token, "closed", None, "given up")
@@ -153,11 +171,12 @@ class _Attempt:
         link = self._link
         self._conn = conn
         self._node_id = node_id
+        self._dialled.set()
         if node_id not in self._notice.hubs:
             self._failed.set()
             return
         link.expect_hub(conn)
-        self._registration = self._spoke.registration()
+        self._registration = self._spoke.registration(offering=False)
         invite = link.hubs.invite_for(node_id)
         detail = self._registration if invite is None else {**self._registration, "invite": invite}
         link.peer_connections.send(conn, [encode("hub.register", {**detail, "needsStore": self._notice.needs_store})])
@@ -186,6 +205,7 @@ class _Attempt:
         self._failed.set()
 
     def on_dial_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
+        self._dialled.set()
         self._failed.set()
 
 
@@ -231,6 +251,8 @@ class _FormerHub:
         self.on_closed(self._sender.conn, code, reason, False)
 
     async def _finish(self) -> None:
+        if self._link.up:  # the new hub must have the operations before this one loses them
+            await asyncio.wait([self._spoke.directs.ping_hub()], timeout=PING_TIMEOUT)
         await asyncio.sleep(HANDOVER_DELAY)
         with suppress(TimeoutError):
             async with asyncio.timeout(PING_TIMEOUT):

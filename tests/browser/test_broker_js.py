@@ -14,6 +14,7 @@ from playwright.async_api import Error
 from broker.errors import CallError
 from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
 from tests.docs.blocks import parse
+from tests.hub.cluster.rig import hold_greetings, send_away
 from tests.hub.cluster.test_leaving import a_cluster, a_load_balancer
 from tests.rig import MetricValues, a_hub, conn_of, cut, details, serving, spokes, take, until
 from tests.spoke.test_headers import HEADERS, echo, echoes
@@ -380,6 +381,30 @@ async def test_a_call_goes_only_to_the_named_spoke(page, site):
         assert await run(page, code) == ["k1", "unknown", "TypeError", "TypeError"]
 
 
+async def test_no_call_takes_a_socket_that_a_moving_page_may_give_up(
+    page, site, tmp_path, unused_tcp_port, monkeypatch
+):
+    web = {"origins": [site, f"http://127.0.0.1:{unused_tcp_port}"]}
+    async with a_cluster(tmp_path, 2, http="127.0.0.1:0", web=web) as cluster:
+        old, new = cluster.hubs
+        async with a_load_balancer(unused_tcp_port, chain([old], repeat(new))), serving(new.ticket, "python") as python:
+            await page.goto(f"{site}/app")
+            code = """window.hub = await (await import("/broker.js")).connect(given);
+                hub.operation("quick", () => "quick");
+                return hub.nodeId;"""
+            node_id = await run(page, code, f"ws://127.0.0.1:{unused_tcp_port}/ws")
+            await until(lambda: new.router.calls.count_providers("quick"))
+            held = hold_greetings(monkeypatch, new)
+            send_away(old, node_id, new)
+            await until(lambda: held)
+            assert await python.call("quick", to=node_id) == "quick"
+            await until(lambda: len(held) == 2)  # the first attempt has timed out
+            held.pop()()
+            await until(lambda: not old.router.sessions.open_peers(node_id))
+            assert await python.call("quick", to=node_id) == "quick"
+            await run(page, "hub.close()")
+
+
 async def test_a_page_moves_before_its_hub_stops_and_its_calls_finish(page, site, tmp_path, unused_tcp_port):
     started, release = asyncio.Event(), asyncio.Event()
 
@@ -412,7 +437,7 @@ async def test_a_page_moves_before_its_hub_stops_and_its_calls_finish(page, site
 
             stopping = asyncio.create_task(cluster.stop(old))
             await wait_for_value(page, "hub.hubId", new.node_id)
-            await until(lambda: new.router.calls.count_providers("quick") == 1)  # withdrawn at the old hub
+            await until(lambda: new.router.calls.local_candidates("quick"))  # withdrawn at the old hub
             assert await python.call("quick") == "quick"
             await run(page, "await hub.publish('t.b', 2)")
             assert not stopping.done()

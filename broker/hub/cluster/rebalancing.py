@@ -39,7 +39,7 @@ __all__ = ["Rebalancer"]
 log = logging.getLogger("broker.hub")
 
 MOVE_TIMEOUT: Final = 25.0
-"""Seconds after which a spoke that has not answered counts as staying. One with a URL may dial five times for 4 s."""
+"""Seconds after which a spoke that has not answered counts as staying. It dials for 4 s and then waits for 20 s."""
 NEEDS_SHARED_LOG: Final = (
     "these hubs share no log in Redis, so the verdicts of each spoke that moves would become unknown; "
     "to accept that, add --force (force=True in Python)"

@@ -162,6 +162,10 @@ class Introductions(Component):
         callee = found[-1]
         if callee.node_id == caller:
             raise self._count_refusal("itself", ValidationFailed("a spoke cannot connect directly to itself"))
+        offers_elsewhere = any(one.is_remote and one.operations for one in self._calls.connections_of(callee.node_id))
+        if offers_elsewhere and not callee.registration.operations:  # a denial would end the caller's renewals
+            reason = f"{callee.name} is moving between hubs"
+            raise self._count_refusal("not_here", ExecutionFailed(reason, retryable=True))
         if DIRECT not in callee.registration.capabilities:
             reason = f"{callee.name} does not accept direct connections; calls to it go through the hub"
             raise self._count_refusal("takes_none", AccessDenied(reason))

@@ -25,6 +25,25 @@ def hold_pings(monkeypatch):
     return held
 
 
+def hold_greetings(monkeypatch, hub):
+    """Let a hub accept registrations without answering, as on a slow line. Return a list like `hold_pings`."""
+    held, send = [], hub.router.registrations._send_registration
+
+    def answer(*arguments):
+        send(*arguments)
+        hub.router.flush_all()
+
+    monkeypatch.setattr(hub.router.registrations, "_send_registration", lambda *all: held.append(partial(answer, *all)))
+    return held
+
+
+def send_away(hub, node_id, target):
+    """Tell a spoke to move to another hub, as a rebalance does."""
+    [peer] = hub.router.sessions.open_peers(node_id)
+    hub.router.sessions.send(peer, "hub.leaving", {"hubs": [target.node_id]})
+    hub.router.flush_all()
+
+
 def knows_hub(spoke, hub):
     """Return whether a spoke has a hub's address, and so can fail over to it."""
     return hub.node_id in spoke._link.hubs

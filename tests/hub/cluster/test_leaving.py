@@ -14,11 +14,12 @@ from typing import Any
 import pytest
 
 from broker import Hub, Spoke, SpokeOptions, Will, connect
-from broker.errors import HubAway, OperationNotFound, ValidationFailed
+from broker.errors import ExecutionFailed, HubAway, OperationNotFound, ValidationFailed
 from broker.hub.spokes import registrations
 from broker.protocol.calls.remote import CLUSTER_CALLS
 from broker.protocol.exchange.messages import wrap_binary
-from tests.hub.cluster.rig import dial, hold_pings, invite_ticket
+from broker.spoke import moving
+from tests.hub.cluster.rig import dial, hold_greetings, hold_pings, invite_ticket, send_away
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, details, serving, take, until
 
 THROUGH_HUB = replace(FAST, direct=False)
@@ -121,6 +122,49 @@ async def test_no_call_to_a_sole_provider_fails_while_two_hubs_stop_in_turn(
                 assert await cluster.stop(hub) == NOTHING_LEFT
             is_over = True
         assert sorted(ran) == list(range(next(numbers)))
+
+
+async def echo(text: str) -> str:
+    return text
+
+
+async def test_no_call_takes_a_connection_that_a_moving_spoke_may_give_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with a_cluster(tmp_path, 2) as cluster:
+        old, new = cluster.hubs
+        async with serving(old.ticket, "service", echo=echo) as service, connect(new.ticket) as caller:
+            await wait_for_operation(caller, "echo")
+            held = hold_greetings(monkeypatch, new)
+            for attempts in (1, 2):  # the second notice ends the first attempt
+                send_away(old, service.node_id, new)
+                await until(lambda attempts=attempts: len(held) == attempts)
+                assert await caller.call("echo", {"text": "x"}, to="service", timeout=TIMEOUT) == "x"
+            with pytest.raises(ExecutionFailed, match="moving between hubs") as raised:
+                await caller.direct("service")
+            assert raised.value.retryable
+
+
+@pytest.mark.slow
+async def test_a_spoke_waits_for_a_slow_hub_and_withdraws_only_when_that_has_its_operations(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(moving, "ATTEMPT_TIMEOUT", 1.0)
+    monkeypatch.setattr(moving, "HANDOVER_DELAY", 0)
+    pings = hold_pings(monkeypatch)
+    async with a_cluster(tmp_path, 2) as cluster:
+        old, new = cluster.hubs
+        async with serving(old.ticket, "service", echo=echo) as service:
+            held = hold_greetings(monkeypatch, new)
+            send_away(old, service.node_id, new)
+            await until(lambda: held)
+            await asyncio.sleep(1.2 * moving.ATTEMPT_TIMEOUT)
+            held.pop()()
+            await until(lambda: pings and old.router.calls.count_providers("echo") == 2)
+            assert service.hub_node_id == new.node_id
+            pings.pop()()
+            new.router.flush_all()
+            await until(lambda: old.router.calls.count_providers("echo") == 1)
 
 
 async def test_a_late_dial_between_two_hubs_fails_no_call(tmp_path: Path) -> None:

@@ -28,7 +28,8 @@ const EXPLAIN_TIMEOUT = 3e3; // milliseconds in which the hub must say why it re
 const UNEXPLAINED_ATTEMPTS = 4; // how often a first connection may fail although the hub says that it would accept it
 const HEAD_TIMEOUT = 10e3; // milliseconds for which events wait for the hub to say where each topic continues
 const MOVE_ATTEMPTS = 5; // how often the URL is dialled in the hope that a load balancer picks another hub
-const MOVE_TIMEOUT = 4e3; // milliseconds that each of those attempts may take
+const MOVE_TIMEOUT = 4e3; // milliseconds for such a dial, and again for the login; doubled after each timeout
+const OFFERED_PING = 0; // the number of the ping whose answer shows that the new hub has the page's operations
 const HANDOVER_DELAY = 500; // milliseconds for which a page that has moved offers its operations at both hubs
 const SETTLE_TIMEOUT = 5e3; // milliseconds for which settle() waits by default
 const TIMEOUT = 30e3; // milliseconds; for calls and acknowledgements, and the longest reconnect delay
@@ -625,6 +626,7 @@ class Hub extends EventTarget {
   #resuming = new Set(); #resumeDeadline = 0; // the topics whose topic.head the hub has not answered
   #subscriptions = new Set(); #logSubscriptions = new Set(); #lifetime = new AbortController();
   #conditions = new Set(); // a check for each wait of link.until
+  #onOffered; // starts the handover at the hub that was left last, unless that has begun
   #endMove; // gives up the attempt to move to another hub, if there is one
   #formerHubs = new Set(); #movedCalls = new Map(); // what ends each connection to a hub that was left; its socket by request id
   #endpoint = 0; #unexplained = 0; #startedAt = Date.now(); // of the search for the first connection
@@ -894,22 +896,31 @@ class Hub extends EventTarget {
     return Object.assign(socket, { onmessage: ({ data }) => onMessage(this.#link.parse(data), data), onclose, onerror });
   }
   // Answer hub.leaving as broker/spoke/moving.py does: register at one of `hubs`, and switch when that has answered.
-  #move({ hubs = [], needsStore }, attempts = MOVE_ATTEMPTS) {
+  #move({ hubs = [], needsStore }, attempts = MOVE_ATTEMPTS, timeout = MOVE_TIMEOUT) {
     if (!attempts) return this.#send("hub.leaving", {});
     const socket = this.#route.open(this.#endpoint, hubs);
-    const retry = () => { this.#endMove(); this.#move({ hubs, needsStore }, attempts - 1); }, timer = setTimeout(retry, MOVE_TIMEOUT);
+    const retry = (next = timeout) => { this.#endMove(); this.#move({ hubs, needsStore }, attempts - 1, next); };
+    const startTimer = () => setTimeout(() => retry(Math.min(2 * timeout, LOGIN_TIMEOUT)), timeout);
+    let timer = startTimer();
     const finish = () => { clearTimeout(timer); this.#endMove = null; };
     this.#endMove = () => { finish(); hangUp(socket); };
     let hubId;
     this.#attach(socket, ({ type, detail }) => {
-      if (type === "hub.challenge") return hubs.includes(hubId = detail.hub) ? this.#login(detail, socket, needsStore) : retry();
+      if (type === "hub.challenge") {
+        hubId = detail.hub;
+        if (!hubs.includes(hubId)) return retry();
+        clearTimeout(timer);
+        timer = startTimer();
+        return this.#login(detail, socket, { needsStore, operations: [] }); // no call may use a socket that can still be given up
+      }
       if (type !== "hub.register") return;
       finish();
       this.#finishCalls(this.#socket);
       this.#use(socket);
       [this.hubId, this.#waitingSince] = [hubId, null];
       this.#onConnect(detail);
-    }, retry);
+      this.#send("hub.ping", { n: OFFERED_PING });
+    }, () => retry());
   }
   // Withdraw the operations at the hub that is being left, and close its socket when the calls on it have ended.
   #finishCalls(socket) {
@@ -919,10 +930,18 @@ class Hub extends EventTarget {
     for (const queue of this.#calls.values()) { // this stream never ends, and would hold the hub up
       if (queue.operationId === "hub.watch") queue.end(retryable("the hub is stopping; the page has moved to another"));
     }
-    let timer = setTimeout(() => {
+    const withdraw = () => {
       this.#write(this.#encode("hub.register", { ...this.#registration(), operations: [] }), socket);
       ping(-1); // after its answer no further call arrives
-    }, HANDOVER_DELAY);
+    };
+    const handOver = () => {
+      this.#onOffered = null;
+      clearTimeout(timer);
+      if (this.#formerHubs.has(end)) timer = setTimeout(withdraw, HANDOVER_DELAY);
+    };
+    this.#onOffered?.();
+    this.#onOffered = handOver;
+    let timer = setTimeout(handOver, PING_TIMEOUT);
     const awaitCalls = () => {
       if (own().some(id => this.#calls.has(id) || this.#runningHandlers.has(id))) timer = setTimeout(awaitCalls, 50);
       else ping(-2); // its answer shows that the last results have arrived
@@ -975,11 +994,11 @@ class Hub extends EventTarget {
     if (this.#options.receipts) capabilities.push("reports/1");
     return { name: this.#options.name, operations: [...this.#operations.values()], capabilities, release: RELEASE };
   }
-  async #login({ nonce }, socket, needsStore) {
+  async #login({ nonce }, socket, fields) {
     const { host } = this.#route, { token, invite } = this.#options;
     const text = utf8(`iroh-broker websocket v1\0${nonce}${host}`);
     const login = host && (token ? { token } : { id: this.nodeId, host, signature: hex(await crypto.subtle.sign("Ed25519", this.#key, text)) });
-    this.#write(this.#encode("hub.register", { ...this.#registration(), login, invite, needsStore }), socket);
+    this.#write(this.#encode("hub.register", { ...this.#registration(), login, invite, ...fields }), socket);
   }
   #onConnect({ maxFrameBytes, capabilities }) {
     const hasMoved = this.state === "open";
@@ -1013,6 +1032,7 @@ class Hub extends EventTarget {
     const error = () => failure(detail.code, detail.message, detail.details);
     switch (type) {
       case "hub.register": return this.state === "open" || this.#onConnect(detail);
+      case "hub.pong": return detail.n === OFFERED_PING && this.#onOffered?.();
       case "hub.leaving": this.#endMove?.(); return this.#move(detail);
       case "call.requested": return this.#runHandler(detail);
       case "call.responded": return call?.push(detail.output);
