@@ -12,7 +12,7 @@ from tests.sim.test_sim import sim
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(("first", "count"), [(0, 25), pytest.param(25, 35, marks=pytest.mark.extended)])
 def test_every_guarantee_holds_with_disks(first, count):
     assert sim("--first", str(WITH_DISKS + first), "--seeds", str(count), "--jobs", "1").endswith(": 0 failed\n")

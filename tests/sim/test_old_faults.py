@@ -58,6 +58,7 @@ CRASHES = {"an_ended_subscription_resumes_after_its_pause": "KeyError: "}
 """Bugs whose symptom is an exception in the spoke, rather than a `Failure` from the checker."""
 
 
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", FOUND)
 def test_an_old_fault_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     FOUND[name](monkeypatch)
