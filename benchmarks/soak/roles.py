@@ -97,7 +97,8 @@ async def hub(job: dict[str, Any], lines: WorkerIO) -> None:
     async def on_request(request: dict[str, Any]) -> dict[str, Any]:
         return measure_memory(request["types"])
 
-    config = HubConfig.model_validate({"open": True, "http": "127.0.0.1:0", "data": job["data"], "topics": LIMITS})
+    limits = {"topics": LIMITS, "web": {"connections_per_address": 10_000}}  # the fillers are all on loopback
+    config = HubConfig.model_validate({"open": True, "http": "127.0.0.1:0", "data": job["data"]} | limits)
     async with Hub(config) as running:
         await lines.serve(on_request, ticket=str(running.ticket), url=running.url)
 
