@@ -12,7 +12,9 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from broker import Event, Spoke, SpokeOptions, connect
+from broker.admin import Admin
 from broker.errors import BrokerError, CallError, ConnectError
+from broker.hub.cluster.secret import ClusterSecret
 from tests.faults.storm.cluster.servers import MAXMEMORY, Cluster, Hub
 from tests.faults.storm.publisher import pause
 from tests.faults.storm.records import Record
@@ -196,11 +198,14 @@ class Fleet:
             return receipts.complete
         return False
 
-    async def finish(self) -> None:
+    async def finish(self, *, may_have_lost: bool) -> None:
         """Bring the devices back, and wait until the receipts of a new broadcast are complete."""
         self._clients.record("devices return")
         for topic, key in self._keys.items():
             await self._subscribe(await self._clients.connect(topic, secret=key), topic)
+        if may_have_lost:  # subscribers may be lost too, so receipts are partial until an administrator accepts that
+            admin_key = ClusterSecret(self._clients.cluster.secret).admin_key()
+            await Admin(await self._clients.connect("admin", secret=admin_key)).accept_loss()
         await self._broadcast()
         for topic in self._keys:
             while not await self._ask(topic):  # noqa: ASYNC110 - each answer is recorded

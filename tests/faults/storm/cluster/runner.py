@@ -62,7 +62,7 @@ class Storm:
             async with clients.deadline("a replay of the crowded topic"):
                 await Crowd(clients).read()
         async with clients.deadline("complete receipts"):
-            await self._fleet.finish()
+            await self._fleet.finish(may_have_lost=any(one.may_lose for one in self._plan.rounds))
 
     async def _round(self, plan: Round) -> None:
         clients, cluster = self._clients, self._cluster

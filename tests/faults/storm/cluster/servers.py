@@ -194,7 +194,8 @@ class Cluster:
         )
 
     def _hub_config(self) -> dict[str, str]:
-        config = {"cluster_secret": secrets.token_hex(32), "store_engine": f"redis://{FLOATING}:{PORT}"}
+        self.secret = secrets.token_bytes(32)
+        config = {"cluster_secret": self.secret.hex(), "store_engine": f"redis://{FLOATING}:{PORT}"}
         if self._plan.setup in ("sentinel", "all-replicas"):
             config["store_engine"] = f"redis+sentinel://{','.join(f'{one.host}:{PORT}' for one in self.sentinels)}/main"
         if self._plan.setup == "all-replicas":
