@@ -492,8 +492,7 @@ class FileSearch:
             others = self._store.size - (stored.size if stored else 0)
             room = max(room - others, int(room * FILES_SHARE))
         text = f"{retention.policies.describe(topic)}, and the whole store has room for {room} bytes"
-        limit = retention.space_limit if retention.is_disk_short else "store.bytes"
-        text += f" ({limit}; the newest files of all topics share half of a full store)"
+        text += f" ({retention.limit_name}; the newest files of all topics share half of a full store)"
         return int(min(policy.bytes or math.inf, room)), policy.events, text
 
 

@@ -159,7 +159,7 @@ class Retention:
         """The bytes of stored events at which Redis reaches its ``maxmemory``, by the last measurement."""
         self.can_block = policies.has_protection
         """Whether there is a limit at which publishers must wait."""
-        self.space_limit = "the disk (store.free_bytes)"
+        self._space_limit = "the disk (store.free_bytes)"
         """The name, for messages, of the limit that the store has reached while `is_disk_short`."""
         self._shortened = set(policies.shortened)
         """The topics whose retention policy may have become stricter at this start, until each has been trimmed to it.
@@ -237,7 +237,7 @@ class Retention:
         self.capacity = memory.capacity(stored=self._engine_bytes, max_bytes=self._max_bytes, topics=topics)
         self._full_at = self._engine_bytes + memory.limit - memory.used
         self.can_block = self.policies.has_protection or memory.limit < math.inf
-        self.space_limit = "Redis's memory (maxmemory)"
+        self._space_limit = "Redis's memory (maxmemory)"
         if self.is_active and self.is_disk_short and self._find_shortage(self._store.size):
             self.wake(URGENT_INTERVAL if self._is_urgent or self._protected_excess() > 0 else None)
 
@@ -322,6 +322,11 @@ class Retention:
     def is_disk_short(self) -> bool:
         """Whether the store's capacity is set by the engine's free space rather than by ``store.bytes``."""
         return self.capacity < self._max_bytes
+
+    @property
+    def limit_name(self) -> str:
+        """The name, for messages, of the limit that sets the store's capacity."""
+        return self._space_limit if self.is_disk_short else "store.bytes"
 
     @property
     def _is_urgent(self) -> bool:

@@ -197,8 +197,7 @@ class Holding(Component, Collector):
         retention = self._retention
         consumption = self._retention.consumption
         if consumption.protected_bytes >= retention.protected_limit:
-            setting = retention.space_limit if retention.is_disk_short else "store.bytes"
-            return f"such topics fill their share of {setting}, {retention.protected_limit} bytes"
+            return f"such topics fill their share of {retention.limit_name}, {retention.protected_limit} bytes"
         if topic not in consumption.protected:
             max_topics = self._store.limits.most_topics
             is_full = len(consumption.protected) >= max_topics and not consumption.find_finished(protected=True)
