@@ -13,6 +13,7 @@ from broker.hub.exchange import makers
 from broker.hub.exchange.patches import Patcher
 from broker.hub.files import FileSearch
 from broker.runtime.tasks import cancel_and_wait
+from broker.spoke.files import fetcher
 from broker.spoke.files.patching import Patching
 from broker.spoke.files.share import Share
 from tests.cli.processes import Running
@@ -20,7 +21,7 @@ from tests.hub.test_patch_makers import scale_down
 from tests.releases import environment, peers, since
 from tests.rig import FAST, TIMEOUT, MetricValues, until
 from tests.spoke.test_exchange import CHANGED, DATA, Fleet, a_fleet, withheld  # noqa: F401
-from tests.spoke.test_files import STEP, TOPIC, content, pieces
+from tests.spoke.test_files import STEP, TOPIC, content, pieces, publish
 
 
 @pytest.fixture
@@ -119,6 +120,55 @@ async def test_on_any_doubt_about_a_patch_the_whole_file_comes(fleet, monkeypatc
     device = await fleet.add(DATA)
     await fleet.until_installed(new)
     assert (fleet.sent(), bool(fleet.sent("patch"))) == (105, why in ("wrong result", "base changed"))
+
+
+@pytest.mark.slow
+async def test_a_receiver_that_replaces_the_base_of_a_patch_gets_another_patch(fleet, monkeypatch, caplog):
+    """Two sends overlap. The receiver installs the first file while it applies the patch for the second."""
+    later = CHANGED + content(3, 5_000)
+    answers = []
+    patchings = []
+    list_files = fetcher.list_files
+    step = Patching.step
+
+    async def hold_answer(*arguments):
+        files = await list_files(*arguments)
+        answers.append(release := asyncio.Event())
+        await release.wait()
+        return files
+
+    def stall_the_second(patching):
+        if patching not in patchings:
+            patchings.append(patching)
+        is_stalled = patching is not patchings[0] and device.has(DATA)
+        return None if is_stalled else step(patching)
+
+    def bases_asked_for():
+        return [one.args[2].base for one in joins.call_args_list if one.args[2].base]
+
+    with patch.object(Share, "__init__", autospec=True, side_effect=Share.__init__) as joins:
+        async with connect(fleet.hub.ticket, options=FAST) as rival:
+            await fleet.send(DATA)
+            await fleet.send(CHANGED, slice(-1))
+            await publish(rival, pieces(later)[:-1])
+            device = await fleet.add(DATA)
+            await until(lambda: len(bases_asked_for()) == 2)
+
+            monkeypatch.setattr(fetcher, "list_files", hold_answer)
+            monkeypatch.setattr(Patching, "step", stall_the_second)
+            await fleet.send(CHANGED, slice(-1, None))
+            await until(lambda: answers and patchings)
+            await publish(rival, pieces(later)[-1:])
+            await until(lambda: len(patchings) == 2)
+
+            answers.pop().set()
+            await until(lambda: answers and len(bases_asked_for()) > 2)
+            monkeypatch.setattr(fetcher, "list_files", list_files)
+            answers.pop().set()
+            await fleet.until_installed(later)
+    assert "does not give the right file" not in caplog.text
+    assert len(bases_asked_for()) == 3, "it does not ask for the file that it has replaced"
+    assert fleet.sent() == 0
 
 
 @pytest.mark.slow

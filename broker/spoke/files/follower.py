@@ -229,6 +229,10 @@ class Follower:
         for key in [key for key, share in self._shares.items() if share.join.transfer.sha256 not in hashes]:
             self._leave(key)
 
+    def unwant(self, sha256: str) -> None:
+        """Stop wanting a file, unless a later `want` names it."""
+        self._wanted = [one for one in self._wanted if one.sha256 != sha256]
+
     def want(self, transfers: list[Transfer]) -> None:
         """Fetch these files, and offer those that are whole to neighbours. Of equal ones, the last counts."""
         self._wanted = list({one.sha256: one for one in transfers}.values()) if self.is_active else []
@@ -281,7 +285,7 @@ class Follower:
             self._leave(key)
         is_file_refused = share.state == "refused" and not share.join.base
         if is_file_refused:  # its sender may have given it up, so only the hub's next list can lead to events
-            self._wanted = [one for one in self._wanted if one.sha256 != share.join.transfer.sha256]
+            self.unwant(share.join.transfer.sha256)
         if is_file_refused or share.state in ("whole", "vanished"):
             self.interrupt()
         else:

@@ -88,13 +88,16 @@ class Patching:
 
         Returns:
             None if further steps are needed, and True once the part is whole and has the right hash. False means
-            that the patch is of no use; it has then been deleted, with a warning.
+            that the patch is of no use; it has then been deleted.
 
         Raises:
             OSError: The part cannot be written.
         """
         if self._target.has(self._file):
             return True
+        if self._target.sha256 != self._base:  # the path has another file by now, which needs another patch
+            self._target.discard(self._name)
+            return False
         # glibc keeps freed buffers for each thread of the caller's pool. A new thread takes over those of the last.
         with _turns, ThreadPoolExecutor(1, "broker-patch") as thread:
             return thread.submit(self._apply_segment).result()
