@@ -30,6 +30,11 @@ def answer(what, number, sha256, *received, **paths):
 
 SETTLED = answer("settled", 1, "a", "lima", "oslo", lima="a", oslo="a")
 UNSENT = {"what": "unsent", "kind": "FileError", "error": "no"}
+MISSING_BASE = {"what": "missing base", "receiver": "lima"}
+
+
+def wrong_patches(process, count):
+    return {"what": "log", "process": process, "text": "the patch does not give the right file\n" * count}
 
 
 def check(rows):
@@ -49,6 +54,7 @@ CORRECT = {
     "an abandoned send": [*begin("b"), SETTLED],
     "a killed sender that had finished": [*begin("b"), answer("newest", 2, "b", "lima", lima="b")],
     "an overtaken send": [*begin("b"), {"what": "sending", "sha256": "c", "by": "other"}, UNSENT],
+    "a patch whose base was replaced": [MISSING_BASE, wrong_patches("lima", 1)],
 }
 WRONG = [
     ("lima has a file that was not sent", [seen(lima="b"), *send(2, "b")]),
@@ -68,6 +74,8 @@ WRONG = [
     ("a send failed", [*begin("b"), UNSENT]),
     ("hub exited", [{"what": "died", "process": "hub", "error": "status 1"}]),
     ("hub logged", [{"what": "log", "process": "hub", "text": "ready\nTraceback (most recent call last):"}]),
+    ("lima logged", [MISSING_BASE, wrong_patches("lima", 2)]),
+    ("oslo logged", [MISSING_BASE, wrong_patches("oslo", 1)]),
     ("wrong piece", [{"what": "pieces", "counts": {"wrong": 1}}]),
 ]
 

@@ -12,8 +12,8 @@ In the rows (records.py), ``paths`` has the hash at each receiver's path, read a
 * sender.py writes ``sending {sha256}``, ``sent {transfer}``, ``unsent {kind, error}`` and
   ``receipts {transfer, sha256, received, paths}``.
 * observer.py writes ``seen {paths}``, and ``newest`` and ``settled`` with the fields of ``receipts``.
-* receiver.py writes ``seen``, ``pieces {counts}``, and ``installing``, ``installed`` and ``not installed`` with
-  ``{sha256, paths}``.
+* receiver.py writes ``seen``, ``pieces {counts}``, ``missing base {receiver}``, and ``installing``, ``installed`` and
+  ``not installed`` with ``{sha256, paths}``.
 * runner.py writes ``storm {receivers, uninstallable}``, ``round {changes, size}``, ``interrupted {fault, process}``,
   ``downloads {bytes}`` and ``log {process, text}``.
 """
@@ -40,7 +40,8 @@ REQUIRED = (
     *("receipts", "receipts of the newest file", "settled rounds"),
 )
 """The counts that must be above zero for a run to have tested what it is meant to."""
-ALARMING = re.compile("Traceback|panicked at|does not match its hash|does not give the right file")
+WRONG_PATCH = "does not give the right file"
+ALARMING = re.compile(f"Traceback|panicked at|does not match its hash|{WRONG_PATCH}")
 """Finds crashes in a log, and damage that a receiver repairs. No fault of a storm damages data."""
 SHOWN_CHARACTERS = 2_000
 
@@ -188,8 +189,12 @@ class _Checker:
         for row in self._of("died"):
             self._fault(row, f"{row['process']} exited: {row['error']}")
         for row in self._of("log"):
-            if found := ALARMING.search(row["text"]):
-                self._fault(row, f"{row['process']} logged: {row['text'][found.start() :][:SHOWN_CHARACTERS]}")
+            # 0.5.0 also calls a patch wrong if it has itself just replaced the patch's base. Nothing is damaged then.
+            missing_bases = sum(one["receiver"] == row["process"] for one in self._of("missing base"))
+            self._counts["missing bases"] += missing_bases
+            text = row["text"].replace(WRONG_PATCH, "has lost its base", missing_bases)
+            if found := ALARMING.search(text):
+                self._fault(row, f"{row['process']} logged: {text[found.start() :][:SHOWN_CHARACTERS]}")
         for process, row in {row["by"]: row for row in self._of("pieces")}.items():
             self._counts.update({f"pieces {kind}": count for kind, count in row["counts"].items()})
             if row["counts"].get("wrong"):
