@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from typing import Any
 
 import pytest
@@ -22,7 +22,7 @@ from broker.hub.topics import lagging, reservations
 from broker.protocol.topics import sequence_table
 from broker.protocol.topics.publication import MAX_UNACKED_EVENTS
 from broker.protocol.wire import CloseCode
-from tests.ext.pair import connect, node
+from tests.ext.pair import connect, node, wait_until
 from tests.ext.pair import hub as ext_hub
 from tests.faults.rig import queued_repairs
 from tests.rig import TIMEOUT, MetricValues, Peer, a_hub, a_peer, conn_of, cut, serving, spokes, until
@@ -409,21 +409,30 @@ async def test_connections_of_the_hub() -> None:
 @pytest.mark.timeout(300)
 @pytest.mark.extended
 def test_connections_that_have_sent_nothing() -> None:
-    """The 1,030 handshakes run a few at a time, because a busy machine would answer many of them too late."""
-    limit, more, concurrency = 1_024, 6, 64
-    with ext_hub(open_timeout=280.0) as h, node() as s:
-        assert h.endpoint.addrs()
-        for token in range(limit + more):
-            s.endpoint.dial(token, h.endpoint.node_id, h.endpoint.addrs(), timeout=200.0)
-            while token - s.kinds().count(ext.OPENED) >= concurrency:
-                s.collect(TIMEOUT)
-        deadline = time.monotonic() + 200.0
-        while h.endpoint.counters()["stream_timeouts"] < more and time.monotonic() < deadline:
-            s.collect(0.05)
+    """The diallers take turns, because a busy machine would answer 1,030 handshakes at once too late."""
+    limit, more, per_dialler = 1_024, 6, 32
+    with ext_hub(open_timeout=280.0) as h, ExitStack() as stack:
+        # iroh's work for a new connection grows with those that it has to the same peer.
+        diallers = []
+        for first in range(0, limit + more, per_dialler):
+            diallers.append(dialler := stack.enter_context(node()))
+            tokens = range(first, min(first + per_dialler, limit + more))
+            for token in tokens:
+                dialler.endpoint.dial(token, h.endpoint.node_id, h.endpoint.addrs(), timeout=200.0)
+            while dialler.kinds().count(ext.OPENED) + dialler.kinds().count(ext.DIAL_FAILED) < len(tokens):
+                dialler.collect(TIMEOUT)
+
+        def refusals() -> list[tuple[int, str]]:
+            """Return each code and reason. A refusal that overtakes the end of a dial fails that dial."""
+            for one in diallers:
+                one.collect(0)
+            items = [item for one in diallers for item in one.items]
+            closed = [(item[2], item[3]) for item in items if item[0] == ext.CLOSED]
+            return closed + [(item[3], str(item[4])) for item in items if item[0] == ext.DIAL_FAILED]
+
+        wait_until(lambda: len(refusals()) >= more)
+        assert [(code, f"{limit} connections" in reason) for code, reason in refusals()] == [(37, True)] * more
         assert h.endpoint.counters()["stream_timeouts"] == more
-        ends = [s.wait(ext.CLOSED, timeout=60.0) for _ in range(more)]
-        assert [item[2] for item in ends] == [37] * more
-        assert all(f"{limit} connections" in str(item[3]) for item in ends)
         assert not h.endpoint.pending(), "none of them costs Python anything"
 
 
