@@ -95,14 +95,16 @@ class Clients:
             self.running[name, carrier] = events
 
     async def look(self):
-        found = {}
+        found = {"why": {}}
         for (name, carrier), events in self.running.items():
             found[f"running {name} {carrier}"] = await drain(events)
+            found["why"][f"running {name} {carrier}"] = events.why
         replays = {("start", carrier): "start" for carrier in CARRIERS}
         async with administrator("b") as spoke:
             for (name, carrier), since in (self.positions | replays).items():
                 async with spoke.subscribe("jobs", since=since, carrier=carrier) as events:
                     found[f"since {name} {carrier}"] = await drain(events)
+                    found["why"][f"since {name} {carrier}"] = f"{events.why} (since {since})"
             async with spoke.subscribe("jobs", group="workers", since="start") as work:
                 worker = asyncio.create_task(acknowledge(work))
                 found["group"] = str(await work.settle(TIMEOUT))

@@ -50,9 +50,10 @@ def test_a_restore_is_reported_to_every_reader_and_a_change_of_server_loses_noth
         assert accepted[f"since start {carrier}"] == [stored, "complete"]
         assert changed[f"since start {carrier}"] == [[*stored, 150, 151], "complete"]
         for reader in ("running new", "since new"):
-            numbers, verdict = changed[f"{reader} {carrier}"]
+            name = f"{reader} {carrier}"
+            numbers, verdict = changed[name]
             assert numbers == [150, 151]
-            assert verdict.startswith(("complete", "repaired"))
+            assert verdict.startswith(("complete", "repaired")), f"{name}: {changed['why'][name]}"
     assert (restored["group"], restored["partial"]) == ("unknown", "restored")
     assert accepted["group"] == changed["group"] == "complete"
     assert restored["admitted"] == changed["admitted"] == (["newer"] if has_directories else ["banned"])
