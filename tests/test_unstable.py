@@ -130,6 +130,12 @@ def test_a_module_that_cannot_be_collected_is_never_unstable(pytester: pytest.Py
     assert kinds(outcomes) <= {"failed"}
 
 
+def test_an_empty_selection_is_not_called_a_crash(pytester: pytest.Pytester, outcomes: Path) -> None:
+    result = run(pytester, outcomes, "-k", "absent", good=PASSES)
+    assert result.ret == pytest.ExitCode.NO_TESTS_COLLECTED
+    result.stdout.no_fnmatch_line("*crashed*")
+
+
 def test_many_failures_are_not_run_again(pytester: pytest.Pytester, outcomes: Path) -> None:
     result = run(pytester, outcomes, **{f"always{n}": FAILS_ALWAYS for n in range(MAX_RERUNS + 1)})
     assert result.ret == pytest.ExitCode.TESTS_FAILED

@@ -40,7 +40,7 @@ def pytest_terminal_summary(
     """Rerun the failed tests. This hook runs after failures are printed and xdist's workers exit, before the totals."""
     file: Path | None = config.getoption("--again-to")
     is_worker = hasattr(config, "workerinput")
-    if file is None or is_worker or exitstatus == pytest.ExitCode.OK:
+    if file is None or is_worker or exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
         return
     stats = terminalreporter.stats
     reports = {report.nodeid: report for report in [*stats.get("failed", []), *stats.get("error", [])]}
