@@ -20,7 +20,7 @@ from broker.monitoring.spoke import Totals
 from broker.relay import RelayConfig, RelayServer
 from tests.cli.processes import environment
 from tests.rig import FAST, TIMEOUT, a_hub, serving, spokes, take, until
-from tests.spoke.gossip.rig import publish, reading, swarm_of
+from tests.spoke.gossip.rig import publish, reading, swarm_of, until_gossiped
 
 PUBLISHED, CONNECTED = "broker_spoke_events_published_total", "broker_spoke_connected"
 CONNECTS, RECONNECTS = "broker_spoke_connects_total", "broker_spoke_reconnects_total"
@@ -242,6 +242,7 @@ async def test_gossip_counters_survive_the_close(registry):
         b.export_metrics(registry)
         await publish(a, range(25))
         await reader.expect(range(25))
+        await until_gossiped(a, b, 25)
         await b.close()
     assert registry.get_sample_value("broker_swarm_events_total", {"direction": "in"}) == 25
     assert registry.get_sample_value("broker_swarms") == 0

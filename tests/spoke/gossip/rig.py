@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from broker import Hub, Spoke, SpokeOptions, connect
+from broker import _gossip_ext as ext
 from broker.spoke import Subscription
 from broker.spoke.gossip.repairs import RepairResponder
 from broker.spoke.gossip.swarms import SpokeSwarms
@@ -79,6 +80,23 @@ async def publish(spoke: Spoke, details: Iterable[Any], topic: str = TOPIC, *, c
 def sent(spoke: Spoke) -> int:
     """Return the number of events that a spoke has sent into swarms."""
     return spoke.gossip_counts().get("events_out", 0)
+
+
+async def until_gossiped(publisher: Spoke, member: Spoke, count: int) -> None:
+    """Wait until a member has a publisher's first events by gossip.
+
+    A reader cannot tell: the hub sends a new member the events by stream too, and that copy may arrive first.
+    """
+    epoch = outbox_of(publisher).publication.epoch
+
+    def has_all() -> bool:
+        numbers = set[int]()
+        for batch in swarms_of(member).batches(TOPIC, publisher.node_id, epoch, 1, count, 1_000_000):
+            _, _, first, frames = ext.open_batch(TOPIC, batch)
+            numbers.update(range(first, first + len(frames)))
+        return numbers.issuperset(range(1, count + 1))
+
+    await until(has_all)
 
 
 def stop_receiving(spoke: Spoke) -> None:

@@ -23,6 +23,7 @@ from tests.spoke.gossip.rig import (
     responder_of,
     swarm_of,
     swarms_of,
+    until_gossiped,
 )
 
 pytestmark = pytest.mark.timeout(60)
@@ -71,11 +72,9 @@ async def test_a_publisher_responds_with_its_events_and_reports_unknown_ones_as_
 
 async def test_a_member_responds_with_valid_signed_batches_and_reports_the_rest_as_lost() -> None:
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
-        await publish(a, [*range(30), "x" * 40_000])
-        # A repair of the large event could otherwise bring the later ones by stream, without their batch.
-        await until(lambda: len(rb.details) == len(rc.details) == 31)
-        await publish(a, range(31, 40))
+        await publish(a, [*range(30), "x" * 40_000, *range(31, 40)])
         await until(lambda: len(rb.details) == len(rc.details) == 40)
+        await until_gossiped(a, b, 40)
         epoch, said = rb.events.verdicts[0].epoch, Said(b)
         responder_of(b).on_hub_request(ask(a.node_id, epoch, 5, 45))
         have: set[int] = set()
@@ -93,6 +92,7 @@ async def test_a_batch_is_chunked_for_a_hub_with_small_frames() -> None:
     async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
         await publish(a, [f"{number} {'x' * 300}" for number in range(60)])
         await until(lambda: len(rb.details) == len(rc.details) == 60)
+        await until_gossiped(a, b, 60)
         said = Said(b)
         link_of(b).max_frame_bytes = 4_096
         responder_of(b).on_hub_request(ask(a.node_id, rb.events.verdicts[0].epoch, 1, 60))
@@ -115,6 +115,7 @@ async def test_a_batch_for_a_repair_is_checked_like_one_of_the_swarm() -> None:
     async with swarm_of(2) as (_, (a, b)), reading(b) as rb:
         await publish(a, range(20))
         await rb.expect(range(20))
+        await until_gossiped(a, b, 20)
         epoch = rb.events.verdicts[0].epoch
         (batch, *_) = swarms_of(b).batches(TOPIC, a.node_id, epoch, 1, 20, 100_000)
         responder_of(b).on_batch({"topic": TOPIC, "data": b64encode(batch).decode()})
@@ -150,6 +151,7 @@ async def test_the_gossip_counters_of_a_spoke_in_a_swarm() -> None:
     async with swarm_of(2) as (_, (a, b)), reading(b) as rb:
         await publish(a, range(25))
         await rb.expect(range(25))
+        await until_gossiped(a, b, 25)
         registry = CollectorRegistry()
         b.export_metrics(registry)
         assert registry.get_sample_value("broker_swarms") == 1

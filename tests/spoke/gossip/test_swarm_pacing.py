@@ -22,6 +22,8 @@ async def test_members_report_progress_and_a_flood_stays_within_the_lead() -> No
         await until(lambda: [spoke.carrier(TOPIC) for spoke in (one, two)] == ["gossip"] * 2)
         pacing, ahead = hub.router.swarms.by_topic[TOPIC].pacing, []
         box = outbox_of(author)
+        sequence = author.node_id, box.publication.epoch
+        await until(lambda: len(member_positions(pacing, sequence)) == 2)  # the hub waits only for those that reported
         allowed, beyond = 0, list[int]()
         heard = type(pacing).on_report
 
