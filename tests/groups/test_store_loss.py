@@ -6,7 +6,9 @@ import shutil
 import pytest
 
 from broker import Spoke
+from broker.admin import Admin
 from broker.cli.app import main
+from broker.hub.topics.watermarks import Watermarks
 from tests.cli.processes import broker
 from tests.groups.test_consumer_groups import handle, publish, stage
 from tests.rig import FAST, TIMEOUT, details, take, until
@@ -66,6 +68,32 @@ async def test_a_lost_store_is_unknown_across_restarts_until_the_loss_is_accepte
     async with stage(data=tmp_path) as (_, admin):
         assert [await verdict(admin), await verdict(admin, "later")] == ["complete", "complete"]
         assert "--accept-loss" not in caplog.text
+
+
+async def test_positions_saved_right_after_a_replay_are_newer_than_an_accepted_restore(tmp_path, monkeypatch):
+    data, backup = tmp_path / "data", tmp_path / "backup.db"
+    async with stage(data=data) as (_, admin):
+        await publish(admin, range(3_000))
+    assert store_command(data, "--copy", backup) == 0
+    async with stage(data=data) as (_, admin):
+        await publish(admin, ["lost"])
+    replace_store(data, backup)
+    # The hub's notice that the replay is over follows the last event, and the network may delay it.
+    monkeypatch.setattr(Watermarks, "notify_caught_up", lambda self: None)
+    async with stage(data=data) as (_, admin):
+        await Admin(admin).accept_loss()
+        async with admin.subscribe("jobs", since="start") as events:
+            assert await events.settle(TIMEOUT) == "complete"
+            await take(events, 1_000)
+            midway = events.positions()
+            await take(events, 2_000)
+            at_the_end = events.positions()
+        await publish(admin, ["new"])
+        async with admin.subscribe("jobs", since=at_the_end) as events:
+            assert await events.settle(TIMEOUT) == "complete", events.why
+            assert details(await take(events, events.queued)) == ["new"]
+        async with admin.subscribe("jobs", since=midway) as events:
+            assert details(await take(events, 2_001)) == [*range(1_000, 3_000), "new"]
 
 
 async def test_accepting_a_restore_for_one_group_keeps_its_progress_and_other_groups_unknown(tmp_path):

@@ -184,6 +184,8 @@ class Handshake(Generic[T]):
         saved = iter_positions(since) if self._saved_end and isinstance(since, Mapping) else ()
         self._maybe_unread = [(topic, *at[:2]) for topic, at in saved if not at.seq or _is_main(since, topic, *at[:2])]
         self._adopted: HubWatermark | None = None
+        self._deferred: HubWatermark | None = None
+        """The adopted watermark, if a program could not save it yet because events were missing."""
         self.unknown_reason = ""
         """The explanation of why the subscription cannot tell whether it missed events, or an empty string.
 
@@ -466,6 +468,17 @@ class Handshake(Generic[T]):
             self._early_heads[key] = max(seq, self._early_heads.get(key, 0))
         return False
 
+    def take_checkpoint(self) -> HubWatermark | None:
+        """Return, once, a watermark that came while events were missing, if they have all arrived since.
+
+        The program may save it once it has read all events queued so far. The hub repeats the watermark after a
+        replay, but a program that has read the last event may save its positions before that message arrives.
+        """
+        watermark = self._deferred
+        if watermark is None or self.open_requests or self.unlisted:
+            return None
+        return self._adopt(watermark)
+
     def _adopt(self, watermark: HubWatermark) -> HubWatermark | None:
         """Remember a new value of the hub-wide counter from which the subscription resumes (the watermark), unless it
         is outdated.
@@ -478,4 +491,8 @@ class Handshake(Generic[T]):
         set_watermark(self.watermarks, *watermark)
         self._adopted = watermark
         # Positions do not record gaps. With this watermark, a restarted program would never learn of a missing event.
-        return watermark if self._sequences.is_gapless else None
+        if not self._sequences.is_gapless:
+            self._deferred = watermark
+            return None
+        self._deferred = None
+        return watermark

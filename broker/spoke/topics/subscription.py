@@ -278,6 +278,8 @@ class Subscription(Readable):
         return self.handshake.status(connected=self._owner.connected, paused=self._paused or pending)
 
     def positions(self) -> dict[str, dict[str, tuple[str, int]]]:
+        if (checkpoint := self.handshake.take_checkpoint()) is not None:
+            self._checkpoints.add(checkpoint, self._owner.clock.monotonic(), self._queued_total, self._read_total)
         positions = self._checkpoints.positions(self._read_total, unread := self._first_unread())
         self.handshake.add_backlog_end(positions, unread)
         return positions

@@ -101,6 +101,18 @@ def test_after_a_reconnect_the_verdict_is_pending_until_the_missed_events_have_a
     assert handshake.on_watermark(watermark(4), 0.0) == watermark(4)
 
 
+def test_the_watermark_of_a_reply_can_be_saved_as_soon_as_its_events_have_arrived() -> None:
+    handshake, sequences = create(since="start")
+    handshake.open_request("1", ["a"])
+    handshake.on_start("a", start(1, 2), 0.0, is_reply=True, asked=False)
+    assert reply(handshake, "1", 4).checkpoint is None
+    sequences.on_run(*KEY, 1, [1], 0.0)
+    assert handshake.take_checkpoint() is None
+    sequences.on_run(*KEY, 2, [2], 0.0)
+    assert handshake.take_checkpoint() == watermark(4)
+    assert handshake.take_checkpoint() is None
+
+
 def test_a_paused_subscription_is_pending() -> None:
     assert confirmed()[0].status(connected=True, paused=True) == "pending"
 
