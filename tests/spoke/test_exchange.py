@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import groupby
 from unittest.mock import Mock
 
@@ -19,6 +20,8 @@ from broker.protocol.exchange.messages import Kind, Packet
 from broker.protocol.exchange.peer import Peer
 from broker.protocol.ticket import Ticket
 from broker.runtime.tasks import cancel_and_wait, in_background
+from broker.spoke.files.share import Share
+from broker.spoke.files.target import Target
 from tests.cli.processes import Running
 from tests.hub.access.test_reload import NODE, SECRET, access, reload
 from tests.hub.cluster.test_cluster import cluster_invite
@@ -251,12 +254,43 @@ async def test_a_disk_without_room_for_early_pieces_gets_events(fleet, monkeypat
     assert device.spoke.counts()["received"] == COUNT
 
 
+def delay_refusals_of_patches(monkeypatch):
+    """Deliver the refusal of a patch just after the receiver has noticed a change at its path."""
+    held = []
+    on_message = Share.on_message
+    run = Target.run
+
+    def hold(share, message):
+        deliver = partial(on_message, share, message)
+        if share.join.base and getattr(message, "state", None) == "refused":
+            held.append(deliver)
+        else:
+            deliver()
+
+    async def release(target, *arguments):
+        before = target.sha256
+        result = await run(target, *arguments)
+        if target.sha256 != before:
+            await until(lambda: held)
+            monkeypatch.setattr(Share, "on_message", on_message)
+            monkeypatch.setattr(Target, "run", run)
+            for deliver in held:
+                deliver()
+        return result
+
+    monkeypatch.setattr(Share, "on_message", hold)
+    monkeypatch.setattr(Target, "run", release)
+
+
 @pytest.mark.parametrize("is_deleted", [False, True])
-async def test_a_follower_whose_file_was_changed_does_not_fetch_it_again_before_the_next(fleet, is_deleted):
+async def test_a_follower_whose_file_was_changed_does_not_fetch_it_again_before_the_next(
+    fleet, monkeypatch, is_deleted
+):
     device = await fleet.add()
     await fleet.send_once_linked()
     await fleet.send(content(2, 5 * STEP), slice(1))
     await until(lambda: device.done == STEP)
+    delay_refusals_of_patches(monkeypatch)
     if is_deleted:
         device.path.unlink()
     else:

@@ -137,6 +137,8 @@ class Follower:
         found = (one for one in runtime.components if isinstance(one, _Dispatcher))
         self._dispatcher = next(found, None) or _Dispatcher(runtime)
         self._wanted = list[Transfer]()
+        self._had = set[str]()
+        """The hashes of the wanted files that have been whole since the last `want`."""
         self._shares = dict[_Key, Share]()
         self._refused = deque[_Key](maxlen=MAX_REMEMBERED)
         self._news = asyncio.Event()
@@ -229,16 +231,22 @@ class Follower:
         for key in [key for key, share in self._shares.items() if share.join.transfer.sha256 not in hashes]:
             self._leave(key)
 
-    def unwant(self, sha256: str) -> None:
-        """Stop wanting a file, unless a later `want` names it."""
-        self._wanted = [one for one in self._wanted if one.sha256 != sha256]
-
     def want(self, transfers: list[Transfer]) -> None:
         """Fetch these files, and offer those that are whole to neighbours. Of equal ones, the last counts."""
         self._wanted = list({one.sha256: one for one in transfers}.values()) if self.is_active else []
+        self._had.clear()
+        self._update_shares()
+
+    def _update_shares(self) -> None:
+        """Join and leave exchanges to match the wanted files."""
+        whole = {one.sha256 for one in self._wanted if self._target.has(one)}
+        self._had |= whole
+        # A file that was replaced or deleted is most likely outdated, so only the next `want` may fetch it again.
+        gone = self._had - whole
+        self._wanted = [one for one in self._wanted if one.sha256 not in gone]
         uploads = self._may_upload
         wanted = {key: one for one in self._wanted for key in self._choose(one, uploads)}
-        if any(key in self._refused and not self._target.has(one) for key, one in wanted.items()):
+        if any(key in self._refused and one.sha256 not in whole for key, one in wanted.items()):
             self.use_events()
             return
         for key, share in list(self._shares.items()):
@@ -248,9 +256,8 @@ class Follower:
         for key in wanted.keys() - self._shares.keys() - set(self._refused):
             number = next(self._dispatcher.share_numbers)
             one = replace(wanted[key], label=None, sent_at=None)  # as from 0.5.0, so that both join the same exchange
-            join = JoinMessage(
-                number, self._topic, one, key[1], uploads, self._target.has(one), self._version, self._rate
-            )
+            is_whole = one.sha256 in whole
+            join = JoinMessage(number, self._topic, one, key[1], uploads, is_whole, self._version, self._rate)
             self._shares[key] = self._dispatcher.shares[number] = Share(owner, join)
         for sha256 in list(self._uploaded)[:-MAX_REMEMBERED]:
             del self._uploaded[sha256]
@@ -261,7 +268,7 @@ class Follower:
         target = self._target
         whole = (origin, None)
         patch = (origin, target.sha256)
-        if target.has(one):
+        if one.sha256 in self._had:
             joined = [key for key, share in self._shares.items() if key[0] == origin and share.name]
             return [*joined, whole] if uploads else joined
         if patch in self._refused or not (target.sha256 and wants_patch(target, one, self._version)):
@@ -279,17 +286,20 @@ class Follower:
     def _on_state(self, share: Share) -> None:
         self._dispatcher.resize_window()
         key = share.join.transfer.origin(share.join.transfer.first), share.join.base
+        sha256 = share.join.transfer.sha256
+        if share.state == "whole":
+            self._had.add(sha256)
         if share.state == "refused":
             self._refused.append(key)
         if share.state in ("refused", "vanished"):
             self._leave(key)
         is_file_refused = share.state == "refused" and not share.join.base
         if is_file_refused:  # its sender may have given it up, so only the hub's next list can lead to events
-            self.unwant(share.join.transfer.sha256)
+            self._wanted = [one for one in self._wanted if one.sha256 != sha256]
         if is_file_refused or share.state in ("whole", "vanished"):
             self.interrupt()
         else:
-            self.want(self._wanted)
+            self._update_shares()
 
     def _on_progress(self, done: int, size: int) -> None:
         self._progress = done, size

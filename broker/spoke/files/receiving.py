@@ -360,7 +360,6 @@ class Receiver:
 
     async def _replace(self, file: ReceivedFile, progress: Progress | None) -> bool:
         """Replace the path with a whole part. Return False if that was damaged."""
-        self._follower.unwant(self._target.sha256)  # it offers that file, and would fetch it again once it is gone
         if not await self._target.run(self._target.replace, file.sha256):
             log.warning("%s: the file does not match its hash, and is fetched again", self._topic)
             self._follower.use_events()
