@@ -35,6 +35,8 @@ PURGE_TIMEOUT: Final = 300.0
 """Seconds to wait for a purge, which takes longer the more it deletes."""
 REBALANCE_RATE: Final = 50
 """The most spokes that a rebalance moves in a second by default."""
+_BATCH_PAUSE: Final = 1.0
+"""Seconds that a rebalance waits after each batch of moves, which makes the size of a batch a rate."""
 
 When = Literal["start", "now"] | datetime | timedelta
 
@@ -216,7 +218,9 @@ class _Rebalance:
     def __init__(self, spoke: Spoke, *, force: bool) -> None:
         self._spoke = spoke
         self._force = force
-        self._began = time.monotonic()
+        # A hub dates the start later by each request's delay, and must still count the first batch as part of this run.
+        # The last batch of an earlier run is older than this.
+        self._began = time.monotonic() - _BATCH_PAUSE
         self._first: dict[str, dict[str, Any]] = {}
         self._latest: dict[str, dict[str, Any]] = {}
         """With ``_first``, a row of each hub by NodeId."""
@@ -242,7 +246,7 @@ class _Rebalance:
 
     async def _wait_for_batch(self) -> dict[str, Any]:
         while True:
-            await asyncio.sleep(1)  # which makes the size of a batch a rate
+            await asyncio.sleep(_BATCH_PAUSE)
             state = await self._step(0)
             if not _is_moving(state):
                 return state

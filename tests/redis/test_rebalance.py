@@ -201,8 +201,22 @@ async def test_a_fleet_that_reaches_no_other_hub_is_not_all_asked_until_the_next
     monkeypatch.setattr(balance, "MAX_FAILURES", 2)
     full, _ = await hubs.cluster(2, http="127.0.0.1:0")
     await fleet(stack, full.url, 5)
+    call = Spoke.call
+    asked = []
+
+    async def call_late(spoke, id, input):
+        """Delay each request but the first of a run, as a network may."""
+        await asyncio.sleep(0.1 if asked else 0)
+        output = await call(spoke, id, input)
+        asked.append(output["asked"])
+        return output
+
     for _ in range(2):
-        assert row_of(full, await rebalance(full))["staying"] == {"failed": 2}
+        asked.clear()
+        with monkeypatch.context() as delayed:
+            delayed.setattr(Spoke, "call", call_late)
+            result = await rebalance(full)
+        assert (sum(asked), row_of(full, result)["staying"]) == (2, {"failed": 2})
 
 
 async def test_a_spoke_that_does_not_answer_holds_up_nobody_for_long(hubs, stack, monkeypatch):

@@ -50,7 +50,7 @@ NEEDS_SHARED_LOG: Final = (
 class _Input:
     limit: Annotated[int, Field(ge=0, le=MAX_REBALANCE_BATCH)] = 0
     elapsed: Annotated[float, Field(ge=0)] = 0.0
-    """Seconds since the caller began. A move that has failed within them is not tried again."""
+    """Seconds since the caller began. A move that was started within them and has failed is not tried again."""
     force: bool = False
 
 
@@ -97,7 +97,7 @@ class Rebalancer(Component):
         self._moves: dict[int, _Move] = {}
         """The moves under way, by connection."""
         self._failures: dict[int, dict[str, float]] = {}
-        """By connection and target, when a move has last failed."""
+        """By connection and target, when the last move that failed was started."""
         self._left: set[int] = set()
         """The connections of spokes that have moved, and only finish their calls here."""
         self._routes: dict[tuple[str, bool], Route] = defaultdict(Route)
@@ -237,7 +237,7 @@ class Rebalancer(Component):
             move.route.on_failed(move.asked_at)
             earlier = self._failures.get(session.peer, {})
             current = {hub: at for hub, at in earlier.items() if hub in self._cluster.others}
-            self._failures[session.peer] = current | {move.target: self._clock.monotonic()}
+            self._failures[session.peer] = current | {move.target: move.asked_at}
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         self.on_stayed(session)
