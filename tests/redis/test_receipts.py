@@ -213,7 +213,8 @@ async def test_the_step_and_the_installed_version_outlast_their_hub(hubs, tmp_pa
             await operator.send_file(TOPIC, __file__, label=label)
             await boot(b, tmp_path / "copy", operator, succeeds=label == "good")
         await hubs.stop(b)
-        failed = await reaches(operator, "failed")
+        # The ticket names both hubs. If the device has changed hubs, its version follows it a moment later.
+        failed = await reaches(operator, "failed", where=lambda one: one.installed)
         assert (failed.status, failed.installed.label, failed.error) == ("offline", "good", None)
 
 
