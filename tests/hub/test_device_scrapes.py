@@ -246,6 +246,14 @@ async def test_the_routes_need_an_admitted_token_with_rights(rights, of_list, of
             assert (await get(hub, path, Origin="https://example.org")).status == 403
 
 
+async def test_the_list_has_only_the_exporters_that_the_token_may_scrape(dead_port):
+    url = f"http://127.0.0.1:{dead_port('127.0.0.1', socket.SOCK_STREAM)}/metrics"
+    rights = ["hub.spokes", "broker.scrape.spoke", "broker.scrape.node"]
+    async with a_hub(**with_scopes(rights)) as hub, device(hub.ticket, node=url, payments=url) as app:
+        assert await listed(hub) == [app.node_id, f"{app.node_id}/node"]
+        assert (await get(hub, f"{app.node_id}/payments")).status == 403
+
+
 async def test_a_device_without_the_right_stays_ready_and_names_the_remedy(caplog):
     async with a_hub(**with_scopes([">"], offer=[])) as hub, device(hub.ticket) as app:
         await until(lambda: 'add "broker.scrape.*"' in caplog.text)

@@ -1,6 +1,7 @@
 """The makers of patches, without a hub. Segments are scaled down, so that small files have many."""
 
 import hashlib
+import zlib
 from io import BytesIO
 from random import Random
 
@@ -126,6 +127,17 @@ def test_a_patch_is_right_and_the_same_however_the_file_arrives(seed):
 
 def test_unchanged_blocks_are_not_read_twice():
     assert sum(Making(OLD, UPDATES["overwritten"]).old_reads) < 1.3 * SIZE
+
+
+def test_a_patch_has_a_changed_record_that_ends_with_its_own_crc():
+    """The block around such a record has the same CRC whatever the record holds."""
+
+    def with_record(record):
+        return OLD[:500_100] + record + zlib.crc32(record).to_bytes(4, "little") + OLD[500_100:]
+
+    old, new = with_record(b"price=10"), with_record(b"price=25")
+    assert zlib.crc32(old) == zlib.crc32(new)
+    assert transfer_of(Making(old, new).applied()) == transfer_of(new)
 
 
 def test_a_change_in_every_row_of_a_table_gets_a_patch():

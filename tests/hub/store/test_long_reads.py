@@ -153,6 +153,36 @@ async def test_no_commit_writes_what_a_backup_has_held_back(store, monkeypatch):
     assert store.check_integrity() == []
 
 
+def test_the_log_cannot_restart_just_as_a_background_checkpoint_begins(store, monkeypatch):
+    """SQLite before 3.51.3 could lose pages if it did."""
+    monkeypatch.setattr(sqlite_checkpoint, "CHECKPOINT_PAGES", 2)
+    connect, backup_ended, tried = sqlite3.connect, threading.Event(), threading.Event()
+    restarted = []
+
+    def try_to_restart(statement):
+        if "wal_checkpoint" in statement:
+            with closing(connect(store.path, timeout=0)) as other:
+                is_busy, _, _ = other.execute("PRAGMA wal_checkpoint(RESTART)").fetchone()
+            restarted.append(not is_busy)
+            tried.set()
+
+    def connect_after_backup(*arguments, **options):
+        assert backup_ended.wait(TIMEOUT)
+        db = connect(*arguments, **options)
+        db.set_trace_callback(try_to_restart)
+        return db
+
+    store.write(batch_of(run(0, 1, 1)))
+    with closing(SqliteStore(store.path, read_only=True)) as backup:
+        backup.load()
+        monkeypatch.setattr(sqlite, "LARGE_WAL", 1 << 16)
+        monkeypatch.setattr(sqlite3, "connect", connect_after_backup)
+        store.write(batch_of(run(1, 2, 1, size=1 << 18)))
+    backup_ended.set()
+    assert tried.wait(TIMEOUT)
+    assert not any(restarted)
+
+
 def test_a_large_write_ahead_log_shrinks_in_steps(store, monkeypatch):
     monkeypatch.setattr(sqlite_checkpoint, "LOOK_INTERVAL", 0)
     monkeypatch.setattr(sqlite_checkpoint, "KEPT_WAL_BYTES", 1 << 20)
