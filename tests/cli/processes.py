@@ -1,7 +1,7 @@
 """Runs ``broker`` commands for black-box tests, as real processes or in the test's own.
 
 A test waits for a process's output, such as its ready line, and never for a fixed time. Each process is stopped through
-its own handle.
+its own handle. The processes are forked where possible (see forked.py).
 """
 
 from __future__ import annotations
@@ -22,38 +22,36 @@ from typing import IO, Any, Self
 from unittest.mock import patch
 
 from broker.cli import main
+from tests.cli.forked import COMMAND, ROOT, environment, popen
 
-ROOT = Path(__file__).parents[2]
-COMMAND = (sys.executable, "-m", "broker")
+__all__ = ["COMMAND", "ROOT", "TIMEOUT", "Running", "broker", "cli", "environment", "eventually", "rows"]
+
 TIMEOUT = 40.0
 """Seconds after which a process that should have ended is a failure."""
-
-
-def environment(**more: str) -> dict[str, str]:
-    """Return an environment that runs the source tree, without the ``BROKER_*`` variables of whoever runs the tests."""
-    clean = {name: value for name, value in os.environ.items() if not name.startswith("BROKER_")}
-    return {**clean, "PYTHONPATH": str(ROOT), "COLUMNS": "200", **more}
 
 
 def broker(
     *args: object, input: str | None = None, cwd: Path | None = None, timeout: float = TIMEOUT, **env: str
 ) -> subprocess.CompletedProcess[str]:
-    """Runs a command to its end. Without ``input`` its stdin is /dev/null, and not a pipe."""
-    return subprocess.run(
+    """Run a command to its end. Without ``input`` its stdin is /dev/null, and not a pipe."""
+    with popen(
         [*COMMAND, *map(str, args)],
-        input=input,
-        stdin=subprocess.DEVNULL if input is None else None,
-        capture_output=True,
+        stdin=subprocess.DEVNULL if input is None else subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
         text=True,
-        timeout=timeout,
         cwd=cwd,
         env=environment(**env),
-        check=False,
-    )
+    ) as process:
+        try:
+            out, err = process.communicate(input, timeout)
+        finally:
+            process.kill()
+    return subprocess.CompletedProcess(process.args, process.returncode, out, err)
 
 
 def cli(*args: object, cwd: Path | None = None, **env: str) -> subprocess.CompletedProcess[str]:
-    """Run a command in this process, which saves the start of a Python.
+    """Run a command in this process, which is cheaper still than a forked one.
 
     Use `broker` for stdin, signals and the exit of the process, and beside a running event loop.
     """
@@ -94,7 +92,7 @@ class Running:
         self._errors = errors
         self.ready: dict[str, Any] = {}
         with errors.open("wb") as stderr, (output or Path(os.devnull)).open("wb") as file:
-            self.process = subprocess.Popen(
+            self.process = popen(
                 [*command, *map(str, args)],
                 stdin=subprocess.PIPE,
                 stdout=file if output else subprocess.PIPE,

@@ -100,6 +100,7 @@ async def test_a_cancelled_call_kills_the_whole_group(tmp_path: Path, line: str)
 
 
 async def test_a_call_can_be_cancelled_at_any_moment() -> None:
+    before = set(psutil.Process().children())
     for turns in range(40):
         running = asyncio.create_task(once("sleep 100"))
         for _ in range(turns):
@@ -107,7 +108,8 @@ async def test_a_call_can_be_cancelled_at_any_moment() -> None:
         running.cancel()
         with pytest.raises(asyncio.CancelledError):
             await running
-    assert not [child for child in psutil.Process().children() if child.status() != psutil.STATUS_ZOMBIE]
+    started = set(psutil.Process().children()) - before
+    assert not [child for child in started if child.status() != psutil.STATUS_ZOMBIE]
 
 
 async def test_an_abandoned_stream_kills_the_process_group(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from broker.lab.network import Network, check_privileges
-from tests.cli.processes import COMMAND, environment
+from tests.cli.forked import COMMAND, environment, popen
 
 __all__ = ["TOPIC", "ProcessLauncher", "Program", "Subscriber", "a_network", "metric", "numbers", "published", "until"]
 
@@ -61,7 +61,7 @@ class Program:
         stdin_file.write_text(input or "")
         with stdin_file.open("rb") as file, self.out.open("wb") as stdout, self._err.open("wb") as stderr:
             stdin = subprocess.PIPE if input is None else file
-            self.process = subprocess.Popen(
+            self.process = popen(
                 command, stdin=stdin, stdout=stdout, stderr=stderr, env=environment(**env), process_group=0
             )
 
