@@ -20,6 +20,7 @@ from typing import Any, Final
 import aiofastnet
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
+from aiohttp.typedefs import Handler
 from prometheus_client import CollectorRegistry
 
 from broker.config.values import join_address, split_address
@@ -83,6 +84,11 @@ class _ConnectionLimit:
         self.server: web.Server | None = None
         self.kept_open: set[object] = set()
         self.exempt: set[object] = set()
+        self.used: set[object] = set()
+        """The connections that have sent a request."""
+
+    def forget_closed(self) -> None:
+        self.used.intersection_update(self.server.connections if self.server else [])
 
     def counted(self) -> list[web.RequestHandler]:
         """Return the connections that count, oldest first. aiohttp lists a closed one until its task has ended."""
@@ -90,6 +96,7 @@ class _ConnectionLimit:
         return [one for one in listed if one not in self.exempt and one.transport is not None]
 
     def make_room(self) -> None:
+        self.forget_closed()
         if len(counted := self.counted()) >= self.limit:
             next((one for one in counted if one not in self.kept_open), counted[0]).force_close()
 
@@ -192,15 +199,23 @@ def _member_of(connections: set[object], connection: object) -> Iterator[None]:
         connections.discard(connection)
 
 
+@web.middleware
+async def _note_request(request: web.Request, handler: Handler) -> web.StreamResponse:
+    request.app[_CONNECTIONS].used.add(request.protocol)
+    return await handler(request)
+
+
 async def _close_unused_connections(runner: web.AppRunner) -> None:
     """Close the connections that have not sent their first request in time."""
     assert runner.server is not None
+    connections = runner.app[_CONNECTIONS]
     while True:
-        connections = runner.server.connections
+        earlier = runner.server.connections
         await asyncio.sleep(IDLE_SECONDS)
-        for connection in connections:
-            if getattr(connection, "_request_count", None) == 0:
+        for connection in earlier:
+            if connection not in connections.used:
                 connection.force_close()
+        connections.forget_closed()
 
 
 async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, advice: str) -> Acceptor:
@@ -263,7 +278,7 @@ def _application(
     async def page(_: web.Request) -> web.Response:
         return web.Response(text=status(), headers=NO_STORE)
 
-    app = web.Application()
+    app = web.Application(middlewares=[_note_request])
     app[_CONNECTIONS] = _ConnectionLimit()
     own = [web.get("/", page), web.get("/healthz", healthz), web.get("/readyz", readyz)]
     if registry is not None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import socket
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, closing
 
 import aiohttp
 import pytest
+from aiohttp import web
 
 from broker.errors import BindError
 from broker.http_server import server as http
@@ -96,6 +98,18 @@ async def test_a_connection_without_a_request_is_closed_long_before_a_pooled_one
         with closing(pooled):
             pooled.write(REQUEST)
             assert b" 200 " in await pooled_reader.readline()
+
+
+@pytest.mark.slow
+async def test_a_closed_connection_is_not_remembered(server: Server) -> None:
+    def handlers() -> int:
+        gc.collect()
+        return sum(type(one) is web.RequestHandler for one in gc.get_objects())
+
+    before = handlers()
+    for _ in range(10):
+        await server.get("/healthz")
+    assert handlers() - before <= 3
 
 
 async def test_the_limit_holds_for_connections_that_arrive_together(monkeypatch: pytest.MonkeyPatch) -> None:
