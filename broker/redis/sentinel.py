@@ -8,18 +8,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import logging
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from redis.asyncio import ConnectionPool
+from redis.asyncio import ConnectionPool, SSLConnection
+from redis.asyncio.sentinel import SentinelManagedSSLConnection
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 from redis.exceptions import ConnectionError as RedisConnectionError
 
+from broker.redis.causes import WRONG_HOST_ADVICE, is_wrong_host
+from broker.redis.diagnosis import identify
 from broker.runtime.tasks import cancel_and_wait
 
-__all__ = ["Sentinels"]
+__all__ = ["Sentinels", "announced_tls_options"]
+
+log = logging.getLogger("broker.redis")
 
 POLL_INTERVAL: Final = 0.25
 """Seconds between two questions to Sentinel for the primary's address."""
@@ -31,8 +38,45 @@ STRAGGLER_TIMEOUT: Final = 0.1
 """Seconds for which the other sentinels' answers are awaited once one has named a primary."""
 PRIORITY_INTERVAL: Final = 2.0
 """Seconds between two questions to Sentinel for the replicas' priorities."""
+REMEMBERED_WARNINGS: Final = 64
 
 Address = tuple[str, int]
+
+
+@functools.lru_cache(REMEMBERED_WARNINGS)
+def _warn_once(text: str) -> None:
+    """Log a warning once in this process, in which a hub has several clients with many connections."""
+    log.warning("%s", text)
+
+
+def announced_tls_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options to add to a URL's for TLS connections to the primary, whose address Sentinel announces.
+
+    That is usually an IP address, which many certificates lack. redis-py 5 accepts those, so installations rely on it.
+    """
+    if options.get("ssl_cert_reqs") == "none":
+        return {"ssl": True, "ssl_check_hostname": options.get("ssl_check_hostname", False)}
+    if "ssl_check_hostname" in options or SSLConnection().check_hostname:
+        return {"ssl": True}
+    return {"connection_class": _TolerantConnection, "ssl_check_hostname": True}
+
+
+class _TolerantConnection(SentinelManagedSSLConnection):
+    """A connection of redis-py 5 to the primary, which warns of a certificate for another host and then accepts it."""
+
+    async def connect_to(self, address: Address) -> None:
+        try:
+            await super().connect_to(address)  # type: ignore[no-untyped-call]
+            return
+        except RedisConnectionError as error:
+            if not is_wrong_host(error):
+                raise
+        _warn_once(
+            f"the certificate of the Redis primary that Sentinel announces at {self.host}:{self.port} is for another "
+            f"host. It is accepted, but redis-py 6 and later refuse it: {WRONG_HOST_ADVICE}"
+        )
+        self.ssl_context.get().check_hostname = False
+        await super().connect_to(address)  # type: ignore[no-untyped-call]
 
 
 class _Answer(NamedTuple):
@@ -135,6 +179,7 @@ class Sentinels:
                 break
         answers = [one.result() for one in questions if one.done()]
         if found := [one for one in answers if not isinstance(one, Exception)]:
+            self._warn_of_wrong_hosts()
             if 2 * len(found) <= len(questions):  # these few may have missed a failover
                 found = list(self._answers.values())
             return max(found, key=lambda one: (one.epoch, one.primary == self._primary)).primary
@@ -146,6 +191,15 @@ class Sentinels:
         failure = AuthenticationError if refused else RedisConnectionError
         causes = ExceptionGroup("the sentinels' errors", [one for one in answers if isinstance(one, Exception)])
         raise failure(f"no sentinel names a primary ({reasons})") from causes
+
+    def _warn_of_wrong_hosts(self) -> None:
+        """Name each sentinel that is left out for its certificate. No error does so while another one answers."""
+        for connection, question in self._questions.items():
+            if question.done() and isinstance(error := question.result(), Exception) and is_wrong_host(error):
+                _warn_once(
+                    f"the sentinel at {connection.host}:{connection.port} is not used, because its certificate is for "
+                    f"another host: {WRONG_HOST_ADVICE}"
+                )
 
     async def _ask(self, connection: Any) -> _Answer | Exception:
         """Return one sentinel's answer, or the reason why it gave none."""
@@ -173,8 +227,8 @@ class Sentinels:
             return answer
         except (RedisError, OSError, ValueError, TypeError, LookupError) as error:
             await connection.disconnect(nowait=True)
-            if isinstance(error, ResponseError) and "unknown command" in str(error):
-                return ResponseError("this server is not a sentinel")
+            if isinstance(error, ResponseError) and (identity := await identify(connection)):
+                return error if identity.mode == "sentinel" else ResponseError("this server is not a sentinel")
             return error
 
     async def _ask_priorities(self, connection: Any) -> None:

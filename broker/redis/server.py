@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 from broker.errors import BrokerError, ConnectError, UsageError
 from broker.protocol.backoff import backoff_delay
+from broker.redis.causes import WRONG_HOST_ADVICE, is_wrong_host
 
 if TYPE_CHECKING:
     from redis.asyncio import ConnectionPool, Redis
@@ -46,6 +47,8 @@ PIECE_BYTES: Final = 256 * 1024
 SCAN_FIELDS: Final = 2_000
 FIRST_RETRY_DELAY, MAX_RETRY_DELAY = 0.05, 2.0
 """The first and the longest backoff between attempts to reach Redis, in seconds."""
+OLDEST_VERSION: Final = 7
+"""The first major version of Redis that knows the flags in a script's first line."""
 SENTINEL_SCHEMES: Final = ("redis+sentinel://", "rediss+sentinel://")
 SCHEMES: Final = ("redis://", "rediss://", "unix://", *SENTINEL_SCHEMES)
 
@@ -56,6 +59,7 @@ _LOCATIONS: Final = re.compile(
 _URL: Final = re.compile(r"(?P<scheme>[a-z+]+://)(?P<who>[^/?#\s]*@)?(?P<place>[^@?#\n]+)(?P<options>\?[^@#\s]*)?")
 _PERMANENT_ERRORS: Final = re.compile(r"WRONGTYPE|unknown command|compiling script|DB index|executing the script")
 """Matches the Redis errors that a retry would repeat, apart from failed logins and missing permissions."""
+_NO_CLUSTER: Final = "Redis Cluster is not supported; use a single primary, with Sentinel for failover"
 
 Argument = bytes | str | int | float
 Command = Sequence[Argument]
@@ -112,7 +116,7 @@ def _open_pool(url: str, on_switch: Callable[[], None]) -> tuple[ConnectionPool,
         from redis.asyncio import Connection, ConnectionPool, RedisError, SentinelConnectionPool, SSLConnection
         from redis.asyncio.connection import parse_url
 
-        from broker.redis.sentinel import Sentinels
+        from broker.redis.sentinel import Sentinels, announced_tls_options
     except ImportError:
         raise UsageError("Redis support needs the redis package: pip install 'iroh-broker[redis]'") from None
     defaults: dict[str, Any] = {"protocol": 2, "socket_timeout": None}
@@ -124,28 +128,35 @@ def _open_pool(url: str, on_switch: Callable[[], None]) -> tuple[ConnectionPool,
             own = defaults | {key: options.pop(f"sentinel_{key}", None) for key in ("username", "password")}
             if parts["scheme"].startswith("rediss"):
                 own |= {key: value for key, value in options.items() if key.startswith("ssl_")}
-                options["ssl"] = True
+                own = _checking_host(own)
+                options |= announced_tls_options(options)
             own["connection_class"] = SSLConnection if parts["scheme"].startswith("rediss") else Connection
             places = (urlsplit(f"//{host}") for host in hosts.split(","))
             sentinels = Sentinels([(at.hostname or "", at.port or 26379) for at in places], name, own, on_switch)
             pool: ConnectionPool = SentinelConnectionPool(name, sentinels, **options)  # type: ignore[no-untyped-call]
         else:
-            pool = ConnectionPool.from_url(parts[0], **defaults)
+            options = defaults | parse_url(parts[0])
+            pool = ConnectionPool(**(_checking_host(options) if parts["scheme"] == "rediss://" else options))
         pool.make_connection()  # type: ignore[no-untyped-call]
     except (ValueError, TypeError, RedisError):
         raise UsageError(f"{redact_url(url)}: redis-py rejects the port, or an option after the ?") from None
     return pool, sentinels
 
 
+def _checking_host(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options of a TLS connection with the check of the host's name, which redis-py 5 omits by default."""
+    return {"ssl_check_hostname": options.get("ssl_cert_reqs") != "none"} | options
+
+
 def _describe(error: BaseException) -> tuple[str, bool]:
     """Return the reason for an error of redis-py or of a socket, and whether a retry may succeed."""
-    from redis.exceptions import AskError, AuthenticationError, ClusterCrossSlotError, ClusterError, NoPermissionError
+    from redis.exceptions import AskError, AuthenticationError, ClusterCrossSlotError, NoPermissionError
 
     reason = str(error) or f"no answer within {REPLY_TIMEOUT:g} s"
-    if isinstance(error, AskError | ClusterCrossSlotError | ClusterError) or "in cluster mode" in reason:
-        return "Redis Cluster is not supported; use a single primary, with Sentinel for failover", False
-    if "unexpected symbol near '#'" in reason:  # the flags in a script's first line
-        return "this version is too old: Redis 7 or later is needed", False
+    if is_wrong_host(error):
+        return f"{reason}\n{WRONG_HOST_ADVICE}", True
+    if isinstance(error, AskError | ClusterCrossSlotError):  # a proxy to several shards may not say that it is one
+        return _NO_CLUSTER, False
     permanent = isinstance(error, AuthenticationError | NoPermissionError) or _PERMANENT_ERRORS.search(reason)
     return reason.partition(", with args")[0], not permanent  # Redis quotes an unknown command, secrets included
 
@@ -303,11 +314,36 @@ class Server:
                 await connection.disconnect(nowait=True)
             if not isinstance(error := unwrap_group(errors), RedisError | OSError):
                 raise
-            reason, retryable = ("Sentinel has promoted another primary", True) if loan.expired() else _describe(error)
+            if loan.expired():
+                reason, retryable = "Sentinel has promoted another primary", True
+            elif unsupported := await self._explain_refusal(error):
+                reason, retryable = unsupported, False
+            else:
+                reason, retryable = _describe(error)
             raise RedisFails(f"{self.name}: {reason}", retryable=retryable) from None
         finally:
             if connection is not None:
                 await self._pool.release(connection)
+
+    async def _explain_refusal(self, error: BaseException) -> str | None:
+        """Return why the server is unsupported, if it has refused a command and that may be the reason."""
+        from redis.exceptions import NoPermissionError, OutOfMemoryError, ReadOnlyError, ResponseError
+
+        from broker.redis.diagnosis import identify
+
+        has_own_reason = isinstance(error, NoPermissionError | OutOfMemoryError | ReadOnlyError)
+        if has_own_reason or not isinstance(error, ResponseError):
+            return None
+        options = self._pool.connection_kwargs | {"db": 0, "protocol": 2}  # a cluster refuses any other database
+        with _cancellable():
+            identity = await identify(self._pool.connection_class(**options))
+        if identity is None:
+            return None
+        if identity.mode == "cluster":
+            return _NO_CLUSTER
+        if identity.is_older_than(OLDEST_VERSION):
+            return f"version {identity.version} is too old: Redis {OLDEST_VERSION} or later is needed"
+        return None
 
     async def _follow_primary(self, connection: Any) -> None:
         """Reconnect an idle connection that leads to a former primary."""

@@ -22,6 +22,7 @@ from broker.hub.store.redis_migration import MOVE_FIELD, MOVING_FORMAT, move_id_
 from broker.hub.store.redis_scripts import PREFIX
 from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.hub.store.worker import LoopWorker, ThreadWorker
+from broker.redis.causes import causes
 from broker.redis.server import RedisFails, Server, pauses
 from broker.runtime.clock import Clock
 
@@ -179,11 +180,8 @@ async def wait_for_redis(url: str) -> None:
                 return
 
 
-def _is_caused_by(error: BaseException | None, kind: type[BaseException]) -> bool:
-    """Return whether an error, or one that led to it, has a type. redis-py wraps the errors of its sockets."""
-    if isinstance(error, BaseExceptionGroup):
-        return any(_is_caused_by(one, kind) for one in error.exceptions)
-    return error is not None and (isinstance(error, kind) or _is_caused_by(error.__cause__ or error.__context__, kind))
+def _is_caused_by(error: BaseException, kind: type[BaseException]) -> bool:
+    return any(isinstance(one, kind) for one in causes(error))
 
 
 def _create_engine(config: HubConfig, node_id: str) -> SqliteStore | RedisStore | None:
