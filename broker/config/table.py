@@ -25,14 +25,6 @@ class Table(BaseModel):
         frozen=True, extra="forbid", use_attribute_docstrings=True, hide_input_in_errors=True, serialize_by_alias=True
     )
 
-    # Errors are reworded here, because a "before" validator or a custom ``__init__`` would make pydantic validate JSON
-    # as Python values, which strict mode rejects. The flag tells it that this ``__init__`` need not be called.
-    def __init__(self, /, **data: Any) -> None:
-        with _explaining_both_names(type(self)):
-            super().__init__(**data)
-
-    __init__.__pydantic_base_init__ = True  # type: ignore[attr-defined]
-
     @classmethod
     def model_validate(cls, obj: Any, **options: Any) -> Self:
         """Validate a dict, whose keys may have their current or old names, and return it as a config table.
@@ -41,6 +33,8 @@ class Table(BaseModel):
             obj: The values by key.
             **options: The other arguments of pydantic's ``model_validate``.
         """
+        # A "before" validator or an ``__init__`` could reword a constructor's errors too. But either would make
+        # pydantic validate JSON as Python values, which strict mode rejects.
         with _explaining_both_names(cls):
             return super().model_validate(obj, **options)
 

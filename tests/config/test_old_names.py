@@ -116,9 +116,9 @@ def test_mistakes_with_old_names_are_explained(load, text, key, message):
 
 
 def test_a_constructor_rejects_both_names_together():
-    with pytest.raises(ValidationError, match="tries is the old name of max_attempts, and both are set"):
+    with pytest.raises(ValidationError, match=r"\ntries\n.*extra_forbidden"):
         GroupsConfig(tries=1, max_attempts=2)
-    with pytest.raises(ValidationError, match="names is the old name of groups, and both are set"):
+    with pytest.raises(ValidationError, match=r"\nnames\n.*extra_forbidden"):
         HubConfig(**{**HubConfig().model_dump(), "groups": {}})
     with pytest.raises(ValidationError, match="most is the old name of max_groups") as caught:
         HubConfig.model_validate({"names": {"most": 1, "max_groups": 2, "delay": -1}})
