@@ -183,11 +183,12 @@ def _parameter_row(parameter: Any, variable_prefix: str | None) -> list[str]:
     if parameter.param_type_name == "argument":
         return [_code(_argument_name(parameter)), _prose(text), default, _code(variable) if variable else ""]
     flags = [*parameter.opts, *parameter.secondary_opts]
-    if isinstance(variable, list):  # a renamed option: see ConvertingCommand
+    if isinstance(variable, list):  # a renamed option: see `Renamed`
         flags, variable = flags[:1], variable[0]
     if not variable and variable_prefix and parameter.allow_from_autoenv:
         variable = f"{variable_prefix}_{parameter.name.upper()}"
-    value = "" if parameter.is_flag else f" {parameter.metavar or '|'.join(_choices(parameter)) or 'VALUE'}"
+    metavar = (parameter.metavar or "").partition(" [")[0]  # without the range of a duration or size
+    value = "" if parameter.is_flag else f" {metavar or '|'.join(_choices(parameter)) or 'VALUE'}"
     return [_code(*(flag + value for flag in flags)), _prose(text), default, _code(variable) if variable else ""]
 
 

@@ -20,6 +20,7 @@ from broker.cli.options import (
     split_commas,
 )
 from broker.cli.output import LineWriter, note, print_stderr, warn_unanswered
+from broker.cli.parsing import duration_option
 from broker.cli.running import run
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import ExecutionFailed, UsageError
@@ -51,9 +52,8 @@ def invite(
     ] = None,
     ttl: Annotated[
         float | None,
-        typer.Option(
+        duration_option(
             "--ttl",
-            metavar="S",
             min=0.001,
             help="Seconds for which the invite can be used; the access that it grants does not expire. "
             "\\[default: one day]",

@@ -20,10 +20,11 @@ from typing import Annotated, Any
 import typer
 from pydantic_core import ValidationError
 from rich.console import Console
+from typer.core import TyperArgument
 
 from broker.cli.image import Command
 from broker.cli.output import error_lines, print_stderr
-from broker.cli.parsing import ConvertingCommand
+from broker.cli.parsing import BadValue, BaseCommand, describe_range, renamed_options
 from broker.cli.running import INTERRUPTED
 from broker.errors import BrokerError, CallError, CallTimeout, HubAway, Refused, UsageError
 
@@ -101,16 +102,16 @@ def build_app(command: str | None = None) -> typer.Typer:
         panel = PANELS[name]
         if name in ("key", "ticket", "lab"):
             for registered in module.app.registered_commands:
-                registered.cls = Command if name == "lab" else ConvertingCommand
+                registered.cls = Command if name == "lab" else BaseCommand
             app.add_typer(module.app, rich_help_panel=panel)
         elif name in ("hub", "relay"):  # their options are config keys, so the config loader reads their variables
-            app.command(cls=ConvertingCommand, rich_help_panel=panel, context_settings=HELP)(getattr(module, name))
+            app.command(cls=BaseCommand, rich_help_panel=panel, context_settings=HELP)(getattr(module, name))
         else:
             settings = {"auto_envvar_prefix": f"BROKER_{name.upper()}", **HELP}
             app.command(cls=Command, rich_help_panel=panel, context_settings=settings)(getattr(module, name))
         if name == "group":  # under its old name too
             settings = {"auto_envvar_prefix": "BROKER_NAME", **HELP}
-            app.command("name", cls=ConvertingCommand, hidden=True, context_settings=settings)(module.group)
+            app.command("name", cls=BaseCommand, hidden=True, context_settings=settings)(module.group)
     return app
 
 
@@ -202,17 +203,22 @@ def _describe_usage_error(error: Any, args: Sequence[str]) -> str:
 
     Unlike typer's own, it says what is allowed and does not advertise old names.
     """
+    # Typer does not document what its errors and parameters hold. If that changes, its own message has to do.
+    with suppress(AttributeError, TypeError):
+        return _reword_usage_error(error, args)
+    return str(error.format_message())
+
+
+def _reword_usage_error(error: Any, args: Sequence[str]) -> str:
     message: str = error.format_message()
-    command = getattr(getattr(error, "ctx", None), "command", None)
-    if command is None:
-        return message
+    command = error.ctx.command
+    if isinstance(error, BadValue):
+        return f"Invalid value for {_name_as_given(error, args)}: {error.message}"
     if isinstance(error, typer.BadParameter) and isinstance(error.__cause__, ValidationError):
-        with suppress(AttributeError):  # typer's description of a parameter's type is not a public interface
-            return _describe_bad_value(error, error.__cause__.errors()[0], args)
+        return f"Invalid value for {_name_as_given(error, args)}: {_describe_problem(error, error.__cause__)}"
     if type(error).__name__ == "NoSuchOption":
-        flags = {flag: flag for one in command.get_params(error.ctx) for flag in (*one.opts, *one.secondary_opts)}
-        flags |= {old: one.opts[0] for one in command.params if isinstance(one.envvar, list) for old in one.opts}
-        hint = _suggest(error.option_name, {k: v for k, v in flags.items() if k.startswith("--")})
+        new_flags = {one.old: one.new for one in renamed_options(command.name).values()}
+        hint = _suggest(error.option_name, {flag: new_flags.get(flag, flag) for flag in error.possibilities or ()})
         return f"No such option: {error.option_name}{hint}"
     if unknown := re.match(r"No such command '(.*?)'", message):
         names = {name: one.callback.__name__ if one.hidden else name for name, one in command.commands.items()}
@@ -226,21 +232,23 @@ def _suggest(typed: str, current_names: Mapping[str, str]) -> str:
     return f". Did you mean {current_names[near[0]]}?" if near else ""
 
 
-def _describe_bad_value(error: Any, problem: Mapping[str, Any], args: Sequence[str]) -> str:
-    """Name the flag as it was typed or the variable that set it, what is allowed, and the value that was given."""
+def _name_as_given(error: Any, args: Sequence[str]) -> str:
+    """Name the argument of an invalid value, or its flag as it was typed, or its flag and the variable that set it."""
     parameter = error.param
-    if parameter.param_type_name == "option":
-        typed = [flag for arg in args if (flag := arg.partition("=")[0]) in parameter.opts]
-        name = repr(typed[-1] if typed else parameter.opts[0])
-        variables = parameter.envvar or f"{error.ctx.auto_envvar_prefix}_{parameter.name.upper()}"
-        found = [one for one in ([variables] if isinstance(variables, str) else variables) if os.environ.get(one)]
-        if found and not typed:
-            name += f" (from {found[0]})"
-    else:
-        name = parameter.get_error_hint()
-    if (allowed := _allowed_values(parameter)) is None:
-        return f"Invalid value for {name}: {error.message.removeprefix('Value error, ')}"
-    return f"Invalid value for {name}: must be {allowed}; got {problem['input']!r:.80}"
+    if isinstance(parameter, TyperArgument):
+        return repr(parameter.metavar or parameter.name)
+    if typed := [flag for arg in args if (flag := arg.partition("=")[0]) in parameter.opts]:
+        return repr(typed[-1])
+    variables = parameter.envvar or f"{error.ctx.auto_envvar_prefix}_{parameter.name.upper()}"
+    found = [one for one in ([variables] if isinstance(variables, str) else variables) if os.environ.get(one)]
+    return repr(parameter.opts[0]) + (f" (from {found[0]})" if found else "")
+
+
+def _describe_problem(error: Any, cause: ValidationError) -> str:
+    """Say what is allowed in place of a value that typer has refused, and what was given."""
+    if (allowed := _allowed_values(error.param)) is None:
+        return str(error.message).removeprefix("Value error, ")
+    return f"must be {allowed}; got {cause.errors()[0]['input']!r:.80}"
 
 
 def _allowed_values(parameter: Any) -> str | None:
@@ -252,10 +260,4 @@ def _allowed_values(parameter: Any) -> str | None:
         return f"one of {', '.join(map(str, choices))}"
     if (noun := NOUNS.get(kind.annotation)) is None:
         return None
-    noun, joint = (f"{noun} of seconds", ",") if parameter.metavar == "S" else (noun, " of")
-    low, high = kind.parameter_info.min, kind.parameter_info.max
-    if low is not None and high is not None:
-        return f"{noun} from {low:.15g} to {high:.15g}"
-    if low is not None:
-        return f"{noun}{joint} at least {low:.15g}"
-    return noun if high is None else f"{noun}{joint} at most {high:.15g}"
+    return describe_range(noun, kind.parameter_info.min, kind.parameter_info.max)

@@ -21,6 +21,7 @@ from broker.cli.options import (
     read_json,
 )
 from broker.cli.output import LineWriter
+from broker.cli.parsing import duration_option
 from broker.cli.running import run
 from broker.discovery.ticket_file import POLL_INTERVAL, is_ticket_pending
 from broker.errors import CallError, ConnectionLost, HubAway, OperationNotFound, UsageError
@@ -42,9 +43,8 @@ def call(
     ] = None,
     timeout: Annotated[
         float | None,
-        typer.Option(
+        duration_option(
             "--timeout",
-            metavar="S",
             min=0.001,
             help=f"Seconds to wait for the result. \\[default: {CALL_TIMEOUT:g}; {ROLL_CALL_TIMEOUT:g} with --all; "
             "none with --stream]",

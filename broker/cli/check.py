@@ -12,6 +12,7 @@ from broker.cli.image import data_default
 from broker.cli.logs import start_logging
 from broker.cli.options import Json
 from broker.cli.output import dumps, table
+from broker.cli.parsing import readable_path
 from broker.cli.settings import warn_of_mistyped_variables
 from broker.config import ENVIRONMENT_PREFIX, HubConfig, KeyDescription, Table, describe_keys
 from broker.config.loading import describe_old_keys, load_with_defaults
@@ -25,7 +26,9 @@ __all__ = ["check"]
 
 def check(
     context: typer.Context,
-    file: Annotated[Path | None, typer.Argument(metavar="FILE", help="The TOML file to validate.")] = None,
+    file: Annotated[
+        Path | None, typer.Argument(metavar="FILE", parser=readable_path, help="The TOML file to validate.")
+    ] = None,
     keys: Annotated[
         bool, typer.Option("--keys", help="List every config key with its variable, default and description.")
     ] = False,

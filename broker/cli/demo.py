@@ -23,6 +23,7 @@ from broker import Event, Spoke, Verdict, connect
 from broker.cli.logs import start_logging
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
 from broker.cli.output import LineWriter
+from broker.cli.parsing import duration_option
 from broker.cli.running import exit_status, run, stop_signal, wait_for_either
 from broker.config import HubConfig
 from broker.errors import BindError, BrokerError, CallError
@@ -61,9 +62,7 @@ def demo(
     ] = 3,
     seconds: Annotated[
         float | None,
-        typer.Option(
-            "--seconds", metavar="S", min=0.1, help="Stop after S seconds. \\[default: run until interrupted]"
-        ),
+        duration_option("--seconds", min=0.1, help="Stop after S seconds. \\[default: run until interrupted]"),
     ] = None,
     http: Annotated[
         str | None,

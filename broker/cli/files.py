@@ -13,6 +13,7 @@ from broker.cli.execute import Command
 from broker.cli.ndjson import ProgressBar
 from broker.cli.options import ClientOptions, TicketArgument, client_command
 from broker.cli.output import LineWriter
+from broker.cli.parsing import duration_option, readable_path
 from broker.cli.pub_receipts import MaxOffline, ReceiptWait
 from broker.cli.running import INTERRUPTED, run, until_stopped
 from broker.cli.scraping import device_command
@@ -35,11 +36,10 @@ Topic = Annotated[str, typer.Argument(metavar="TOPIC", help="The topic of the fi
 def send(
     ticket: TicketArgument,
     topic: Topic,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to send.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", parser=readable_path, help="The file to send.")],
     receipts: Annotated[
         float | None,
-        typer.Option(
-            metavar="S",
+        duration_option(
             min=0.0,
             help="Then wait up to S seconds until every receiver has the file, and print who lacks it. "
             "Status 1 if any does or there is no receiver.",
@@ -88,9 +88,7 @@ def receive(
     follow: Annotated[
         bool, typer.Option("--follow", help="Keep running, and print a line whenever a new file has replaced PATH.")
     ] = False,
-    timeout: Annotated[
-        float | None, typer.Option(metavar="S", min=0.001, help="Give up after S seconds, with status 3.")
-    ] = None,
+    timeout: Annotated[float | None, duration_option(min=0.001, help="Give up after S seconds, with status 3.")] = None,
     exec: Annotated[
         str | None,
         typer.Option(

@@ -12,12 +12,16 @@ from typing import Annotated
 
 import typer
 
+from broker.cli.parsing import readable_path
 from broker.errors import UsageError
 from broker.runtime.files import write_atomically
 
 __all__ = ["Directory", "Force", "write_generated"]
 
-Directory = Annotated[Path, typer.Argument(metavar="DIR", help="Where to write the files. It is created if necessary.")]
+Directory = Annotated[
+    Path,
+    typer.Argument(metavar="DIR", parser=readable_path, help="Where to write the files. It is created if necessary."),
+]
 Force = Annotated[
     bool, typer.Option("--force", help="Replace files that were edited, or that this command did not write.")
 ]

@@ -12,6 +12,7 @@ from rich.text import Text
 
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
 from broker.cli.output import LineWriter, join_lines, labelled, note
+from broker.cli.parsing import any_path, duration_option
 from broker.cli.running import exit_status, run, stop_signal, wait_for_either
 from broker.cli.settings import Settings
 from broker.config import ENVIRONMENT_PREFIX, HubConfig
@@ -31,10 +32,13 @@ def _flag(name: str, metavar: str, text: str, key: str = "") -> Any:
     """Declare a ``broker hub`` option that overrides a config key.
 
     The help text names the key's environment variable, but typer does not read it, because the config loader does.
-    Nor does typer check that a path is readable, because the hub's own error names the uid and the owner.
+    A path need not be readable here, because the hub's own error names the uid and the owner.
     """
     variable = "BROKER_" + (key or name.removeprefix("--").replace("-", "_")).upper()
-    return typer.Option(name, metavar=metavar, help=f"{text} \\[{variable}]", readable=False)
+    help = f"{text} \\[{variable}]"
+    if metavar == "S":
+        return duration_option(name, help=help)
+    return typer.Option(name, metavar=metavar, help=help, parser=any_path if metavar in ("F", "DIR") else None)
 
 
 def hub(
@@ -46,7 +50,7 @@ def hub(
             envvar="BROKER_CONFIG",
             metavar="F",
             help="TOML config file; `broker check` validates it.",
-            readable=False,
+            parser=any_path,
         ),
     ] = None,
     data: Annotated[

@@ -12,7 +12,7 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from broker.cli.parsing import ConvertingCommand
+from broker.cli.parsing import BaseCommand
 from broker.errors import ConfigError
 from broker.runtime.container import is_main_process, no_health_endpoint, on_host_network
 
@@ -30,7 +30,7 @@ DRAIN_TIMEOUT: Final = 6.0
 """Seconds for work in flight at shutdown. ``docker stop`` kills after 10 s, and closing connections takes up to 3 s."""
 
 
-class Command(ConvertingCommand):
+class Command(BaseCommand):
     """A command whose settings are all options. In the image it drains within Docker's timeout, and without ``--http``
     it is healthy while it runs."""
 

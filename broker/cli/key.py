@@ -12,6 +12,7 @@ from broker import _gossip_ext as ext
 from broker import keys
 from broker.cli.options import Json
 from broker.cli.output import dumps
+from broker.cli.parsing import readable_path
 from broker.errors import UsageError
 from broker.protocol.access.login import TOKEN_PREFIX
 
@@ -19,7 +20,7 @@ __all__ = ["app"]
 
 app = typer.Typer(name="key", help="Create and inspect identities (Ed25519 keys).", no_args_is_help=True)
 
-KeyPath = Annotated[Path, typer.Argument(metavar="FILE", help="The identity file.")]
+KeyPath = Annotated[Path, typer.Argument(metavar="FILE", parser=readable_path, help="The identity file.")]
 
 
 @app.command()
@@ -50,7 +51,8 @@ def token(json: Json = False) -> None:
 def admin(
     file: KeyPath,
     config: Annotated[
-        Path | None, typer.Option("--config", metavar="F", help="The hubs' TOML file, if it has the secret.")
+        Path | None,
+        typer.Option("--config", metavar="F", parser=readable_path, help="The hubs' TOML file, if it has the secret."),
     ] = None,
     json: Json = False,
 ) -> None:

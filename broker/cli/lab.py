@@ -34,6 +34,7 @@ from broker.cli.options import (
     TicketArgument,
 )
 from broker.cli.output import LineWriter, dumps, note, table
+from broker.cli.parsing import duration_option, readable_path, size_option
 from broker.cli.running import exit_status, in_thread, run, stop_signal, until_stopped, wait_for_either
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import UsageError
@@ -76,7 +77,13 @@ except FileNotFoundError:  # a read-only root file system must not stop the comm
 
 Directory = Annotated[
     Path,
-    typer.Option("--dir", envvar="BROKER_LAB_DIR", metavar="DIR", help="Directory for the lab's state and logs."),
+    typer.Option(
+        "--dir",
+        envvar="BROKER_LAB_DIR",
+        metavar="DIR",
+        parser=readable_path,
+        help="Directory for the lab's state and logs.",
+    ),
 ]
 ScenarioNames = Annotated[
     list[str] | None,
@@ -92,6 +99,7 @@ ScenarioFile = Annotated[
     typer.Option(
         "--scenario-file",
         metavar="F",
+        parser=readable_path,
         help="TOML file of your own scenarios, which run instead of the built-in ones unless --scenario names those.",
     ),
 ]
@@ -101,7 +109,9 @@ Strict = Annotated[
         "--strict", envvar="BROKER_LAB_STRICT", help="Fail on warnings, and if a scenario that you chose cannot be run."
     ),
 ]
-Output = Annotated[Path | None, typer.Option("--output", metavar="FILE", help="Also write a report as JSON.")]
+Output = Annotated[
+    Path | None, typer.Option("--output", metavar="FILE", parser=readable_path, help="Also write a report as JSON.")
+]
 Seed = Annotated[int, typer.Option("--seed", metavar="N", help="Random seed that selects the affected spokes.")]
 
 
@@ -119,7 +129,7 @@ def node(
     ticket: TicketArgument,
     name: SpokeName = None,
     rate: Annotated[float, typer.Option("--rate", metavar="N", min=0, help="Events per second.")] = 1.0,
-    size: Annotated[int, typer.Option("--size", metavar="BYTES", min=0, max=900_000, help="Padding per event.")] = 0,
+    size: Annotated[int, size_option("--size", max=900_000, help="Padding per event.")] = 0,
     calls: Annotated[float, typer.Option("--calls", metavar="N", min=0, help="Calls per second, to any node.")] = 1.0,
     topic: Annotated[
         list[str] | None,
@@ -328,7 +338,7 @@ def havoc(
             help="Scenarios to run, counted over all hubs with the same --shared; 0 runs until stopped.",
         ),
     ] = 0,
-    rest: Annotated[float, typer.Option("--rest", metavar="S", min=0, help="Seconds between two scenarios.")] = 15.0,
+    rest: Annotated[float, duration_option("--rest", min=0, help="Seconds between two scenarios.")] = 15.0,
     prometheus: Annotated[
         str, typer.Option("--prometheus", metavar="HOST:PORT", help="The testbed's Prometheus.")
     ] = "prometheus:9090",
@@ -340,6 +350,7 @@ def havoc(
         typer.Option(
             "--shared",
             metavar="DIR",
+            parser=readable_path,
             help="Shared directory for Prometheus discovery and for running one scenario at a time.",
         ),
     ] = None,
@@ -552,7 +563,7 @@ def up(
     ] = None,
     spokes: Annotated[int, typer.Option("--spokes", metavar="N", min=1, max=100, help="Number of spokes.")] = 20,
     rate: Annotated[float, typer.Option("--rate", metavar="N", min=0, help="Events per second per spoke.")] = 5.0,
-    size: Annotated[int, typer.Option("--size", metavar="BYTES", min=0, max=900_000, help="Padding per event.")] = 0,
+    size: Annotated[int, size_option("--size", max=900_000, help="Padding per event.")] = 0,
     calls: Annotated[float, typer.Option("--calls", metavar="N", min=0, help="Calls per second per spoke.")] = 1.0,
     plain: Annotated[
         bool, typer.Option("--plain", help="Run on loopback: needs no root, but has no link faults.")

@@ -27,6 +27,7 @@ from broker.cli.options import (
     TicketArgument,
 )
 from broker.cli.output import LineWriter, counting_bar, note, print_json, table
+from broker.cli.parsing import duration_option, readable_path
 from broker.cli.running import exit_status, in_thread, run, stop_signal, wait_for_either
 from broker.discovery.ticket_file import read_ticket
 
@@ -49,15 +50,12 @@ def nat(
         ),
     ] = None,
     runs: Annotated[int, typer.Option("--runs", metavar="N", min=1, max=1_000, help="Runs per pair.")] = 1,
-    watch: Annotated[
-        float, typer.Option("--watch", metavar="S", min=0.1, help="Seconds to wait for a direct path.")
-    ] = 3.0,
-    seconds: Annotated[
-        float, typer.Option("--seconds", metavar="S", min=0.1, help="Seconds for which to make calls.")
-    ] = 2.0,
+    watch: Annotated[float, duration_option("--watch", min=0.1, help="Seconds to wait for a direct path.")] = 3.0,
+    seconds: Annotated[float, duration_option("--seconds", min=0.1, help="Seconds for which to make calls.")] = 2.0,
     inflight: Annotated[int, typer.Option("--inflight", metavar="N", min=1, max=1_024, help="Concurrent calls.")] = 16,
     logs: Annotated[
-        Path | None, typer.Option("--logs", metavar="DIR", help="Save the programs' logs in this directory.")
+        Path | None,
+        typer.Option("--logs", metavar="DIR", parser=readable_path, help="Save the programs' logs in this directory."),
     ] = None,
     json: Json = False,
 ) -> int:
@@ -127,8 +125,8 @@ async def _show(pairs: Iterable[Pair], writer: LineWriter) -> None:
 
 def probe(
     ticket: TicketArgument,
-    watch: Annotated[float, typer.Option("--watch", metavar="S", min=0)] = 3.0,
-    seconds: Annotated[float, typer.Option("--seconds", metavar="S", min=0)] = 2.0,
+    watch: Annotated[float, duration_option("--watch", min=0)] = 3.0,
+    seconds: Annotated[float, duration_option("--seconds", min=0)] = 2.0,
     inflight: Annotated[int, typer.Option("--inflight", metavar="N", min=1, max=1_024)] = 16,
     rate: Annotated[
         float, typer.Option("--rate", metavar="N", min=0, help="Make N calls per second until stopped.")
@@ -184,7 +182,7 @@ async def _wait_for_stop() -> int:
 
 
 def certificate(
-    directory: Annotated[Path, typer.Argument(metavar="DIR")],
+    directory: Annotated[Path, typer.Argument(metavar="DIR", parser=readable_path)],
     name: Annotated[str, typer.Argument(metavar="NAME")],
     hosts: Annotated[list[str], typer.Argument(metavar="HOST...", help="Host names or IP addresses.")],
 ) -> int:

@@ -17,6 +17,7 @@ import typer
 from broker import Spoke, connect
 from broker.cli.options import Json, TicketArgument
 from broker.cli.output import LineWriter, note, table
+from broker.cli.parsing import duration_option
 from broker.cli.running import run
 from broker.errors import BrokerError
 from broker.lab.quantity import BYTES
@@ -32,7 +33,7 @@ def rollout(
     metrics: Annotated[str, typer.Option(metavar="HOST:PORT", help="The hub's HTTP port.")],
     receivers: Annotated[int, typer.Option(metavar="N", min=1, help="The number of receivers to wait for.")],
     size: Annotated[str, typer.Option(metavar="BYTES", help="The size of the file, which is random data.")] = "2MB",
-    wait: Annotated[float, typer.Option(metavar="S", min=0, help="Seconds to wait for each file's receipts.")] = 300,
+    wait: Annotated[float, duration_option(min=0, help="Seconds to wait for each file's receipts.")] = 300,
     json: Json = False,
 ) -> int:
     """Send a file by stream and as the hub chooses, and compare the time, the hub's copies and the receipts."""

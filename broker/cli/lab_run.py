@@ -19,6 +19,7 @@ from rich.table import Column, Table
 from broker.cli import running
 from broker.cli.options import Json
 from broker.cli.output import LineWriter, dumps, join_lines, note
+from broker.cli.parsing import readable_path
 from broker.errors import UsageError
 
 if TYPE_CHECKING:
@@ -32,8 +33,8 @@ LOG_INTERVAL_SECONDS: Final = 5.0
 """Seconds between two lines of progress when stderr is not a terminal."""
 
 
-def _option(flag: str, metavar: str, text: str, panel: str) -> Any:
-    return typer.Option(flag, metavar=metavar, help=text, rich_help_panel=panel)
+def _option(flag: str, metavar: str, text: str, panel: str, **options: Any) -> Any:
+    return typer.Option(flag, metavar=metavar, help=text, rich_help_panel=panel, **options)
 
 
 def run(
@@ -82,7 +83,9 @@ def run(
             "Result",
         ),
     ] = None,
-    output: Annotated[Path | None, _option("--output", "FILE", "Also write the result as JSON.", "Result")] = None,
+    output: Annotated[
+        Path | None, _option("--output", "FILE", "Also write the result as JSON.", "Result", parser=readable_path)
+    ] = None,
     json: Json = False,
 ) -> int:
     """Broadcast to a fleet on an emulated network, and compare the carriers' delivery, latency and hub traffic.

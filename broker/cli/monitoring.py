@@ -11,6 +11,7 @@ from typing import Annotated, Final
 import typer
 
 from broker.cli.generated import Directory, Force, write_generated
+from broker.cli.parsing import any_path
 
 __all__ = ["monitoring"]
 
@@ -50,7 +51,7 @@ def monitoring(
     token_file: Annotated[
         Path,
         typer.Option(
-            metavar="FILE", readable=False, help="The file from which Prometheus reads its token for that hub."
+            metavar="FILE", parser=any_path, help="The file from which Prometheus reads its token for that hub."
         ),
     ] = TOKEN_FILE,
 ) -> None:

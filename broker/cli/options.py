@@ -20,6 +20,7 @@ import typer
 from broker import Spoke, connect, keys
 from broker.cli.logs import LogFormat, LogLevel, start_logging
 from broker.cli.output import LineWriter, note
+from broker.cli.parsing import any_path, duration_option, readable_path
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import TicketError, UsageError
 from broker.protocol.headers import check_headers
@@ -51,7 +52,6 @@ __all__ = [
     "TicketArgument",
     "check_invite_has_key",
     "client_command",
-    "keep_default",
     "load_key",
     "parse_headers",
     "parse_past",
@@ -84,7 +84,7 @@ KeyFile = Annotated[
         metavar="FILE",
         help="Identity file, from `broker key new FILE`; with an invite it is created if it is missing. Without it, "
         "each run has a new identity.",
-        readable=False,  # the error of `keys.load` names the uid and the owner
+        parser=any_path,  # the error of `keys.load` names the uid and the owner
     ),
 ]
 SpokeName = Annotated[
@@ -107,20 +107,12 @@ HeaderOption = Annotated[
 PAST = "a duration ago (90s, 15m, 1h30m, 1d) or a time (2031-05-04T12:00)"
 
 
-def keep_default(context: typer.Context, param: typer.CallbackParam, value: float) -> Any:
-    """Return a timeout's default itself if it applies. Parsing has made it an ordinary number, which means less."""
-    source = context.get_parameter_source(param.name or "")
-    return param.default if source is not None and source.name == "DEFAULT" else value
-
-
 ConnectTimeout = Annotated[
     float,
-    typer.Option(
+    duration_option(
         "--connect-timeout",
         envvar="BROKER_CONNECT_TIMEOUT",
-        metavar="S",
         min=0.1,
-        callback=keep_default,
         help="Seconds to wait for a connection to the hub.",
     ),
 ]
@@ -139,6 +131,7 @@ RelayCaOption = Annotated[
         "--relay-ca",
         envvar="BROKER_RELAY_CA",
         metavar="F",
+        parser=readable_path,
         help="PEM file of the CAs to trust for relays; the public web's if not given.",
     ),
 ]
@@ -156,10 +149,9 @@ Metered = Annotated[
 ]
 DrainTimeout = Annotated[
     float,
-    typer.Option(
+    duration_option(
         "--drain-timeout",
         envvar="BROKER_DRAIN_TIMEOUT",
-        metavar="S",
         min=0.0,
         help="Seconds for work in flight to finish at shutdown.",
     ),

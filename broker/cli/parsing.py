@@ -1,7 +1,6 @@
 """Adds to typer's parsing of a command line: units, ``~`` in paths, old names of options, and a default ticket.
 
-An option's metavar says what it holds: ``S`` is a duration, and ``BYTES`` a size. Both are written as in a config.
-TICKET can be left out when ``BROKER_TICKET`` is set.
+Durations and sizes are written as in a config. TICKET can be left out when ``BROKER_TICKET`` is set.
 """
 
 from __future__ import annotations
@@ -10,64 +9,136 @@ import logging
 import os
 import re
 from collections.abc import Callable, Iterator
-from functools import partial
 from pathlib import Path
-from typing import Any, Final, get_type_hints
+from typing import Any, Final, NamedTuple
 
 import typer
-from typer.core import TyperCommand
+from typer.core import TyperArgument, TyperCommand
 
 from broker.cli.logs import start_logging
 from broker.discovery.ticket_file import TICKET_VARIABLE
 from broker.protocol.units import parse_duration, parse_size
 from broker.protocol.url import is_url
 
-__all__ = ["ConvertingCommand"]
+__all__ = [
+    "CONCURRENCY",
+    "GROUP",
+    "MAX_BLOCK",
+    "BadValue",
+    "BaseCommand",
+    "any_path",
+    "describe_range",
+    "duration_option",
+    "readable_path",
+    "renamed_options",
+    "size_option",
+]
 
 log = logging.getLogger("broker.cli")
 
-PARSERS: Final[dict[str, Callable[[str], object]]] = {"S": parse_duration, "BYTES": parse_size}
 DURATION_HELP: Final = "S is a number of seconds, or a duration such as 500ms, 30s, 1h30m or 7d."
 
 TICKET_LIKE: Final = re.compile(r"\s*(@|hub\d[a-z0-9\s]{32}|[0-9a-f]{32,}@|.*@.*:\d+\s*$)", re.IGNORECASE)
 """The beginning of ``@FILE``, of a ticket, or of ``NODE_ID@HOST:PORT``, even a mistyped one."""
 
 
-class ConvertingCommand(TyperCommand):
-    """A command that converts the text of its options before typer checks their types and ranges.
+class BadValue(typer.BadParameter):
+    """Raised by the parser of an option or argument. Some versions of typer drop the message of a ValueError."""
 
-    It also accepts the old names of its renamed options, but hides them from the help. Declare such an option as
-    ``typer.Option("--new", "--old", envvar=["NEW", "OLD"])``.
-    """
 
-    def __init__(self, *args: Any, **options: Any) -> None:
-        super().__init__(*args, **options)
-        for option in self.params:
-            vars(option)["process_value"] = partial(self._process_value, option, option.process_value)
-        if any(option.metavar == "S" for option in self.params):
-            self.epilog = "\n\n".join(filter(None, (self.epilog, DURATION_HELP)))
+def duration_option(*flags: str, min: float | None = None, **options: Any) -> Any:
+    """Declare an option for seconds, which may have units. ``options`` are those of ``typer.Option``."""
+    metavar = "S" if min is None else f"S [x>={min}]"  # with a parser, typer 0.19 neither shows nor checks a range
+    allowed = "a number of seconds" if min is None else f"a number of seconds, at least {min:.15g}"
+    parser = _quantity_parser(parse_duration, lambda seconds: min is None or seconds >= min, allowed)
+    return typer.Option(*flags, metavar=metavar, parser=parser, **options)
 
-    def _process_value(self, option: Any, process: Callable[[Any, Any], Any], ctx: Any, value: Any) -> Any:
+
+def size_option(*flags: str, max: int, **options: Any) -> Any:
+    """Declare an option for bytes, which may have a unit. ``options`` are those of ``typer.Option``."""
+    parser = _quantity_parser(parse_size, lambda size: 0 <= size <= max, describe_range("a whole number", 0, max))
+    return typer.Option(*flags, metavar=f"BYTES [0<=x<={max}]", parser=parser, **options)
+
+
+def _quantity_parser(
+    parse: Callable[[str], float], is_allowed: Callable[[float], bool], allowed: str
+) -> Callable[[str | float], float]:
+    def quantity(given: str | float) -> float:
+        if not isinstance(given, str):  # the default, whose class may say that progress extends the timeout
+            return given
         try:
-            converted = self._convert(option, value) if isinstance(value, str) else value
+            value = parse(given)
         except ValueError as error:
-            raise typer.BadParameter(str(error), ctx, option) from None
-        return process(ctx, converted)
+            raise BadValue(str(error)) from None
+        if not is_allowed(value):
+            raise BadValue(f"must be {allowed}; got '{value:.15g}'")
+        return value
 
-    def _convert(self, option: Any, text: str) -> str:
-        parse = PARSERS.get(option.metavar)
-        # An option of the type str takes its text as it is.
-        if parse is not None and get_type_hints(self.callback).get(option.name) is not str:
-            return str(parse(text)).removesuffix(".0")
-        if text.startswith("~") and get_type_hints(self.callback).get(option.name) in (Path, Path | None):
+    return quantity
+
+
+def describe_range(noun: str, low: float | None, high: float | None) -> str:
+    """Return a noun such as "a number" with its limits, for an error message."""
+    if low is not None and high is not None:
+        return f"{noun} from {low:.15g} to {high:.15g}"
+    if low is not None:
+        return f"{noun} of at least {low:.15g}"
+    return noun if high is None else f"{noun} of at most {high:.15g}"
+
+
+def _path_parser(*, must_be_readable: bool) -> Callable[[str | Path], Path]:
+    def path(given: str | Path) -> Path:  # the help of typer 0.19 shows this name as an argument's type
+        result = Path(given)
+        if isinstance(given, str) and given.startswith("~"):
             from broker.config.paths import expand_home
 
-            return str(expand_home(Path(text)))
-        return text
+            result = expand_home(result)
+        if must_be_readable and os.path.exists(result) and not os.access(result, os.R_OK):
+            raise BadValue(f"path {str(result)!r} is not readable.")
+        return result
+
+    return path
+
+
+any_path: Final = _path_parser(must_be_readable=False)
+"""Parses a path, in which ``~`` is the home directory."""
+readable_path: Final = _path_parser(must_be_readable=True)
+"""Parses a path as `any_path` does, and refuses one that exists but cannot be read."""
+
+
+class Renamed(NamedTuple):
+    """An option of a command that also has an old flag and an old variable."""
+
+    command: str
+    new: str
+    old: str
+
+    @property
+    def flags(self) -> list[str]:
+        return [self.new, self.old]
+
+    @property
+    def variables(self) -> list[str]:
+        return [f"BROKER_{self.command}_{flag.removeprefix('--')}".upper().replace("-", "_") for flag in self.flags]
+
+
+MAX_BLOCK: Final = Renamed("sub", "--max-block", "--patience")
+GROUP: Final = Renamed("sub", "--group", "--name")
+CONCURRENCY: Final = Renamed("sub", "--concurrency", "--at-once")
+
+
+def renamed_options(command: str | None) -> dict[str, Renamed]:
+    """Return the renamed options of a command, by the name of their parameter."""
+    own = (one for one in (MAX_BLOCK, GROUP, CONCURRENCY) if one.command == command)
+    return {one.new.removeprefix("--").replace("-", "_"): one for one in own}
+
+
+class BaseCommand(TyperCommand):
+    """A command that takes its ticket from ``BROKER_TICKET``, and keeps the old names of options out of its help."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         ctx.meta["conflicts"] = list(self._describe_conflicts(args))
-        return super().parse_args(ctx, _with_default_ticket(self, ctx, args))
+        return super().parse_args(ctx, self._with_default_ticket(args))
 
     def invoke(self, ctx: Any) -> Any:
         for conflict in ctx.meta["conflicts"]:
@@ -78,31 +149,37 @@ class ConvertingCommand(TyperCommand):
     def _describe_conflicts(self, args: list[str]) -> Iterator[str]:
         """Yield a warning for each option that is given by both of its flags, or by two variables that differ."""
         flags = [arg.partition("=")[0] for arg in args]
-        for option in self.params:
-            if not isinstance(option.envvar, list):
-                continue
-            typed = [flag for flag in flags if flag in option.opts]
+        for option in renamed_options(self.name).values():
+            typed = [flag for flag in flags if flag in option.flags]
             if len(set(typed)) > 1:
-                new, old = option.opts
+                new, old = option.flags
                 yield f"{old} is the old name of {new}, and both are given; using the last one, {typed[-1]}"
-            elif not typed and len({os.environ.get(name) or None for name in option.envvar} - {None}) > 1:
-                new, old = option.envvar
+            elif not typed and len({os.environ.get(name) or None for name in option.variables} - {None}) > 1:
+                new, old = option.variables
                 yield f"{old} is the old name of {new}, and both are set; using {new}"
 
+    def _with_default_ticket(self, args: list[str]) -> list[str]:
+        """Return the arguments, with the ticket in ``BROKER_TICKET`` first unless they begin with another one."""
+        positional = [one.name for one in self.params if isinstance(one, TyperArgument)]
+        if positional[:1] != ["ticket"] or not (default := os.environ.get(TICKET_VARIABLE, "").strip()):
+            return args
+        first = args[0] if args else None
+        if first is not None and first.startswith("-"):  # only typer knows which of the next words are values
+            trial = typer.Context(self, resilient_parsing=True, **self.context_settings)
+            super().parse_args(trial, list(args))
+            first = trial.params.get("ticket")
+        return args if isinstance(first, str) and _is_meant_as_ticket(first) else [default, *args]
+
     def format_help(self, ctx: Any, formatter: Any) -> None:
+        # Typer does not document these attributes of an option. If it renames them, only the help changes.
+        renamed = renamed_options(self.name)
         for option in self.params:  # typer builds the command anew for each run, and the help ends the run
-            if isinstance(option.envvar, list):
-                option.opts, option.envvar = option.opts[:1], option.envvar[0]
+            if names := renamed.get(option.name):
+                option.opts = [names.new]
+                option.envvar = names.variables[0]
+        if any(str(getattr(option, "metavar", "")).partition(" ")[0] == "S" for option in self.params):
+            self.epilog = "\n\n".join(filter(None, (self.epilog, DURATION_HELP)))
         super().format_help(ctx, formatter)
-
-
-def _with_default_ticket(command: Any, context: Any, args: list[str]) -> list[str]:
-    """Return a command's arguments, with the ticket in ``BROKER_TICKET`` first unless they begin with another one."""
-    positional = [one.name for one in command.params if one.param_type_name == "argument"]
-    if positional[:1] != ["ticket"] or not (default := os.environ.get(TICKET_VARIABLE, "").strip()):
-        return args
-    first = command.make_parser(context).parse_args(args=list(args))[0].get("ticket")
-    return args if isinstance(first, str) and _is_meant_as_ticket(first) else [default, *args]
 
 
 def _is_meant_as_ticket(argument: str) -> bool:

@@ -19,10 +19,10 @@ from broker.cli.options import (
     DrainTimeout,
     HeaderOption,
     TicketArgument,
-    keep_default,
     parse_headers,
     read_json,
 )
+from broker.cli.parsing import duration_option
 from broker.cli.pub_receipts import MaxOffline, ReceiptWait
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.cli.scraping import device_command
@@ -63,24 +63,19 @@ def pub(
         str | None,
         typer.Option(metavar="KEY", help="Ordering key: a consumer group processes events with the same key in order."),
     ] = None,
-    ttl: Annotated[
-        float | None, typer.Option(metavar="S", help="Seconds after which the stored event expires.")
-    ] = None,
+    ttl: Annotated[float | None, duration_option(help="Seconds after which the stored event expires.")] = None,
     header: HeaderOption = None,
     timeout: Annotated[
         float,
-        typer.Option(
+        duration_option(
             "--timeout",
-            metavar="S",
             min=0.001,
-            callback=keep_default,
             help="Seconds to wait for the hub's acknowledgement. The default counts only time without progress.",
         ),
     ] = ACK_TIMEOUT,
     receipts: Annotated[
         float | None,
-        typer.Option(
-            metavar="S",
+        duration_option(
             min=0.0,
             help="Wait up to S seconds until every subscriber has the events, and print who is missing. "
             "Status 1 if any is missing or there is no subscriber.",

@@ -13,6 +13,7 @@ import typer
 from broker import Published, Spoke
 from broker.cli.options import ClientOptions, TicketArgument, client_command
 from broker.cli.output import Columns, LineWriter
+from broker.cli.parsing import duration_option
 from broker.cli.running import run
 from broker.errors import UsageError
 from broker.protocol.reports.steps import ADVICE
@@ -24,8 +25,7 @@ __all__ = ["MaxOffline", "ReceiptWait", "receipts"]
 
 MaxOffline = Annotated[
     float | None,
-    typer.Option(
-        metavar="S",
+    duration_option(
         min=0.0,
         help="With --receipts: ignore subscribers offline for S seconds or longer; 24 hours by default.",
     ),
@@ -51,9 +51,9 @@ LEFT_OUT: Final = {
 def receipts(
     ticket: TicketArgument,
     topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The topic of the file or event.")],
-    wait: Annotated[float, typer.Option(metavar="S", min=0.0, help="Wait up to S seconds until all have it.")] = 0.0,
+    wait: Annotated[float, duration_option(min=0.0, help="Wait up to S seconds until all have it.")] = 0.0,
     max_offline: Annotated[
-        float | None, typer.Option(metavar="S", min=0.0, help="Ignore subscribers offline for S seconds or longer.")
+        float | None, duration_option(min=0.0, help="Ignore subscribers offline for S seconds or longer.")
     ] = None,
     *,
     common: ClientOptions,

@@ -11,6 +11,7 @@ from rich.text import Text
 
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
 from broker.cli.output import LineWriter, join_lines, labelled, note
+from broker.cli.parsing import duration_option, readable_path
 from broker.cli.running import exit_status, run, stop_signal
 from broker.cli.settings import Settings
 from broker.runtime.container import no_health_endpoint
@@ -29,7 +30,10 @@ def _flag(name: str, metavar: str, text: str) -> Any:
     The help text names the key's environment variable, but typer does not read it, because the config loader does.
     """
     variable = "BROKER_RELAY_" + name.removeprefix("--").replace("-", "_").upper()
-    return typer.Option(name, metavar=metavar, help=f"{text} \\[{variable}]")
+    help = f"{text} \\[{variable}]"
+    if metavar == "S":
+        return duration_option(name, help=help)
+    return typer.Option(name, metavar=metavar, help=help, parser=readable_path if metavar in ("F", "DIR") else None)
 
 
 def relay(
@@ -40,6 +44,7 @@ def relay(
             "--config",
             envvar="BROKER_RELAY_CONFIG",
             metavar="F",
+            parser=readable_path,
             help="TOML config file; `broker check --relay` validates it.",
         ),
     ] = None,

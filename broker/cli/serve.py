@@ -40,6 +40,7 @@ from broker.cli.options import (
     split_commas,
 )
 from broker.cli.output import LineWriter, note
+from broker.cli.parsing import readable_path
 from broker.cli.running import INTERRUPTED, run, stop_signal
 from broker.cli.scraping import AllowScrape, Exporters, Scraping
 from broker.cli.spoke_http import HttpOption, http_address
@@ -132,7 +133,12 @@ def serve(
     ] = None,
     ticket_file: Annotated[
         Path | None,
-        typer.Option("--ticket-file", metavar="F", help="With --listen: write this spoke's ticket to this file."),
+        typer.Option(
+            "--ticket-file",
+            metavar="F",
+            parser=readable_path,
+            help="With --listen: write this spoke's ticket to this file.",
+        ),
     ] = None,
     relay: RelaysOption = None,
     relay_ca: RelayCaOption = None,
@@ -153,6 +159,7 @@ def serve(
             "--address-book",
             envvar="BROKER_ADDRESS_BOOK",
             metavar="F",
+            parser=readable_path,
             help="File that stores the hub's last known address for the next start.",
         ),
     ] = None,

@@ -142,7 +142,10 @@ def warn_of_mistyped_variables(context: Any) -> None:
         for one in describe_keys(model, prefix)
         for spelling in spellings(model, one.key)
     ]
-    known = [*settings, *OTHER_VARIABLES, *_option_variables(typer.main.get_command(context.obj()))]
+    try:
+        known = [*settings, *OTHER_VARIABLES, *_option_variables(typer.main.get_command(context.obj()))]
+    except (AttributeError, TypeError):  # typer does not document what its commands hold, and a hint is dispensable
+        return
     for variable in sorted(given.difference(known)):
         if KUBERNETES_SERVICE.fullmatch(variable) or os.environ[variable].startswith(("tcp://", "udp://")):
             continue

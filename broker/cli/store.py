@@ -18,6 +18,7 @@ from rich.console import Console
 
 from broker.cli.options import Json
 from broker.cli.output import dumps, print_stderr, table
+from broker.cli.parsing import any_path, readable_path
 from broker.errors import ConfigError, StoreError, UsageError
 from broker.protocol.text import format_count
 from broker.runtime.system import sync_directory
@@ -43,7 +44,9 @@ def store(
     check: Annotated[
         bool, typer.Option("--check", help="Read every event, and exit with status 1 if any is damaged.")
     ] = False,
-    copy: Annotated[Path | None, typer.Option(metavar="FILE", help="Write a backup to a new file.")] = None,
+    copy: Annotated[
+        Path | None, typer.Option(metavar="FILE", parser=readable_path, help="Write a backup to a new file.")
+    ] = None,
     restored: Annotated[
         bool,
         typer.Option("--restored", help="Mark the store as restored from a copy that --copy did not make."),
@@ -62,7 +65,7 @@ def store(
             envvar="BROKER_CONFIG",
             metavar="FILE",
             help="The hub's config, for the settings of a store in Redis.",
-            readable=False,  # a user who makes backups may have the variable, and no access to the file
+            parser=any_path,  # a user who makes backups may have the variable, and no access to the file
         ),
     ] = None,
     json: Json = False,

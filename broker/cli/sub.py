@@ -27,6 +27,7 @@ from broker.cli.options import (
     TicketArgument,
 )
 from broker.cli.output import Columns, LineWriter, dumps, note, table
+from broker.cli.parsing import CONCURRENCY, GROUP, MAX_BLOCK, duration_option
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.cli.scraping import device_command
 from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
@@ -76,9 +77,7 @@ def sub(
             "With --exec, only commands that succeed count.",
         ),
     ] = None,
-    seconds: Annotated[
-        float | None, typer.Option("--seconds", metavar="S", min=0.001, help="Stop after S seconds.")
-    ] = None,
+    seconds: Annotated[float | None, duration_option("--seconds", min=0.001, help="Stop after S seconds.")] = None,
     since: Annotated[
         str | None,
         typer.Option(
@@ -98,11 +97,9 @@ def sub(
     ] = "block",
     max_block: Annotated[
         float | None,
-        typer.Option(
-            "--max-block",
-            "--patience",
-            envvar=["BROKER_SUB_MAX_BLOCK", "BROKER_SUB_PATIENCE"],
-            metavar="S",
+        duration_option(
+            *MAX_BLOCK.flags,
+            envvar=MAX_BLOCK.variables,
             min=0.0,
             help="Seconds for which this subscriber may delay publishers under --policy block. "
             "\\[default: the hub's topics.max_block]",
@@ -118,9 +115,8 @@ def sub(
     group: Annotated[
         str | None,
         typer.Option(
-            "--group",
-            "--name",
-            envvar=["BROKER_SUB_GROUP", "BROKER_SUB_NAME"],
+            *GROUP.flags,
+            envvar=GROUP.variables,
             metavar="NAME",
             help="Join this consumer group: resume from its stored progress, and share events with its other members.",
         ),
@@ -139,9 +135,8 @@ def sub(
     concurrency: Annotated[
         int,
         typer.Option(
-            "--concurrency",
-            "--at-once",
-            envvar=["BROKER_SUB_CONCURRENCY", "BROKER_SUB_AT_ONCE"],
+            *CONCURRENCY.flags,
+            envvar=CONCURRENCY.variables,
             metavar="N",
             min=1,
             max=1_000,
