@@ -25,7 +25,7 @@ import pytest
 
 __all__ = ["RELEASES", "before", "environment", "extract", "peers", "since"]
 
-RELEASES: Final = ("c1526ad", "b985b8f", "76e1512", "c40fe2a", "b7ca666")
+RELEASES: Final = ("c1526ad", "b985b8f", "76e1512", "c40fe2a", "b7ca666", "8977bde")
 """The released commits, oldest first."""
 ROOT: Final = Path(__file__).resolve().parent.parent
 EXTENSION: Final = "broker/_gossip_ext.abi3.so"

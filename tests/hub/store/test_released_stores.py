@@ -1,5 +1,6 @@
 """The current code opens the stores that a release wrote, and finds everything in them. See write_fixtures.py."""
 
+import asyncio
 import json
 import shutil
 import time
@@ -13,6 +14,7 @@ from broker.hub.move.steps import move_store
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.patterns import matches
 from tests import releases
+from tests.cli.processes import cli
 from tests.hub.store.write_fixtures import ADMIN, ANN, CENTURY, READER, save_keys
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import TIMEOUT, a_hub, take
@@ -23,6 +25,9 @@ NOTHING_MISSING = ("complete", "repaired")
 """Events that a resumed subscription catches up on count as repaired, in the release too."""
 
 since_0_3 = pytest.mark.parametrize("release", releases.since("76e1512"))
+after_its_move = pytest.mark.parametrize(
+    ("kind", "release"), [("moved by the release", release) for release in releases.since("8977bde")]
+)
 
 
 def written_by(release):
@@ -47,7 +52,7 @@ def kind(request):
 
 
 def written_on(kind):
-    return "redis" if kind == "redis" else "sqlite"
+    return {"redis": "redis", "moved by the release": "moved"}.get(kind, "sqlite")
 
 
 @pytest.fixture
@@ -222,3 +227,30 @@ async def test_new_events_follow_the_old_ones_after_a_restart(start_hub, expecte
         if "log_positions" in expected:
             saved = expected["log_positions"]["at the end"]["positions"]
             await assert_yields_exactly(reader.subscribe(">", since=saved, carrier="log"), [new])
+
+
+@pytest.mark.system
+@after_its_move
+async def test_a_store_that_the_release_moved_to_redis_is_whole(spoke, expected, caplog):
+    await test_every_event_is_there(spoke, expected)
+    await test_last_values_are_there(spoke, expected)
+    await test_saved_positions_resume_with_exactly_the_rest(spoke, expected)
+    await test_the_log_has_its_order_and_its_positions_resume_with_exactly_the_rest(spoke, expected)
+    await test_groups_get_exactly_what_they_had_not_acknowledged(spoke, expected)
+    assert [one.message for one in caplog.get_records("setup") if "moved" in one.message] == []
+
+
+@pytest.mark.system
+@after_its_move
+async def test_the_move_of_the_release_is_not_repeated_and_its_log_continues(start_hub, engine, expected, tmp_path):
+    assert await move_store(tmp_path / "data", engine, StoreConfig(), lambda *_: None) is None
+    await test_new_events_follow_the_old_ones_after_a_restart(start_hub, expected)
+
+
+@after_its_move
+async def test_a_return_to_the_file_that_the_release_marked_is_a_restore(fixture, expected, tmp_path):
+    await copy_data(fixture, data := tmp_path / "data", "sqlite")
+    save_keys(data)
+    assert "has been moved" in (await asyncio.to_thread(cli, "store", data)).stderr
+    async with a_hub(data=data, topics=NO_AGE_LIMIT) as hub, connect(hub.ticket, timeout=TIMEOUT) as spoke:
+        await assert_yields_exactly(spoke.subscribe(">", since="start"), expected["events"], ("unknown",))

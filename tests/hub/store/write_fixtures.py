@@ -6,6 +6,8 @@ Never rewrite an existing fixture: it stands for what users have on disk. For ea
 directory, `expected.json` (what was published, acknowledged and read, with saved positions) and for Redis `dump.rdb`.
 `fleet/` has the same for a closed hub with named devices and a file, and the directory of a device with half that file.
 `crash/` has what a kill leaves of a hub and its devices in the middle of a rollout.
+`devices/` has a killed hub with a journal of invites and its devices' installed versions, and a killed device's outbox.
+`moved/` has the first store after `broker store --move-to`: the marked file, and Redis before any hub has used it.
 Key files are left out: each key is one byte, 32 times. The scenarios need 0.6.0 or later; earlier forms of this file
 wrote the older fixtures.
 """
@@ -16,13 +18,15 @@ import json
 import multiprocessing
 import shutil
 import signal
+import subprocess
 import sys
 import tempfile
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from dataclasses import asdict
 from pathlib import Path
 from unittest import mock
 
-from broker import Hub, HubConfig, connect, keys
+from broker import Hub, HubConfig, Spoke, connect, keys
 from broker import _gossip_ext as ext
 from broker.hub.cluster.secret import ClusterSecret
 from broker.protocol.exchange.machine import Exchange
@@ -53,6 +57,10 @@ HOLES = (2, 5)
 """The pieces that FETCHING lacks of the file, and PATCHING of the patch."""
 SAVE_SECONDS = 6
 """The time in which the other pieces arrive, and the hub saves its subscribers."""
+
+UPDATED, STUCK, ABSENT, TILL, FORMER_TILL, GUEST = (bytes([number]) * 32 for number in range(16, 22))
+"""The devices in `devices/`. Of the three that have installed the first version, only UPDATED has the second."""
+SALES = "sales.till"
 
 
 class Scenario:
@@ -268,6 +276,109 @@ async def write_crash(out, engine):
             signal.raise_signal(signal.SIGKILL)
 
 
+def prepare_devices_hub(data, engine):
+    """Return the config of the hub in `devices/`, which keeps all events."""
+    return prepare_crash_hub(data, engine) | {"topics": {"retention": {">": {"age": 0}}}}
+
+
+async def invite_to_fleet(admin, **terms):
+    return await admin.call("hub.invite", {"scopes": ["kiosk"], "ttl": CENTURY, **terms})
+
+
+@asynccontextmanager
+async def following(ticket, name, secret, install=lambda file: None):
+    async with connect(ticket, name=name, secret=secret) as device:
+        with tempfile.TemporaryDirectory() as directory:
+            async with in_background(device.follow_file(FILE_TOPIC, Path(directory, name), install)):
+                yield
+
+
+async def roll_out(admin, label, steps):
+    """Send a version, and return it once the devices have these steps."""
+    with tempfile.TemporaryDirectory() as directory:
+        (source := Path(directory, "firmware")).write_text(label)
+        await admin.send_file(FILE_TOPIC, source, label=label)
+    while True:
+        receipts = await admin.receipts(FILE_TOPIC)
+        if {one.name: one.step for one in receipts.subscribers} == steps:
+            return asdict(receipts.received[0].installed)
+        await asyncio.sleep(0.05)
+
+
+async def write_outbox(stack, path, ticket):
+    """Return the sales of four runs. The last run stays open, so that its sales are only in the write-ahead log."""
+    sales = []
+
+    def sell(outbox):
+        for _ in range(3):
+            n = len(sales)
+            sale = {"detail": {"n": n, "text": "grüße ✓"}, "id": f"id-{n}", "key": "basket", "headers": {"n": str(n)}}
+            outbox.add(SALES, **sale)
+            sales.append(sale)
+
+    async def send():
+        async with connect(ticket, name="till", secret=TILL) as till, till.outbox(path) as outbox:
+            await outbox.flush()
+
+    def offline(secret=TILL):
+        return Spoke("till", secret=secret).outbox(path)
+
+    path.parent.mkdir()
+    async with offline() as outbox:
+        sell(outbox)
+    await send()
+
+    # The hub has the second run's sales, and the file has them too, as if their acknowledgement had been lost.
+    async with offline() as outbox:
+        sell(outbox)
+    unacknowledged = path.read_bytes()
+    await send()
+    path.write_bytes(unacknowledged)
+
+    async with offline(FORMER_TILL) as outbox:
+        outbox.add(SALES, "of another key")
+    async with offline() as outbox:
+        sell(outbox)
+    sell(await stack.enter_async_context(offline()))
+    return sales
+
+
+@mock.patch("broker.hub.access.admission.MAX_TTL", CENTURY)
+async def write_devices(out, engine):
+    """The hub's first run leaves its state in the JSON files. The second is killed, and leaves it in the journals."""
+    config = HubConfig.model_validate(prepare_devices_hub(out / "data", engine))
+    async with asyncio.timeout(60), Hub(config) as hub, connect(hub.ticket, secret=FLEET_ADMIN) as admin:
+        invites = {"in the file": await invite_to_fleet(admin, uses=4), "withdrawn later": await invite_to_fleet(admin)}
+        async with AsyncExitStack() as stack:
+            devices = {"updated": UPDATED, "stuck": STUCK, "absent": ABSENT}
+            for name, secret in devices.items():
+                await stack.enter_async_context(following(invites["in the file"]["ticket"], name, secret))
+            first = await roll_out(admin, "1.0", dict.fromkeys(devices, "installed"))
+
+    async def install_only_the_first(file):
+        if file.sha256 != first["sha256"]:
+            await refuse_to_install(file)
+
+    async with asyncio.timeout(60), Hub(config) as hub, AsyncExitStack() as stack:
+        stack.enter_context(mock.patch("broker.protocol.access.admissions.SMALL_FLEET", 0))  # invites go to the journal
+        admin = await stack.enter_async_context(connect(hub.ticket, secret=FLEET_ADMIN))
+        invites |= {name: await invite_to_fleet(admin) for name in ("unused", "spent", "withdrawn")}
+        invites["partly used"] = await invite_to_fleet(admin, uses=2)
+        for name in ("withdrawn", "withdrawn later"):
+            await admin.call("hub.withdraw", {"id": invites[name]["id"]})
+        async with connect(invites["spent"]["ticket"], name="guest", secret=GUEST):
+            pass
+        sales = await write_outbox(stack, out / "till/outbox.db", invites["partly used"]["ticket"])
+
+        await stack.enter_async_context(following(hub.ticket, "updated", UPDATED))
+        await stack.enter_async_context(following(hub.ticket, "stuck", STUCK, install_only_the_first))
+        second = await roll_out(admin, "2.0", {"updated": "installed", "stuck": "failed", "absent": "waiting"})
+        await asyncio.sleep(SAVE_SECONDS)
+        secrets = {name: invite["secret"] for name, invite in invites.items()}
+        save_expected(out, {"invites": secrets, "versions": [first, second], "sales": sales})
+        signal.raise_signal(signal.SIGKILL)
+
+
 def save_expected(out, expected):
     (out / "expected.json").write_text(json.dumps(expected) + "\n")
 
@@ -281,18 +392,30 @@ def write(scenario, out, engine):
     process.start()
     process.join()
     assert (out / "expected.json").exists(), f"{scenario.__name__} failed on {engine}"
-    for path in (*out.glob("data/*.key"), *out.glob("data/lock"), *out.glob("data/*-shm")):
-        path.unlink()
+
+
+@contextmanager
+def dumped_redis(out):
+    """Yield the URL of an empty Redis, and then save its content in a directory."""
+    with tempfile.TemporaryDirectory() as scratch, RedisServer(Path(scratch), *DURABLE) as server:
+        yield server.url
+        server.client.save()
+        shutil.copy(server.folder / "dump.rdb", out)
 
 
 def main(root):
     root.mkdir()  # fails if the release already has fixtures
-    for scenario, out in ((write_events, root), (write_fleet, root / "fleet"), (write_crash, root / "crash")):
-        write(scenario, out / "sqlite", "sqlite")
-        with tempfile.TemporaryDirectory() as scratch, RedisServer(Path(scratch), *DURABLE) as server:
-            write(scenario, out / "redis", server.url)
-            server.client.save()
-            shutil.copy(server.folder / "dump.rdb", out / "redis")
+    scenarios = {"": write_events, "fleet": write_fleet, "crash": write_crash, "devices": write_devices}
+    for folder, scenario in scenarios.items():
+        write(scenario, root / folder / "sqlite", "sqlite")
+        with dumped_redis(root / folder / "redis") as url:
+            write(scenario, root / folder / "redis", url)
+    moved = shutil.copytree(root / "sqlite", root / "moved")
+    with dumped_redis(moved) as url:
+        subprocess.run([sys.executable, "-m", "broker", "store", moved / "data", "--move-to", url], check=True)
+    for pattern in ("data/*.key", "data/lock", "data/*-shm"):
+        for path in list(root.rglob(pattern)):
+            path.unlink()
 
 
 if __name__ == "__main__":
