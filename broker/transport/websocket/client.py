@@ -7,16 +7,15 @@ The hub's NodeId is only a claim on this transport; the client authenticates the
 from __future__ import annotations
 
 import asyncio
+import logging
 import ssl
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
-from urllib.request import getproxies, proxy_bypass
+from typing import Final, NamedTuple
 
 from picows import WSHandshakeError, WSTransport, ws_connect
 
 from broker import _gossip_ext as ext
-from broker.discovery.relays import all_on_loopback
 from broker.errors import ConfigError, FrameError
 from broker.protocol.access.login import is_hex, to_sign
 from broker.protocol.codec import Message, decode, encode
@@ -25,18 +24,48 @@ from broker.protocol.ticket import ANYBODY
 from broker.protocol.url import HubUrl
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
+from broker.runtime.tasks import cancel_and_wait
 from broker.transport.base import ConnectionLimits
-from broker.transport.websocket.connection import SUBPROTOCOL, WebSocketConnection, WebSocketTransport
-from broker.transport.websocket.framing import PICOWS_LOGGER, TEXT, client_frames
+from broker.transport.websocket.connection import SUBPROTOCOL, WebSocketConnection, WebSocketTransport, logging_failure
+from broker.transport.websocket.framing import FRAGMENT_BYTES, PICOWS_LOGGER, client_frames
+from broker.transport.websocket.routes import DIRECT, Route, routes_to
 
 __all__ = ["WebSocketClient"]
+
+log = logging.getLogger("broker.transport")
 
 MAX_COMBINED_FRAME_BYTES: Final = 2_048
 """The average frame size below which frames are combined into one write. Up to this size, masking a frame in Python
 costs less than a separate write."""
+HEAD_START_SECONDS: Final = 1.0
+"""Seconds after which the fallback route is tried beside the preferred one, as for relays."""
+HEAD_START_SHARE: Final = 0.25
+"""The largest share of a dial's time limit that the head start may take."""
 
 WRONG_PATH_STATUSES = frozenset({200, 301, 302, 307, 308, 404})
 """The HTTP statuses with which a proxy, or an application behind it, answers for a path that is not the hub's."""
+
+
+class _Dial:
+    """What the attempts of one dial share. Each takes another route, and the first to be challenged is kept."""
+
+    def __init__(self, token: int, expected_hub: str, url: HubUrl, timeout: float) -> None:
+        self.token = token
+        self.expected_hub = expected_hub
+        self.url = url
+        self.timeout = timeout
+        self.deadline = asyncio.get_running_loop().time() + timeout
+        self.route: Route | None = None
+        """The route that has reached the hub."""
+        self.failures: dict[Route, _Failure] = {}
+
+
+class _Failure(NamedTuple):
+    """Why an attempt failed. ``is_refusal`` is true if another attempt would not help."""
+
+    reason: str
+    is_refusal: bool = False
+    fact: Fact = Fact.OTHER
 
 
 class _ClientConnection(WebSocketConnection):
@@ -44,34 +73,38 @@ class _ClientConnection(WebSocketConnection):
 
     owner: WebSocketClient
 
-    def __init__(self, owner: WebSocketClient, host: str, token: int, expected_hub: str) -> None:
-        super().__init__(owner, host)
-        self._host = host
-        self._token = token
-        self._expected_hub = expected_hub
+    def __init__(self, owner: WebSocketClient, dial: _Dial, route: Route) -> None:
+        super().__init__(owner, dial.url.host)
+        self._dial = dial
+        self._route = route
         self._login: dict[str, str] | None = None
         self.dial_finished = asyncio.Event()
         """An event that is set when the WebSocket connection to the hub has opened, has been abandoned, or has ended
         (``reason`` then explains why)."""
         self.reason = "the server closed the connection without a response"
 
+    @logging_failure()
     def on_ws_connected(self, transport: WSTransport) -> None:
         super().on_ws_connected(transport)
         if self.dial_finished.is_set():  # picows completes the handshake even after the dial has timed out
             self.close(CloseCode.NORMAL, "the dialler gave up")
 
     def on_login_message(self, message: Message) -> None:
+        dial = self._dial
         detail = message.detail if isinstance(message.detail, dict) else {}
         if self.number and message.type == "hub.welcome":
             self.logged_in = True
             self.ping()
         elif self.number or message.type != "hub.challenge" or not all(is_hex(detail.get(k)) for k in ("nonce", "hub")):
             raise FrameError("not a hub: expected hub.challenge, then hub.welcome", close_code=CloseCode.BAD_MESSAGE)
-        elif self._expected_hub not in (ANYBODY, detail["hub"]):
+        elif dial.expected_hub not in (ANYBODY, detail["hub"]):
             self.close(CloseCode.NORMAL, "the hub's NodeId is not the one that was dialled")
+        elif dial.route is not None:
+            self.close(CloseCode.NORMAL, "another route was faster")
         else:
-            self._login = self.owner.login(detail["nonce"], self._host)
-            self.owner.register(self, detail["hub"], self._token)
+            dial.route = self._route
+            self._login = self.owner.login(detail["nonce"], dial.url.host)
+            self.owner.register(self, detail["hub"], dial.token)
             self.dial_finished.set()
 
     def write(self, data: list[tuple[bytes, ...]]) -> None:
@@ -81,11 +114,11 @@ class _ClientConnection(WebSocketConnection):
             login = self._login
             self._login = None
             frames = (encode(first.type, {**first.detail, "login": login}), *frames[1:])
-        if len(frames) > 1 and sum(map(len, frames)) < MAX_COMBINED_FRAME_BYTES * len(frames):
+        if len(frames) > 1 and _are_small(frames):
             self.write_framed(client_frames(frames))
         else:
             for frame in frames:
-                self.ws.send(TEXT, frame)
+                self.send_text(frame)
 
     def on_closed(self, code: int | None, reason: str, remote: bool) -> None:
         self.reason = reason or ("an internal error" if code == CloseCode.INTERNAL else self.reason)
@@ -104,6 +137,7 @@ class WebSocketClient(WebSocketTransport):
         super().__init__(ext.node_id(secret), clock, bounds)
         self._secret = secret
         self._dials: set[asyncio.Task[None]] = set()
+        self._last_warning: tuple[Route, str | None] | None = None
         try:
             self._tls = None if ca is None else ssl.create_default_context(cafile=ca)
         except OSError as error:
@@ -122,50 +156,93 @@ class WebSocketClient(WebSocketTransport):
         """Start connecting to the hub at the WebSocket URL in ``addrs[0]``. Raise ValueError if it is missing or
         invalid."""
         url = HubUrl.parse(addrs[0] if addrs else "")
-        task = asyncio.create_task(self._dial(token, node_id, url, timeout), name="broker-websocket-dial")
+        task = asyncio.create_task(self._dial(_Dial(token, node_id, url, timeout)), name="broker-websocket-dial")
         self._dials.add(task)
         task.add_done_callback(self._dials.discard)
 
-    async def _dial(self, token: int, node_id: str, url: HubUrl, timeout: float) -> None:
-        connection = _ClientConnection(self, url.host, token, node_id)
-        fact = Fact.OTHER
+    async def _dial(self, dial: _Dial) -> None:
+        address = dial.url.websocket_url
         try:
-            async with asyncio.timeout(timeout):
-                await self._connect(connection, url, timeout)
+            routes, mistake = routes_to(dial.url)
+        except Exception as error:  # urllib passes on the errors of reading the system's settings
+            routes, mistake = [], f"the proxy settings cannot be read ({type(error).__name__})"
+        await self._race(dial, routes)
+        if dial.route is not None:
+            self._warn_of_fallback(dial, dial.route, routes[0], mistake)
+            return
+        findings = [] if mistake is None else [DialFinding(Fact.OTHER, address, mistake)]
+        failures = [dial.failures[route] for route in routes]
+        for route, failure in zip(routes, failures, strict=True):
+            subject = address if routes == [DIRECT] else f"{address} {route.description}"
+            findings.append(DialFinding(failure.fact, subject, failure.reason))
+        # A refusal ends a spoke, so one route's must not count while the other may only be down for a moment.
+        is_refused = bool(failures) and all(failure.is_refusal for failure in failures)
+        self.post("dial_failed", dial.token, "refused" if is_refused else "unreachable", None, as_message(findings))
+
+    async def _race(self, dial: _Dial, routes: Sequence[Route]) -> None:
+        """Try the routes until one reaches the hub or all fail. Each has a head start, unless it fails sooner."""
+        head_start = min(HEAD_START_SECONDS, HEAD_START_SHARE * dial.timeout)
+        waiting = list(routes)
+        running: set[asyncio.Task[None]] = set()
+        try:
+            while dial.route is None and (waiting or running):
+                if waiting:
+                    running.add(asyncio.create_task(self._attempt(dial, waiting.pop(0)), name="broker-websocket-route"))
+                _, running = await asyncio.wait(
+                    running, timeout=head_start if waiting else None, return_when=asyncio.FIRST_COMPLETED
+                )
+        finally:
+            await cancel_and_wait(*running)
+
+    async def _attempt(self, dial: _Dial, route: Route) -> None:
+        connection = _ClientConnection(self, dial, route)
+        try:
+            async with asyncio.timeout_at(dial.deadline):
+                await self._connect(connection, dial.url, route, dial.timeout)
                 if connection in self.sockets:
                     await connection.dial_finished.wait()
-            kind = "unreachable"
-            reason = connection.reason
+            if not connection.number:
+                dial.failures[route] = _Failure(connection.reason)
         except Exception as error:  # proxy errors share no base class with the other connection errors
-            kind, reason = _classify_error(error)
-            if isinstance(error, WSHandshakeError) and error.response is not None and error.response.status == 429:
-                fact = Fact.AT_LIMIT
+            dial.failures[route] = _classify_error(error)
         finally:
             connection.dial_finished.set()
-        if not connection.number:
-            if connection in self.sockets:
+            if not connection.number and connection in self.sockets:
                 connection.abort()
-            self.post("dial_failed", token, kind, None, as_message([DialFinding(fact, url.websocket_url, reason)]))
 
-    async def _connect(self, connection: _ClientConnection, url: HubUrl, timeout: float) -> None:
+    def _warn_of_fallback(self, dial: _Dial, taken: Route, preferred: Route, mistake: str | None) -> None:
+        """Log why the hub was not reached as the proxy variables say. A reconnection does not repeat the warning."""
+        if (taken == preferred and mistake is None) or (taken, mistake) == self._last_warning:
+            return
+        self._last_warning = (taken, mistake)
+        failure = dial.failures.get(preferred, _Failure("no answer in time"))
+        cause = mistake or f"the attempt {preferred.description} failed: {failure.reason}"
+        log.warning(
+            "%s was reached %s, because %s; check the proxy variables and no_proxy",
+            dial.url.websocket_url,
+            taken.description,
+            cause,
+        )
+
+    async def _connect(self, connection: _ClientConnection, url: HubUrl, route: Route, timeout: float) -> None:
         if url.secure and self._tls is None:  # loading the system's certificates takes tens of milliseconds
             self._tls = await asyncio.to_thread(ssl.create_default_context)
         wrong_paths: list[WSHandshakeError] = []
         for endpoint in url.endpoints:
             try:
-                return await self._upgrade(connection, url, endpoint, timeout)
+                return await self._upgrade(connection, route, endpoint, timeout)
             except WSHandshakeError as error:
                 if error.response is None or error.response.status not in WRONG_PATH_STATUSES:
                     raise
                 wrong_paths.append(error)
         raise wrong_paths[0]
 
-    async def _upgrade(self, connection: _ClientConnection, url: HubUrl, endpoint: str, timeout: float) -> None:
+    async def _upgrade(self, connection: _ClientConnection, route: Route, endpoint: str, timeout: float) -> None:
         await ws_connect(
             lambda: connection,
             endpoint,
             ssl_context=self._tls,
-            proxy=_proxy_for(url),
+            proxy=route.proxy,
             extra_headers={"Sec-WebSocket-Protocol": SUBPROTOCOL},
             websocket_handshake_timeout=timeout,
             max_frame_size=self.max_frame_bytes,
@@ -180,23 +257,22 @@ class WebSocketClient(WebSocketTransport):
         super().close()
 
 
-def _classify_error(error: Exception) -> tuple[str, str]:
-    """Return the kind (``refused`` or ``unreachable``) and a description of the error that ended a
-    connection attempt."""
+def _are_small(frames: Sequence[bytes]) -> bool:
+    """Return whether frames are cheaper to send in one write, and none of them needs fragments."""
+    total = sum(map(len, frames))
+    if total >= MAX_COMBINED_FRAME_BYTES * len(frames):
+        return False
+    return total <= FRAGMENT_BYTES or max(map(len, frames)) <= FRAGMENT_BYTES
+
+
+def _classify_error(error: Exception) -> _Failure:
+    """Describe the error that ended a connection attempt."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return "refused", f"its certificate is not trusted ({error}); set SSL_CERT_FILE to trust a private authority"
+        reason = f"its certificate is not trusted ({error}); set SSL_CERT_FILE to trust a private authority"
+        return _Failure(reason, is_refusal=True)
     if isinstance(error, WSHandshakeError) and error.response is not None:
         status = error.response.status
         body = (error.raw_body or b"")[:200].decode(errors="replace").strip()
         reason = f"HTTP {status:d}, {body if body and body.isprintable() else status.phrase}"
-        return "refused" if status in (401, 403) else "unreachable", reason
-    return "unreachable", "no answer in time" if isinstance(error, TimeoutError) else str(error)
-
-
-def _proxy_for(url: HubUrl) -> str | None:
-    """Return the URL of the proxy that the environment names for a hub, or None to connect directly. A bare
-    ``HOST:PORT`` is an HTTP proxy, as it is for curl and urllib."""
-    if all_on_loopback((), [url.websocket_url]) or proxy_bypass(url.host):
-        return None
-    proxy = getproxies().get("https" if url.secure else "http")
-    return f"http://{proxy}" if proxy and "://" not in proxy else proxy
+        return _Failure(reason, is_refusal=status in (401, 403), fact=Fact.AT_LIMIT if status == 429 else Fact.OTHER)
+    return _Failure("no answer in time" if isinstance(error, TimeoutError) else str(error))

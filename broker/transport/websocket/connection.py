@@ -7,7 +7,8 @@ import asyncio
 import logging
 import socket
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from picows import WSFrame, WSTransport
@@ -20,7 +21,9 @@ from broker.transport import TOPICS
 from broker.transport.base import BaseConnection, BaseTransport, ConnectionLimits, StatsSnapshot
 from broker.transport.websocket.framing import FramedSocket
 
-__all__ = ["FIRST_NUMBER", "SUBPROTOCOL", "WebSocketConnection", "WebSocketTransport"]
+__all__ = ["FIRST_NUMBER", "SUBPROTOCOL", "WebSocketConnection", "WebSocketTransport", "logging_failure"]
+
+log = logging.getLogger("broker.transport")
 
 SUBPROTOCOL: Final = "alkhub.1"
 FIRST_NUMBER: Final = 1 << 62
@@ -53,6 +56,20 @@ RFC_CLOSE_CODES: Final = {
 logging.getLogger("asyncio").addFilter(lambda record: ConnectionResetError not in (record.exc_info or ())[1:2])
 
 
+def _log_failure() -> None:
+    log.exception("a WebSocket callback failed; its connection is closed")
+
+
+@contextmanager
+def logging_failure() -> Iterator[None]:
+    """Log the exception of a callback, and pass it on to picows, which closes the connection."""
+    try:
+        yield
+    except Exception:
+        _log_failure()
+        raise
+
+
 class WebSocketConnection(FramedSocket, BaseConnection):
     """A transport connection over a WebSocket. Until the login is complete, messages are passed only to
     :meth:`on_login_message`."""
@@ -79,14 +96,22 @@ class WebSocketConnection(FramedSocket, BaseConnection):
         """Handle a WebSocket frame. A single message is processed immediately, because scheduling a batch on the event
         loop would cost more than processing it."""
         owner = self.owner
-        if owner.batch_scheduled or owner.wrote_to_many or not frame.last_in_buffer:
-            FramedSocket.on_ws_frame(self, transport, frame)
-            return
-        owner.batch_scheduled = True
-        try:
-            FramedSocket.on_ws_frame(self, transport, frame)
-        finally:
-            owner.process_batch()
+        try:  # `logging_failure` would cost too much for each frame
+            if owner.batch_scheduled or owner.wrote_to_many or not frame.last_in_buffer:
+                FramedSocket.on_ws_frame(self, transport, frame)
+                return
+            owner.batch_scheduled = True
+            try:
+                FramedSocket.on_ws_frame(self, transport, frame)
+            finally:
+                owner.process_batch()
+        except Exception:
+            _log_failure()
+            raise
+
+    @logging_failure()
+    def on_ws_disconnected(self, transport: WSTransport) -> None:
+        super().on_ws_disconnected(transport)
 
     def on_message(self, data: bytes, text: bool) -> None:
         if not text:

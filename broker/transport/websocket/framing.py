@@ -7,7 +7,6 @@ import asyncio
 import logging
 import os
 import struct
-import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, cast
 
@@ -36,22 +35,11 @@ TOO_BIG = 1009
 INVALID_CLOSE_CODES: Final = (0, 1006)
 """Close codes that a peer must never send, but that picows does not reject."""
 TEXT: Final = WSMsgType.TEXT
-
-log = logging.getLogger("broker.transport")
-
-
-class _CallbackErrors(logging.Logger):
-    """A logger for picows that passes on only the exceptions raised by our callbacks, which picows catches.
-
-    picows also logs each connection and each protocol error of a peer. We report and count those ourselves.
-    """
-
-    def handle(self, record: logging.LogRecord) -> None:
-        if "WSListener." in record.msg:
-            log.error("a WebSocket callback failed; its connection is closed", exc_info=sys.exception())
-
-
-PICOWS_LOGGER: Final = logging.LoggerAdapter(_CallbackErrors("picows", logging.WARNING))
+FRAGMENT_BYTES: Final = 16_000
+"""The size of a long message's fragments, which fit into one TLS record each. The receiver's read buffer grows to hold
+a whole frame, and never shrinks."""
+PICOWS_LOGGER: Final = logging.LoggerAdapter(logging.Logger("picows", logging.CRITICAL + 1))
+"""A silent logger for picows. We report connections, peers' protocol errors and our callbacks' exceptions ourselves."""
 
 
 def _header(size: int, mask: int) -> bytes:
@@ -116,6 +104,8 @@ class FramedSocket(WSListener):
         self._control_frames = 0
         self._counting_until = 0.0
         self._alive = True
+        self._sent_fragments = False
+        """Whether we have sent a message in fragments since the peer's last ping."""
         self._read_space = self._unsent = 0
         """The free bytes of the WebSocket's read buffer at the last ping, to detect that part of a frame has arrived
         since. ``_unsent`` is the bytes in the write buffer at that time."""
@@ -139,6 +129,17 @@ class FramedSocket(WSListener):
     def ping(self) -> None:
         self._pinged_at = self._clock.monotonic()
         self.ws.send_ping()
+
+    def send_text(self, text: bytes) -> None:
+        """Send a text message, in fragments if it is longer than `FRAGMENT_BYTES`."""
+        if len(text) <= FRAGMENT_BYTES:
+            self.ws.send(TEXT, text)
+            return
+        self._sent_fragments = True
+        whole = memoryview(text)
+        for start in range(0, len(text), FRAGMENT_BYTES):
+            end = start + FRAGMENT_BYTES
+            self.ws.send(WSMsgType.CONTINUATION if start else TEXT, whole[start:end], fin=end >= len(text))
 
     def send_close_frame(self, code: int, reason: str, *, remote: bool = False) -> None:
         """Start the closing handshake, or with ``remote`` answer the peer's. Only the first call has an effect."""
@@ -242,6 +243,12 @@ class FramedSocket(WSListener):
             if self.may_skip_ping():
                 self._alarm.cancel()
                 self._alarm.set(now + PING_SECONDS + LATE_PING_SECONDS)
+        if self._sent_fragments:
+            # While our pings wait behind the fragments, the peer's are its only sign of life. It sends no heartbeat if
+            # it has only whole fragments, so we check halfway between its pings, where we cannot just miss one.
+            self._sent_fragments = False
+            self._alarm.cancel()
+            self._alarm.set(now + PING_SECONDS / 2)
         # Waiting for a late ping must not keep a dead peer for more than two intervals.
         dead_at = now + 2 * PING_SECONDS
         self._answer_seconds = min(PING_SECONDS, dead_at - self._alarm.due)

@@ -24,7 +24,7 @@ from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
 from broker.runtime.system import open_file_limit
 from broker.transport.base import ConnectionLimits
-from broker.transport.websocket.connection import SUBPROTOCOL, WebSocketConnection, WebSocketTransport
+from broker.transport.websocket.connection import SUBPROTOCOL, WebSocketConnection, WebSocketTransport, logging_failure
 from broker.transport.websocket.framing import PICOWS_LOGGER, FramedSocket, server_frames
 
 __all__ = ["Address", "WebSocketServer", "hand_over"]
@@ -185,6 +185,7 @@ class _ServerConnection(WebSocketConnection):
         self._frames_at_ping = 0
         self._round_trip_due = 0.0
 
+    @logging_failure()
     def on_ws_connected(self, transport: WSTransport) -> None:
         owner = self.owner
         timeout_reason = f"no login within {LOGIN_SECONDS:g} s"

@@ -12,6 +12,7 @@ pub mod fanout;
 pub mod inbox;
 pub mod keys;
 pub mod pieces;
+pub mod proxy;
 pub mod relay;
 pub mod runtime;
 pub mod signal;

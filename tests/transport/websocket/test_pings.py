@@ -6,7 +6,7 @@ import pytest
 
 from broker.protocol.codec import encode
 from broker.transport.websocket import server
-from broker.transport.websocket.framing import MAX_CONTROL_FRAMES
+from broker.transport.websocket.framing import FRAGMENT_BYTES, MAX_CONTROL_FRAMES
 from tests.clock import ManualClock
 from tests.rig import until
 from tests.transport.websocket.rig import a_client, a_server
@@ -147,6 +147,20 @@ async def test_a_connection_outlasts_an_outage_of_20_seconds(link, age):
     await deliver()
     await link.run(60)
     assert link.is_open()
+
+
+async def test_a_spoke_whose_fragments_hold_up_its_pings_stays_although_the_hubs_pings_jitter(link):
+    link.hub.timers_run = False
+    await link.run(5)
+    link.hub.wire.pause_reading()
+    link.spoke.transport.send(link.spoke.socket.number, [b" " * 2 * FRAGMENT_BYTES])
+    link.spoke.socket.flush()
+    for seconds in (14.5, 21, 19, 21):  # just before and just after the spoke's own intervals end
+        await link.run(seconds)
+        link.hub.socket.ping()
+        await deliver()
+    assert link.is_open()
+    assert 20 <= await link.seconds_until_noticed(by=link.spoke) <= 40
 
 
 async def test_the_hub_takes_over_when_a_client_stops_pinging(link):

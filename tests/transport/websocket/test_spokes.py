@@ -154,33 +154,6 @@ async def test_the_certificate_is_verified_and_reloaded_when_both_files_have_cha
         await a_hub(http=HTTP, web={"cert": old.file, "key": used.key}).__aenter__()
 
 
-@pytest.mark.parametrize("scheme", ["http://", ""])
-async def test_the_client_uses_the_proxy_from_the_environment(scheme, tmp_path, monkeypatch):
-    authority, requests, finished = Authority(tmp_path), [], asyncio.Event()
-    files = authority.issue("hub", ["127.0.0.1"])
-
-    async def copy(reader, writer):
-        with contextlib.closing(writer), contextlib.suppress(ConnectionError):
-            while data := await reader.read(65_536):
-                writer.write(data)
-
-    async def tunnel(reader, writer):
-        requests.append((await reader.readuntil(b"\r\n\r\n")).split()[:2])
-        far_reader, far_writer = await asyncio.open_connection(*hub.http_address.split(":"))
-        writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
-        await asyncio.gather(copy(reader, far_writer), copy(far_reader, writer))
-        finished.set()
-
-    web = {"cert": files.cert, "key": files.key}
-    async with a_hub(http=HTTP, web=web) as hub, await asyncio.start_server(tunnel, "127.0.0.1", 0) as proxy:
-        monkeypatch.setenv("https_proxy", f"{scheme}127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
-        monkeypatch.setenv("no_proxy", "")
-        monkeypatch.setattr("broker.transport.websocket.client.all_on_loopback", lambda *_: False)
-        assert await names(hub.url, options=replace(FAST, hub_ca=authority.file)) == ["me"]
-        await finished.wait()
-    assert requests == [[b"CONNECT", hub.http_address.encode()]]
-
-
 async def test_a_hub_without_websocket_is_unreachable():
     async with a_hub(http=HTTP, web={"enabled": False}) as hub:
         assert hub.url is None
