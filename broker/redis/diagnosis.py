@@ -49,7 +49,8 @@ async def _ask_identity(connection: Any) -> Identity:
         reply = await _execute(connection, "HELLO", 2)  # unlike INFO, no ACL can forbid it
     except ResponseError:  # it came with Redis 6
         lines = (await _execute(connection, "INFO", "server")).splitlines()
-        fields = dict(line.removeprefix(b"redis_").partition(b":")[::2] for line in lines)
+        # Redis has `redis_version` and `redis_mode`. Valkey calls the second `server_mode`.
+        fields = dict(line.removeprefix(b"redis_").removeprefix(b"server_").partition(b":")[::2] for line in lines)
     else:
         fields = dict(zip(reply[::2], reply[1::2], strict=True))
     return Identity(fields[b"version"].decode(), fields[b"mode"].decode())
