@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 import griffe
+from pydantic import BaseModel
 
 from tests.releases import RELEASES, ROOT, extract
 
@@ -90,7 +91,8 @@ def breaks(old: griffe.Object, new: griffe.Object) -> Iterator[str]:
         path = f"{old.path}.{name}"
         before, after = resolve(member), resolve(current.get(name))
         if name not in current:
-            yield f"{path}: Removed"
+            if not _is_inherited_from_pydantic(new, name):
+                yield f"{path}: Removed"
         elif before is None:
             continue
         elif after is None:
@@ -103,6 +105,12 @@ def breaks(old: griffe.Object, new: griffe.Object) -> Iterator[str]:
             if isinstance(before, griffe.Class) and isinstance(after, griffe.Class):
                 yield from (f"{path}: No longer a subclass of {base}" for base in _lost_bases(before, after))
             yield from breaks(before, after)
+
+
+def _is_inherited_from_pydantic(parent: griffe.Object, name: str) -> bool:
+    """Return whether a class has a member of ``BaseModel``. griffe sees only the bases inside the package."""
+    classes = (parent, *parent.mro()) if isinstance(parent, griffe.Class) else ()
+    return name in vars(BaseModel) and any(str(base) == "BaseModel" for one in classes for base in one.bases)
 
 
 def _signature_breaks(old: griffe.Function, new: griffe.Function) -> Iterator[str]:
