@@ -13,7 +13,7 @@ from redis.exceptions import NoPermissionError, RedisError, ResponseError
 
 __all__ = ["Identity", "identify"]
 
-IDENTIFY_TIMEOUT: Final = 1.0
+IDENTIFY_TIMEOUT: Final = 5.0
 """Seconds for which a server's description of itself is awaited."""
 
 

@@ -10,7 +10,7 @@ from broker.hub.store import StoreError
 from broker.redis import RedisFails, Server
 from tests.redis.servers import PASSWORD, RedisServer
 from tests.redis.test_tls import reserve_port
-from tests.rig import a_hub
+from tests.rig import TIMEOUT, a_hub
 
 pytestmark = pytest.mark.system
 
@@ -47,6 +47,13 @@ class Servers:
 def servers(tmp_path_factory):
     with ExitStack() as stack:
         yield Servers(tmp_path_factory.mktemp("tls"), stack)
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    """Await every sentinel. A connection first loads the system's certificates, which is slow on a busy machine."""
+    monkeypatch.setattr("broker.redis.sentinel.ANSWER_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr("broker.redis.sentinel.STRAGGLER_TIMEOUT", TIMEOUT)
 
 
 async def ping(url):
@@ -93,8 +100,7 @@ async def test_only_redis_py_5_accepts_another_host_at_an_announced_address_and_
             await ping(url)
 
 
-async def test_a_sentinel_that_is_left_out_for_its_certificate_is_named(servers, caplog, monkeypatch):
-    monkeypatch.setattr("broker.redis.sentinel.STRAGGLER_TIMEOUT", None)
+async def test_a_sentinel_that_is_left_out_for_its_certificate_is_named(servers, caplog):
     async with aclosing(Server(servers.by_sentinel("localhost", "127.0.0.1"))) as client:
         assert await client.sentinels.discover_master("m") == ("127.0.0.1", servers.port)
     [warning] = caplog.messages
