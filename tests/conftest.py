@@ -12,6 +12,7 @@ import os
 import re
 import signal
 import socket
+import sys
 from collections.abc import Generator
 from contextlib import ExitStack
 from pathlib import Path
@@ -58,6 +59,13 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Start the fork servers ahead of a test that may use them, or their start would stall its event loop."""
+    may_start_commands = item.get_closest_marker("slow") or item.get_closest_marker("system")
+    if may_start_commands and (forked := sys.modules.get("tests.cli.forked")):
+        forked.start_servers()
 
 
 @pytest.fixture

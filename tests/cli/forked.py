@@ -23,6 +23,7 @@ COMMAND_MODULES = ("broker.cli.app", "broker.cli.options", "pydantic.fields")
 """What every command imports. Each still imports the rest itself, so a missing import fails as it would for a user."""
 HUB_MODULES = (*COMMAND_MODULES, "broker.cli.hub", "broker.hub.hub", "redis.asyncio")
 
+CAN_FORK = sys.platform == "linux"  # other systems cannot adopt a process
 PR_SET_CHILD_SUBREAPER = 36
 
 _starting = threading.Lock()
@@ -45,11 +46,18 @@ SERVER_ENVIRONMENT = _read_at_start(environment())
 def popen(command, *, env, cwd=None, stdin=None, stdout=None, stderr=None, text=False, process_group=None):
     """Start a process as `subprocess.Popen` does, but fork it if it is a ``broker`` command of this checkout."""
     is_broker = tuple(command[: len(COMMAND)]) == COMMAND
-    can_fork = sys.platform == "linux" and is_broker and _read_at_start(env) == SERVER_ENVIRONMENT
+    can_fork = CAN_FORK and is_broker and _read_at_start(env) == SERVER_ENVIRONMENT
     start = _Forked if can_fork else subprocess.Popen
     return start(
         command, env=env, cwd=cwd, stdin=stdin, stdout=stdout, stderr=stderr, text=text, process_group=process_group
     )
+
+
+def start_servers():
+    """Start the fork servers, unless they run. Otherwise the first command that needs one blocks until it is ready."""
+    if CAN_FORK:
+        _server(COMMAND_MODULES)
+        _server(HUB_MODULES)
 
 
 class _Forked(subprocess.Popen):

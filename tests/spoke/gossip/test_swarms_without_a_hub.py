@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
-import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
-import orjson
 import pytest
 
 from broker import Spoke, connect
+from tests.faults.hub_process import hub_process
 from tests.rig import FAST, TIMEOUT, until
 from tests.spoke.gossip.rig import TOPIC, Reader, publish, publisher_of, reading, set_publish_limits
 
@@ -29,32 +27,20 @@ class Killable:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self.ticket = ""
-        self._process: asyncio.subprocess.Process | None = None
+        self._running = AsyncExitStack()
 
     async def start(self) -> None:
-        config = self._folder / "hub.toml"
-        config.write_text('[topics]\ncarrier = "gossip"\n')
-        command = [sys.executable, "-m", "broker", "hub", "--config", str(config), "--data", str(self._folder / "data")]
-        self._process = await asyncio.create_subprocess_exec(
-            *(*command, "--open", "--http", "off", "--json"),
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.DEVNULL,
-            env=dict(os.environ),
-        )
-        assert self._process.stdout is not None
-        ready = orjson.loads(await asyncio.wait_for(self._process.stdout.readline(), TIMEOUT))
+        hub = hub_process(self._folder / "data", topics__carrier="gossip")
+        self._process, ready = await self._running.enter_async_context(hub)
         assert self.ticket in ("", ready["ticket"])
         self.ticket = ready["ticket"]
 
     def freeze(self) -> None:
         """Stop the hub without closing its port, so that it is as silent as a dead machine."""
-        assert self._process is not None
         self._process.send_signal(signal.SIGSTOP)
 
     async def kill(self) -> None:
-        if self._process is not None and self._process.returncode is None:
-            self._process.send_signal(signal.SIGKILL)
-            await self._process.wait()
+        await self._running.aclose()
 
 
 @asynccontextmanager
