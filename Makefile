@@ -21,6 +21,8 @@ FUZZ_HOME := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/iroh-broker/fuzz
 CARGO_FUZZ := $(FUZZ_HOME)/bin/cargo-fuzz
 # So has the WebAssembly build, which may also need its own toolchain.
 WASM_HOME := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/iroh-broker/wasm
+# Shared too, so that a fresh clone checks only what has changed. mypy compares contents if a file's time differs.
+MYPY_CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/iroh-broker/mypy
 
 export VIRTUAL_ENV := $(CURDIR)/.venv
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
@@ -241,9 +243,9 @@ lint-style: setup
 	.venv/bin/ruff check $(CODE)
 	.venv/bin/ruff format --check $(CODE)
 lint-types: setup
-	.venv/bin/mypy
-	.venv/bin/mypy --platform darwin --cache-dir .mypy_cache/darwin broker
-	.venv/bin/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent --exclude '$(UNPORTED)' broker
+	.venv/bin/mypy --cache-dir $(MYPY_CACHE)/native
+	.venv/bin/mypy --platform darwin --cache-dir $(MYPY_CACHE)/darwin broker
+	.venv/bin/mypy --platform win32 --cache-dir $(MYPY_CACHE)/win32 --follow-imports silent --exclude '$(UNPORTED)' broker
 	.venv/bin/python -m mypy.stubtest broker._gossip_ext --mypy-config-file pyproject.toml
 lint-api: setup
 	.venv/bin/python -m tests.public_api
@@ -321,7 +323,7 @@ bench-sim: setup-release  ## Measure the hub's bytes and CPU time for each membe
 clean:  ## Remove what was built in the checkout; the shared Rust target directory stays
 	rm -rf .venv build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .fuzz $(EXTENSION)
 	find $(CODE) -name __pycache__ -prune -exec rm -rf {} +
-	@echo "Kept, shared with other checkouts: $(CARGO_TARGET_DIR)"
+	@echo "Kept, shared with other checkouts: $(CARGO_TARGET_DIR) $(MYPY_CACHE)"
 
 .PHONY: help
 help:  ## List the targets
