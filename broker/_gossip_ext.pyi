@@ -6,16 +6,16 @@ program either runs that runtime beside any asyncio loop with :func:`start_threa
 :func:`drive`. A forked child has its own runtime; using an object of the parent there raises broker.errors.Closed.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Literal, final
 
 __all__ = [
-    "BATCH", "CALLS", "CLOSED", "DATAGRAM", "DIAL_FAILED", "DRAINED", "FRAMES", "HEAD", "LAGGED", "NEIGHBOUR", "OPENED",
-    "OPT_LEVEL", "SWARM_DRAINED", "TOPICS", "ConnectionStats", "Diagnostics", "Endpoint", "Frames", "Group", "Overview",
-    "Relay", "Swarm", "Voucher", "arrived", "begin_batch", "compress", "compress_upload", "decode_pieces", "decompress",
-    "drive", "end_batch", "event_hash", "fingerprints", "forget", "generate_secret", "hash_pieces", "is_node_id",
-    "node_id", "open_batch", "pack_pieces", "run_parts", "runtime_stats", "set_relay_grounds", "sign", "start_thread",
-    "topic_id", "unpack_pieces", "verify",
+    "BATCH", "CALLS", "CLOSED", "DATAGRAM", "DIAL_FAILED", "DRAINED", "FAILED", "FRAMES", "HEAD", "LAGGED", "NEIGHBOUR",
+    "OPENED", "OPT_LEVEL", "SWARM_DRAINED", "TOPICS", "ConnectionStats", "Diagnostics", "Endpoint", "Frames", "Group",
+    "Overview", "Relay", "Swarm", "Voucher", "arrived", "begin_batch", "compress", "compress_upload", "decode_pieces",
+    "decompress", "drive", "end_batch", "event_hash", "fingerprints", "forget", "generate_secret", "hash_pieces",
+    "is_node_id", "node_id", "open_batch", "pack_pieces", "proxy_for", "run_driving", "run_parts", "runtime_stats",
+    "set_relay_grounds", "sign", "start_thread", "topic_id", "unpack_pieces", "verify",
 ]  # fmt: skip
 
 # Inbox item kinds: the first member of each tuple that Endpoint.drain returns.
@@ -40,6 +40,7 @@ BATCH: Final[int]  # (BATCH, swarm: int, author: str, epoch: str, first_seq: int
 HEAD: Final[int]  # (HEAD, swarm: int, author: str, epoch: str, seq: int) a publisher's latest sequence number
 LAGGED: Final[int]  # (LAGGED, swarm: int) the program fell behind, and an unknown set of batches was dropped
 SWARM_DRAINED: Final[int]  # (SWARM_DRAINED, swarm: int) a swarm that refused a publish has capacity again
+FAILED: Final[int]  # (FAILED, reason: str) the endpoint has failed, and must be closed; see Endpoint.failure
 
 # The two send queues (lanes) of a connection. Everything in CALLS is written before anything in TOPICS.
 CALLS: Final[int]
@@ -56,6 +57,13 @@ def is_node_id(text: str) -> bool:
 
 def node_id(secret: bytes) -> str:
     """Return the NodeId (the public key as 64 hex digits) of a secret key. Raises ValueError unless it is 32 bytes."""
+
+def proxy_for(host: str, tls: bool) -> tuple[str, str, bytes, bytes] | None:
+    """Return the proxy that the environment names for a host, by the rules for relays, or None if it names none.
+
+    The result has the variable's name, the proxy as ``SCHEME://HOST:PORT``, the user name and the password. An IPv6
+    ``host`` is in brackets. Raises ValueError, without quoting the value, if the variable is invalid.
+    """
 
 def compress(data: bytes, base: bytes = ..., level: int | None = None) -> bytes:
     """Compress data with Zstandard, without the GIL. With a base, the result is a patch as of ``zstd --patch-from``.
@@ -158,6 +166,12 @@ def begin_batch() -> bool:
 
 def end_batch() -> None:
     """Send the messages that were queued since :func:`begin_batch`."""
+
+def run_driving(function: Callable[[], object]) -> object:
+    """Call a function that calls :func:`drive` many times, and return its result. Each call is then some µs faster.
+
+    Use it only on the main thread. Python's exit ends other threads by unwinding their stacks, which aborts in Rust.
+    """
 
 def drive(fd: int, timeout: float | None, keep: bool = False) -> bool:
     """Run the extension's network (tokio) runtime on this thread, without the GIL, until Python has something to do.
@@ -670,6 +684,12 @@ class Endpoint:
           gossip_data_bytes_in/out, gossip_neighbours_up, gossip_neighbours_down.
         """
 
+    def failure(self) -> str | None:
+        """Return why the endpoint has failed, or None if it has not.
+
+        It fails if its QUIC driver stops, or if any network task of the process panics. Parts of it may still work.
+        """
+
     def close(self, timeout: float = 2.0) -> None:
         """Close all connections (code 1) and the socket, waiting at most ``timeout`` s. A second call does nothing."""
 
@@ -678,6 +698,15 @@ class Diagnostics:
     """Questions about the dials, relays and network of one endpoint."""
 
     def __new__(cls, endpoint: Endpoint) -> Diagnostics: ...
+    def _inject_fault(self, fault: Literal["handshake", "connection", "driver", "stop"]) -> None:
+        """Break the network on purpose, for tests. Each panic happens while QUIC holds a lock.
+
+        - ``handshake``: the next handshake in this process panics, also that of a relay server.
+        - ``connection``: the driver of the next connection in this process that gets an acknowledgement panics.
+        - ``driver``: this endpoint's driver panics at the next incoming connection.
+        - ``stop``: this endpoint's driver ends without a panic, as after an error of its socket.
+        """
+
     def dial_progress(self, node_id: str) -> tuple[list[tuple[str, str, str]], bool] | None:
         """Return the findings of the newest dial of a peer, or None if no dial is in progress.
 
@@ -827,6 +856,12 @@ class Relay:
         The totals are accepted and refused (connections), cut (NodeIds that are no longer admitted), bytes_in,
         bytes_out, packets_in, packets_out and packets_dropped (the receiver was not connected; drops at full queues are
         not counted). The gauges are clients (NodeIds) and connections.
+        """
+
+    def failure(self) -> str | None:
+        """Return why the relay server has failed, or None if it has not. A server that has failed is stopped.
+
+        It fails if one of its listeners ends, or if any network task of the process panics.
         """
 
     def close(self, timeout: float = 2.0) -> None:

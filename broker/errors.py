@@ -25,6 +25,7 @@
     ├── Retry                 raised by a consumer group's handler to have its event redelivered
     │   └── Postpone            the same, without using up an attempt
     ├── Reject                raised by a consumer group's handler to make its event a dead letter
+    ├── EndpointFailed        the network endpoint of a running hub or relay has failed
     ├── StoreError            a hub's store cannot be used
     └── Closed                an object was used after it was closed
 
@@ -50,6 +51,7 @@ __all__ = [
     "ConnectError",
     "ConnectionLost",
     "DeclarationError",
+    "EndpointFailed",
     "EventTooLarge",
     "ExecutionFailed",
     "FileError",
@@ -398,6 +400,10 @@ class Reject(BrokerError):
 
     def __init__(self, reason: str = "the handler rejected the event"):
         super().__init__(reason)
+
+
+class EndpointFailed(BrokerError):
+    """The network endpoint of a running hub or relay has failed, as after a panic. Start a new hub or relay."""
 
 
 class StoreError(BrokerError):

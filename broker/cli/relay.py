@@ -12,9 +12,10 @@ from rich.text import Text
 from broker.cli.options import Json, LogFormatOption, LogLevelOption
 from broker.cli.output import LineWriter, join_lines, labelled, note
 from broker.cli.parsing import duration_option, readable_path
-from broker.cli.running import exit_status, run, stop_signal
+from broker.cli.running import exit_status, run, stop_signal, wait_for_either
 from broker.cli.settings import Settings
 from broker.runtime.container import no_health_endpoint
+from broker.runtime.tasks import in_background
 
 if TYPE_CHECKING:
     from broker.relay import RelayConfig, RelayServer
@@ -124,7 +125,8 @@ async def _serve(config: RelayConfig, settings: Settings[RelayConfig], json: boo
             with settings.reloading(server.reload):
                 await _announce(server, writer, json)
                 with no_health_endpoint():  # has no effect if the relay has an HTTP server
-                    stopped = await stop
+                    async with in_background(server.serve_forever()) as serving:
+                        stopped = await wait_for_either(serving, stop)
             _announce_stop(server)
     return exit_status(stopped)
 

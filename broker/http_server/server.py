@@ -1,6 +1,6 @@
 """The HTTP server of hubs, spokes and relays: ``/metrics``, ``/healthz``, ``/readyz`` and a plain status page.
 
-``/healthz`` reports that the process is alive. ``/readyz`` reports whether it can take work and, if not, why. All these
+``/healthz`` fails if the process needs a restart. ``/readyz`` reports whether it can take work, or why not. All these
 routes are read-only. A hub adds further ones (hub/web.py, hub/http_api.py and hub/scrape/).
 """
 
@@ -125,6 +125,7 @@ async def serve_http(
     address: str,
     *,
     registry: CollectorRegistry | None,
+    failure: Callable[[], str | None] = lambda: None,
     not_ready: Callable[[], str | None],
     status: Callable[[], str],
     ready_details: Callable[[], Mapping[str, Any]] = dict,
@@ -137,6 +138,7 @@ async def serve_http(
     Args:
         address: The ``host:port`` to bind.
         registry: The metrics for ``/metrics``, or None to leave that route out.
+        failure: Returns why the process needs a restart, or None if it does not.
         not_ready: Returns why the process cannot take work, such as ``draining``, or None if it can.
         status: Returns the text of the status page at ``/``.
         ready_details: Returns additional fields for the response of ``/readyz``.
@@ -148,7 +150,7 @@ async def serve_http(
         BindError: The address cannot be bound.
     """
     runner = web.AppRunner(
-        _application(registry, not_ready, status, ready_details, routes),
+        _application(registry, failure, not_ready, status, ready_details, routes),
         access_log=None,
         logger=_RequestErrors("aiohttp"),
         auto_decompress=False,  # aiohttp takes a truncated gzip body for a whole one
@@ -252,6 +254,7 @@ async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, ad
 
 def _application(
     registry: CollectorRegistry | None,
+    failure: Callable[[], str | None],
     not_ready: Callable[[], str | None],
     status: Callable[[], str],
     ready_details: Callable[[], Mapping[str, Any]],
@@ -267,10 +270,12 @@ def _application(
         return response
 
     async def healthz(_: web.Request) -> web.Response:
+        if (reason := failure()) is not None:
+            return web.json_response({"status": "failed", "reason": reason}, status=503, headers=NO_STORE)
         return web.json_response({"status": "ok"}, headers=NO_STORE)
 
     async def readyz(_: web.Request) -> web.Response:
-        if (reason := not_ready()) is not None:
+        if (reason := failure() or not_ready()) is not None:
             body = {"status": "not ready", "reason": reason, **ready_details()}
             return web.json_response(body, status=503, headers=NO_STORE)
         return web.json_response({"status": "ready", **ready_details()}, headers=NO_STORE)

@@ -26,7 +26,7 @@ from broker.config.changes import with_keys_of
 from broker.config.origins import public_origin
 from broker.discovery.address_book import AddressBook
 from broker.discovery.relays import read_authorities
-from broker.errors import BindError, ConfigError
+from broker.errors import BindError, ConfigError, EndpointFailed
 from broker.hub.access.vouching import hub_grounds, vouching
 from broker.hub.addresses import AdvertisedAddresses, watch_addresses
 from broker.hub.cluster.joining import FILE_POLL_INTERVAL, follow_join_file, read_join_ticket
@@ -126,6 +126,7 @@ class Hub:
         ConfigError: On entering, a setting cannot be used, such as a data directory that another hub holds.
         BindError: On entering, an address cannot be bound.
         StoreError: On entering, the store cannot be opened.
+        EndpointFailed: On leaving, the network endpoint has failed, and :meth:`serve_forever` has not raised that.
     """
 
     def __init__(self, config: HubConfig | None = None) -> None:
@@ -163,6 +164,7 @@ class Hub:
         self._member_list: MemberList | None = None
         self._redis_store: RedisStore | None = None
         self._done = asyncio.Event()
+        self._has_raised_failure = False
 
     async def __aenter__(self) -> Self:
         try:
@@ -177,6 +179,8 @@ class Hub:
     ) -> None:
         self.close()
         await self._stack.aclose()
+        if error is None and not self._has_raised_failure:
+            self._raise_if_failed()
 
     @property
     def router(self) -> HubRouter:
@@ -188,12 +192,30 @@ class Hub:
 
     @property
     def ready(self) -> bool:
-        """Whether the hub accepts spokes: it has started, and is neither draining nor closed."""
+        """Whether the hub accepts spokes: it has started, and is not draining, closed or failed."""
         return self._router is not None and not self._draining and not self._done.is_set()
 
     async def serve_forever(self) -> None:
-        """Wait until :meth:`close` is called."""
+        """Wait until :meth:`close` is called.
+
+        Raises:
+            EndpointFailed: The hub's network endpoint has failed. Leave the ``async with`` block, and start a new hub.
+        """
         await self._done.wait()
+        self._raise_if_failed()
+
+    def _failure(self) -> str | None:
+        reason = None if self._router is None else self._router.endpoint.failure()
+        return None if reason is None else f"the hub's network endpoint has failed: {reason}"
+
+    def _raise_if_failed(self) -> None:
+        if (failure := self._failure()) is not None:
+            self._has_raised_failure = True
+            raise EndpointFailed(f"{failure}\nstart the hub again, and please report this as a bug")
+
+    def _on_endpoint_failed(self, _reason: str) -> None:
+        log.error("%s", self._failure())
+        self._done.set()
 
     def close(self) -> None:
         """Make :meth:`serve_forever` return. Connections are closed when the ``async with`` block is left."""
@@ -408,6 +430,7 @@ class Hub:
             roster=roster,
             admins=admins,
             on_cluster_changed=self._update_ticket,
+            on_endpoint_failed=self._on_endpoint_failed,
             not_ready=self._not_ready_reason,
         )
         self._http_api = HttpApi(
@@ -453,6 +476,7 @@ class Hub:
         routes = [self._http_api.route(), *scrapes.routes()] if config.web.enabled else []
         await self._stack.enter_async_context(
             web.serve(
+                failure=self._failure,
                 not_ready=self._not_ready_reason,
                 status=self._status_text,
                 ready_details=self._readiness_details,
@@ -470,6 +494,7 @@ class Hub:
         await self._wait_for_other_hubs(endpoint)
         if not cluster.restored:
             await self._wait_for_cluster_history()
+        self._raise_if_failed()  # the router hears of no failure while the hub joins a cluster
         self._write_first_ticket()
         router.watch.start()
         router.admission.log_warnings()

@@ -91,6 +91,7 @@ class Web(Collector):
     async def serve(
         self,
         *,
+        failure: Callable[[], str | None] = lambda: None,
         not_ready: Callable[[], str | None],
         status: Callable[[], str],
         ready_details: Callable[[], Mapping[str, Any]],
@@ -101,7 +102,7 @@ class Web(Collector):
         Raises:
             BindError: An address cannot be bound.
         """
-        port = partial(serve_http, not_ready=not_ready, status=status, ready_details=ready_details)
+        port = partial(serve_http, failure=failure, not_ready=not_ready, status=status, ready_details=ready_details)
         registry = self._metrics.registry
         shared = self._metrics_http is None
         async with AsyncExitStack() as stack:

@@ -132,6 +132,7 @@ class HubRouter(Router):
         store: The opened storage engine. None uses a new memory engine.
         saved_state: The state that the previous run wrote to the data directory.
         on_cluster_changed: Called when the set of other hubs changes.
+        on_endpoint_failed: Called with the reason if the iroh endpoint fails.
         not_ready: Returns why the hub is not ready, or None if it is.
     """
 
@@ -155,11 +156,13 @@ class HubRouter(Router):
         admins: Iterable[str] = (),
         admissions: AdmissionState | None = None,
         on_cluster_changed: Callable[[], None] = lambda: None,
+        on_endpoint_failed: Callable[[str], None] = lambda _reason: None,
         not_ready: Callable[[], str | None] = lambda: None,
         factories: Factories = Factories(),  # noqa: B008 - a tuple
     ) -> None:
         self.transport = transport
         self.endpoint = endpoint
+        self.endpoint_failed = on_endpoint_failed
         self.cluster = cluster
         addrs = addrs or endpoint.addrs
         sessions = Sessions(

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
-from typing import Annotated, Final, Self
+from typing import Annotated, Final, NoReturn, Self
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -26,7 +26,7 @@ from broker.config import Table, split_address
 from broker.config.paths import ConfigPath
 from broker.config.quantities import Duration, bounded
 from broker.config.values import HttpAddress, LogFormat, LogLevel, NodeId, UdpAddress, join_address
-from broker.errors import ConfigError
+from broker.errors import ConfigError, EndpointFailed
 from broker.http_server.certificate import check_certificate
 from broker.http_server.server import serve_http
 from broker.monitoring.certificates import CertificateExpiry
@@ -52,6 +52,8 @@ FILE_POLL_INTERVAL: Final = 1.0
 """Seconds between checks of the relay's file of allowed NodeIds and its certificate files for changes."""
 REFUSAL_POLL_INTERVAL: Final = 0.5
 """Seconds between checks for refused connections to log."""
+FAILURE_POLL_INTERVAL: Final = 0.5
+"""Seconds between checks whether the relay has failed. It has no inbox through which to tell Python."""
 HTTPS_PORT: Final = 443
 ADMISSION_KEYS: Final = ("open", "allow", "allow_file")
 CERTIFICATE_KEYS: Final = ("tls_cert", "tls_key")
@@ -167,6 +169,20 @@ class RelayServer:
             raise RuntimeError("the relay has not started; use it as `async with RelayServer(config) as relay:`")
         return self._relay
 
+    async def serve_forever(self) -> NoReturn:
+        """Wait for as long as the relay works.
+
+        Raises:
+            EndpointFailed: The relay has failed. Leave the ``async with`` block, and start a new one.
+        """
+        while (failure := self._failure()) is None:  # noqa: ASYNC110 - see FAILURE_POLL_INTERVAL
+            await asyncio.sleep(FAILURE_POLL_INTERVAL)
+        raise EndpointFailed(f"{failure}\nstart the relay again, and please report this as a bug")
+
+    def _failure(self) -> str | None:
+        reason = self.relay.failure()
+        return None if reason is None else f"the relay has failed: {reason}"
+
     def reload(self, config: RelayConfig | Callable[[], RelayConfig]) -> list[str]:
         """Apply the admission and the TLS certificate of a new config, completely or not at all.
 
@@ -214,7 +230,13 @@ class RelayServer:
         await self._stack.enter_async_context(in_background(self._log_refusals(), "broker-relay-refusals"))
         if config.http:
             self.http_address = await self._stack.enter_async_context(
-                serve_http(config.http, registry=registry, not_ready=self._not_ready_reason, status=self._status_page)
+                serve_http(
+                    config.http,
+                    registry=registry,
+                    failure=self._failure,
+                    not_ready=self._not_ready_reason,
+                    status=self._status_page,
+                )
             )
 
     async def _reload_changed_files(self) -> None:

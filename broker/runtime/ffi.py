@@ -21,9 +21,16 @@ __all__ = ["Handler", "SwarmHandler", "attach", "explain"]
 
 log = logging.getLogger("broker.border")
 
+_CONNECTION_ITEMS = frozenset({ext.OPENED, ext.FRAMES, ext.CLOSED, ext.DRAINED, ext.DATAGRAM})
+"""The kinds of inbox item whose first field is the number of a connection."""
+
 
 class Handler(Protocol):
-    """Receives the connection events and messages of one endpoint."""
+    """Receives the connection events and messages of one endpoint.
+
+    It may also have the method ``endpoint_failed(reason)``, which must see to it that the endpoint is closed. Without
+    that method, a failed endpoint is closed immediately.
+    """
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         """Handle a connection whose stream is now open. ``token`` identifies the dial; it is 0 for an incoming
@@ -110,7 +117,12 @@ def attach(endpoint: ext.Endpoint, handler: Handler, swarms: SwarmHandler | None
     def dial_failed(token: int, kind: str, code: int | None, rows: list[tuple[str, str, str]]) -> None:
         handler.dial_failed(token, kind, code, as_message(read_findings(rows)))
 
+    def close_failed(reason: str) -> None:
+        log.error("a network endpoint has failed, and is closed: %s", reason)
+        endpoint.close()
+
     methods: dict[int, Callable[..., None]] = {
+        ext.FAILED: getattr(handler, "endpoint_failed", close_failed),
         ext.OPENED: handler.opened,
         ext.FRAMES: handler.frames,
         ext.CLOSED: handler.closed,
@@ -118,16 +130,14 @@ def attach(endpoint: ext.Endpoint, handler: Handler, swarms: SwarmHandler | None
         ext.DIAL_FAILED: dial_failed,
         ext.DATAGRAM: handler.datagram,
     }
-    swarm_methods: dict[int, Callable[..., None]] = {}
     if swarms is not None:
-        swarm_methods = {
+        methods |= {
             ext.NEIGHBOUR: swarms.neighbour,
             ext.BATCH: swarms.gossiped,
             ext.HEAD: swarms.headed,
             ext.LAGGED: swarms.lagged,
             ext.SWARM_DRAINED: swarms.swarm_drained,
         }
-        methods |= swarm_methods
 
     loop = asyncio.get_running_loop()
 
@@ -141,7 +151,7 @@ def attach(endpoint: ext.Endpoint, handler: Handler, swarms: SwarmHandler | None
                 # This is a bug in a handler. The rest of the item is lost, so its connection must be closed rather than
                 # continue with a silent gap. Other connections are not affected.
                 log.exception("handling an item from the network failed; its connection, if it has one, is closed")
-                if kind != ext.DIAL_FAILED and kind not in swarm_methods:  # events lost from a swarm are repaired
+                if kind in _CONNECTION_ITEMS:  # events lost from a swarm are repaired
                     endpoint.close_connection(args[0], CloseCode.INTERNAL, "internal error")
         try:
             handler.batch_done(len(items))

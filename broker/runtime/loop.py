@@ -134,6 +134,12 @@ class DrivingLoop(asyncio.SelectorEventLoop):
         super().__init__(self.driving)
         self.driving.call_soon = self.call_soon
 
+    def run_forever(self) -> None:
+        if threading.current_thread() is threading.main_thread():
+            ext.run_driving(super().run_forever)
+        else:
+            super().run_forever()
+
 
 def watch(loop: asyncio.AbstractEventLoop, endpoint: ext.Endpoint, wake: Callable[[], None]) -> Callable[[], None]:
     """Call ``wake`` on ``loop`` whenever an iroh endpoint has received input, and make sure that the Rust extension's

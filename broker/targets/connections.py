@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from types import TracebackType
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
     from broker.transport.websocket.connection import WebSocketTransport
 
 __all__ = ["Connection", "Connections"]
+
+log = logging.getLogger("broker.targets")
 
 ACCEPT_BACKLOG = 1_024
 """Maximum number of incoming connections of one endpoint that wait for ``accept``. Further ones are closed."""
@@ -272,7 +275,8 @@ class Connections:
         self._connector = Connector(transport, endpoint, SystemClock(), self._on_dial_failed)
         self._arrival = asyncio.Event()
         self._buffered = 0
-        self._closed = False
+        self._closed: str | None = None
+        """Why the endpoint is closed, or None while it is open."""
         self._detach: Callable[[], None] = attach(self)
 
     async def connect(
@@ -295,7 +299,7 @@ class Connections:
         """
         ticket = None if addrs or relay_urls else Ticket.decode(peer)
         if self._closed:
-            raise Closed("the endpoint was closed")
+            raise Closed(self._closed)
         token = next(self._tokens)
         future: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
         self._dials[token] = future
@@ -320,25 +324,28 @@ class Connections:
         """
         while not self._accepted:
             if self._closed:
-                raise Closed("the endpoint was closed")
+                raise Closed(self._closed)
             self._arrival.clear()
             await self._arrival.wait()
         return self._accepted.popleft()
 
     async def close(self) -> None:
         """Close every connection, with code 1 (``going away``), and the socket. A second call does nothing."""
+        self._close("the endpoint was closed")
+
+    def _close(self, reason: str) -> None:
         if self._closed:
             return
-        self._closed = True
+        self._closed = reason
         self._arrival.set()
         self._connector.close()
         self._detach()
         self.transport.close()
         for future in self._dials.values():
             if not future.done():
-                future.set_exception(Closed("the endpoint was closed"))
+                future.set_exception(Closed(reason))
         for connection in list(self._connections.values()):
-            connection.abandon(CloseCode.GOING_AWAY, "the endpoint was closed")
+            connection.abandon(CloseCode.GOING_AWAY, reason)
         self._connections.clear()
 
     async def __aenter__(self) -> Self:
@@ -365,6 +372,11 @@ class Connections:
         self._buffered -= size
 
     # Callbacks from the transport (broker.runtime.ffi.Handler).
+
+    def endpoint_failed(self, reason: str) -> None:
+        """Close the endpoint, so that its users get an error. Called by the transport."""
+        log.error("a network endpoint has failed, and is closed: %s", reason)
+        self._close(f"the endpoint has failed: {reason}")
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         """Hand a new connection to the ``connect`` call that dialled it, or queue it for ``accept``. Called by the

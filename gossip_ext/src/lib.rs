@@ -51,10 +51,12 @@ mod _gossip_ext {
         decode_pieces, fingerprints, hash_pieces, pack_pieces, unpack_pieces,
     };
     #[pymodule_export]
+    use crate::python::proxy::proxy_for;
+    #[pymodule_export]
     use crate::python::relay::Relay;
     #[pymodule_export]
     use crate::python::runtime::{
-        begin_batch, drive, end_batch, forget, runtime_stats, start_thread,
+        begin_batch, drive, end_batch, forget, run_driving, runtime_stats, start_thread,
     };
     #[pymodule_export]
     use crate::python::stats::{ConnectionStats, Overview};
@@ -72,6 +74,7 @@ mod _gossip_ext {
 
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
+        crate::runtime::panics::install_hook();
         crate::python::runtime::register_fork_hook(module.py())
     }
 
@@ -97,6 +100,8 @@ mod _gossip_ext {
     const LAGGED: u8 = inbox::LAGGED;
     #[pymodule_export]
     const SWARM_DRAINED: u8 = inbox::SWARM_DRAINED;
+    #[pymodule_export]
+    const FAILED: u8 = inbox::FAILED;
     #[pymodule_export]
     const CALLS: usize = outbox::CALLS;
     #[pymodule_export]

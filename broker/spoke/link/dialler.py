@@ -195,6 +195,10 @@ class HubDialler:
         self._stop_search()
         self._stop_dialling()
 
+    @property
+    def was_started(self) -> bool:
+        return self._task is not None
+
     def is_dialling(self, token: int) -> bool:
         return token in self._dials
 

@@ -20,9 +20,10 @@ from broker import _gossip_ext as ext
 from broker.discovery.relays import leaves_loopback, needs_new_endpoint, plan_endpoint
 from broker.errors import BindError, ConfigError
 from broker.protocol.access.invites import relay_grounds
-from broker.protocol.address import bind_addresses
+from broker.protocol.address import bind_addresses, ip_family
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
+from broker.runtime.binding import bound_addresses
 from broker.runtime.clock import Clock
 from broker.runtime.ffi import Handler
 from broker.spoke.link.hubs import KnownHubs
@@ -118,7 +119,7 @@ class RelayRenewal:
 
 class EndpointUpkeep:
     """Looks after one endpoint, which was bound for the ticket ``bound_for``. An endpoint that was bound without a
-    ticket is never replaced, because hubs dial its port. ``has_swarms`` returns whether the spoke is in a swarm."""
+    ticket is replaced only if it fails, since hubs dial its port. ``has_swarms`` tells if the spoke is in a swarm."""
 
     def __init__(
         self, link: _Link, endpoint: ext.Endpoint, bound_for: Ticket | None, has_swarms: Callable[[], bool]
@@ -218,16 +219,29 @@ class EndpointUpkeep:
                 self._give_up(known, error)
                 return
         link.drop_transport()
+        link.use_transport(new or await self._open_when_free(link.options, known), known)
+
+    async def replace_failed(self, delay: float) -> None:
+        """Close the endpoint, which has failed, and bind one like it after ``delay`` seconds."""
+        link = self._link
+        options = link.options
+        if options.accept:  # its ticket names the first socket of each IP family
+            first = {ip_family(address): address for address in reversed(bound_addresses(self._endpoint))}
+            options = replace(options, bind=",".join(first.values()) or options.bind)
+        link.drop_transport()
+        await asyncio.sleep(delay)
+        link.use_transport(await self._open_when_free(options, self._bound_for), self._bound_for)
+
+    async def _open_when_free(self, options: SpokeOptions, ticket: Ticket | None) -> BoundTransport:
         warned = False
-        while new is None:
+        while True:
             await asyncio.sleep(REBIND_DELAY)
             try:
-                new = link.open_transport(link.options, known, link)
+                return self._link.open_transport(options, ticket, self._link)
             except (BindError, ConfigError) as error:
                 if not warned:
                     log.warning("this spoke cannot open its socket again, still trying: %s", error)
                 warned = True
-        link.use_transport(new, known)
 
     async def _try(self, redial: Callable[[], None]) -> None:
         await asyncio.sleep(HEAD_START)

@@ -14,6 +14,7 @@ use crate::net::open::FramedHandler;
 use crate::net::quic::Profile;
 use crate::net::router::Router;
 use crate::net::sockets::Socket;
+use crate::runtime::panics::PanicWatch;
 use crate::wire::alpn::FRAMED_ALPN;
 
 /// The longest time that an incoming handshake may take, however slowly it advances.
@@ -52,7 +53,17 @@ pub fn start(core: &Arc<Core>, socket: &Socket, accept: bool, others: Handlers) 
             configs,
         })
     });
-    let task = run(socket.iroh.clone(), routes);
+    let accepting = run(socket.iroh.clone(), routes);
+    let core = Arc::downgrade(core);
+    let panics = PanicWatch::start();
+    let task = async move {
+        accepting.await;
+        // Closing a socket aborts this task first, so the socket has stopped by itself.
+        if let Some(core) = core.upgrade() {
+            let stopped = || "its QUIC driver has stopped".to_owned();
+            core.fail(panics.latest().unwrap_or_else(stopped));
+        }
+    };
     Router::spawn(socket.iroh.clone(), socket.drain.clone(), task)
 }
 

@@ -1,7 +1,7 @@
 //! Binds an endpoint, starts its background tasks, and closes it.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::endpoint::accept::{self, Handlers};
@@ -12,6 +12,7 @@ use crate::gossip::overlay::{Gossip, Handler};
 use crate::gossip::watchdog;
 use crate::net::admission::{AccessLists, Admission};
 use crate::net::core::Core;
+use crate::net::drain::Drain;
 use crate::net::router::Router;
 use crate::net::sockets::{FIRST_SOCKET, Socket, Sockets};
 use crate::relay::client::Relays;
@@ -22,6 +23,7 @@ use crate::relay::reports;
 use crate::runtime::counters::Counters;
 use crate::runtime::error::Result;
 use crate::runtime::inbox::Inbox;
+use crate::runtime::panics::PanicWatch;
 use crate::wire::alpn::GOSSIP_ALPN;
 use crate::wire::close;
 
@@ -39,6 +41,7 @@ pub fn spawn_router(state: &EndpointState, socket: &Socket) -> Router {
 
 /// Binds an endpoint, and starts accepting connections if the settings ask for that.
 pub async fn bind(settings: Settings, grounds: Grounds) -> Result<Arc<EndpointState>> {
+    let panics = PanicWatch::start();
     let counters = Arc::new(Counters::default());
     let inbox = Inbox::new(counters.clone())?;
     let sets = AccessLists {
@@ -77,6 +80,11 @@ pub async fn bind(settings: Settings, grounds: Grounds) -> Result<Arc<EndpointSt
     let core = Arc::new(Core::new(id, options, sockets, inbox, counters, admission));
     let state = Arc::new(EndpointState::new(core.clone(), factory, relays, gossip));
     core.sockets.serve(spawn_router(&state, &first));
+    tokio::spawn(fail_after_panic(
+        Arc::downgrade(&core),
+        panics,
+        first.drain.clone(),
+    ));
     tokio::spawn(liveness::run(Arc::downgrade(&state)));
     if gossips {
         let state = Arc::downgrade(&state);
@@ -96,6 +104,15 @@ pub async fn bind(settings: Settings, grounds: Grounds) -> Result<Arc<EndpointSt
         tokio::spawn(dns::watch_dns_config(Arc::downgrade(&core)));
     }
     Ok(state)
+}
+
+/// Makes the endpoint fail if a task panics before it has closed, which releases the first socket's `drain`.
+async fn fail_after_panic(core: Weak<Core>, panics: PanicWatch, drain: Arc<Drain>) {
+    if let Some(reason) = drain.until_released(panics.wait()).await
+        && let Some(core) = core.upgrade()
+    {
+        core.fail(reason);
+    }
 }
 
 /// Leaves every swarm, closes every connection with code 1, and closes the sockets.
@@ -132,8 +149,11 @@ pub async fn close(state: Arc<EndpointState>) {
     // freeing the first socket's port, which a restarting hub needs.
     let ends = core.sockets.served().into_iter();
     let ends = ends.map(async |(number, bound, router)| {
-        if let Some(router) = router {
-            router.shutdown().await;
+        match router {
+            // iroh's close would wait for ever for a connection whose driver has died, and keep the port.
+            Some(router) if core.failure().is_some() => router.abandon().await,
+            Some(router) => router.shutdown().await,
+            None => (),
         }
         core.sockets.remove(number);
         for address in bound {

@@ -3,6 +3,7 @@
 pub mod accept;
 pub mod dial;
 pub mod factory;
+pub mod faults;
 pub mod findings;
 pub mod lifecycle;
 pub mod liveness;

@@ -30,6 +30,7 @@ use iroh::endpoint::{Controller, ControllerFactory, ControllerMetrics, RttEstima
 use noq_proto::congestion::CubicConfig;
 
 use crate::runtime::lock;
+use crate::runtime::panics::Place;
 use crate::wire::queue::{Ceiling, Crowd, Outage, RandomLoss, Spacing};
 
 /// A round trip counts as inflated if it takes this many times the path's shortest one, and at least
@@ -109,6 +110,7 @@ impl RecoveringCubic {
 
 impl ControllerFactory for RecoveringCubic {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
+        Place::Handshake.pass();
         let held_since = self.acks.as_ref().and_then(|acks| {
             let acks = acks.lock();
             let is_outage =
@@ -287,6 +289,7 @@ impl Controller for Recovering {
         app_limited: bool,
         largest_acked: Option<u64>,
     ) {
+        Place::Acknowledgement.pass();
         if let Some(acks) = &self.acks {
             let mut acks = acks.lock();
             acks.last = Some(now);

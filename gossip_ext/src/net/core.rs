@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use iroh::PublicKey;
@@ -13,7 +13,7 @@ use crate::net::quic::{Profile, Timeouts};
 use crate::net::sockets::Sockets;
 use crate::net::stats::{ConnectionSnapshot, QuicTotals};
 use crate::runtime::counters::Counters;
-use crate::runtime::inbox::Inbox;
+use crate::runtime::inbox::{Inbox, Item};
 use crate::runtime::lock;
 use crate::runtime::process::OwningProcess;
 
@@ -53,6 +53,7 @@ pub struct Core {
     pub process: OwningProcess,
     /// Whether closing has begun.
     pub closed: AtomicBool,
+    failure: OnceLock<String>,
     links: Mutex<HashMap<u64, Arc<Link>>>,
     /// The QUIC totals of connections that have left `links`. Only updated while `links` is locked.
     ended: Mutex<QuicTotals>,
@@ -82,6 +83,7 @@ impl Core {
             admission,
             process: OwningProcess::current(),
             closed: AtomicBool::new(false),
+            failure: OnceLock::new(),
             links: Mutex::default(),
             ended: Mutex::default(),
             reported: Mutex::default(),
@@ -93,6 +95,18 @@ impl Core {
     /// Returns the iroh endpoint that currently uses the relays and dials; `None` after close.
     pub fn endpoint(&self) -> Option<iroh::Endpoint> {
         Some(self.sockets.current()?.iroh)
+    }
+
+    /// Records that the endpoint can no longer be relied on, and tells Python. Only the first reason counts.
+    pub fn fail(&self, reason: String) {
+        if self.failure.set(reason.clone()).is_ok() {
+            self.inbox.push(Item::Failed(reason));
+        }
+    }
+
+    /// Returns why the endpoint has failed, if it has.
+    pub fn failure(&self) -> Option<&str> {
+        self.failure.get().map(String::as_str)
     }
 
     /// Allocates an id for a connection, a swarm or a socket.

@@ -36,10 +36,16 @@ impl Router {
     /// Stops accepting connections, and closes the socket. If that would take long (`drain.rs`), the socket ends only
     /// when the caller removes it from its table.
     pub async fn shutdown(self) {
-        self.task.abort();
-        match self.drain.is_slow() {
-            true => tokio::time::sleep(SEND_TIME).await,
-            false => self.socket.close().await,
+        if self.drain.is_slow() {
+            return self.abandon().await;
         }
+        self.task.abort();
+        self.socket.close().await;
+    }
+
+    /// Stops accepting connections, and lets the last packets leave. The socket ends when the caller removes it.
+    pub async fn abandon(self) {
+        self.task.abort();
+        tokio::time::sleep(SEND_TIME).await;
     }
 }

@@ -8,6 +8,7 @@ use iroh::{RelayUrl, Watcher};
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
+use crate::endpoint::faults;
 use crate::endpoint::findings::{AddressFinding, RelayTest};
 use crate::endpoint::state::EndpointState;
 use crate::net::keys;
@@ -43,6 +44,10 @@ impl Diagnostics {
 
     fn dial_progress(&self, node_id: &str) -> Result<Option<(Vec<Finding>, bool)>> {
         Ok(self.state.dials.progress(&keys::public(node_id)?))
+    }
+
+    fn _inject_fault(&self, fault: &str) -> Result<()> {
+        faults::inject(&self.state.core, fault)
     }
 
     fn net_report(&self) -> Option<NetReport> {

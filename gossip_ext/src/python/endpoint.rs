@@ -286,6 +286,10 @@ impl Endpoint {
         Some((probed.kind, probed.seconds, probed.message))
     }
 
+    fn failure(&self) -> Option<&str> {
+        self.core.failure()
+    }
+
     fn fileno(&self) -> Fileno {
         self.core.inbox.fileno()
     }

@@ -33,6 +33,8 @@ pub const HEAD: u8 = 8;
 pub const LAGGED: u8 = 9;
 /// Item kind: a swarm that refused a publish has capacity again.
 pub const SWARM_DRAINED: u8 = 10;
+/// Item kind: the endpoint has failed, and must be closed.
+pub const FAILED: u8 = 11;
 
 /// Removes items from the inbox and returns them as a list of tuples.
 pub fn drain<'py>(inbox: &Inbox, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
@@ -65,6 +67,7 @@ fn convert(py: Python<'_>, item: Item) -> PyResult<Bound<'_, PyTuple>> {
         Item::Closed { conn, ended } => {
             (CLOSED, conn, ended.code, ended.reason, ended.remote).into_pyobject(py)
         }
+        Item::Failed(reason) => (FAILED, reason).into_pyobject(py),
         Item::Drained { conn } => (DRAINED, conn).into_pyobject(py),
         Item::DialFailed {
             token,

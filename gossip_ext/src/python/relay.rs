@@ -65,6 +65,10 @@ impl Relay {
         self.0.certify(tls_cert, tls_key)
     }
 
+    fn failure(&self) -> Result<Option<&str>> {
+        self.0.failure()
+    }
+
     fn counters(&self) -> HashMap<&'static str, u64> {
         self.0.counters()
     }

@@ -9,7 +9,7 @@ use tokio::runtime::Runtime;
 use crate::python::signal;
 use crate::runtime::error::{Error, Result};
 use crate::runtime::fd::RawFd;
-use crate::runtime::{executor, mode, process, writers};
+use crate::runtime::{executor, mode, panics, process, writers};
 
 /// Returns tokio's statistics for the runtime, which all endpoints share.
 #[pyfunction]
@@ -39,6 +39,12 @@ pub fn end_batch() {
 #[pyfunction]
 pub fn forget(fd: RawFd) {
     executor::forget(fd);
+}
+
+/// Calls a function that calls `drive` many times, and protects all those calls against panics at the cost of one.
+#[pyfunction]
+pub fn run_driving<'py>(function: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+    panics::without_poisoning(|| function.call0())
 }
 
 /// Runs the runtime on this thread until Python has something to do.
@@ -73,7 +79,7 @@ fn drive_once(
             }));
         }
     }
-    let readable = py.detach(|| runtime.block_on(executor::run_turn(fd, timeout, keep)))?;
+    let readable = py.detach(|| executor::run(runtime, executor::run_turn(fd, timeout, keep)))?;
     py.check_signals()?;
     Ok(readable)
 }

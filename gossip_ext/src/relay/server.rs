@@ -2,7 +2,9 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use iroh::PublicKey;
@@ -22,6 +24,7 @@ use crate::relay::tls::certificates;
 use crate::runtime::error::{Error, Result};
 use crate::runtime::executor;
 use crate::runtime::lock;
+use crate::runtime::panics::{PanicWatch, Place};
 use crate::runtime::process::OwningProcess;
 
 /// How many ports are tried to find one that is free for both TCP and UDP.
@@ -33,6 +36,7 @@ struct Certificate(RwLock<Arc<CertifiedKey>>);
 
 impl ResolvesServerCert for Certificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Place::Handshake.pass();
         let key = self.0.read().unwrap_or_else(PoisonError::into_inner);
         Some(key.clone())
     }
@@ -159,10 +163,18 @@ fn bind_error(address: SocketAddr, error: &SpawnError) -> Error {
     Error::Bind(format!("the relay cannot bind {address}\n{text}"))
 }
 
+/// Returns whether one of the server's listeners has ended. After true, the server must not be awaited again.
+fn has_stopped(server: &mut Server) -> bool {
+    let mut context = Context::from_waker(Waker::noop());
+    pin!(server.join()).poll(&mut context).is_ready()
+}
+
 /// A running relay server. It stops when it is closed or dropped.
 pub struct RelayServer {
     process: OwningProcess,
     running: Mutex<Option<Server>>,
+    panics: PanicWatch,
+    failure: OnceLock<String>,
     access: Arc<Gate>,
     certificate: Option<Arc<Certificate>>,
     /// The TCP address that serves HTTPS, or HTTP without a certificate.
@@ -190,6 +202,7 @@ impl RelayServer {
         };
         let access = Arc::new(Gate::new(hub_key));
         access.replace(open, allow);
+        let panics = PanicWatch::start();
         let server = executor::block_on(spawn(bind, &access, certificate.as_ref()))??;
         Ok(Self {
             process: OwningProcess::current(),
@@ -199,6 +212,8 @@ impl RelayServer {
             quic_address: server.quic_addr(),
             metrics: server.metrics().server.clone(),
             running: Mutex::new(Some(server)),
+            panics,
+            failure: OnceLock::new(),
         })
     }
 
@@ -243,6 +258,21 @@ impl RelayServer {
             ("packets_out", metrics.send_packets_sent.get()),
             ("packets_dropped", metrics.send_packets_dropped.get()),
         ])
+    }
+
+    /// Returns why the relay has failed, if it has. The first call that finds a failure also stops the server.
+    pub fn failure(&self) -> Result<Option<&str>> {
+        self.process.check()?;
+        let mut running = lock(&self.running);
+        if let Some(server) = running.as_mut() {
+            let stopped = has_stopped(server).then(|| "its server has stopped".to_owned());
+            if let Some(reason) = self.panics.latest().or(stopped) {
+                self.failure.get_or_init(|| reason);
+                // An orderly shutdown would wait for tasks that may be dead.
+                *running = None;
+            }
+        }
+        Ok(self.failure.get().map(String::as_str))
     }
 
     /// Stops the server, blocking for at most `limit`. A second call does nothing.

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use crate::runtime::error::{Error, Result};
 use crate::runtime::fd::{RawFd, Watch};
 use crate::runtime::mode;
+use crate::runtime::panics::without_poisoning;
 use crate::runtime::process::PerProcess;
 use crate::runtime::signal;
 use crate::runtime::spin;
@@ -86,7 +87,12 @@ pub fn runtime_stats() -> Result<HashMap<&'static str, f64>> {
 /// Runs a future to completion on the calling thread.
 pub fn block_on<F: Future>(future: F) -> Result<F::Output> {
     writers::wake_listed();
-    Ok(runtime()?.block_on(future))
+    Ok(run(runtime()?, future))
+}
+
+/// Runs the runtime's tasks until the future completes. Nothing else may run them, or a panic could abort the process.
+pub fn run<F: Future>(runtime: &Runtime, future: F) -> F::Output {
+    without_poisoning(|| runtime.block_on(future))
 }
 
 /// Runs the runtime on a dedicated thread. A second call does nothing.
@@ -96,7 +102,7 @@ pub fn start_thread() -> Result<()> {
     let mut failed = None;
     STATE.thread.get_or_init(|| {
         let thread = std::thread::Builder::new().name("broker-net".to_owned());
-        if let Err(error) = thread.spawn(move || runtime.block_on(std::future::pending::<()>())) {
+        if let Err(error) = thread.spawn(move || run(runtime, std::future::pending::<()>())) {
             failed = Some(error);
         }
     });

@@ -171,6 +171,8 @@ pub enum Item {
         /// The datagram's payload.
         payload: Bytes,
     },
+    /// The endpoint has failed, for this reason.
+    Failed(String),
     /// An item from a swarm.
     Swarm {
         /// The swarm that produced the item.

@@ -1,4 +1,4 @@
-//! Infrastructure for all network code: the tokio runtime, the inbox, counters, errors and fork safety.
+//! Infrastructure for all network code: the tokio runtime, the inbox, counters, errors, panics and fork safety.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -9,6 +9,7 @@ pub mod executor;
 pub mod fd;
 pub mod inbox;
 pub mod mode;
+pub mod panics;
 #[cfg(unix)]
 pub mod pipe;
 pub mod process;
