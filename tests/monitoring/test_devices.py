@@ -121,3 +121,14 @@ async def test_a_device_at_an_older_hub_works_and_says_why_it_is_not_scraped(sta
     async with device(ticket) as app:
         await app.publish("news", 1, confirm=True)
         assert (app.ready, caplog.text.count("upgrade the hub")) == (True, 1)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("commit", releases.peers(releases.since("8977bde")))
+async def test_a_released_device_is_scraped(start, commit, tmp_path):
+    async with a_hub(**CONFIG) as hub:
+        flags = "--key", tmp_path / "key", "--name", "kiosk", "--allow-scrape", "--json"
+        kiosk = start("serve", await fleet_invite(hub), *flags, **releases.environment(commit))
+        await asyncio.to_thread(kiosk.row)
+        await until_listed(hub, "kiosk")
+        assert "broker_spoke_connected 1.0" in (await get(hub, "kiosk")).text

@@ -10,11 +10,14 @@ import time
 import pytest
 
 from benchmarks.enrolled import write_fleet
+from benchmarks.old.history import device_name, device_secret
+from broker import connect
 from broker.errors import ValidationFailed
 from broker.hub.cluster import membership
 from broker.hub.groups.coordinator_proxy import CoordinatorProxy
 from broker.hub.store.redis_scripts import LEASE_KEY
 from broker.hub.topics.topics import Topics
+from broker.protocol.ticket import Ticket
 from broker.redis import lease
 from tests import releases
 from tests.hub.test_large_fleet import DEVICES, TOPIC, built_rows  # noqa: F401 - a fixture
@@ -111,3 +114,18 @@ def test_the_benchmark_finds_no_fault_in_a_smaller_fleet(engine):
         [sys.executable, "-m", "benchmarks.enrolled", engine, *options], capture_output=True, text=True
     )
     assert (done.returncode, done.stdout.count("2,000 listed, 10 received")) == (0, 2), done.stderr
+
+
+@pytest.mark.parametrize("commit", releases.peers(releases.since("8977bde")))
+async def test_a_released_hub_shares_a_large_fleet_and_does_not_lower_the_limit(commit, hubs, server, start, tmp_path):
+    write_fleet(data := tmp_path / "new", DEVICES)
+    await hubs.stop(await hubs.start(data=data))  # Redis now has the whole fleet
+    new = await hubs.start(data=data, open=False)
+    env = await asyncio.to_thread(releases.environment, commit)
+    old = start("hub", "--http", "off", "--json", BROKER_STORE_ENGINE=server.url, BROKER_CLUSTER_SECRET=SECRET, **env)
+    ticket = Ticket.decode((await asyncio.to_thread(old.row))["ticket"])
+    await until(new.router.sessions.hubs, 3 * TIMEOUT)
+    await ask(new, "hub.invite", {"uses": 50_000})
+    secret = device_secret(device_name(0))
+    async with connect(f"{ticket.node_id}@{ticket.addrs[0]}", secret=secret, timeout=TIMEOUT) as device:
+        assert device.hub_node_id != new.node_id

@@ -202,7 +202,8 @@ def test_a_released_hub_refuses_a_half_copied_log_and_serves_the_whole_one(serve
     before = content(server)
     command = "hub", "--open", "--http", "off", "--bind", "127.0.0.1:0", "--data", data, "--json"
     env = releases.environment(release) | {"BROKER_STORE_ENGINE": server.url}
-    assert "newer format" in broker(*command, **env).stderr
+    reason = "newer format" if release in releases.before("8977bde") else "unfinished"
+    assert reason in broker(*command, **env).stderr
     assert content(server) == before
 
     async def replay(ticket):

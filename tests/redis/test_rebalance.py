@@ -308,3 +308,16 @@ async def test_a_released_spoke_moves_and_a_released_hub_is_left_out(commit, hub
     async with connect(short_form(old), secret=ADMIN) as spoke:
         with pytest.raises(OperationNotFound, match="too old"):
             await Admin(spoke).rebalance()
+
+
+@pytest.mark.parametrize("commit", releases.peers(releases.since("8977bde")))
+async def test_a_released_hub_takes_its_share_of_the_spokes(commit, hubs, stack, start, server):
+    full = await hubs.start()
+    env = {"BROKER_STORE_ENGINE": server.url, "BROKER_CLUSTER_SECRET": SECRET} | releases.environment(commit)
+    old = start("hub", "--open", "--http", "off", "--json", **env)
+    old.ready = await asyncio.to_thread(old.row)
+    await until(lambda: peer_series(full) == [1])
+    spokes = await fleet(stack, own_ticket(full), 4)
+
+    result = await rebalance(full)
+    assert (result["moved"], result["unanswered"], shares(spokes, [full])) == (2, [], [2])
