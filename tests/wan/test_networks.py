@@ -2,8 +2,9 @@
 
 import pytest
 
-from benchmarks import fleet
+from benchmarks import fleet, realistic
 from benchmarks.delivery import describe_errors
+from benchmarks.thousand.lines import Line, Nat
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(180)]
 
@@ -17,9 +18,15 @@ async def run(directory, *rows, scale=1.0):
 
 
 async def test_the_line_of_a_shop_with_six_devices_carries_about_one_copy(tmp_path):
-    (shops,) = await run(tmp_path, "shops")
-    assert 0.75 <= shops["copies_down"] <= 2, "the padding is random base64, which compresses to three quarters"
-    assert shops["copies_up"] <= 1
+    """The clock is emulated, so each device has a processor. In real time all 24 share one thread, and beside other
+    tests they miss the hub's deadline for linking. The hub then feeds them as if they were at different sites."""
+    shops = [Line(5, 1, delay, nat=Nat.KEEPS_PORT, devices=6) for delay in (10, 14, 18, 22)]
+    row = realistic.Row(24, hub_mbit=100, kilobytes=450, event_bytes=450_000, lines=shops)
+    (burst,) = await realistic.run(row, "ours", 1, tmp_path)
+    assert describe_errors(burst) == ""
+    copies_down = burst["subscriber_bytes"] / len(shops) / row.event_bytes
+    assert 0.75 <= copies_down <= 2, "the padding is random base64, which compresses to three quarters"
+    assert burst["most_uploaded"] <= row.event_bytes
 
 
 @pytest.mark.alone
