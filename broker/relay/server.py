@@ -130,6 +130,7 @@ class RelayServer:
         self._keys: RelayKeys | None = None
         self._stack = AsyncExitStack()
         self._relay: ext.Relay | None = None
+        self._failed = asyncio.Event()
         self._certificate = _CertificateFiles(self.config)
         self._allow_list = _AllowList(self.config)
         self._reloader = Reloader(self.config, self._apply, log)
@@ -175,9 +176,14 @@ class RelayServer:
         Raises:
             EndpointFailed: The relay has failed. Leave the ``async with`` block, and start a new one.
         """
+        await self._failed.wait()
+        raise EndpointFailed(f"{self._failure()}\nstart the relay again, and please report this as a bug")
+
+    async def _watch_for_failure(self) -> None:
         while (failure := self._failure()) is None:  # noqa: ASYNC110 - see FAILURE_POLL_INTERVAL
             await asyncio.sleep(FAILURE_POLL_INTERVAL)
-        raise EndpointFailed(f"{failure}\nstart the relay again, and please report this as a bug")
+        log.error("%s", failure)
+        self._failed.set()
 
     def _failure(self) -> str | None:
         reason = self.relay.failure()
@@ -228,6 +234,7 @@ class RelayServer:
         ProcessCollector(registry=registry)
         await self._stack.enter_async_context(in_background(self._reload_changed_files(), "broker-relay-files"))
         await self._stack.enter_async_context(in_background(self._log_refusals(), "broker-relay-refusals"))
+        await self._stack.enter_async_context(in_background(self._watch_for_failure(), "broker-relay-failure"))
         if config.http:
             self.http_address = await self._stack.enter_async_context(
                 serve_http(
