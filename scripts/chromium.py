@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import subprocess
 from collections.abc import AsyncIterator, Iterator
@@ -11,6 +12,29 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from playwright.async_api import Browser, async_playwright
+
+UNUSED_FEATURES = "WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI,SpareRendererForSitePerProcess"
+"""Features that start renderers in each new window, for an address bar that nobody sees or a page that never comes."""
+
+# Chromium reads only the last --disable-features, so a second one would undo Playwright's.
+LAUNCHER = """#!/bin/sh
+for flag; do
+    case $flag in --disable-features=*) flag=$flag,{features} ;; esac
+    set -- "$@" "$flag"
+    shift
+done
+exec {program} "$@"
+"""
+
+
+@contextmanager
+def _without_unused_features(program: str) -> Iterator[Path]:
+    """Yield a script that starts Chromium without `UNUSED_FEATURES`."""
+    with TemporaryDirectory() as folder:
+        script = Path(folder, "chromium")
+        script.write_text(LAUNCHER.format(features=UNUSED_FEATURES, program=shlex.quote(program)))
+        script.chmod(0o755)
+        yield script
 
 
 @contextmanager
@@ -29,11 +53,11 @@ def _without_network_changes() -> Iterator[dict[str, str | float | bool]]:
 async def chromium(*flags: str) -> AsyncIterator[Browser]:
     if (path := shutil.which("chromium")) is None:
         raise RuntimeError("chromium is not installed; run `make system-packages`")
-    with _without_network_changes() as environment:
+    with _without_network_changes() as environment, _without_unused_features(path) as launcher:
         async with (
             async_playwright() as playwright,
             await playwright.chromium.launch(
-                executable_path=path,
+                executable_path=launcher,
                 args=[
                     "--no-proxy-server",
                     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
