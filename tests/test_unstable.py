@@ -189,7 +189,7 @@ def test_ci_runs_every_target_and_never_reruns_a_quick_test(outcomes: Path) -> N
     assert quick.startswith("FAILED test/test_test.py::test_fails_once")
     assert slow.startswith("failed: test-slow/test_test_slow.py::test_fails_always: AssertionError: run 1")
     assert unstable == "unstable: test-system/test_test_system.py::test_fails_once: AssertionError: the first time"
-    assert targets == "failed: test lint-text/lint-rust test-slow test-alone lint-python/budget"
+    assert targets == "failed: lint-text/lint-rust test test-slow test-alone lint-python/budget"
 
 
 def test_the_option_as_two_arguments_is_a_usage_error(
