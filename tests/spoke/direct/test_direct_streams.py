@@ -324,26 +324,24 @@ async def test_a_resumed_stream_outlives_the_cache_retention(monkeypatch: pytest
         assert all.provider.direct_counts()["forgotten"] == 0
 
 
-@pytest.mark.slow
-async def test_a_reader_that_stops_closes_the_generator_before_and_after_the_cut() -> None:
+@pytest.mark.parametrize("stops", ["before", "after"])
+async def test_a_reader_that_stops_closes_the_generator_before_and_after_the_cut(stops: str) -> None:
     async with spoke_pair() as all:
-        for cuts in (False, True):
-            got: list[int] = []
-            async with asyncio.timeout(TIMEOUT), aclosing(numbers(all.caller, 10**9)) as items:
-                async for item in items:
-                    got.append(item)
-                    if item == 100 and cuts:
-                        cut(all.caller)
-                        await until(lambda: all.provider.direct_counts()["resumed"] == 1)
-                    if item == 2_000:
-                        break
-            await until(lambda cuts=cuts: all.shop.closed == (2 if cuts else 1))  # type: ignore[misc]
-            if not cuts:
-                stopped = all.shop.ran["count"]
-                cut(all.provider)
-                await until(lambda: not links(all.caller))
-                await all.caller.direct("sells")
-                assert all.shop.ran["count"] == stopped, "what was aborted stays so"
+        first = link(all.caller)
+        async with asyncio.timeout(TIMEOUT), aclosing(numbers(all.caller, 10**9)) as items:
+            async for item in items:
+                if item == 100 and stops == "after":
+                    cut(all.caller)
+                    await until(lambda: all.provider.direct_counts()["resumed"] == 1)
+                if item == 600:  # more than a window later
+                    break
+        await until(lambda: all.shop.closed == 1)
+        if stops == "before":
+            produced = all.shop.ran["count"]
+            cut(all.provider)
+            await until(lambda: first.ended)  # a poll could miss the moment without any connection
+            await all.caller.direct("sells")
+            assert (all.shop.ran["count"], all.caller.direct_counts()["again"]) == (produced, 0), "it stays aborted"
         assert manager_of(all.provider).running == 0
         assert manager_of(all.provider).resumer.cache.bytes == 0
 
