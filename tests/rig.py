@@ -9,6 +9,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import orjson
@@ -71,6 +72,13 @@ async def until(condition: Callable[[], Any], timeout: float = TIMEOUT) -> None:
     async with asyncio.timeout(timeout):
         while not condition():  # noqa: ASYNC110 - there is no event for it
             await asyncio.sleep(POLL_INTERVAL)
+
+
+def skip_time(monkeypatch: Any, seconds: float) -> None:
+    """Move asyncio's clock forward, so that a generous timeout ends as soon as the test is ready for that."""
+    earlier = asyncio.base_events.time
+    later = SimpleNamespace(monotonic=lambda: earlier.monotonic() + seconds, get_clock_info=earlier.get_clock_info)
+    monkeypatch.setattr(asyncio.base_events, "time", later)
 
 
 def conn_of(hub: Hub, name: str) -> int:

@@ -150,7 +150,8 @@ async def test_an_event_is_due_from_the_end_of_its_delay():
         (await anext(events)).postpone(0.2)
         await anext(events)
         await until(lambda: row(hub)["due"] > 0)
-        assert row(hub)["oldest"] - row(hub)["due"] > 0.15
+        ages = row(hub)
+        assert ages["oldest"] - ages["due"] > 0.15
 
 
 async def test_an_event_that_keeps_failing_is_due_between_its_attempts():

@@ -79,6 +79,19 @@ async def test_the_status_page_and_unknown_paths(server: Server) -> None:
     assert (await server.get("/nothing"))[0] == 404
 
 
+async def a_used_connection(host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Return a connection that has had a response. On a busy machine, an attempt may miss a short time limit."""
+    while True:
+        reader, writer = await asyncio.open_connection(host, port)
+        writer.write(REQUEST)
+        try:
+            await reader.readuntil(b"}")
+        except (asyncio.IncompleteReadError, ConnectionError):
+            writer.close()
+        else:
+            return reader, writer
+
+
 async def test_a_connection_without_a_request_is_closed_long_before_a_pooled_one(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -87,9 +100,7 @@ async def test_a_connection_without_a_request_is_closed_long_before_a_pooled_one
         "127.0.0.1:0", registry=server.metrics.registry, not_ready=lambda: None, status=str
     ) as address:
         host, port = address.split(":")
-        pooled_reader, pooled = await asyncio.open_connection(host, int(port))
-        pooled.write(REQUEST)
-        await pooled_reader.readuntil(b"}")
+        pooled_reader, pooled = await a_used_connection(host, int(port))
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(b"GET /healthz HTTP/1.1\r\n")  # and never the rest
         async with asyncio.timeout(TIMEOUT):

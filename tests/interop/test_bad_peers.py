@@ -30,7 +30,8 @@ from tests.interop import foreign
 from tests.targets.rig import EventRecorder
 
 SHORT = 0.3
-"""The listeners' timeouts, in seconds."""
+"""The timeout, in seconds, that a test waits for. The others are long, so that a slow peer is not closed for them."""
+LONG = 60.0
 
 Listening = tuple[str, list[str]]
 
@@ -49,7 +50,7 @@ async def accept_forever(accept: Callable[[], Awaitable[object]], open_timeout: 
 
 @asynccontextmanager
 async def accepting_targets(accept: Callable[[], Awaitable[object]], **limits: Any) -> AsyncIterator[None]:
-    acceptor = asyncio.create_task(accept_forever(accept, SHORT, **limits))
+    acceptor = asyncio.create_task(accept_forever(accept, **limits))
     try:
         yield
     finally:
@@ -58,30 +59,37 @@ async def accepting_targets(accept: Callable[[], Awaitable[object]], **limits: A
 
 
 @asynccontextmanager
-async def our_target() -> AsyncIterator[Listening]:
-    endpoint = await IrohEndpoint.bind(accept=True, open=True, open_timeout=SHORT, frame_timeout=SHORT)
-    async with endpoint, accepting_targets(endpoint.accept):
+async def our_target(timeouts: dict[str, float]) -> AsyncIterator[Listening]:
+    endpoint = await IrohEndpoint.bind(accept=True, open=True, **timeouts)
+    async with endpoint, accepting_targets(endpoint.accept, open_timeout=timeouts["open_timeout"]):
         yield endpoint.node_id, endpoint.addrs()
 
 
 @asynccontextmanager
-async def target_on_foreign() -> AsyncIterator[Listening]:
-    async with foreign.endpoint() as bound, accepting_targets(lambda: foreign.accept(bound), frame_timeout=SHORT):
+async def target_on_foreign(timeouts: dict[str, float]) -> AsyncIterator[Listening]:
+    async with foreign.endpoint() as bound, accepting_targets(lambda: foreign.accept(bound), **timeouts):
         yield str(bound.id()), foreign.addrs(bound)
 
 
 @asynccontextmanager
-async def our_hub() -> AsyncIterator[Listening]:
-    limits = LimitsConfig(open_timeout=SHORT, frame_timeout=SHORT)
+async def our_hub(timeouts: dict[str, float]) -> AsyncIterator[Listening]:
+    limits = LimitsConfig(**timeouts)
     async with Hub(HubConfig(open=True, bind="127.0.0.1:0", http="", limits=limits)) as hub:
         ticket = Ticket.decode(hub.ticket)
         yield ticket.node_id, list(ticket.addrs)
 
 
+@pytest.fixture
+def short() -> str | None:
+    """The name of the listener's timeout that is short, or "both". A test sets it as a parameter."""
+    return None
+
+
 @pytest.fixture(params=[our_target, target_on_foreign, our_hub], ids=["our connection", "foreign connection", "hub"])
-async def connection(request: pytest.FixtureRequest) -> AsyncIterator[iroh.Connection]:
+async def connection(request: pytest.FixtureRequest, short: str | None) -> AsyncIterator[iroh.Connection]:
     """A connection to one of the listeners, on which nothing has been sent."""
-    async with request.param() as (node_id, addrs), foreign.endpoint() as bound:
+    timeouts = {name: SHORT if short in (name, "both") else LONG for name in ("open_timeout", "frame_timeout")}
+    async with request.param(timeouts) as (node_id, addrs), foreign.endpoint() as bound:
         yield await foreign.dial(bound, node_id, addrs)
 
 
@@ -98,18 +106,18 @@ REGISTER = framed(b'{"type":"hub.register","detail":{"operations":[]}}')
 
 
 @pytest.mark.parametrize(
-    ("data", "code"),
+    ("data", "code", "short"),
     [
-        (struct.pack(">I", 0), 16),
-        (struct.pack(">I", 1_048_577), 17),
-        (framed(b'{"type":"\xff"}'), 19),
-        (framed(b"{"), 20),
-        (framed(b"[" * 5_000 + b"]" * 5_000), 20),
-        (framed(b'"text"'), 21),
-        (framed(b'{"detail":{}}'), 22),
-        (framed(b'{"type":7,"detail":{}}'), 22),
-        (struct.pack(">I", 10) + b'{"t', 39),
-        (b"\x00\x00", 39),
+        (struct.pack(">I", 0), 16, None),
+        (struct.pack(">I", 1_048_577), 17, None),
+        (framed(b'{"type":"\xff"}'), 19, None),
+        (framed(b"{"), 20, None),
+        (framed(b"[" * 5_000 + b"]" * 5_000), 20, None),
+        (framed(b'"text"'), 21, None),
+        (framed(b'{"detail":{}}'), 22, None),
+        (framed(b'{"type":7,"detail":{}}'), 22, None),
+        (struct.pack(">I", 10) + b'{"t', 39, "frame_timeout"),
+        (b"\x00\x00", 39, "frame_timeout"),
     ],
     ids=["empty", "large", "utf8", "json", "nesting", "no object", "no type", "type", "unfinished", "half a header"],
 )
@@ -137,10 +145,12 @@ async def test_a_second_stream(connection: iroh.Connection) -> None:
     assert (await close_reason(connection)).endswith(" (code 36)")
 
 
+@pytest.mark.parametrize("short", ["open_timeout"])
 async def test_no_stream(connection: iroh.Connection) -> None:
     assert (await close_reason(connection)).endswith(" (code 37)")
 
 
+@pytest.mark.parametrize("short", ["both"])
 async def test_a_stream_without_a_first_frame(connection: iroh.Connection) -> None:
     stream = await connection.open_bi()
     await stream.send().write_all(b"\x00")

@@ -243,6 +243,8 @@ async def test_a_server_that_never_answers_closes_the_target(tmp_path: Path, mon
         await reader.read()
         writer.close()
 
-    async with await asyncio.start_unix_server(hold, tmp_path / "s"), a_client(tmp_path / "s") as client:
+    # With a timeout of its own, redis-py can swallow ours in its handshake, and then waits for its own.
+    path = tmp_path / "s"
+    async with await asyncio.start_unix_server(hold, path), a_client(path, socket_timeout=None) as client:
         [close] = await EventRecorder(create_redis_event_target(client), CLOSE).wait_for()
         assert isinstance(close.detail.error, ConnectionLost)

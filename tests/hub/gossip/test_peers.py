@@ -68,11 +68,11 @@ async def test_a_spoke_that_claims_a_swarm_gets_the_peer_list_even_if_there_is_n
     async with a_hub(topics={"carrier": "stream"}) as hub, a_gossip_peer(hub, "x", version=version) as x:
         x.send("topic.swarm", {"topic": "a", "generation": 1, "joined": True, "neighbours": 1})
         await x.receive("hub.error", code="NO_SWARM")
-        (told,) = lists(x)
+        (told, *_) = lists(x)  # a legacy spoke is also sent its own addition, after a delay
         assert told == {"add": [hub.node_id, *([x.node_id] if version == 1 else [])], "remove": [], "full": True}
         x.request_peer_list()
         await answered(x)
-        assert len(lists(x)) == 1, "once a connection"
+        assert [one for one in lists(x) if one["full"]] == [told], "once a connection"
 
 
 @pytest.mark.parametrize("returns_to", ["this hub", "another hub"])

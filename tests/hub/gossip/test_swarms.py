@@ -120,6 +120,7 @@ async def test_a_member_that_leaves_continues_by_stream_from_its_position(versio
     async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True, version=version) as (x, y):
         x.gossip("a", 1, 10)
         await until(lambda: len(y.events) >= 10)
+        await x.receive("topic.ack", seq=10)  # the hub may get the events later than y does
         y.report(joined=False)
         y.subscribe("a", since={"a": {x.node_id: [EPOCH, 7]}})
         x.gossip("a", 11, 20)

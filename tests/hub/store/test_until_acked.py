@@ -231,7 +231,7 @@ async def test_a_client_without_rewind_is_disconnected_only_when_it_can_go_on(tm
         peer.send("jobs.a", "without a sequence number")
         await until(lambda: sum(one["type"] == "hub.error" for one in peer.received) == 2)
         assert {one["detail"]["code"] for one in peer.received if one["type"] == "hub.error"} == {"LIMIT"}
-        assert retained(hub, "jobs.a") == 1
+        await until(lambda: retained(hub, "jobs.a") == 1)  # the refusals do not wait for the commit
         await handle(admin, 1, "jobs.>")
         assert (await peer.wait_closed())[0] == CloseCode.LIMIT
         assert hub.router.store.topics["jobs.a"].next == 1

@@ -111,7 +111,11 @@ async def test_a_reconnecting_subscriber_learns_of_a_topic_that_was_evicted_twic
         assert (events.verdict, bool(events.why)) == ("unknown", True)
 
 
-async def test_watermarks_follow_events_and_skip_lagging_subscribers() -> None:
+async def test_watermarks_follow_events_and_skip_lagging_subscribers(monkeypatch) -> None:
+    def send_watermarks_every(seconds: float) -> None:
+        monkeypatch.setattr("broker.hub.topics.watermarks.WATERMARK_INTERVAL", seconds)
+
+    send_watermarks_every(0.01)
     async with (
         a_hub() as hub,
         spokes(hub.ticket, "pub") as (pub,),
@@ -122,6 +126,7 @@ async def test_watermarks_follow_events_and_skip_lagging_subscribers() -> None:
         incarnation, number = events.marks[hub.node_id]
         await pub.publish("a", 0)
         await until(lambda: events.marks[hub.node_id] == (incarnation, number + 1))
+        send_watermarks_every(3_600)  # none may reach the subscriber before the hub knows that it lags
         for _ in range(8):
             await pub.publish("a", 1)
         await pub.flush()
@@ -129,6 +134,7 @@ async def test_watermarks_follow_events_and_skip_lagging_subscribers() -> None:
         assert hub.router.watermarks.broadcast(swarms=True) == (incarnation, number + 2)
         await sub.call("hub.topics")
         assert (events.verdict, events.marks[hub.node_id]) == ("pending", (incarnation, number + 1))
+        send_watermarks_every(0.01)
         assert len(await take(events, 9)) == 9
         await until(lambda: events.verdict == "complete")
         await until(lambda: events.marks[hub.node_id] == (incarnation, number + 2))

@@ -266,16 +266,19 @@ async def test_an_output_waits_for_queue_capacity(function: Any) -> None:
 
 
 async def test_a_handler_that_waits_too_long_is_cancelled_and_others_are_not() -> None:
+    release = asyncio.Event()
+
     async def handler(input: Any, call: Call) -> Any:
-        await asyncio.sleep(input)
+        await release.wait()
         return input
 
     rig = Rig(offer(handler))
-    await rig.ask("op", 0.2, id="long", timeout=60)
-    await rig.ask("op", 60, id="short", timeout=0.05)
+    await rig.ask("op", 1, id="long", timeout=60)
+    await rig.ask("op", 2, id="short", timeout=0.05)
     kind, detail = await rig.last()
     assert (kind, detail["requestId"], detail["code"]) == ("call.error", "short", "TIMEOUT")
-    assert await rig.last() == ("call.responded", {"requestId": "long", "output": 0.2})
+    release.set()
+    assert await rig.last() == ("call.responded", {"requestId": "long", "output": 1})
     await rig.answers.finish(WAIT)
     assert rig.ended == [("op", "TIMEOUT"), ("op", "OK")]
 

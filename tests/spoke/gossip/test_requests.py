@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from broker.hub.gossip.swarms import SwarmManager
-from tests.rig import TIMEOUT, a_hub, spokes, until
+from broker.spoke.gossip.swarms import JOIN_TIMEOUT
+from tests.rig import TIMEOUT, a_hub, skip_time, spokes, until
 from tests.spoke.gossip.rig import TOPIC, known_topics, publish, reading
 
 
@@ -90,17 +93,25 @@ async def test_an_empty_topic_without_a_swarm_is_evicted_before_one_with_a_swarm
 
 
 async def test_a_subscriber_uses_the_stream_if_the_hub_keeps_evicting_the_swarm(monkeypatch):
-    monkeypatch.setattr("broker.spoke.gossip.swarms.SpokeSwarms.join.__defaults__", (0.5,))
     async with a_hub() as hub, spokes(hub.ticket, "one") as (spoke,):
         swarms = hub.router.swarms
         flush = swarms.flush
+        evicted = asyncio.Event()
 
         def evict_and_flush(now):
             if TOPIC in swarms.by_topic:
                 hub.router.swarms.on_topic_closed(hub.router.topics.by_name[TOPIC])
+                evicted.set()
             return flush(now)
 
+        async def end_the_wait_for_a_swarm():
+            await evicted.wait()
+            await spoke.call("hub.topics")  # the spoke has had the hub's answer
+            skip_time(monkeypatch, JOIN_TIMEOUT)
+
         monkeypatch.setattr(swarms, "flush", evict_and_flush)
+        ending = asyncio.create_task(end_the_wait_for_a_swarm())
         async with reading(spoke) as reader:
+            await ending
             await publish(spoke, [1], carrier="auto")
             await reader.expect([1])

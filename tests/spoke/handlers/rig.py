@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import asynccontextmanager
 
+from broker.spoke.topics import listeners
 from tests.rig import TIMEOUT, until
 
 
@@ -16,6 +17,18 @@ def collect_errors(app):
     errors = []
     app._pipeline.on_error = errors.append
     return errors
+
+
+def record_backlogs(monkeypatch):
+    """Return a list that receives each backlog which a draining handler asks the hub for."""
+    request, backlogs = listeners._request_backlog, []
+
+    def recording(events):
+        backlogs.append(request(events))
+        return backlogs[-1]
+
+    monkeypatch.setattr(listeners, "_request_backlog", recording)
+    return backlogs
 
 
 @asynccontextmanager

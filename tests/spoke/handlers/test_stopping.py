@@ -8,14 +8,13 @@ from dataclasses import replace
 import pytest
 
 from broker import Spoke
-from broker.errors import CallTimeout
 from broker.protocol.groups import member
 from broker.testing import in_memory
 from tests.groups.test_consumer_groups import idle, publish, stage
 from tests.hub.access.test_reload import access, pair, reload
-from tests.rig import FAST, TIMEOUT, take, until
+from tests.rig import FAST, TIMEOUT, skip_time, take, until
 from tests.spoke.calls.test_call_server import Rig, offer
-from tests.spoke.handlers.rig import collect_errors, handlers, started
+from tests.spoke.handlers.rig import collect_errors, handlers, record_backlogs, started
 
 
 class Fatal(BaseException): ...
@@ -142,7 +141,8 @@ async def test_a_revoked_subscription_is_not_complete():
 
 
 @pytest.mark.parametrize("finishes", [True, False])
-async def test_a_drain_reads_or_counts_the_backlog_at_the_hub(finishes):
+async def test_a_drain_reads_or_counts_the_backlog_at_the_hub(finishes, monkeypatch):
+    backlogs = record_backlogs(monkeypatch)
     app, done, release = Spoke(options=replace(FAST, subscription_events=8)), [], asyncio.Event()
 
     @app.on("jobs")
@@ -156,9 +156,12 @@ async def test_a_drain_reads_or_counts_the_backlog_at_the_hub(finishes):
         await app.call("hub.topics")  # the hub has the request to pause
         await publish(admin, range(20, 100))
         assert app.counts()["received"] <= 20
-        draining = asyncio.create_task(app.drain(TIMEOUT if finishes else 0.3))
+        draining = asyncio.create_task(app.drain(TIMEOUT))
         if finishes:
             release.set()
+        else:
+            await until(lambda: any(one.is_known for one in backlogs))
+            skip_time(monkeypatch, TIMEOUT)
         assert (await draining, done) == ((0, list(range(100))) if finishes else (100, []))
         assert handlers(app).unknown_backlogs == []
 
@@ -184,8 +187,10 @@ async def test_a_drain_waits_for_the_thread_of_an_ended_call_and_counts_each_cal
         release.wait(TIMEOUT)
 
     async with in_memory(app, other) as client:
-        with pytest.raises(CallTimeout):
-            await client.call("block", timeout=0.1)
+        abandoned = asyncio.ensure_future(client.call("block"))
+        await until(lambda: begun)
+        abandoned.cancel()
+        await asyncio.wait([abandoned])
         running = asyncio.ensure_future(client.call("block"))
         await until(lambda: len(begun) == 2)
         assert (await other.drain(0.05), await app.drain(0.05)) == (0, 2)
