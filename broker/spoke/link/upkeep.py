@@ -39,6 +39,8 @@ HEAD_START: Final = 1.0
 """Seconds that a dial from the present endpoint has to itself, before a trial and again after one has succeeded."""
 REBIND_DELAY: Final = 0.1
 """Seconds between attempts to bind a fixed port that the former endpoint is still releasing."""
+QUIET_REBINDS: Final = 20
+"""Such attempts before a warning, which would blame another process for the port."""
 MAX_RELAYS_IN_USE: Final = 32
 """Number of relays beyond which an endpoint gets no more to choose its home relay from. Dials use the others too."""
 STUCK_AFTER: Final = 8
@@ -233,15 +235,15 @@ class EndpointUpkeep:
         link.use_transport(await self._open_when_free(options, self._bound_for), self._bound_for)
 
     async def _open_when_free(self, options: SpokeOptions, ticket: Ticket | None) -> BoundTransport:
-        warned = False
+        attempts = 0
         while True:
             await asyncio.sleep(REBIND_DELAY)
             try:
                 return self._link.open_transport(options, ticket, self._link)
             except (BindError, ConfigError) as error:
-                if not warned:
+                attempts += 1
+                if attempts == QUIET_REBINDS:
                     log.warning("this spoke cannot open its socket again, still trying: %s", error)
-                warned = True
 
     async def _try(self, redial: Callable[[], None]) -> None:
         await asyncio.sleep(HEAD_START)

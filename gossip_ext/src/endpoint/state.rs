@@ -10,6 +10,7 @@ use crate::gossip::overlay::Gossip;
 use crate::net::core::Core;
 use crate::relay::client::Relays;
 use crate::runtime::lock;
+use crate::wire::close;
 
 /// The components of one bound endpoint.
 #[derive(Debug)]
@@ -55,6 +56,12 @@ impl EndpointState {
 
     /// Drops everything that keeps a socket open.
     pub fn release(&self) {
+        // A close that ran out of time leaves connections. Without their socket they have no timers, and never end.
+        for link in self.core.links() {
+            link.abort(close::going_away());
+            self.core.unregister(&link);
+        }
+        (self.core.admission.peers).disconnect_denied(|_| Some(close::going_away()));
         self.release_gossip();
         self.core.sockets.release();
         self.factory.release();
