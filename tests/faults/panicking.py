@@ -4,8 +4,9 @@
 """
 
 import asyncio
+import socket
 import sys
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import aiohttp
 import pytest
@@ -14,6 +15,9 @@ import broker
 from broker import _gossip_ext as ext
 from broker.cli import main
 from broker.errors import EndpointFailed
+from broker.protocol.address import split_address
+from tests.ext.pair import wait_until
+from tests.ext.swarms import EPOCH, events, join, peers
 from tests.ports import free_port
 from tests.rig import FAST, TIMEOUT, a_hub, until
 
@@ -21,7 +25,7 @@ PANICS = ("handshake", "connection", "driver")
 
 
 def inject(endpoint, fault):
-    ext.Diagnostics(endpoint)._inject_fault(fault)  # noqa: SLF001
+    ext.Diagnostics(endpoint)._inject_fault(fault)
 
 
 async def get(address, path):
@@ -72,6 +76,28 @@ async def spoke(ticket):
         await spoke.flush()
 
 
+def swarm():
+    """Kill the driver of a gossip connection, and close both ends without the time to leave their swarm."""
+    ext.start_thread()
+    with peers(2) as nodes:
+        swarms = join(nodes)
+        addresses = [node.endpoint.addrs()[0] for node in nodes]
+        inject(nodes[0].endpoint, "connection")
+        for node, swarm in zip(nodes, swarms, strict=True):  # more than a dead connection can take
+            assert swarm.publish(EPOCH, 1, events(node.node_id, 1, 900, "x" * 1_000))
+        wait_until(nodes[0].endpoint.failure)
+        for node in nodes:
+            node.endpoint.close(0.001)
+        wait_until(lambda: all(map(is_free, addresses)))
+
+
+def is_free(address):
+    with socket.socket(type=socket.SOCK_DGRAM) as probe, suppress(OSError):
+        probe.bind(split_address(address))
+        return True
+    return False
+
+
 def command(*line):
     """Run a command whose first handshake panics."""
     endpoint = ext.Endpoint.bind(ext.generate_secret())
@@ -84,5 +110,8 @@ if __name__ == "__main__":
     role, *arguments = sys.argv[1:]
     if role == "command":
         command(*arguments)
-    run = {"broker.run": broker.run, "asyncio.run": asyncio.run}[arguments.pop(0)]
-    run({"hub": embedded_hub, "spoke": spoke}[role](*arguments))
+    elif role == "swarm":
+        swarm()
+    else:
+        run = {"broker.run": broker.run, "asyncio.run": asyncio.run}[arguments.pop(0)]
+        run({"hub": embedded_hub, "spoke": spoke}[role](*arguments))

@@ -116,6 +116,11 @@ async def test_a_spoke_binds_again_after_each_panic_and_loses_no_event(runner):
 
 
 @pytest.mark.slow
+async def test_a_gossip_connection_whose_driver_has_died_does_not_keep_the_port():
+    await run_program("swarm")
+
+
+@pytest.mark.slow
 async def test_the_command_hub_exits_with_an_error_after_a_panic(tmp_path):
     line = "command", "hub", "--open", "--json", "--http", "off"
     with Running(*line, command=PANICKING, errors=tmp_path / "errors", cwd=ROOT) as hub:
