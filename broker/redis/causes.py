@@ -11,7 +11,8 @@ __all__ = ["WRONG_HOST_ADVICE", "causes", "is_wrong_host"]
 HOST_MISMATCHES: Final = (62, 64)
 """OpenSSL's ``X509_V_ERR_HOSTNAME_MISMATCH`` and ``X509_V_ERR_IP_ADDRESS_MISMATCH``."""
 WRONG_HOST_ADVICE: Final = (
-    "use a certificate that names this host, or switch the check off with the URL's option ?ssl_check_hostname=false"
+    "use a certificate that names this host, or switch the check off with the URL's option ?ssl_check_hostname=false "
+    "(with & for ?, after another option)"
 )
 
 
