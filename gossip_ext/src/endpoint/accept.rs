@@ -58,7 +58,7 @@ pub fn start(core: &Arc<Core>, socket: &Socket, accept: bool, others: Handlers) 
     let panics = PanicWatch::start();
     let task = async move {
         accepting.await;
-        // Closing a socket aborts this task first, so the socket has stopped by itself.
+        // Closing a replaced socket aborts this task first, so that is no failure.
         if let Some(core) = core.upgrade() {
             let stopped = || "its QUIC driver has stopped".to_owned();
             core.fail(panics.latest().unwrap_or_else(stopped));

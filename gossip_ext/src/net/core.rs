@@ -99,6 +99,10 @@ impl Core {
 
     /// Records that the endpoint can no longer be relied on, and tells Python. Only the first reason counts.
     pub fn fail(&self, reason: String) {
+        // Closing stops the drivers too, and may do so on another thread while their tasks are still running.
+        if self.closed.load(Ordering::Acquire) {
+            return;
+        }
         if self.failure.set(reason.clone()).is_ok() {
             self.inbox.push(Item::Failed(reason));
         }
