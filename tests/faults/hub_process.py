@@ -12,6 +12,7 @@ from typing import Any
 import orjson
 
 from tests.cli.forked import COMMAND, environment, popen
+from tests.ports import free_port
 from tests.rig import TIMEOUT, until
 
 __all__ = ["hub_process"]
@@ -40,6 +41,8 @@ async def hub_process(
     data: Path, *, http: str = "off", env: Mapping[str, str] | None = None, **config: Any
 ) -> AsyncIterator[tuple[HubProcess, dict[str, Any]]]:
     """Start a hub and yield the process with its ready line. ``limits__inbox_bytes=1`` sets ``limits.inbox_bytes``."""
+    if not (data / "state.json").exists():  # later starts remember this port, which no other test may take meanwhile
+        config.setdefault("bind", f"127.0.0.1:{free_port()}")
     settings = {f"BROKER_{key.upper().replace('__', '_')}": str(value) for key, value in config.items()}
     command = [*COMMAND, "hub", "--data", str(data), "--open", "--http", http, "--json"]
     variables = environment(**{**(env or {}), **settings})
