@@ -24,3 +24,11 @@ def free_port():
             udp.bind(("", port))
             return port
     raise OSError(f"all {SHARE} ports of this worker are in use")
+
+
+def reserve_port(stack):
+    """Return a TCP port that only a server with SO_REUSEADDR can bind, until the ExitStack closes."""
+    held = stack.enter_context(socket.socket())
+    held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    held.bind(("127.0.0.1", 0))
+    return held.getsockname()[1]

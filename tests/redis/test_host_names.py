@@ -8,8 +8,8 @@ import redis
 
 from broker.hub.store import StoreError
 from broker.redis import RedisFails, Server
+from tests.ports import reserve_port
 from tests.redis.servers import PASSWORD, RedisServer
-from tests.redis.test_tls import reserve_port
 from tests.rig import TIMEOUT, a_hub
 
 pytestmark = pytest.mark.system

@@ -1,24 +1,17 @@
 """rediss:// to a redis-server with a certificate of its own."""
 
 import asyncio
-import socket
 import subprocess
 from contextlib import ExitStack
 
 import pytest
 
 from broker.hub.store import StoreError
+from tests.ports import reserve_port
 from tests.redis.servers import DURABLE, PASSWORD, RedisServer
 from tests.rig import TIMEOUT, a_hub, details, spokes, take
 
 pytestmark = pytest.mark.system
-
-
-def reserve_port(stack):
-    held = stack.enter_context(socket.socket())
-    held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    held.bind(("127.0.0.1", 0))
-    return held.getsockname()[1]
 
 
 @pytest.mark.parametrize("sentinel", [False, True], ids=["direct", "sentinel"])
