@@ -135,6 +135,7 @@ class DrivingLoop(asyncio.SelectorEventLoop):
         self.driving.call_soon = self.call_soon
 
     def run_forever(self) -> None:
+        # This makes each turn cheaper. But Python's exit may unwind another thread's stack, which aborts in Rust.
         if threading.current_thread() is threading.main_thread():
             ext.run_driving(super().run_forever)
         else:

@@ -47,7 +47,7 @@ WRONG_PATH_STATUSES = frozenset({200, 301, 302, 307, 308, 404})
 
 
 class _Dial:
-    """What the attempts of one dial share. Each takes another route, and the first to be challenged is kept."""
+    """One dial of a hub, which tries each route and keeps the first connection that gets the login challenge."""
 
     def __init__(self, token: int, expected_hub: str, url: HubUrl, timeout: float) -> None:
         self.token = token
