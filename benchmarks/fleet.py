@@ -30,7 +30,7 @@ from benchmarks.thousand.lines import HUB_DELAY_MS, mixed_lines
 from benchmarks.wan_lines import connect_lines
 from broker.errors import UsageError
 from broker.lab.deployment import BROKER, HUB_PORT, POLL_SECONDS, START_SECONDS
-from broker.lab.fleet import Fleet, FleetError, FleetSubscriberReport
+from broker.lab.fleet import WARM_UP_BYTES, Fleet, FleetError, FleetSubscriberReport
 from broker.lab.sites import add_routers
 from broker.lab.wan import HUB, PUBLISHER, Firewall, Wan, address, check_requirements, spoke_hosts
 
@@ -269,7 +269,7 @@ async def _prepare(publisher: Fleet, fleets: Fleets, row: Scenario, deadline: in
     """Publish a row's warm-up, if it has one, and pause. A paced row warms up with its own load instead of a pause."""
     if not row.warm_up:
         return await asyncio.sleep(COLD_IDLE_SECONDS)
-    count, size = (round(row.rate * IDLE_SECONDS), row.size) if row.rate else (1, 200)
+    count, size = (round(row.rate * IDLE_SECONDS), row.size) if row.rate else (1, WARM_UP_BYTES)
     await publisher.publish(TOPIC, count=count, size=size, rate=row.rate)
     if not all([await fleet.wait(count, timeout=deadline) for fleet in fleets]):
         raise FleetError(f"the warm-up did not reach every subscriber in {row}")
