@@ -6,6 +6,7 @@ It runs on the emulated clock of ``thousand``. methods.md describes the method.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import os
 import secrets
@@ -20,61 +21,120 @@ import orjson
 import typer
 
 from benchmarks.build import check_same_build, warn_of_development_build
-from benchmarks.delivery import describe_errors
-from benchmarks.fleet import COLD_IDLE_SECONDS, Case, Figure, median_of
+from benchmarks.delivery import ERRORS, describe_errors
+from benchmarks.fleet import COLD_IDLE_SECONDS, LINGER_SECONDS, Case, Figure, median_of
 from benchmarks.processes import AGAINST_VARIABLE
-from benchmarks.realistic_draws import Draw, Times, Trial, draw, least_stream_times
-from benchmarks.realistic_rows import NETWORKS, ROWS, Row
+from benchmarks.realistic_draws import KINDS, Draw, draw, kind_of, least_stream_times
+from benchmarks.realistic_limits import Check, Times, Trial, check_harm, is_miss, needs_another_seed, stream_call_needed
+from benchmarks.realistic_rows import ROWS, Row
 from benchmarks.table import Table
 from benchmarks.thousand.deployment import DEADLINE_SECONDS, LockstepDeployment
-from benchmarks.thousand.lines import HUB_DELAY_MS, Line, outages
-from benchmarks.thousand.lockstep import Lockstep
-from benchmarks.thousand.measure import SYSTEMS, WARM_UP_BYTES
+from benchmarks.thousand.lines import HUB_DELAY_MS, Line, churn, mixed_lines, outages
+from benchmarks.thousand.lockstep import SPEED, Lockstep
+from benchmarks.thousand.measure import SYSTEMS
 from broker.errors import UsageError
+from broker.lab.fleet import WARM_UP_BYTES
 from broker.lab.namespace import Namespace
 from broker.lab.wan import check_requirements
 
 __all__ = ["ROWS", "Row", "run"]
 
-TICK_NANOSECONDS = 4_000_000
+FAST_TICK_MS = 8
+FAST_SPEED = 8
+"""From `FAST_TICK_MS` on, the clock may run so many times faster than the real one. A step still lasts 1 ms or more."""
 OUTAGE_SECONDS = 3
 SECONDS_BEFORE_OUTAGE = 3
-MOST_TRIALS = 3
-"""The seeds with which a draw may run. It is a miss if it exceeds its limit with the first and one other."""
+RELAY_SETTLE_SECONDS = 8
+"""The time in which new spokes examine their network and leave the relay for a direct path."""
+CALLS_BEFORE_SECONDS = 2
+CALLS_AFTER_SECONDS = 3
+CHURN_SECONDS = 3
+"""The time over which new devices connect during a burst."""
+FEED_AFTER_SECONDS = 15
+"""The time after a burst from which a feed is measured."""
+FEED_SECONDS = 8
+HARM_COLUMNS = {
+    "slowest_call": "Slowest call, s",
+    "failed_calls": "Failed calls, all runs",
+    "trickle_mb_a_day": "Trickle, MB a day",
+    "feed_upload_kbit": "Upload for the feed, kbit/s",
+}
 
 
-async def run(row: Row, system: str, seed: int, parent: Path, deadline: float | None = None) -> list[Figure]:
-    """Start a fleet in a new directory below ``parent``, and return the figures of each of a row's bursts."""
-    events = max(row.kilobytes * 1_000 // row.event_bytes, 1)
-    topics = [index % row.topics if row.in_turn else index * row.topics // events for index in range(events)]
+async def run(
+    row: Row, system: str, seed: int, parent: Path, deadline: float | None = None, slow_call: float = 0
+) -> list[Figure]:
+    """Start a fleet in a new directory below ``parent``, and return the figures of each of a row's bursts.
+
+    Each also has the figures of the whole run: those of the trickle, the feed and the calls. A row without a burst
+    has only these. With ``deadline``, a burst is given up after it, once a call has taken ``slow_call`` seconds.
+    """
+    if row.has_relay and (row.churn or row.earlier_outages):
+        raise ValueError("a row with a relay cannot have outages, because the emulator never drops TCP")
     async with AsyncExitStack() as cleanup, asyncio.TaskGroup() as group:
         directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(dir=parent)))
-        network = Lockstep(cleanup.enter_context(closing(Namespace(directory))), TICK_NANOSECONDS)
+        namespace = cleanup.enter_context(closing(Namespace(directory)))
+        network = Lockstep(namespace, row.tick_ms * 1_000_000, FAST_SPEED if row.tick_ms >= FAST_TICK_MS else SPEED)
         tasks = [group.create_task(network.watch())]
-        lines = row.lines or NETWORKS[row.network](row.devices, seed)
+        case = Case(row.payload, row.devices, system)
         hub = Line(0, row.hub_mbit, HUB_DELAY_MS)
-        lab = LockstepDeployment(network, cleanup, Case(row.payload, row.devices, system), hub, lines)
-        await lab.connect()
-        await network.sleep(COLD_IDLE_SECONDS)
-        for _ in range(row.earlier_outages):
-            await network.sleep(SECONDS_BEFORE_OUTAGE)
-            await lab.black_out(OUTAGE_SECONDS, row.outage_events_per_second)
-        if row.earlier_outages:
-            await network.sleep(row.pause_seconds)
-        if not row.lines:
+        lab = LockstepDeployment(
+            network, cleanup, case, hub, row.draw_lines(seed), has_relay=row.has_relay, has_calls=row.has_calls
+        )
+        await _prepare(lab, network, row)
+        if row.has_outages:
             tasks.append(group.create_task(lab.interrupt(outages(row.devices, seed))))
         if row.payload == "file":
             tasks.append(group.create_task(lab.tick()))
+        steps = [await lab.trickle(*row.trickle)] if row.trickle else []
         if row.warm_up:
             await lab.broadcast(row.topics, WARM_UP_BYTES, range(row.topics))
-        figures = []
-        for burst in range(row.bursts):
+        bursts = []
+        for burst in range(row.bursts if row.kilobytes else 0):
             await network.sleep(row.pause_seconds * (burst or row.warm_up))
             idle = await lab.idle(row.idle_seconds) if row.idle_seconds else {}
-            figures.append(await lab.broadcast(events, row.event_bytes, topics, deadline) | idle)
+            if row.churn:
+                tasks.append(group.create_task(lab.interrupt(churn(row.devices, row.churn, seed))))
+                tasks.append(group.create_task(lab.admit(mixed_lines(row.churn, seed), CHURN_SECONDS)))
+            topics = _topics_of_events(row)
+            bursts.append(await lab.broadcast(len(topics), row.event_bytes, topics, deadline, slow_call) | idle)
+        if row.feed:
+            steps.append(await lab.feed(*row.feed, FEED_AFTER_SECONDS - LINGER_SECONDS, FEED_SECONDS))
+        if row.has_calls:
+            was_given_up = deadline is not None and any(burst["missing"] for burst in bursts)
+            if not was_given_up:
+                await network.sleep(CALLS_AFTER_SECONDS)
+                await lab.stop_calls()
+            steps.append(await lab.calls())
         for task in tasks:
             task.cancel()
-    return figures
+    return [_merge(burst, steps) for burst in bursts or [{}]]
+
+
+async def _prepare(lab: LockstepDeployment, network: Lockstep, row: Row) -> None:
+    """Connect the fleet, start its calls, and take it through the earlier outages."""
+    await lab.connect()
+    await network.sleep(RELAY_SETTLE_SECONDS if row.has_relay else COLD_IDLE_SECONDS)
+    if row.has_calls:
+        await lab.start_calls()
+        await network.sleep(CALLS_BEFORE_SECONDS)
+    for _ in range(row.earlier_outages):
+        await network.sleep(SECONDS_BEFORE_OUTAGE)
+        await lab.black_out(OUTAGE_SECONDS, row.outage_events_per_second)
+    if row.earlier_outages:
+        await network.sleep(row.pause_seconds)
+
+
+def _topics_of_events(row: Row) -> list[int]:
+    events = max(row.kilobytes * 1_000 // row.event_bytes, 1)
+    return [index % row.topics if row.in_turn else index * row.topics // events for index in range(events)]
+
+
+def _merge(burst: Figure, steps: Sequence[Figure]) -> Figure:
+    """Add the figures of the other steps to those of a burst. Delivery errors add up."""
+    parts = [burst, *steps]
+    merged = {name: value for part in parts for name, value in part.items()}
+    return merged | {name: sum(part.get(name, 0) for part in parts) for name in ERRORS}
 
 
 class _Runs:
@@ -85,62 +145,104 @@ class _Runs:
         self._draw_slots = asyncio.Semaphore(jobs)
         self.errors: list[str] = []
 
-    async def run(self, row: Row, system: str, seed: int, deadline: float | None = None) -> list[Figure]:
+    async def run(
+        self, row: Row, system: str, seed: int, deadline: float | None = None, slow_call: float = 0
+    ) -> list[Figure]:
         async with self._slots:
-            figures = await run(row, system, seed, self._directory, deadline)
+            figures = await run(row, system, seed, self._directory, deadline, slow_call)
         for burst, figure in enumerate(figures, 1):
             line = {"row": str(row), "system": system, "seed": seed, "burst": burst, **figure}
             print(orjson.dumps(line).decode(), flush=True)
-            if errors := describe_errors(figure | ({"missing": 0} if deadline else {})):
+            if errors := describe_errors(figure | ({} if deadline is None else {"missing": 0})):
                 self.errors.append(f"{row}, {system}, seed {seed}: {errors}")
         return figures
 
     async def compare(self, drawn: Draw, system: str, seed: int) -> Trial:
-        """Run a draw, and then its baseline for as long as that can still show a miss."""
+        """Run a draw, and then its baselines for as long as they can still show a miss."""
         row, limit = drawn
-        times = limit.times(await self.run(row, system, seed))
+        figures = await self.run(row, system, seed)
+        times = limit.times(figures)
+        slow_call = stream_call_needed(figures[-1])
+        least = least_stream_times(row)
+        is_calculated = False
         if row.earlier_outages:
-            baseline = await self.run(row._replace(earlier_outages=0), system, seed)
-        elif row.bursts > 1:
-            baseline = await self.run(row, "stream", seed)
-        elif limit.excess(times, least := least_stream_times(row)) <= 0:
-            return Trial(times, least, limit.excess(times, least), is_calculated=True)
+            baseline = limit.times(await self.run(row._replace(earlier_outages=0), system, seed))
+            streams = await self.run(row, "stream", seed) if slow_call else [{}]
+        elif row.bursts > 1 or row.feed or not row.kilobytes:
+            streams = await self.run(row, "stream", seed)
+            baseline = limit.times(streams)
+        elif is_calculated := limit.excess(times, least) <= 0:
+            streams = await self.run(row, "stream", seed, 0, slow_call) if slow_call or row.trickle else [{}]
+            baseline = least
         else:
-            baseline = await self.run(row, "stream", seed, min(max(times.values()), DEADLINE_SECONDS))
-        return Trial(times, limit.times(baseline), limit.excess(times, limit.times(baseline)))
+            deadline = max(times.values())
+            deadline = deadline if math.isfinite(deadline) else DEADLINE_SECONDS
+            streams = await self.run(row, "stream", seed, deadline, slow_call)
+            baseline = limit.times(streams)
+        return Trial(
+            times, baseline, limit.excess(times, baseline), is_calculated, check_harm(figures[-1], streams[-1])
+        )
 
-    async def judge(self, system: str, seed: int) -> tuple[float, list[str]]:
-        """Print the verdict on a seed's draw, and return its excess and its cells of the table."""
+    async def judge(self, system: str, seed: int) -> tuple[tuple[bool, int, float], list[str]]:
+        """Print the verdict on a seed's draw, and return how bad it is and its cells of the table."""
         drawn = draw(seed)
-        others: list[float] = []
-        is_miss = False
         async with self._draw_slots:
-            first = await self.compare(drawn, system, seed)
-            while first.excess > 0 and not is_miss and 1 + len(others) < MOST_TRIALS:
-                others.append((await self.compare(drawn, system, seed + 1 + len(others))).excess)
-                is_miss = others[-1] > 0
-        excesses = ", ".join(f"{excess:+.2f}" for excess in (first.excess, *others))
-        baseline = "at least " * first.is_calculated + _format_times(first.baseline)
-        cells = ["MISS" if is_miss else "ok", str(drawn.row), str(seed), _format_times(first.times), baseline, excesses]
+            trials = [await self.compare(drawn, system, seed)]
+            while needs_another_seed(trials):
+                trials.append(await self.compare(drawn, system, seed + len(trials)))
+        first = trials[0]
+        cells = [
+            "MISS" if is_miss(trials) else "ok",
+            f"{kind_of(seed)}: {drawn.row}",
+            str(seed),
+            _format_times(first.times),
+            "at least " * first.is_calculated + _format_times(first.baseline),
+            "; ".join(map(_format_check, first.checks)),
+            " / ".join(", ".join(trial.exceeded) or "none" for trial in trials),
+        ]
         print(" | ".join(cells), file=sys.stderr, flush=True)
-        return first.excess, cells
+        return (is_miss(trials), len(first.exceeded), first.excess), cells
 
     async def table_of_rows(self, names: Sequence[str], systems: Sequence[str], seeds: Sequence[int]) -> Table:
         cases = [(name, system) for name in names for system in systems]
         by_case = (asyncio.gather(*(self.run(ROWS[name], system, seed) for seed in seeds)) for name, system in cases)
+        results = await asyncio.gather(*by_case)
+        harms = [key for key in HARM_COLUMNS if any(key in runs[0][0] for runs in results)]
         rows = []
-        for (name, system), runs in zip(cases, await asyncio.gather(*by_case), strict=True):
+        for (name, system), runs in zip(cases, results, strict=True):
             for burst, turns in enumerate(zip(*runs, strict=True), 1):
-                times = (_format(median_of(turns, key)) for key in ("p50", "p90", "seconds"))
-                sizes = (f"{median_of(turns, key) / 1e6:.1f}" for key in ("hub_bytes", "most_uploaded"))
-                rows.append([name, system, str(burst), *times, *sizes, str(max(one["disconnects"] for one in turns))])
-        columns = "Row", "System", "Burst", "Median, s", "p90, s", "Last, s", "Hub MB", "Most uploaded, MB"
-        return Table(f"Medians of the seeds {', '.join(map(str, seeds))}", [*columns, "Disconnects, worst run"], rows)
+                harm_cells = (_format_harm(turns, key) for key in harms)
+                rows.append([name, system, str(burst), *_burst_cells(turns), *harm_cells])
+        columns = ["Row", "System", "Burst", "Median, s", "p90, s", "Last, s", "Hub MB", "Most uploaded, MB"]
+        columns += ["Disconnects, worst run", *(HARM_COLUMNS[key] for key in harms)]
+        return Table(f"Medians of the seeds {', '.join(map(str, seeds))}", columns, rows)
 
     async def table_of_draws(self, system: str, seeds: Sequence[int]) -> Table:
         judged = sorted(await asyncio.gather(*(self.judge(system, seed) for seed in seeds)), reverse=True)
-        columns = "Verdict", "Combination", "Seed", "Median; p90, s", "Baseline, s", "Above the limit with each seed, s"
+        columns = ["Verdict", "Combination", "Seed", "Median; p90, s", "Baseline, s", "Other figures (streams)"]
+        columns.append("Limits exceeded with each seed")
         return Table("The default beside its baselines, worst first", columns, [cells for _, cells in judged])
+
+
+def _burst_cells(turns: Sequence[Figure]) -> list[str]:
+    if "p50" not in turns[0]:
+        return [""] * 6
+    times = (_format(median_of(turns, key)) for key in ("p50", "p90", "seconds"))
+    sizes = (f"{median_of(turns, key) / 1e6:.1f}" for key in ("hub_bytes", "most_uploaded"))
+    return [*times, *sizes, str(max(one["disconnects"] for one in turns))]
+
+
+def _format_harm(turns: Sequence[Figure], key: str) -> str:
+    if key not in turns[0]:
+        return ""
+    # A median would hide a failed call.
+    value = sum(turn[key] for turn in turns) if key == "failed_calls" else median_of(turns, key)
+    return f"{round(value, 2):g}"
+
+
+def _format_check(check: Check) -> str:
+    baseline = "not run" if check.baseline is None else f"{round(check.baseline, 2):g}"
+    return f"{check.name} {round(check.value, 2):g}{check.unit} ({baseline})"
 
 
 def _format_times(times: Times) -> str:
@@ -158,13 +260,17 @@ def main(
     draws: Annotated[
         int, typer.Option("--draw", min=0, help="Instead of rows, judge the default in so many random combinations.")
     ] = 0,
+    kinds: Annotated[str, typer.Option(help=f"Draw only these comma-separated kinds: {', '.join(KINDS)}.")] = "",
     seed: Annotated[int | None, typer.Option(help="The first seed. Default: a random one.")] = None,
     jobs: Annotated[int, typer.Option(min=1, max=16, help="Runs at a time, each on its own clock.")] = 2,
     against: Annotated[str, typer.Option(help="Directory of another checkout, which is the system `before`.")] = "",
 ) -> None:
     """Broadcast to fleets with mixed lines, NAT, loss and outages, on an emulated network and clock. Needs root."""
     names, chosen, first = rows or [*ROWS], systems.split(","), secrets.randbelow(10**6) if seed is None else seed
+    chosen_kinds = kinds.split(",") if kinds else [*KINDS]
     try:
+        if unknown := {*chosen_kinds} - {*KINDS}:
+            raise ValueError(f"unknown kind {min(unknown)!r}; see --help")
         if unknown := {*names} - {*ROWS} | {*chosen} - {*SYSTEMS}:
             raise ValueError(f"unknown row or system {min(unknown)!r}; see --help")
         if "before" in chosen:
@@ -178,7 +284,8 @@ def main(
     warn_of_development_build()
     with tempfile.TemporaryDirectory(prefix="broker-bench-") as directory:
         runs = _Runs(Path(directory), jobs)
-        seeds = range(first, first + (draws or rounds))
+        of_kinds = (seed for seed in itertools.count(first) if kind_of(seed) in chosen_kinds)
+        seeds = [*itertools.islice(of_kinds, draws)] if draws else range(first, first + rounds)
         judged = "before" if "before" in chosen else "ours"
         table = asyncio.run(runs.table_of_draws(judged, seeds) if draws else runs.table_of_rows(names, chosen, seeds))
     print(table.markdown(), file=sys.stderr)

@@ -78,10 +78,10 @@ class FileWorker(SpokeWorker):
         return {"counts": counts, "gossip_counts": spoke.gossip_counts(), "connected": spoke.connected}
 
 
-async def main() -> None:
+async def main(worker: FileWorker) -> None:
     asyncio.get_running_loop().set_default_executor(InlineExecutor())
-    await serve(FileWorker())
+    await serve(worker)
 
 
 if __name__ == "__main__":
-    broker.run(main())
+    broker.run(main(FileWorker()))

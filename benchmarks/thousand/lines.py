@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from enum import IntEnum
 from typing import NamedTuple, TypeVar
 
@@ -14,10 +14,13 @@ __all__ = [
     "HUB_DELAY_MS",
     "MOBILE",
     "OUTAGE_SECONDS",
+    "Group",
     "Line",
     "Nat",
     "carrier_lines",
+    "churn",
     "equal_lines",
+    "grouped_lines",
     "isolated_lines",
     "mixed_lines",
     "outages",
@@ -49,6 +52,25 @@ class Line(NamedTuple):
     """Whether its devices cannot reach each other. Like ``carrier``, only the emulated clock's network has this."""
     carrier: int = 0
     """For a single device behind carrier-grade NAT, the number of the public address that it shares, from 1."""
+    is_branch: bool = False
+    """Whether that address is a company's, whose branches reach each other over their lines, as with MPLS or a VPN."""
+
+
+class Group(NamedTuple):
+    """Lines that differ only in their delay, which is drawn from `GROUP_DELAYS`."""
+
+    number: int
+    line: Line
+
+    def __str__(self) -> str:
+        line = self.line
+        if line.is_branch:
+            owners = f"{self.number} branches"
+        elif line.devices > 1:
+            owners = f"{self.number} x {line.devices}"
+        else:
+            owners = str(self.number)
+        return f"{owners} on {line.down:g}/{line.up:g} Mbit/s with a queue of {line.queue:g} ms"
 
 
 MOBILE = Line(25, 6, 22, 400)
@@ -70,8 +92,11 @@ SHARE_IN_SITES = 0.2
 SITE_SIZES = (3, 8)
 RATE_FACTORS = (0.6, 1.4)
 EXTRA_DELAYS = (2, 20)
+GROUP_DELAYS = (10, 30)
 SECONDS_BETWEEN_OUTAGES = 1_800
 OUTAGE_SECONDS = (20, 60)
+CHURN_STARTS = (0.2, 3)
+CHURN_SECONDS = (1, 3, 8, 60)
 
 
 def equal_lines(devices: int, down: float, up: float) -> list[Line]:
@@ -116,6 +141,12 @@ def isolated_lines(devices: int, seed: int) -> list[Line]:
     return lines
 
 
+def grouped_lines(groups: Sequence[Group], seed: int) -> list[Line]:
+    """Draw the lines of some groups."""
+    rng = random.Random(f"groups {seed}")
+    return [group.line._replace(delay=rng.uniform(*GROUP_DELAYS)) for group in groups for _ in range(group.number)]
+
+
 def _vary(line: Line, rng: random.Random) -> Line:
     factor = rng.uniform(*RATE_FACTORS)
     return line._replace(down=factor * line.down, up=factor * line.up, delay=line.delay + rng.uniform(*EXTRA_DELAYS))
@@ -127,6 +158,14 @@ def outages(devices: int, seed: int) -> Iterator[tuple[float, float, int]]:
     while True:
         start += rng.expovariate(devices / SECONDS_BETWEEN_OUTAGES)
         yield start, start + rng.uniform(*OUTAGE_SECONDS), rng.randrange(devices)
+
+
+def churn(devices: int, leaving: int, seed: int) -> list[tuple[float, float, int]]:
+    """Return outages like those of `outages`, which begin in the first seconds of a burst."""
+    rng = random.Random(f"churn {seed}")
+    starts = sorted(rng.uniform(*CHURN_STARTS) for _ in range(leaving))
+    indices = rng.sample(range(devices), leaving)
+    return [(start, start + rng.choice(CHURN_SECONDS), index) for start, index in zip(starts, indices, strict=True)]
 
 
 def _deal(shares: Mapping[T, int], count: int, rng: random.Random) -> list[T]:

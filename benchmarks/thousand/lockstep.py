@@ -18,23 +18,28 @@ from broker.lab.namespace import Namespace
 from broker.lab.wan import BYTES_PER_MBIT, DEVICE_QUEUE_PACKETS, HUB
 from broker.lab.wan_router import DEVICE, create_device
 
-__all__ = ["POLL_SECONDS", "Lockstep", "address"]
+__all__ = ["POLL_SECONDS", "SPEED", "Lockstep", "address"]
 
 SOURCE = Path(__file__).with_suffix(".c")
 PROGRAMS = {"router": (), "clock.so": ("-DPRELOAD", "-shared", "-fPIC")}
 HOSTS, SLOTS = 16_384, 64
 FIRST_ROUTER = HOSTS // 2
 TICK_NANOSECONDS = 2_000_000
+SPEED = 4
+"""How many times faster than the real clock the shared one may run."""
 POLL_SECONDS = 0.02
 STALL_SECONDS = 120
 """Real seconds without a tick after which a run is given up."""
 SUBNET = "10.77.0.0/16"
+TCP_OPTIONS = "congctl reno rto_min 60s quickack 1"
+"""TCP's timers stay on the real clock, so it must not pace, retransmit or delay an acknowledgement by them."""
 
 
 class Host(ctypes.Structure):
     _fields_ = (
         *((name, ctypes.c_int64) for name in ("delay", "up", "down", "queue", "loss", "nat", "router")),
         *((name, ctypes.c_int64) for name in ("offline", "sent", "received", "isolated", "carrier")),
+        *((name, ctypes.c_int64) for name in ("tcp_sent", "tcp_received")),
     )
 
 
@@ -42,7 +47,7 @@ class Shared(ctypes.Structure):
     """The memory that all processes share. The layout must match ``Shared`` in lockstep.c."""
 
     _fields_ = (
-        *((name, ctypes.c_int64) for name in ("now", "tick", "overruns")),
+        *((name, ctypes.c_int64) for name in ("now", "tick", "speed", "overruns")),
         ("charged", ctypes.c_int64 * SLOTS),
         *((name, ctypes.c_int32) for name in ("round", "bell")),
         *((name, ctypes.c_int32 * SLOTS) for name in ("used", "done")),
@@ -57,7 +62,7 @@ def address(host: int) -> str:
 class Lockstep:
     """An emulated network with its own clock, which ends with ``namespace``. The caller stays on the real clock."""
 
-    def __init__(self, namespace: Namespace, tick: int = TICK_NANOSECONDS) -> None:
+    def __init__(self, namespace: Namespace, tick: int = TICK_NANOSECONDS, speed: int = SPEED) -> None:
         self.namespace = namespace
         for name, flags in PROGRAMS.items():
             program = namespace.directory / name
@@ -66,7 +71,9 @@ class Lockstep:
         with open(os.memfd_create("lockstep"), "r+b") as memory, open(namespace.call(create_device), "rb") as device:
             memory.truncate(ctypes.sizeof(Shared))
             self._shared = Shared.from_buffer(mmap.mmap(memory.fileno(), 0))
-            self._shared.tick, self._shared.round = tick, 1
+            self._shared.tick = tick
+            self._shared.speed = speed
+            self._shared.round = 1
             self._shared.now = time.monotonic_ns() // tick * tick
             namespace.call(_route_through_device)
             router = namespace.start(
@@ -91,7 +98,7 @@ class Lockstep:
         settings = line.delay * 1e6, *rates, line.queue * 1e6, line.loss * 1e6
         if line.carrier:
             router = HOSTS - line.carrier
-            self.hosts[router] = Host(nat=line.nat, isolated=True, carrier=True)
+            self.hosts[router] = Host(nat=line.nat, isolated=not line.is_branch, carrier=True)
             self.hosts[first] = Host(*map(round, settings))
         else:
             router = FIRST_ROUTER + first if line.nat else 0
@@ -100,14 +107,22 @@ class Lockstep:
             self.hosts[device].router = router
         return devices
 
-    def enrol(self, slot: int, cores: int) -> dict[str, str]:
-        """Return the environment of a process that has ``cores`` on the clock, which waits for it from now on."""
+    def prepare_tcp(self) -> None:
+        """Turn off TCP's probes for a lost last packet, whose timer no route can set."""
+        self.namespace.call(lambda: Path("/proc/sys/net/ipv4/tcp_early_retrans").write_text("0"))
+
+    def enrol(self, slot: int, cores: int, host: int) -> dict[str, str]:
+        """Return the environment of a process that has ``cores`` on the clock, which waits for it from now on.
+
+        All TCP connections that the process opens use the line of ``host``.
+        """
         self._shared.used[slot] = 1
         return {
             "LD_PRELOAD": str(self.namespace.directory / "clock.so"),
             "LOCKSTEP_FILE": self._file,
             "LOCKSTEP_SLOT": str(slot),
             "LOCKSTEP_CORES": str(cores),
+            "LOCKSTEP_ADDRESS": address(host),
         }
 
     def cpu_seconds(self, slot: int) -> float:
@@ -153,7 +168,7 @@ def _route_through_device() -> None:
         f"link set {DEVICE} txqueuelen {DEVICE_QUEUE_PACKETS} up",
         f"address add {address(HUB)}/32 dev {DEVICE}",
         f"route add local {SUBNET} dev {DEVICE} table local",
-        f"route add {SUBNET} dev {DEVICE} table 77",
+        f"route add {SUBNET} dev {DEVICE} table 77 {TCP_OPTIONS}",
         f"rule add priority 1 iif {DEVICE} lookup local",
         f"rule add priority 2 to {SUBNET} lookup 77",
         "rule add priority 3 lookup local",

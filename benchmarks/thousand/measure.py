@@ -17,6 +17,7 @@ from benchmarks.fleet_rows import BURST
 from benchmarks.thousand.deployment import LockstepDeployment
 from benchmarks.thousand.lines import Line, equal_lines
 from benchmarks.thousand.lockstep import Lockstep
+from broker.lab.fleet import WARM_UP_BYTES
 from broker.lab.namespace import Namespace
 from broker.lab.wan import check_requirements
 
@@ -36,7 +37,6 @@ SYSTEMS = ("ours", "uncompressed", "stream", "before")
 HUB_LINE = Line(0, BURST.hub_mbit, 10)
 MAX_SUBSCRIBERS = 10_000
 VANISHING_SHARE = 0.1
-WARM_UP_BYTES = 100
 SUMMED = (*ERRORS, "overruns")
 
 
