@@ -111,7 +111,7 @@ def _slow_shops(rng: random.Random, has_relay: bool) -> Draw:
     """Draw shops that each share a slow line with a long queue, alone or among other devices, and a trickle first."""
     is_alone = rng.random() < 0.35
     groups = [_slow_shop(rng) for _ in range(rng.randint(4, 6) if is_alone else rng.randint(1, 3))]
-    row = _fleet(groups, others=0 if is_alone else rng.randint(10, 20))._replace(
+    row = _fleet(groups, others=0 if is_alone else rng.randint(14, 20))._replace(
         hub_mbit=rng.choice((20, 100, 1_000)),
         has_relay=has_relay,
         trickle=Trickle(rng.choice(TRICKLE_INTERVALS), TRICKLE_SECONDS),

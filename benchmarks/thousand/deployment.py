@@ -400,6 +400,7 @@ class LockstepDeployment:
             "hub_bytes": network.hosts[HUB].sent + network.hosts[HUB].tcp_sent,
             "hub_cpu": network.cpu_seconds(HUB_SLOT),
             "subscriber_bytes": round(sum(self._traffic("received").values())),
+            **({"relay_bytes": network.hosts[RELAY].tcp_sent} if self._has_relay else {}),
             "overruns": network.overruns(),
         }
 
