@@ -691,7 +691,16 @@ class Endpoint:
         """
 
     def close(self, timeout: float = 2.0) -> None:
-        """Close all connections (code 1) and the socket, waiting at most ``timeout`` s. A second call does nothing."""
+        """Do what :meth:`start_close` does, and block until it has ended. This is not for an event loop's thread."""
+
+    def start_close(self, timeout: float = 2.0) -> None:
+        """Start closing all connections (code 1) and the socket, which ends within ``timeout`` seconds.
+
+        It advances only while the network runtime runs. A second call does nothing.
+        """
+
+    def is_closing(self) -> bool:
+        """Return whether closing has started and not yet ended."""
 
 @final
 class Diagnostics:
@@ -865,7 +874,16 @@ class Relay:
         """
 
     def close(self, timeout: float = 2.0) -> None:
-        """Close all connections of the relay server and free its ports. A second call does nothing."""
+        """Do what :meth:`start_close` does, and block until it has ended. This is not for an event loop's thread."""
+
+    def start_close(self, timeout: float = 2.0) -> None:
+        """Start closing all connections and freeing the ports, which ends within ``timeout`` seconds.
+
+        It advances only while the network runtime runs. A second call does nothing.
+        """
+
+    def is_closing(self) -> bool:
+        """Return whether closing has started and not yet ended."""
 
 @final
 class Swarm:

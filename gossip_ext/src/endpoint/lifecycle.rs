@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use n0_future::task::AbortOnDropHandle;
+
 use crate::endpoint::accept::{self, Handlers};
 use crate::endpoint::factory::{Settings, SocketFactory};
 use crate::endpoint::liveness;
@@ -113,6 +115,22 @@ async fn fail_after_panic(core: Weak<Core>, panics: PanicWatch, drain: Arc<Drain
     {
         core.fail(reason);
     }
+}
+
+/// Does what [`close`] does, and gives up what is left after `limit`.
+pub async fn close_within(state: Arc<EndpointState>, limit: Duration) {
+    // A link that cannot flush in time must still have the time to tell its peer. Strong references would keep the
+    // port open.
+    let links: Vec<_> = state.core.links().iter().map(Arc::downgrade).collect();
+    let _cutoff = AbortOnDropHandle::new(tokio::spawn(async move {
+        tokio::time::sleep(limit / 2).await;
+        for link in links.iter().filter_map(Weak::upgrade) {
+            link.abort(close::going_away());
+        }
+    }));
+    // A timeout is harmless: dropping the routers ends whatever is left.
+    let _ = tokio::time::timeout(limit, close(state.clone())).await;
+    state.release();
 }
 
 /// Leaves every swarm, closes every connection with code 1, and closes the sockets.

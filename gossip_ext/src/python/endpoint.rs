@@ -3,12 +3,11 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use iroh::{EndpointAddr, RelayUrl, TransportAddr};
-use n0_future::task::AbortOnDropHandle;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyList};
 
@@ -34,6 +33,7 @@ use crate::python::stats::{ConnectionStats, Overview};
 use crate::python::swarm::{Swarm, parse_rules, parse_topic};
 use crate::relay::client::{self, Relays};
 use crate::relay::tls::TrustRoots;
+use crate::runtime::closing::Closing;
 use crate::runtime::error::{Error, Result};
 use crate::runtime::executor;
 use crate::runtime::inbox::EventFormat;
@@ -106,6 +106,7 @@ pub struct Endpoint {
     pub(super) state: Arc<EndpointState>,
     /// The same as `state.core`, held here to save a pointer dereference on every send.
     core: Arc<Core>,
+    closing: Closing,
 }
 
 #[pymethods]
@@ -195,7 +196,11 @@ impl Endpoint {
         let grounds = parse_grounds(relay_grounds)?;
         let state = py.detach(|| executor::block_on(lifecycle::bind(settings, grounds)))??;
         let core = state.core.clone();
-        Ok(Self { state, core })
+        Ok(Self {
+            state,
+            core,
+            closing: Closing::default(),
+        })
     }
 
     #[getter]
@@ -607,27 +612,25 @@ impl Endpoint {
 
     #[pyo3(signature = (timeout=2.0))]
     fn close(&self, py: Python<'_>, timeout: f64) -> Result<()> {
+        self.start_close(timeout)?;
+        if self.is_closing() {
+            py.detach(|| self.closing.wait())?;
+        }
+        Ok(())
+    }
+
+    #[pyo3(signature = (timeout=2.0))]
+    fn start_close(&self, timeout: f64) -> Result<()> {
         let limit = seconds("timeout", timeout)?;
         if self.core.process.is_current() && self.begin_close() {
             let state = self.state.clone();
-            py.detach(|| {
-                executor::block_on(async {
-                    // A link that cannot flush in time must still have the time to tell its peer. Strong
-                    // references would keep the port open.
-                    let links: Vec<_> = state.core.links().iter().map(Arc::downgrade).collect();
-                    let _cutoff = AbortOnDropHandle::new(tokio::spawn(async move {
-                        tokio::time::sleep(limit / 2).await;
-                        for link in links.iter().filter_map(Weak::upgrade) {
-                            link.abort(close::going_away());
-                        }
-                    }));
-                    // A timeout is harmless: dropping the routers ends whatever is left.
-                    let _ = tokio::time::timeout(limit, lifecycle::close(state.clone())).await;
-                    state.release();
-                })
-            })?;
+            self.closing.start(lifecycle::close_within(state, limit))?;
         }
         Ok(())
+    }
+
+    fn is_closing(&self) -> bool {
+        self.core.process.is_current() && self.closing.is_running()
     }
 }
 

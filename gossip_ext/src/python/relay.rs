@@ -78,4 +78,13 @@ impl Relay {
         let limit = seconds("timeout", timeout)?;
         py.detach(|| self.0.close(limit))
     }
+
+    #[pyo3(signature = (timeout=2.0))]
+    fn start_close(&self, timeout: f64) -> Result<()> {
+        self.0.start_close(seconds("timeout", timeout)?)
+    }
+
+    fn is_closing(&self) -> bool {
+        self.0.is_closing()
+    }
 }

@@ -21,6 +21,7 @@ use rustls::sign::CertifiedKey;
 use crate::relay::access::Gate;
 use crate::relay::refusal::Refusal;
 use crate::relay::tls::certificates;
+use crate::runtime::closing::Closing;
 use crate::runtime::error::{Error, Result};
 use crate::runtime::executor;
 use crate::runtime::lock;
@@ -173,6 +174,7 @@ fn has_stopped(server: &mut Server) -> bool {
 pub struct RelayServer {
     process: OwningProcess,
     running: Mutex<Option<Server>>,
+    closing: Closing,
     panics: PanicWatch,
     failure: OnceLock<String>,
     access: Arc<Gate>,
@@ -212,6 +214,7 @@ impl RelayServer {
             quic_address: server.quic_addr(),
             metrics: server.metrics().server.clone(),
             running: Mutex::new(Some(server)),
+            closing: Closing::default(),
             panics,
             failure: OnceLock::new(),
         })
@@ -275,17 +278,28 @@ impl RelayServer {
         Ok(self.failure.get().map(String::as_str))
     }
 
-    /// Stops the server, blocking for at most `limit`. A second call does nothing.
-    pub fn close(&self, limit: Duration) -> Result<()> {
+    /// Starts stopping the server, which takes at most `limit`. A second call does nothing.
+    pub fn start_close(&self, limit: Duration) -> Result<()> {
         self.process.check()?;
         let running = lock(&self.running).take();
         if let Some(running) = running {
-            executor::block_on(async {
+            self.closing.start(async move {
                 // A timeout is harmless: the rest ends when the server is dropped.
                 let _ = tokio::time::timeout(limit, running.shutdown()).await;
             })?;
         }
         Ok(())
+    }
+
+    /// Returns whether stopping has started and not yet ended.
+    pub fn is_closing(&self) -> bool {
+        self.process.is_current() && self.closing.is_running()
+    }
+
+    /// Stops the server, blocking for at most `limit`.
+    pub fn close(&self, limit: Duration) -> Result<()> {
+        self.start_close(limit)?;
+        self.closing.wait()
     }
 }
 

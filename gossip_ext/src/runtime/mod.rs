@@ -2,6 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub mod closing;
 pub mod counters;
 pub mod error;
 pub mod executor;
