@@ -29,7 +29,7 @@ IO_MODULES = {
     "hub/cluster/opening.py", "hub/cluster/membership.py", "hub/cluster/stored_access.py",
     "hub/store/sqlite.py", "hub/store/sqlite_checkpoint.py", "hub/store/sqlite_format.py",
     "hub/store/redis_migration.py", "hub/groups/election.py", "hub/http_api.py", "hub/http_connection.py",
-    "hub/http_receipts.py", "hub/scrape/routes.py", "hub/move/steps.py", "hub/move/target.py",
+    "hub/http_receipts.py", "hub/scrape/routes.py", "hub/move/steps.py", "hub/move/target.py", "hub/ticket_writer.py",
 }  # fmt: skip
 """The hub's modules that do I/O, and so may use the real clock and asyncio."""
 

@@ -17,6 +17,7 @@ import os
 import stat
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,6 +27,7 @@ from broker.errors import TicketError
 from broker.protocol.ticket import MAX_ADDRS, MAX_HOSTS, MAX_RELAYS, Ticket
 from broker.runtime import system
 from broker.runtime.files import write_atomically
+from broker.runtime.off_loop import BackgroundWriter
 
 __all__ = ["MAX_ADDRESSES", "MAX_PEERS", "AddressBook", "combine"]
 
@@ -55,7 +57,7 @@ class _Cluster:
 
 
 class AddressBook:
-    """The last known addresses of peers, by NodeId. Call `save` at shutdown. Without a ``path`` nothing is saved."""
+    """The last known addresses of peers, by NodeId. Await `save` at shutdown. Without a ``path`` nothing is saved."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
@@ -63,6 +65,7 @@ class AddressBook:
         self._cluster: _Cluster | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._changed = False
+        self._writer = BackgroundWriter()
         if path is not None:
             self._read(path)
 
@@ -118,8 +121,12 @@ class AddressBook:
     def pinned_peers(self) -> list[Ticket]:
         return [entry.address for entry in self._entries.values() if entry.pinned]
 
-    def save(self) -> None:
-        """Write the address book's unsaved changes to its file now. A failure is logged."""
+    async def save(self) -> None:
+        """Write the address book's unsaved changes to its file now, even if this is cancelled. A failure is logged."""
+        self._start_saving()
+        await self._writer.wait()
+
+    def _start_saving(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -128,12 +135,15 @@ class AddressBook:
         content = {"version": 1, "peers": [_row(entry) for entry in self._entries.values()]}
         if (cluster := self._cluster) is not None:
             content["cluster"] = {"ticket": cluster.ticket_digest, "hubs": [hub.place() for hub in cluster.hubs]}
-        try:
-            write_atomically(self._path, orjson.dumps(content) + b"\n", mode=0o600)
-        except OSError as error:
-            log.error("the address book %s cannot be written: %s", self._path, error.strerror)
-            return
         self._changed = False
+        self._writer.submit(partial(self._write, self._path, orjson.dumps(content) + b"\n"))
+
+    def _write(self, path: Path, content: bytes) -> None:
+        try:
+            write_atomically(path, content, mode=0o600)
+        except OSError as error:
+            log.error("the address book %s cannot be written: %s", path, error.strerror)
+            self._changed = True  # so that the next save tries again
 
     def _eviction_candidate(self) -> str:
         """Return the NodeId of the address book entry to evict: the oldest that no administrator has pinned, or the
@@ -144,7 +154,7 @@ class AddressBook:
         self._changed = True
         if self._path is not None and self._timer is None:
             with contextlib.suppress(RuntimeError):  # no loop: the caller saves
-                self._timer = asyncio.get_running_loop().call_later(SAVE_DELAY, self.save)
+                self._timer = asyncio.get_running_loop().call_later(SAVE_DELAY, self._start_saving)
 
     def _read(self, path: Path) -> None:
         try:

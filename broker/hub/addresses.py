@@ -87,8 +87,7 @@ class AdvertisedAddresses:
 
 
 async def watch_addresses(get_addresses: Callable[[], Sequence[str]], on_change: Callable[[], None]) -> None:
-    """Poll ``get_addresses`` until cancelled, and call ``on_change`` when its result changes. If that raises OSError,
-    log it and try again at the next poll."""
+    """Poll ``get_addresses`` until cancelled, and call ``on_change`` when its result changes."""
     last = get_addresses()
     while True:
         await asyncio.sleep(POLL_INTERVAL)
@@ -96,8 +95,5 @@ async def watch_addresses(get_addresses: Callable[[], Sequence[str]], on_change:
         if current == last:
             continue
         log.info("the hub's addresses have changed to %s", ", ".join(current) or "none")
-        try:
-            on_change()
-            last = current
-        except OSError as error:
-            log.error("the ticket file cannot be updated with the hub's new addresses: %s", error.strerror)
+        on_change()
+        last = current

@@ -58,6 +58,7 @@ from broker.hub.store.opening import check_return_to_moved_store, open_store, wa
 from broker.hub.store.redis import RedisStore
 from broker.hub.store.shared_log import GROUP_RECORDS
 from broker.hub.store.shared_store import SharedStore
+from broker.hub.ticket_writer import TicketWriter
 from broker.hub.web import Web
 from broker.hub.wiring import HubRouter
 from broker.monitoring.extension import RTT_BUCKETS
@@ -72,9 +73,9 @@ from broker.runtime.binding import bind_exactly, port_to_remember
 from broker.runtime.cert_file import warn_of_unusable_cert_file
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import attach
-from broker.runtime.files import describe_error, write_atomically
 from broker.runtime.identity import load, load_server_key
 from broker.runtime.memory import memory_limit
+from broker.runtime.off_loop import close_and_wait, finish_in_thread
 from broker.runtime.tasks import in_background
 from broker.transport.combined import CombinedTransport
 from broker.version import VERSION
@@ -163,6 +164,7 @@ class Hub:
         self._relay_watch: RelayWatch | None = None
         self._member_list: MemberList | None = None
         self._redis_store: RedisStore | None = None
+        self._ticket_writer = TicketWriter(config.ticket_file)
         self._done = asyncio.Event()
         self._has_raised_failure = False
 
@@ -363,14 +365,14 @@ class Hub:
 
     async def _start(self) -> None:
         config = self.config
-        secret = self._load_identity()
+        secret = await finish_in_thread(self._load_identity)
         join = read_join_ticket(config.join)
         dial_list = DialList(config.dial)
         self._advertised = AdvertisedAddresses(config)
         await self._advertised.refresh()
         endpoint = self._bind(secret, self._advertised.for_endpoint())
         addrs = partial(self._advertised.addrs, endpoint)
-        self._stack.callback(endpoint.close, CLOSE_TIMEOUT)
+        self._stack.push_async_callback(close_and_wait, endpoint, CLOSE_TIMEOUT)
         endpoint.admit(open=False, allow=[], deny=[], draining=True)  # peers retry until there is a router
         self._advertised.warn_if_unbound(endpoint)
         self.node_id = endpoint.node_id
@@ -393,9 +395,12 @@ class Hub:
         metrics.registry.register(web)
         metrics.registry.register(self._reloader)
         book = AddressBook(None if config.data is None else config.data / ADDRESS_FILE)
+        self._stack.push_async_callback(book.save)
+        self._stack.push_async_callback(self._ticket_writer.wait)
         roster = None
         if config.data is not None:
-            roster = self._stack.enter_context(contextlib.closing(RosterFile(config.data / ROSTER_FILE)))
+            roster = RosterFile(config.data / ROSTER_FILE)
+            self._stack.push_async_callback(finish_in_thread, roster.close)
         store = await self._stack.enter_async_context(open_store(config, self.node_id, SystemClock()))
         self._redis_store = store.engine if isinstance(store.engine, RedisStore) else None
         redis_url = store.engine.url if isinstance(store.engine, RedisStore) else None
@@ -409,7 +414,7 @@ class Hub:
         )
         check_return_to_moved_store(store, config.data, has_other_hubs=cluster.has_other_hubs)
         cluster.shares_store = redis_url is not None
-        admins = self._load_admins(cluster)
+        admins = await finish_in_thread(self._load_admins, cluster)
         shared = None
         if redis_url is not None:
             shared = await self._stack.enter_async_context(redis_cluster(redis_url, cluster, own_address))
@@ -443,8 +448,10 @@ class Hub:
         self._report_unused_store()
         router.coverage.update()  # counting a restored fleet would otherwise delay the first spokes
         router.receipts.tick(SystemClock().monotonic())  # and so would saving it
-        self._stack.callback(router.stop)
-        self._stack.callback(self._save_watermark)
+        self._stack.push_async_callback(self._stop_router)
+        if config.data is not None and self._saved_state.mark is not None:
+            # This must be on the disk before any event arrives, or a crash would pass for the last clean stop.
+            await finish_in_thread(write_state, config.data, replace(self._saved_state, mark=None))
         if shared is not None and redis_url is not None and isinstance(router.store, SharedStore):
             await self._stack.enter_async_context(shared.following(router.links, router.admission))
             await self._stack.enter_async_context(competing(redis_url, router.store, cluster, router.coordinator))
@@ -459,13 +466,14 @@ class Hub:
         await self._start_task(self._log_refusals(voucher), "broker-refusals")
         if config.relays:
             watch = self._relay_watch = RelayWatch(
-                endpoint, config.relays, self._on_addresses_changed, metered=config.metered
+                endpoint, config.relays, self._publish_addresses, metered=config.metered
             )
             metrics.registry.register(watch)
             await self._start_task(watch.run(), "broker-relay-watch")
         for watcher in (
             watch_addresses(lambda: (*addrs(), *endpoint.relay_urls()), self._publish_addresses),
             self._advertised.follow(),
+            self._ticket_writer.retry_failed_writes(),
             follow_join_file(config.join, router.links.use_join_ticket),
         ):
             await self._start_task(watcher, "broker-addresses")
@@ -489,15 +497,16 @@ class Hub:
         self.url = None if web.address is None else web.url(web.address)
         dial_list.start(router.dialling)  # a bad entry must fail before the ticket is published
         await self._start_task(self._follow_dial_files(dial_list), "broker-dial-files")
-        self._write_state(endpoint)
+        await self._write_state(endpoint)
         router.links.start(join)
         await self._wait_for_other_hubs(endpoint)
         if not cluster.restored:
             await self._wait_for_cluster_history()
         self._raise_if_failed()  # the router hears of no failure while the hub joins a cluster
-        self._write_first_ticket()
         router.watch.start()
         router.admission.log_warnings()
+        self.ticket = self._make_ticket(None).encode()
+        await self._ticket_writer.write_first(self.ticket)
 
     async def _start_task(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Run ``work`` in the background until the hub stops."""
@@ -652,39 +661,36 @@ class Hub:
         self.router.watermarks.broadcast(swarms=True)
         await _wait_while(lambda: self._outstanding_work()["queued_bytes"] > 0, FINAL_SEND_TIMEOUT)
 
-    def _save_watermark(self) -> None:
-        """Write the final watermark (the hub-wide counter from which subscribers resume after a restart) to
-        ``state.json``.
+    async def _stop_router(self) -> None:
+        """Stop the router, and write the final watermark (the hub-wide counter from which subscribers resume after a
+        restart) to ``state.json``.
 
         Call this only after the hub has stopped receiving events.
         """
-        if self.config.data is not None:
-            mark = self.router.watermarks.checkpoint()
-            state = replace(self._saved_state, mark=mark)
-            if self._bypassed is not None and self._bypassed[1] == mark[1]:  # no event came, so the store lacks none
-                state = replace(state, mark=self._bypassed[0].mark, life=self._bypassed[0].life)
-            write_state(self.config.data, state)
+        data = self.config.data
+        if data is None:
+            self.router.stop()
+            return
+        try:
+            state = self._final_state()
+        finally:
+            self.router.stop()  # before the write, during which a timer could publish an event beyond the watermark
+        await finish_in_thread(write_state, data, state)
 
-    def _write_state(self, endpoint: ext.Endpoint) -> None:
+    def _final_state(self) -> HubState:
+        mark = self.router.watermarks.checkpoint()
+        if self._bypassed is not None and self._bypassed[1] == mark[1]:  # no event came, so the store lacks none
+            return replace(self._saved_state, mark=self._bypassed[0].mark, life=self._bypassed[0].life)
+        return replace(self._saved_state, mark=mark)
+
+    async def _write_state(self, endpoint: ext.Endpoint) -> None:
         config = self.config
         if config.data is not None:
             port = port_to_remember(endpoint, config.bind)
             self._saved_state = HubState(
                 port=port, node_id=self.node_id, life=self.router.losses.life if self.router.store.persistent else None
             )
-            write_state(config.data, self._saved_state)
-
-    def _write_first_ticket(self) -> None:
-        path = self.config.ticket_file
-        try:
-            self._write_ticket()
-        except OSError as error:
-            assert path is not None
-            raise ConfigError(
-                f"the ticket cannot be written to {path}: {describe_error(error, path)}\n"
-                "make its directory writable for this user, or give another file",
-                key="ticket_file",
-            ) from None
+            await finish_in_thread(write_state, config.data, self._saved_state)
 
     def _publish_addresses(self) -> None:
         """Send the hub's changed addresses to spokes and other hubs, and rewrite the ticket."""
@@ -696,18 +702,8 @@ class Hub:
     def _update_ticket(self) -> None:
         """Rebuild the hub's connection ticket and rewrite the ticket file, unless the hub is still starting."""
         if self.ticket:
-            self._write_ticket()
-
-    def _write_ticket(self) -> None:
-        self.ticket = self._make_ticket(None).encode()
-        if self.config.ticket_file is not None:
-            write_atomically(self.config.ticket_file, self.ticket.encode() + b"\n")
-
-    def _on_addresses_changed(self) -> None:
-        try:
-            self._publish_addresses()
-        except OSError as error:
-            log.error("the ticket with the new addresses cannot be written: %s", error)
+            self.ticket = self._make_ticket(None).encode()
+            self._ticket_writer.rewrite(self.ticket)
 
     def _make_ticket(self, secret: str | None) -> Ticket:
         """Return a ticket with the addresses of this hub and of the cluster's other hubs, and optionally an invite's

@@ -39,6 +39,7 @@ from broker.relay.keys import RelayKeys
 from broker.relay.refusals import RefusalLog
 from broker.runtime.files import FileWatcher
 from broker.runtime.loop import run_network
+from broker.runtime.off_loop import close_and_wait, finish_in_thread
 from broker.runtime.tasks import in_background
 from broker.version import VERSION
 
@@ -222,11 +223,11 @@ class RelayServer:
     async def _start(self) -> None:
         config = self.config
         run_network(asyncio.get_running_loop())
-        keys = self._keys = None if config.data is None else RelayKeys(config.data)
-        self._relay = _start_relay(config, keys, self._certificate, self._allow_list)
-        self._stack.callback(self._relay.close, config.drain_timeout)
+        keys = self._keys = None if config.data is None else await finish_in_thread(RelayKeys, config.data)
+        self._relay = await _start_relay(config, keys, self._certificate, self._allow_list)
+        self._stack.push_async_callback(close_and_wait, self._relay, config.drain_timeout)
         if keys is not None:
-            self.ticket_file = keys.save_ticket(self.url)
+            self.ticket_file = await finish_in_thread(keys.save_ticket, self.url)
         _warn_of_mistakes(config)
         registry = CollectorRegistry()
         registry.register(RelayCollector(self._relay, lambda: self._certificate.expiry))
@@ -311,13 +312,18 @@ def _warn_of_mistakes(config: RelayConfig) -> None:
         log.warning("nobody is admitted yet: pass --data DIR, --allow NODE_ID, --allow-file FILE or --open")
 
 
-def _start_relay(
+async def _start_relay(
     config: RelayConfig, keys: RelayKeys | None, certificate: _CertificateFiles, allow_list: _AllowList
 ) -> ext.Relay:
     """Start the Rust extension's relay server. Raises ConfigError, naming the file, if the certificate or key is
     invalid."""
     allow = allow_list.read()
-    cert, key = keys.certify(_host_of(config)) if keys is not None and config.tls_cert is None else certificate.read()
+    cert: bytes | None
+    key: bytes | None
+    if keys is not None and config.tls_cert is None:
+        cert, key = await finish_in_thread(keys.certify, _host_of(config))
+    else:
+        cert, key = certificate.read()
     hub_key = None if keys is None else keys.hub_key
     with certificate.naming_files():
         relay = ext.Relay.start(

@@ -119,7 +119,7 @@ def attach(endpoint: ext.Endpoint, handler: Handler, swarms: SwarmHandler | None
 
     def close_failed(reason: str) -> None:
         log.error("a network endpoint has failed, and is closed: %s", reason)
-        endpoint.close()
+        endpoint.start_close()
 
     methods: dict[int, Callable[..., None]] = {
         ext.FAILED: getattr(handler, "endpoint_failed", close_failed),

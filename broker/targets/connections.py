@@ -19,6 +19,7 @@ from broker.protocol.dial_findings import findings_of, with_advice
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import SystemClock
+from broker.runtime.off_loop import wait_closed
 from broker.targets.event_target import Close
 from broker.targets.remote import Receiver
 from broker.transport import Handler, Stats
@@ -332,6 +333,8 @@ class Connections:
     async def close(self) -> None:
         """Close every connection, with code 1 (``going away``), and the socket. A second call does nothing."""
         self._close("the endpoint was closed")
+        if isinstance(self.transport, ext.Endpoint):
+            await wait_closed(self.transport.is_closing)
 
     def _close(self, reason: str) -> None:
         if self._closed:
@@ -340,7 +343,10 @@ class Connections:
         self._arrival.set()
         self._connector.close()
         self._detach()
-        self.transport.close()
+        if isinstance(self.transport, ext.Endpoint):
+            self.transport.start_close()
+        else:
+            self.transport.close()
         for future in self._dials.values():
             if not future.done():
                 future.set_exception(Closed(reason))

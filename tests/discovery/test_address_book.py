@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import stat
 from pathlib import Path
 
@@ -20,7 +21,7 @@ def ids(count: int) -> list[str]:
     return [f"{n:064x}" for n in range(count)]
 
 
-def test_addresses_survive_a_restart_newest_first_in_a_private_file(tmp_path: Path) -> None:
+async def test_addresses_survive_a_restart_newest_first_in_a_private_file(tmp_path: Path) -> None:
     path = tmp_path / "peers.json"
     book = AddressBook(path)
     (one, other) = ids(2)
@@ -30,28 +31,28 @@ def test_addresses_survive_a_restart_newest_first_in_a_private_file(tmp_path: Pa
     assert known == Ticket(one, ("127.0.0.1:3", "127.0.0.1:1"), ("https://relay.test/",), secret="s")
     assert book.set_pinned(other, True)
     assert not book.set_pinned(other, True)
-    book.save()
+    await book.save()
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     reloaded = AddressBook(path)
     assert reloaded.find(one) == known
     assert reloaded.find(one).secret == "s"  # type: ignore[union-attr]
     assert reloaded.pinned_peers() == [Ticket(other, ("127.0.0.1:2",))]
     assert reloaded.find("f" * 64) is None
-    assert [file.name for file in tmp_path.iterdir()] == ["peers.json"], "no temporary file remains"
+    assert os.listdir(tmp_path) == ["peers.json"], "no temporary file remains"
 
 
-def test_a_file_that_others_can_read_is_logged_and_made_private(
+async def test_a_file_that_others_can_read_is_logged_and_made_private(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "peers.json"
     book = AddressBook(path)
     address = book.record(Ticket(ids(1)[0], ("127.0.0.1:1",), secret="s"))
-    book.save()
+    await book.save()
     path.chmod(0o644)
     reloaded = AddressBook(path)
     assert reloaded.find(address.node_id) == address
     assert "others could read the address book" in caplog.text
-    reloaded.save()
+    await reloaded.save()
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
@@ -90,7 +91,7 @@ def row(node_id: object) -> dict[str, object]:
         (b"\xff\xfe", "cannot be read"),
     ],
 )
-def test_a_broken_file_is_logged_and_the_book_starts_empty(
+async def test_a_broken_file_is_logged_and_the_book_starts_empty(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, content: bytes, reason: str
 ) -> None:
     path = tmp_path / "peers.json"
@@ -102,16 +103,18 @@ def test_a_broken_file_is_logged_and_the_book_starts_empty(
     assert str(path) in record.message
     assert reason in record.message
     book.record(Ticket("0" * 64, ("127.0.0.1:1",)))
-    book.save()
+    await book.save()
     assert AddressBook(path).find("0" * 64) is not None
 
 
-def test_the_book_works_in_memory_if_its_file_is_inaccessible(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_book_works_in_memory_if_its_file_is_inaccessible(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     path = tmp_path / "peers.json"
     path.mkdir()
     book = AddressBook(path)
     book.record(Ticket("0" * 64, ("127.0.0.1:1",)))
-    book.save()
+    await book.save()
     assert "starts empty" in caplog.text
     assert "cannot be written" in caplog.text
     assert book.find("0" * 64) is not None

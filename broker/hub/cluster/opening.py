@@ -20,6 +20,7 @@ from broker.hub.cluster.stored_access import StoredAccess
 from broker.hub.cluster_state import Cluster
 from broker.protocol.ticket import Ticket
 from broker.redis.server import Server
+from broker.runtime.off_loop import finish_in_thread
 
 __all__ = ["RedisCluster", "load_or_join_cluster", "redis_cluster"]
 
@@ -39,8 +40,10 @@ async def load_or_join_cluster(
     or may have run alone. A hub with ``cluster.secret`` needs no join.
     """
     if config.cluster.secret is not None:
-        return Cluster.with_secret(config.data, own.node_id, bytes.fromhex(config.cluster.secret))
-    cluster = Cluster.load(config.data, own.node_id, SystemRandom())
+        return await finish_in_thread(
+            Cluster.with_secret, config.data, own.node_id, bytes.fromhex(config.cluster.secret)
+        )
+    cluster = await finish_in_thread(Cluster.load, config.data, own.node_id, SystemRandom())
     if ticket is None or ticket.node_id in (*cluster.hubs, *cluster.departed):
         return cluster
     if redis_url is not None:
@@ -60,7 +63,8 @@ async def load_or_join_cluster(
             "give all hubs one Redis as their store.engine, or delete this hub's consumer groups",
             key="join",
         )
-    return Cluster.from_message(config.data, own.node_id, await join_cluster(endpoint, ticket, own))
+    message = await join_cluster(endpoint, ticket, own)
+    return await finish_in_thread(Cluster.from_message, config.data, own.node_id, message)
 
 
 class RedisCluster:

@@ -173,12 +173,11 @@ class Dialler(Component):
         ]
 
     def stop(self) -> None:
-        """Cancel all pending dial retries, and save the address book of dialled peers."""
+        """Cancel all pending dial retries."""
         self._stopped = True
         for dialled in self._targets.values():
             self._cancel_retry(dialled)
         self.connector.close()
-        self.book.save()
 
     # Results of dials.
 

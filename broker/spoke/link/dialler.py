@@ -188,12 +188,17 @@ class HubDialler:
         self._task = asyncio.create_task(self._stay_connected(), name="broker-link")
 
     async def stop(self) -> None:
+        caller = asyncio.current_task()
+        assert caller is not None
+        cancellations = caller.cancelling()
         if self._task is not None:
             self._task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await self._task
         self._stop_search()
         self._stop_dialling()
+        if caller.cancelling() > cancellations:  # the caller's own cancellation was suppressed too
+            raise asyncio.CancelledError
 
     @property
     def was_started(self) -> bool:

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import socket
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from email.utils import parsedate_to_datetime
 from functools import partial
@@ -61,7 +61,7 @@ async def examine(ticket: Ticket, secret: bytes | None, options: SpokeOptions) -
     ticket, member_lists = await _with_present_hubs(ticket, options)
     hubs = [with_relays(hub, options.relays) for hub in (ticket, *ticket.others)]
     urls = [] if ticket.url else plan_endpoint(ticket, options.relays)[1]
-    with _open(key, options, ticket) as visitor:
+    async with _open(key, options, ticket) as visitor:
         endpoint = visitor.bound.endpoint
         async with asyncio.TaskGroup() as group:
             relays = [group.create_task(_test_relay(endpoint, url, options)) for url in urls if endpoint is not None]
@@ -115,15 +115,15 @@ async def _dial(visitor: Visitor, ticket: Ticket, timeout: float, *, search: boo
     return visit
 
 
-@contextlib.contextmanager
-def _open(secret: bytes, options: SpokeOptions, ticket: Ticket) -> Iterator[Visitor]:
+@contextlib.asynccontextmanager
+async def _open(secret: bytes, options: SpokeOptions, ticket: Ticket) -> AsyncIterator[Visitor]:
     bind = bind_for_ticket if ticket.url else partial(bind_iroh, defer_reports=False)
     no_swarms = cast("SwarmHandler", None)  # without gossip there are no swarm events
     visitor = Visitor(lambda handler: bind(secret, options, ticket, handler, no_swarms), SystemClock())
     try:
         yield visitor
     finally:
-        visitor.close(CLOSE_TIMEOUT)
+        await visitor.close(CLOSE_TIMEOUT)
 
 
 async def _test_hub(
@@ -143,10 +143,10 @@ async def _test_hub(
             addresses[host] = str(error)
     untested = [address for address, result in addresses.items() if not result]
     timeout = min(options.dial_timeout, max(ADDRESS_TIMEOUT, 4 * test.rtt))
-    with contextlib.ExitStack() as stack:
+    async with contextlib.AsyncExitStack() as stack:
         # Each address needs an endpoint of its own, because iroh sends a handshake to all addresses that it knows.
         tickets = [Ticket(hub.node_id, (address,)) for address in untested]
-        visitors = [stack.enter_context(_open(secret, replace(options, relays=()), one)) for one in tickets]
+        visitors = [await stack.enter_async_context(_open(secret, replace(options, relays=()), one)) for one in tickets]
         dials = [_dial(one, ticket, timeout, search=False) for one, ticket in zip(visitors, tickets, strict=True)]
         addresses |= zip(untested, map(_address_result, await asyncio.gather(*dials)), strict=True)
     return replace(test, addresses=addresses, announced=test.announced or tuple(addresses))

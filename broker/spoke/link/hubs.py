@@ -231,5 +231,5 @@ class KnownHubs:
                 self._book.record(Ticket(node_id, addrs, registration.relays, hosts=registration.hosts))
         self._record_cluster()  # a hub that runs alone again announces no list
 
-    def save(self) -> None:
-        self._book.save()
+    async def save(self) -> None:
+        await self._book.save()

@@ -48,8 +48,8 @@ class BoundTransport(NamedTuple):
     detach: Callable[[], None]
     """A function that stops the transport from delivering network events to its handler."""
     close: Callable[[float], None]
-    """A function that closes the transport, waiting at most the given seconds to notify peers. It may be
-    called twice."""
+    """A function that starts closing the transport, with at most the given seconds to notify peers. It does not block,
+    and a second call does nothing."""
     endpoint: ext.Endpoint | None = None
     """The iroh endpoint, or None for a transport without gossip, direct connections and relays."""
     set_receive_limit: Callable[[int, int], None] = lambda _conn, _limit: None
@@ -59,6 +59,8 @@ class BoundTransport(NamedTuple):
     """A function that reads the machine's routes to some addresses, or None if the transport does not use them."""
     dial_progress: Callable[[str], tuple[list[tuple[str, str, str]], bool] | None] = lambda _node_id: None
     """A function that returns the findings of a dial in progress, as `ext.Diagnostics.dial_progress` does."""
+    is_closing: Callable[[], bool] = lambda: False
+    """A function that returns whether closing has started and not yet ended."""
 
 
 Network = Callable[[bytes, SpokeOptions, Ticket | None, Handler, SwarmHandler], BoundTransport]
@@ -126,5 +128,12 @@ def bind_iroh(
     detach = attach(endpoint, handler, swarms)
     progress = ext.Diagnostics(endpoint).dial_progress
     return BoundTransport(
-        endpoint, detach, endpoint.close, endpoint, endpoint.set_receive_limit, read_network_state, progress
+        endpoint,
+        detach,
+        close=endpoint.start_close,
+        endpoint=endpoint,
+        set_receive_limit=endpoint.set_receive_limit,
+        read_network=read_network_state,
+        dial_progress=progress,
+        is_closing=endpoint.is_closing,
     )

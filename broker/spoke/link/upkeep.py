@@ -26,6 +26,7 @@ from broker.protocol.wire import CloseCode
 from broker.runtime.binding import bound_addresses
 from broker.runtime.clock import Clock
 from broker.runtime.ffi import Handler
+from broker.runtime.off_loop import wait_closed
 from broker.spoke.link.hubs import KnownHubs
 from broker.spoke.link.network import QUICK_CLOSE_TIMEOUT, BoundTransport
 from broker.spoke.link.visitor import Visitor
@@ -134,6 +135,7 @@ class EndpointUpkeep:
         self.renewal = RelayRenewal(endpoint) if self._relays else None
         """None if the endpoint does not support relays."""
         self._trial: asyncio.Task[None] | None = None
+        self._stopped_trial: asyncio.Task[None] | None = None
         self._must_replace = False
         self._failed_for: Ticket | None = None
 
@@ -192,13 +194,19 @@ class EndpointUpkeep:
                 visitor.bound.transport.close_connection(conn, CloseCode.NORMAL, "this connection was only a trial")
             return visitor.answered.is_set()
         finally:
-            visitor.close(QUICK_CLOSE_TIMEOUT)
+            await visitor.close(QUICK_CLOSE_TIMEOUT)
 
     def stop_trial(self) -> None:
         self._must_replace = False
         if self._trial is not None:
             self._trial.cancel()
+            self._stopped_trial = self._trial
             self._trial = None
+
+    async def wait_for_stopped_trial(self) -> None:
+        """Wait until the trial that was stopped last has closed its temporary endpoint."""
+        if self._stopped_trial is not None and not self._stopped_trial.done():
+            await asyncio.wait([self._stopped_trial])
 
     def _unserved_ticket(self) -> Ticket | None:
         """Return a ticket of all that is known if it needs more than the endpoint has, unless binding for it failed."""
@@ -222,6 +230,7 @@ class EndpointUpkeep:
                 return
         link.drop_transport()
         link.use_transport(new or await self._open_when_free(link.options, known), known)
+        await wait_closed(self._endpoint.is_closing)  # until then it could take the new endpoint's packets at a relay
 
     async def replace_failed(self, delay: float) -> None:
         """Close the endpoint, which has failed, and bind one like it after ``delay`` seconds."""
@@ -231,6 +240,7 @@ class EndpointUpkeep:
             first = {ip_family(address): address for address in reversed(bound_addresses(self._endpoint))}
             options = replace(options, bind=",".join(first.values()) or options.bind)
         link.drop_transport()
+        await wait_closed(self._endpoint.is_closing)
         await asyncio.sleep(delay)
         link.use_transport(await self._open_when_free(options, self._bound_for), self._bound_for)
 

@@ -14,6 +14,7 @@ from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
 from broker.runtime.ffi import Handler
+from broker.runtime.off_loop import wait_closed
 from broker.spoke.link.network import BoundTransport
 
 __all__ = ["Visit", "Visitor"]
@@ -48,11 +49,12 @@ class Visitor:
             visit.end = False, None, str(error)
         return visit
 
-    def close(self, timeout: float) -> None:
+    async def close(self, timeout: float) -> None:
         """Close the transport, waiting at most ``timeout`` seconds to notify peers."""
         self._connector.close()
         self.bound.detach()
         self.bound.close(timeout)
+        await wait_closed(self.bound.is_closing)
 
     def _on_failed(self, token: int, kind: str, code: int | None, message: str) -> None:
         self._visits[token - 1].end = kind == "refused", code, message

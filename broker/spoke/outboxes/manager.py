@@ -12,6 +12,7 @@ from broker.protocol.messages import AckListMessage, AckMessage
 from broker.protocol.text import format_count
 from broker.protocol.topics.verdict import Repair
 from broker.runtime.files import StrPath
+from broker.runtime.off_loop import finish_in_thread
 from broker.spoke.component import Component, ConnectedHub, HubRefusal
 from broker.spoke.outboxes.file import OutboxFile
 from broker.spoke.outboxes.sender import OutboxSender
@@ -66,6 +67,16 @@ class OutboxManager(Component):
         if not sender.file.is_inherited:
             self._runtime.owner.call(partial(self._release, sender))
 
+    async def release_in_thread(self, sender: OutboxSender) -> None:
+        """Do what `release` does, without blocking the caller's event loop while the file is flushed."""
+        owner = self._runtime.owner
+        if sender.file.is_inherited or not owner.call(partial(self._detach, sender)):
+            return
+        try:
+            await finish_in_thread(sender.file.close)
+        finally:
+            owner.call(partial(self._on_released, sender))
+
     def gauges(self) -> Counter[str]:
         """Return the sums over the open outboxes, for the metrics."""
         sums = Counter[str]()
@@ -85,11 +96,19 @@ class OutboxManager(Component):
             sender.start()
 
     def _release(self, sender: OutboxSender) -> None:
+        if self._detach(sender):
+            sender.file.close()
+            self._on_released(sender)
+
+    def _detach(self, sender: OutboxSender) -> bool:
+        """Stop sending an outbox's events. Return False if that was done already."""
         if sender not in self._senders:
-            return
+            return False
         self._senders = tuple(other for other in self._senders if other is not sender)
         sender.stop()
-        sender.file.close()
+        return True
+
+    def _on_released(self, sender: OutboxSender) -> None:
         sender.wake_flushes()
         if count := sender.file.events:
             log.warning("the outbox %s keeps %s for the next run", sender.file.path, format_count(count, "event"))

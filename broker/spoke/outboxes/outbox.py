@@ -13,6 +13,7 @@ from broker.errors import Closed
 from broker.protocol.timeouts import ProgressTimeout
 from broker.protocol.topics.retention import event_options
 from broker.runtime.files import StrPath
+from broker.runtime.off_loop import finish_in_thread
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.outgoing import copy_headers, sending
 from broker.spoke.topics.progress import hard_if_cancelled
@@ -191,11 +192,11 @@ async def open_outbox(
         file = await asyncio.shield(opening)
     except asyncio.CancelledError:
         with suppress(Exception):  # the thread cannot be stopped, and would leave the file locked
-            (await opening).close()
+            await finish_in_thread((await opening).close)
         raise
     sender = manager.attach(file, closes_with_spoke=False)
     try:
         yield Outbox(sender, middleware)
         await sender.linger()
     finally:
-        manager.release(sender)
+        await manager.release_in_thread(sender)

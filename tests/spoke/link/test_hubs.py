@@ -16,10 +16,12 @@ from broker import _gossip_ext as ext
 from broker.discovery.address_book import AddressBook
 from broker.errors import Refused
 from broker.hub import addresses as whereabouts
+from broker.hub.ticket_writer import TicketWriter
 from broker.keys import save
 from broker.protocol.messages import ClusterHubsMessage
 from broker.protocol.registration import Registration
 from broker.protocol.ticket import Ticket
+from broker.runtime.tasks import in_background
 from broker.spoke.link.hubs import MAX_HUBS, KnownHubs
 from tests.hub.cluster.test_leaving import a_cluster
 from tests.rig import FAST, TIMEOUT, Pkarr, a_hub, spokes, until
@@ -158,7 +160,7 @@ async def test_a_restarted_spoke_finds_a_hub_that_joined_after_its_ticket_was_ma
 
 
 @pytest.mark.parametrize("change", [None, "another ticket", "pinned", "removed", "alone again"])
-def test_a_remembered_hub_is_dialled_only_while_it_belongs_to_the_ticket(tmp_path: Path, change) -> None:
+async def test_a_remembered_hub_is_dialled_only_while_it_belongs_to_the_ticket(tmp_path: Path, change) -> None:
     def boot(ticket):
         hubs = KnownHubs(tmp_path / "peers.json")
         hubs.set_ticket(ticket)
@@ -168,7 +170,7 @@ def test_a_remembered_hub_is_dialled_only_while_it_belongs_to_the_ticket(tmp_pat
     ticket = Ticket(HUB, ("192.0.2.1:1",))
     hubs = boot(ticket)
     hubs.on_cluster_update([Ticket(OTHER, ("192.0.2.2:1",)).place()], HUB)
-    hubs.save()
+    await hubs.save()
     hubs = boot(ticket)
     match change:
         case "another ticket":
@@ -179,7 +181,7 @@ def test_a_remembered_hub_is_dialled_only_while_it_belongs_to_the_ticket(tmp_pat
             hubs.forget([OTHER])
         case "alone again":
             hubs.on_registered(HUB, Registration(), None)
-    hubs.save()
+    await hubs.save()
     assert boot(ticket).dial_order() == ([HUB] if change else [HUB, OTHER])
 
 
@@ -226,25 +228,36 @@ async def test_the_hub_registers_again_when_its_addresses_change() -> None:
         assert spoke.connected
 
 
-async def test_new_addresses_are_detected_and_announced_and_errors_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_addresses_are_detected_and_announced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(whereabouts, "POLL_INTERVAL", 0.001)
     places = ["one"]
     told: list[str] = []
 
     def changed() -> None:
         told.append(places[0])
-        if len(told) == 1:
-            raise OSError(28, "No space left on device")
 
     read = Mock(side_effect=lambda: places[0])
     watching = asyncio.create_task(whereabouts.watch_addresses(read, changed))
     await until(lambda: read.call_count > 2)
     assert told == []
     places[0] = "two"
-    await until(lambda: len(told) == 2)
+    await until(lambda: told)
     watching.cancel()
     await asyncio.gather(watching, return_exceptions=True)
-    assert told == ["two", "two"]
+    assert told == ["two"]
+
+
+async def test_a_ticket_file_that_cannot_be_rewritten_is_logged_and_tried_again(tmp_path, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(whereabouts, "POLL_INTERVAL", 0.001)
+    path = tmp_path / "later" / "ticket"
+    writer = TicketWriter(path)
+    async with in_background(writer.retry_failed_writes()):
+        writer.rewrite("new")
+        await until(lambda: "the ticket file cannot be updated" in caplog.text)
+        path.parent.mkdir()
+        await until(path.exists)
+    await writer.wait()
+    assert path.read_text() == "new\n"
 
 
 async def test_a_node_id_suffices_with_a_lookup_service_and_none_is_used_by_default() -> None:

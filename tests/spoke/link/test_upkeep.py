@@ -102,7 +102,7 @@ async def test_a_spoke_stays_on_loopback_while_its_hub_is_there(tmp_path, bound)
     book = AddressBook(tmp_path / "peers.json")
     async with a_hub() as hub:
         book.record(Ticket(hub.node_id, (f"0.0.0.0:{port_of(hub)}",)))  # not loopback, but it leads nowhere else
-        book.save()
+        await book.save()
         async with spokes(hub.ticket, "local", options=replace(FAST, address_book=tmp_path / "peers.json")) as (spoke,):
             assert [one.partition(":")[0] for one in sockets_of(spoke.endpoint)] == ["127.0.0.1"]
             assert bound[0] == (["127.0.0.1:0"], [])
