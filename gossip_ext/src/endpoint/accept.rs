@@ -27,7 +27,7 @@ pub type Handlers = HashMap<&'static [u8], Box<dyn DynProtocolHandler>>;
 struct Routes {
     framed: FramedHandler,
     others: Handlers,
-    configs: [(Profile, Arc<ServerConfig>); 2],
+    configs: [(Profile, Arc<ServerConfig>); 3],
 }
 
 /// Starts accepting a socket's connections. Without `accept`, it refuses every one.
@@ -36,7 +36,7 @@ pub fn start(core: &Arc<Core>, socket: &Socket, accept: bool, others: Handlers) 
     socket
         .iroh
         .set_alpns(alpns.map(|alpn| alpn.to_vec()).collect());
-    let configs = [Profile::HubLink, Profile::MeteredHubLink].map(|profile| {
+    let configs = [Profile::Peer, Profile::HubLink, Profile::MeteredHubLink].map(|profile| {
         let config = (socket.iroh)
             .create_server_config_builder(vec![FRAMED_ALPN.to_vec()])
             .set_transport_config(core.options.timeouts.transport(profile));
@@ -94,12 +94,19 @@ impl Routes {
         };
         match self.others.get(connection.alpn()) {
             Some(handler) => drop(handler.accept(connection).await),
-            None => self.framed.accept(connection, profile).await,
+            None => {
+                let profile = profile.unwrap_or(Profile::Peer);
+                self.framed.accept(connection, profile).await
+            }
         }
     }
 
-    fn accept(&self, incoming: Incoming, profile: Profile) -> Option<Accepting> {
-        match self.configs.iter().find(|(known, _)| *known == profile) {
+    fn accept(&self, incoming: Incoming, profile: Option<Profile>) -> Option<Accepting> {
+        match self
+            .configs
+            .iter()
+            .find(|(known, _)| Some(*known) == profile)
+        {
             Some((_, config)) => incoming.accept_with(config.clone()).ok(),
             None => incoming.accept().ok(),
         }

@@ -15,7 +15,6 @@ use rustls::crypto::ring;
 use crate::net::addresses::OwnAddresses;
 use crate::net::admission::{Admission, Hook};
 use crate::net::core::Options;
-use crate::net::quic::Profile;
 use crate::net::sockets::Socket;
 use crate::relay::client::{self, Relays};
 use crate::relay::dns;
@@ -143,7 +142,7 @@ impl SocketFactory {
         let retired = Arc::new(AtomicBool::new(false));
         let mut builder = iroh::Endpoint::builder(presets::Minimal)
             .secret_key(settings.secret.clone())
-            .transport_config(settings.options.timeouts.transport(Profile::Peer))
+            .transport_config(settings.options.timeouts.gossip_transport())
             .hooks(Hook(self.admission.clone()))
             .portmapper_config(PortmapperConfig::Disabled)
             .dns_resolver(dns::resolver())

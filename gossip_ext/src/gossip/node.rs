@@ -103,6 +103,7 @@ impl<'a, H: Host> Node<'a, H> {
             }
             Kind::Resume => {
                 self.protocol.tree.unprune(&peer);
+                self.inject(peer, message::graft(None));
                 for id in self.protocol.recent.missed(&frame[message::RESUME.len()..]) {
                     self.inject(peer, message::graft(Some(id)));
                 }
@@ -123,6 +124,7 @@ impl<'a, H: Host> Node<'a, H> {
         let changes = self.handle(InEvent::RecvMessage(peer, message));
         if stranger && assigned {
             self.take_up(peer);
+            self.expect_prune(peer);
         } else if stranger {
             self.add_neighbour();
         } else if changes.prune && self.protocol.tree.wants_messages(&peer) {
@@ -215,6 +217,15 @@ impl<'a, H: Host> Node<'a, H> {
         if self.role(&peer) == Some(Role::Parent) {
             let summary = self.protocol.recent.summary(self.host.message_bytes() / 2);
             self.send(peer, message::resume(&summary));
+        }
+    }
+
+    /// Sends a new spare neighbour no payloads. In a burst, those of the round trip until its own request arrives would
+    /// fill a narrow uplink for a second.
+    fn expect_prune(&mut self, peer: PublicKey) {
+        if self.role(&peer) == Some(Role::Spare) && self.protocol.neighbours.contains(&peer) {
+            self.protocol.tree.pruned_by(peer);
+            self.inject(peer, message::prune());
         }
     }
 

@@ -31,15 +31,12 @@ use noq_proto::congestion::CubicConfig;
 
 use crate::runtime::lock;
 use crate::runtime::panics::Place;
-use crate::wire::queue::{Ceiling, Crowd, Outage, RandomLoss, Spacing};
+use crate::wire::queue::{Ceiling, Crowd, LOCAL_RTT, Outage, RandomLoss, Spacing};
 
 /// A round trip counts as inflated if it takes this many times the path's shortest one, and at least
 /// `MIN_INFLATED_RTT`.
 const INFLATED_RTT_FACTOR: u32 = 4;
 const MIN_INFLATED_RTT: Duration = Duration::from_secs(1);
-
-/// A path is local if its shortest round trip is below this. It is also the time for which noq sends in one burst.
-const LOCAL_RTT: Duration = Duration::from_millis(2);
 
 /// The times since a connection's last acknowledgement in which a new path is held back. Before them nothing is
 /// inflated by much, and after them the relay is presumed dead.
@@ -86,9 +83,18 @@ pub struct RecoveringCubic {
     acks: Option<Shared<Acks>>,
     crowd: Option<Shared<Crowd>>,
     answers_in_outage: bool,
+    is_gossip: bool,
 }
 
 impl RecoveringCubic {
+    /// Returns a factory for gossip connections, which keeps their queues short.
+    pub fn for_gossip() -> Self {
+        Self {
+            is_gossip: true,
+            ..Self::default()
+        }
+    }
+
     /// Returns a factory for all hub links that a socket accepts, which spaces their packets if they overload its uplink.
     pub fn spacing_packets(has_relays: bool) -> Self {
         Self {
@@ -127,7 +133,10 @@ impl ControllerFactory for RecoveringCubic {
             period: None,
             is_ack_late: false,
             min_window: 0,
-            ceiling: Ceiling::default(),
+            ceiling: match self.is_gossip {
+                true => Ceiling::for_gossip(),
+                false => Ceiling::default(),
+            },
             spacing: Spacing::default(),
             random_loss: RandomLoss::default(),
             outage: Outage::default(),

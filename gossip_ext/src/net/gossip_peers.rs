@@ -10,6 +10,7 @@ use iroh::PublicKey;
 use iroh::endpoint::{Connection, WeakConnectionHandle};
 use tokio::time::Instant;
 
+use crate::net::paths;
 use crate::net::stats::{ConnectionSnapshot, QuicTotals};
 use crate::runtime::lock;
 use crate::wire::close::{self, Close};
@@ -303,6 +304,14 @@ impl GossipPeers {
             }
         }
         (snapshots, ended)
+    }
+
+    /// Returns whether an open connection has no direct path.
+    pub fn has_relayed(&self) -> bool {
+        let state = lock(&self.0);
+        let live = state.live.values().flatten();
+        live.filter_map(PeerConnection::connection)
+            .any(|connection| paths::kind(&connection.paths()) == "relay")
     }
 
     /// Returns the number of open gossip connections.

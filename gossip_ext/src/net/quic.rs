@@ -8,7 +8,7 @@ use iroh::endpoint::{
 };
 
 use crate::net::congestion::RecoveringCubic;
-use crate::wire::alpn::{HUB_LINK_MARKER, METERED_MARKER};
+use crate::wire::alpn::{FRAMED_ALPN, HUB_LINK_MARKER, METERED_MARKER};
 use crate::wire::window::{FILE_WINDOW_BYTES, SEND_BUFFER_BYTES};
 
 /// Bytes that a peer may send on one stream ahead of this side's reading. Together with `SEND_BUFFER_BYTES`, this is the
@@ -64,15 +64,14 @@ pub enum Profile {
 }
 
 impl Profile {
-    /// Returns the profile that an incoming connection asks for.
-    pub fn requested_by(incoming: &Incoming) -> Self {
+    /// Returns the profile that an incoming connection asks for, or `None` unless it offers `alkhub/1`.
+    pub fn requested_by(incoming: &Incoming) -> Option<Self> {
         let offered = incoming.decrypt().and_then(|initial| initial.alpns());
-        let mut offered = offered.into_iter().flatten().map_while(|alpn| alpn.ok());
-        let marked = offered.find_map(|alpn| {
-            let mut marked = [Self::HubLink, Self::MeteredHubLink].into_iter();
-            marked.find(|profile| profile.marker() == Some(&alpn))
-        });
-        marked.unwrap_or(Self::Peer)
+        let offered: Vec<_> = offered?.map_while(|alpn| alpn.ok()).collect();
+        let offers = |alpn: &[u8]| offered.iter().any(|one| one[..] == *alpn);
+        let mut marked = [Self::HubLink, Self::MeteredHubLink].into_iter();
+        let marked = marked.find(|profile| profile.marker().is_some_and(offers));
+        marked.or(offers(FRAMED_ALPN).then_some(Self::Peer))
     }
 
     /// Returns the marker that a dialler offers to ask for this profile.
@@ -144,6 +143,13 @@ impl Timeouts {
     /// Returns the QUIC settings of an incoming connection with this profile.
     pub fn transport(&self, profile: Profile) -> QuicTransportConfig {
         self.builder(profile, Side::Server).build()
+    }
+
+    /// Returns the QUIC settings of gossip connections, which are a socket's default.
+    pub fn gossip_transport(&self) -> QuicTransportConfig {
+        self.builder(Profile::Peer, Side::Server)
+            .congestion_controller_factory(Arc::new(RecoveringCubic::for_gossip()))
+            .build()
     }
 
     /// Returns the QUIC settings of one side of a connection, in a form that can still be changed.

@@ -3,6 +3,9 @@
 //! iroh measures its relays every 20 to 26 s, each time with a new handshake of about 8 kB. The reports choose the home
 //! relay and discover the public address. Both seldom change without a sign, so the reports run only after such a sign,
 //! and at long intervals. In between, the public address is given to iroh as if it had been configured.
+//!
+//! Only a relayed connection needs the public address. A new direct one is no such sign: the devices of a shop would
+//! all report when their swarm forms, and fill the shop's uplink for seconds.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -29,7 +32,7 @@ const REPORT_TIME: Duration = Duration::from_secs(6);
 /// outage is not taken for blocked UDP.
 const SEARCH_TIME: Duration = Duration::from_secs(60);
 
-/// The length of a pause after which the public address is checked for a new connection. Unless it is used, a NAT
+/// The length of a pause after which the public address is checked for a new relayed connection. Unless it is used, a NAT
 /// router may drop its mapping after 30 s.
 const ADDRESS_LIFETIME: Duration = Duration::from_secs(20);
 
@@ -168,11 +171,10 @@ impl Schedule {
             self.pin(socket, Vec::new()).await;
             true
         } else if self.paused {
-            let settled = has_only_direct_hub_link(core, socket);
-            if settled {
+            if has_only_direct_hub_link(core, socket) {
                 self.pin(socket, Vec::new()).await;
             }
-            !self.is_report_due(socket, signs, settled)
+            !self.is_report_due(core, socket, signs)
         } else {
             self.is_finished(socket, signs, advertised).await
         };
@@ -182,11 +184,17 @@ impl Schedule {
         }
     }
 
-    /// Returns whether paused reports must resume. A `settled` socket needs none until something changes.
-    fn is_report_due(&mut self, socket: &Socket, signs: Signs, settled: bool) -> bool {
-        let seen = std::mem::replace(&mut self.seen, signs);
-        let troubled = signs.trouble != seen.trouble || self.lacks_home(socket);
+    /// Returns whether paused reports must resume.
+    fn is_report_due(&mut self, core: &Core, socket: &Socket, signs: Signs) -> bool {
+        let troubled = signs.trouble != self.seen.trouble || self.lacks_home(socket);
+        self.seen.trouble = signs.trouble;
         self.udp_blocked &= !troubled;
+        // A new connection stays unseen while all are direct, because it may not have chosen its path yet.
+        let needs_address =
+            signs.connections != self.seen.connections && has_relayed_connection(core);
+        if needs_address || troubled {
+            self.seen.connections = signs.connections;
+        }
         let paused_for = self.since.elapsed();
         let outdated = self.pinned.is_empty() || paused_for >= ADDRESS_LIFETIME;
         let longest = if self.needs.metered {
@@ -195,8 +203,8 @@ impl Schedule {
             MAX_PAUSE
         };
         troubled
-            || (signs.connections != seen.connections && outdated && !self.udp_blocked)
-            || (paused_for >= longest && !settled)
+            || (needs_address && outdated && !self.udp_blocked)
+            || (paused_for >= longest && !is_settled(core))
     }
 
     /// Returns whether running reports have found what they can, and pins the public addresses that they found.
@@ -281,6 +289,18 @@ fn has_only_direct_hub_link(core: &Core, socket: &Socket) -> bool {
         && !link.incoming
         && link.profile != Profile::Peer
         && paths::kind(&link.quic.paths()) == "direct"
+}
+
+/// Returns whether the endpoint has dialled a hub and all its connections are direct. It then needs no report until
+/// something changes.
+fn is_settled(core: &Core) -> bool {
+    let links = core.links();
+    let has_hub = (links.iter()).any(|link| !link.incoming && link.profile != Profile::Peer);
+    has_hub && !has_relayed_connection(core)
+}
+
+fn has_relayed_connection(core: &Core) -> bool {
+    has_relayed_link(core) || core.admission.peers.has_relayed()
 }
 
 fn has_relayed_link(core: &Core) -> bool {

@@ -3,12 +3,20 @@
 
 use std::time::{Duration, Instant};
 
+/// A path is local if its shortest round trip is below this. It is also the time for which noq sends in one burst.
+pub const LOCAL_RTT: Duration = Duration::from_millis(2);
+
 /// The smallest ceiling: twice QUIC's initial congestion window.
 const MIN_CEILING: u64 = 24_000;
 
 /// The time that a packet may take to be acknowledged, in addition to two round trips of the idle path. A relay
 /// disconnects a client whose socket blocks a write for 2 s.
 const MAX_QUEUE_DELAY: Duration = Duration::from_secs(1);
+
+/// The same two for gossip, whose ceiling starts at QUIC's initial window. The smallest has room for two packets.
+const MIN_GOSSIP_CEILING: u64 = 3_000;
+const MAX_GOSSIP_QUEUE_DELAY: Duration = Duration::from_millis(200);
+const FIRST_GOSSIP_CEILING: u64 = MIN_CEILING / 2;
 
 /// The longest gap between two packets. Several packets must fit into the silence after which a peer acts.
 const MAX_GAP: Duration = Duration::from_secs(1);
@@ -47,28 +55,51 @@ fn is_queue_empty(rtt: Duration, min_rtt: Duration) -> bool {
     rtt < min_rtt + JITTER.max(min_rtt / 4)
 }
 
-/// An upper limit for the congestion window of a path that queues packets and never drops them, as a relay does.
+/// An upper limit for the congestion window of a path that queues packets for long before it drops them, if ever.
 #[derive(Debug, Clone, Copy)]
-pub struct Ceiling(u64);
+pub struct Ceiling {
+    bytes: u64,
+    least: u64,
+    queue_delay: Duration,
+}
 
 impl Default for Ceiling {
     fn default() -> Self {
-        Self(MIN_CEILING)
+        Self {
+            bytes: MIN_CEILING,
+            least: MIN_CEILING,
+            queue_delay: MAX_QUEUE_DELAY,
+        }
     }
 }
 
 impl Ceiling {
+    /// Returns a ceiling that keeps the queue short. A member forwards for others, and its own calls share the line.
+    pub fn for_gossip() -> Self {
+        Self {
+            bytes: FIRST_GOSSIP_CEILING,
+            least: MIN_GOSSIP_CEILING,
+            queue_delay: MAX_GOSSIP_QUEUE_DELAY,
+        }
+    }
+
     /// Records that `bytes` were acknowledged after `delay`, while more were waiting to be sent. In one round trip the
     /// ceiling at most doubles, like QUIC's window, or halves.
     pub fn on_ack(&mut self, bytes: u64, delay: Duration, min_rtt: Duration) {
-        let factor = (2 * min_rtt + MAX_QUEUE_DELAY).div_duration_f32(delay);
+        // On a local network, a late acknowledgement means a busy process and not a full line.
+        let queue_delay = match min_rtt < LOCAL_RTT {
+            true => MAX_QUEUE_DELAY,
+            false => self.queue_delay,
+        };
+        let factor = (2 * min_rtt + queue_delay).div_duration_f32(delay);
         let change = bytes as f32 * (factor.clamp(0.5, 2.0) - 1.0);
-        self.0 = self.0.saturating_add_signed(change as i64).max(MIN_CEILING);
+        let changed = self.bytes.saturating_add_signed(change as i64);
+        self.bytes = changed.max(self.least);
     }
 
     /// Returns the most bytes that may be in flight.
     pub fn bytes(self) -> u64 {
-        self.0
+        self.bytes
     }
 }
 

@@ -51,6 +51,16 @@ fn the_ceiling_keeps_up_with_slow_start_and_falls_when_the_link_becomes_slow() {
 }
 
 #[test]
+fn the_ceiling_of_gossip_fills_a_line_and_leaves_its_queue_short() {
+    for rate in [32_000.0, 1_250_000.0] {
+        let mut ceiling = Ceiling::for_gossip();
+        let delays = [rate; 20].map(|rate| round_trip(&mut ceiling, rate));
+        let is_short = |delay: &Duration| (RTT * 2..RTT * 5).contains(delay);
+        assert!(delays[10..].iter().all(is_short), "{delays:?}");
+    }
+}
+
+#[test]
 fn only_many_starved_paths_with_heavy_loss_behind_a_queue_are_spaced() {
     assert!(gap(100, 2, 2, QUEUE) > Some(5 * RTT));
     assert_eq!(gap(3, 2, 2, QUEUE), None);
