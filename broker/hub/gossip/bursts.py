@@ -290,11 +290,14 @@ class BurstChooser(Component, TopicListener):
             return "stream"
         if_sites_share = burst._replace(sharing=part.sample.site_size)
         if burst.is_faster_by_gossip(bandwidth):
-            if uplink.is_known(now) or burst.is_faster_by_gossip(math.inf):
+            # Shared lines call for gossip with any uplink, but the uplink decides how many of them the hub feeds.
+            is_for_shared_lines = burst.is_faster_by_gossip(math.inf)
+            feeds_all_sites = burst.subscribers <= burst.sharing * uplink.width(now)[1]
+            if uplink.is_known(now) or (is_for_shared_lines and feeds_all_sites):
                 return "gossip"
             if self._measured is None:
                 return "measure" if self._may_measure(part, now) else "gossip"
-            if self._measured == "unknown":  # the hub is short of bandwidth or of processor time
+            if is_for_shared_lines or self._measured == "unknown":  # "unknown": short of bandwidth or processor time
                 return "gossip"
         elif if_sites_share.may_gain_by_gossip(bandwidth) and self._is_arriving(burst, now):
             return "measure" if part.choice == "measure" else "wait"
@@ -402,7 +405,8 @@ class BurstChooser(Component, TopicListener):
         directory = self._swarms.directory
         present = filter(directory.is_reachable, part.state.held_back)  # bytes for the absent would fill the window
         capable = filter(directory.can_gossip, present)
-        self._nearest = sorted(capable, key=self._peers.round_trip) or [0]
+        # A second subscriber on a line would cost that line a copy, and make the uplink look full.
+        self._nearest = self._peers.sites.in_turns(sorted(capable, key=self._peers.round_trip)) or [0]
         self._swarms.open(part.state, standby=True)
 
     def _measure(self, acknowledged: int, now: float) -> None:

@@ -161,6 +161,8 @@ class SwarmMembership:
                 case Action("resume_stream", peer):
                     self._unfollow(peer, now)
                     context.topics.return_to_fan_out(state, peer)
+                case Action("introduce", peer):
+                    self._directory.peers.introduce(peer)
                 case Action("join", generation):
                     self._join(generation)
                 case Action("leave", generation):
@@ -176,7 +178,8 @@ class SwarmMembership:
 
     def _follow(self, peer: int, now: float) -> None:
         if self.overlay.reports_progress(peer):
-            self.progress.follow(peer, self._directory.peers.sessions[peer].node_id, now)
+            node_id = self._directory.peers.sessions[peer].node_id
+            self.progress.follow(peer, node_id, now, lacks_burst=peer in self._state.held_back)
 
     def _unfollow(self, peer: int, now: float) -> None:
         self.pacing.remove_member(peer)
@@ -215,7 +218,7 @@ class SwarmMembership:
             "topic": self._topic,
             "id": context.cluster.swarm_id(self._topic, generation).hex(),
             "generation": generation,
-            "bootstrap": [contact for node_id in invite.bootstrap if (contact := self._contact(node_id)) is not None],
+            "bootstrap": [contact for node_id in invite.bootstrap if (contact := self._contact(invite, node_id))],
             "hubs": list(context.cluster.hubs),
             "authors": None if self.publishers is None else list(self.publishers),
             "max": context.message_bytes,
@@ -225,9 +228,12 @@ class SwarmMembership:
         for frame in split_message("topic.swarm", detail, context.sessions.max_frame_bytes, cut=("bootstrap",)):
             context.sessions.queue(invite.peer, frame)
 
-    def _contact(self, node_id: str) -> dict[str, Any] | None:
+    def _contact(self, invite: Invite, node_id: str) -> dict[str, Any] | None:
+        peers = self._directory.peers
         if node_id != self._context.node_id:
-            return self._directory.peers.contact(node_id)
+            # The others are for a time without a hub, in which nobody tells them to dial too. They keep their relays.
+            is_neighbour = invite.place is not None and node_id in invite.place.neighbours
+            return peers.neighbour_contact(invite.peer, node_id) if is_neighbour else peers.contact(node_id)
         if (address := self._context.address()) is None:
             return None
         return {"id": node_id, "addrs": list(address.addrs), "relays": list(address.relays)}
@@ -271,6 +277,7 @@ class SwarmMembership:
         elif selector.setting != "stream" and (version > 1 or requested or selector.mode == "gossip"):
             decompresses = COMPRESSED_GOSSIP in session.registration.capabilities
             member = Member(peer, session.node_id, subscribes, version, *peers.locate(peer), decompresses)
+            member.lacks_relays = peers.withholds_relays(peer)
             self.overlay.admit(member, now)
             if not self._directory.is_reachable(peer):
                 self.overlay.on_presence(peer, now, present=False)
@@ -279,8 +286,10 @@ class SwarmMembership:
     def on_report(self, peer: int, report: SwarmStateMessage, now: float) -> None:
         """Handle a member's report of its state in the swarm, and send heartbeats if those can now reach it."""
         self.overlay.on_report(peer, report, now)
-        if report.joined and peer in self.overlay:
-            self.overlay.on_located(peer, self._directory.peers.locate(peer), now)
+        if peer in self.overlay:
+            location = self._directory.peers.locate(peer)  # a new address may be why it has lost its links
+            if report.joined:
+                self.overlay.on_located(peer, location, now)
         if self.overlay.awaits_heartbeat(peer):
             self.heartbeat.on_invitation(now, len(self.overlay))
         self.apply(now)

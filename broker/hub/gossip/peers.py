@@ -6,6 +6,10 @@ live connections at the spokes, are sent at the end of the current batch.
 
 A spoke is told only of the peers that may link with it in its swarms. Other hubs, and legacy spokes from their first
 swarm on, choose neighbours at random, and so are sent the whole list.
+
+A link that begins through a relay keeps a path there, so even a link within a shop would cross the shop's line twice.
+Two spokes that the hub sees directly are therefore told no relay for each other. The address that the hub sees may be
+of no use to others, as in a VPN. So a spoke that reaches nobody is *introduced*: it is told the relays after all.
 """
 
 from __future__ import annotations
@@ -84,6 +88,9 @@ class GossipPeers:
         self.sites = Sites()
         self._connections: Counter[str] = Counter()
         self._contacts: dict[str, dict[str, Any]] = {}
+        self._located: set[str] = set()
+        """The NodeIds that had a direct path from another machine when they were last located."""
+        self._introduced: set[int] = set()
         self._remote_contacts: dict[str, dict[str, Any]] = {}
         self._expires_at: dict[str, float] = {}
         """The times at which disconnected spokes are removed, earliest first."""
@@ -128,6 +135,7 @@ class GossipPeers:
         stats = self._transport.stats(peer)
         round_trip = self._round_trips[peer] = min(stats.rtt if stats else math.inf, self.round_trip(peer))
         if stats is None or stats.path != "direct" or not stats.remote_addr or session.registration.gossip is None:
+            self._located.discard(session.node_id)
             return Location(None, round_trip, 1)
         own = session.registration.gossip.addrs
         if (contact := self._contacts.get(session.node_id)) is not None:  # it may have registered through a relay
@@ -137,6 +145,8 @@ class GossipPeers:
         address = getattr(address, "ipv4_mapped", None) or address
         site = "" if address.is_loopback else address.packed[:8].hex()
         self.sites.add(peer, site)
+        if site:
+            self._located.add(session.node_id)
         changes_ports = not any(one.endswith(f":{port}") for one in own)
         # Behind NAT, a spoke lists a private address beside any that a relay has shown it.
         is_public = [one for one in own if not one.startswith("[")] == [stats.remote_addr]
@@ -200,6 +210,25 @@ class GossipPeers:
         """Return a gossip peer's NodeId and addresses, as listed in swarm invitations, or None if they are unknown."""
         return self._contacts.get(node_id) or self._remote_contacts.get(node_id)
 
+    def neighbour_contact(self, peer: int, node_id: str) -> dict[str, Any] | None:
+        """Return the `contact` of a neighbour that the hub assigns to the connection ``peer``."""
+        contact = self.contact(node_id)
+        if contact is not None and node_id in self._located and self.withholds_relays(peer):
+            return contact | {"relays": []}
+        return contact
+
+    def withholds_relays(self, peer: int) -> bool:
+        """Return whether a connection's spoke could use a relay to find its neighbours, and is not told of any."""
+        session = self.sessions.get(peer)
+        if session is None or session.node_id not in self._located or peer in self._introduced:
+            return False
+        return session.registration.gossip is not None and bool(session.registration.gossip.relays)
+
+    def introduce(self, peer: int) -> None:
+        """Tell a spoke the relays of its further neighbours, for as long as its connection lasts."""
+        if peer in self.sessions:
+            self._introduced.add(peer)
+
     def disconnected_for(self, node_id: str, now: float) -> float | None:
         """Return the seconds since a peer disconnected, or None if it is connected or no longer remembered."""
         until = self._expires_at.get(node_id)
@@ -235,6 +264,7 @@ class GossipPeers:
         if self.sessions.pop(session.peer, None) is None:
             return
         self._round_trips.pop(session.peer, None)
+        self._introduced.discard(session.peer)
         self.sites.remove(session.peer)
         if session.peer in self._lists:
             self._unlist(session.peer, list(self._lists[session.peer].node_ids))
@@ -242,6 +272,7 @@ class GossipPeers:
         if others := self._connections.pop(session.node_id) - 1:
             self._connections[session.node_id] = others
             return
+        self._located.discard(session.node_id)
         if code in FINAL_CLOSE_CODES:
             self.remove([session.node_id])
         elif not session.is_hub:  # a disconnected hub stays a peer

@@ -109,7 +109,7 @@ class TopicSwarm(OrderedIngress):
         self.references = EventReferences(ext.event_hash)
         self.opened_at = self._clock.monotonic()
         self.used_at = self.opened_at
-        """The time of the topic's last event, accurate to about a second."""
+        """When the swarm last carried the topic, or would have been faster than its streams, to about a second."""
         self._gossiped: dict[Key, int] = {}
         """The newest sequence number that the hub has seen in the gossip swarm, by publisher and epoch."""
         self.hubs: set[int] = set()

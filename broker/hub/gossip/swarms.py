@@ -2,8 +2,8 @@
 from them.
 
 A topic gets a swarm when the configuration says so, when a spoke asks for one, or when streams would cost the hub too
-much (protocol/gossip/mode.py, bursts.py). A few topics with many distant subscribers keep a standby swarm, since
-forming one takes seconds. One timer serves all swarms.
+much (protocol/gossip/mode.py, bursts.py). After a burst it keeps a standby swarm for the next, since forming one
+takes seconds. Light traffic has none: a swarm's connections cost a device more bytes than such events do. One timer serves all swarms.
 
 In a cluster each hub decides for its own spokes, and links carry the events between hubs (replication/). Hubs share a
 swarm only where gossip is requested or configured, or where a hub cannot get the events otherwise.
@@ -16,7 +16,7 @@ import logging
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from broker import _gossip_ext as ext
 from broker.config import HubConfig
@@ -47,7 +47,14 @@ from broker.hub.topics.missing import MissingTopics
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import TopicListener, Topics
 from broker.protocol.gossip.mode import Cause, DeliverySetting, ModeSelector, StreamBudget, TopicLoad, select_modes
-from broker.protocol.gossip.policy import MAX_STANDBY, MIN_SUBSCRIBERS, STANDBY_SUBSCRIBERS, STANDBY_TIMEOUT, Burst
+from broker.protocol.gossip.policy import (
+    MAX_STANDBY,
+    MIN_SUBSCRIBERS,
+    SMALL_BYTES,
+    STANDBY_SUBSCRIBERS,
+    STANDBY_TIMEOUT,
+    Burst,
+)
 from broker.protocol.gossip.references import Frame
 from broker.protocol.messages import HeadMessage
 from broker.protocol.registration import GossipAddress
@@ -75,6 +82,13 @@ EXPLANATIONS: Final[dict[Cause, str]] = {
     "heavy": "moves to gossip: the streams exceed topics.uplink_bytes, topics.cpu_deliveries or the uplink",
     "light": "moves back to streams: its traffic is light",
 }
+
+
+class _Traffic(NamedTuple):
+    """A topic's events and their bytes, in total or in a second."""
+
+    events: float = 0.0
+    bytes: float = 0.0
 
 
 class SwarmManager(Component, TopicListener):
@@ -161,9 +175,8 @@ class SwarmManager(Component, TopicListener):
         self._budget = StreamBudget(uplink_bytes=config.topics.uplink_bytes, deliveries=config.topics.cpu_deliveries)
         self._by_id: dict[int, TopicSwarm] = {}
         self._touched: dict[TopicSwarm, None] = {}
-        self._published: dict[str, int] = {}
-        """Each topic's count of published events when the delivery modes were last evaluated, for computing event
-        rates."""
+        self._published: dict[str, _Traffic] = {}
+        """Each topic's totals when the delivery modes were last evaluated."""
         self._stream_only: dict[str, None] = {}
         """The topics that turned out to be unsuitable for gossip."""
         self._started_at = self._evaluated_at = self._clock.monotonic()
@@ -368,64 +381,68 @@ class SwarmManager(Component, TopicListener):
     def _evaluate_modes(self, now: float) -> None:
         """Move topics between stream and gossip according to their current load, and maintain the standby swarms."""
         states = self.topics.by_name
-        rates = self._event_rates(now)
+        rates = self._rates(now)
         budget = replace(self._budget, uplink=self.uplink.hoped_for(now), is_outdated=self.uplink.is_outdated(now))
         for topic, cause in select_modes(self._loads(rates, now), budget, now).items():
             if (swarm := self.by_topic.get(topic) or self.open(states[topic], standby=True)) is not None:
                 self.change_mode(swarm, cause, now)
-        self._maintain_standby([topic for topic, events in rates.items() if events], now)
+        bursting = [topic for topic, rate in rates.items() if self._suits_ready_swarm(states[topic], rate.bytes, now)]
+        self._maintain_standby(bursting, now)
 
-    def _maintain_standby(self, busy: list[str], now: float) -> None:
-        """End the idle (standby) gossip swarms that are no longer needed, and form new ones for ``busy`` topics that
-        may need one."""
-        for topic in self.by_topic.keys() & busy:
+    def _maintain_standby(self, bursting: list[str], now: float) -> None:
+        """End the standby swarms that are no longer needed, and form new ones for the topics that have had a burst."""
+        for topic in self.by_topic.keys() & bursting:
             self.by_topic[topic].used_at = now
+        for swarm in self.by_topic.values():
+            if swarm.membership.active:
+                swarm.used_at = now
         standby = [one for one in self.by_topic.values() if one.overlay.mode == "standby" and not one.overlay.ending]
         for swarm in standby:
             if now > swarm.used_at + STANDBY_TIMEOUT or not swarm.overlay.has_subscribers(MIN_SUBSCRIBERS):
                 swarm.end(now)
         capacity = MAX_STANDBY - len(standby)
-        for state in (self.topics.by_name[topic] for topic in busy if topic not in self.by_topic):
-            wanted = (
-                capacity > 0
-                and len(state.fan_out_set) >= STANDBY_SUBSCRIBERS
-                and self.setting_for(state.topic) == "auto"
-            )
-            if wanted and not self.uplink.has_failed(state.topic, now) and self._may_gain(state, now):
-                capacity -= self.open(state, standby=True) is not None
+        for topic in bursting:
+            if capacity > 0 and topic not in self.by_topic:
+                capacity -= self.open(self.topics.by_name[topic], standby=True) is not None
 
-    def _may_gain(self, state: TopicState, now: float) -> bool:
-        """Return whether gossip might deliver a large burst to a topic's distant subscribers sooner than streams."""
+    def _suits_ready_swarm(self, state: TopicState, size: float, now: float) -> bool:
+        """Return whether a swarm that has formed would deliver ``size`` bytes of a topic sooner than its streams."""
+        if size <= SMALL_BYTES or (subscribers := len(state.fan_out_set)) < STANDBY_SUBSCRIBERS:
+            return False
+        if self.setting_for(state.topic) != "auto" or self.uplink.has_failed(state.topic, now):
+            return False
         sample = self.uplink.sample(state)
-        subscribers = len(state.fan_out_set)
-        burst = Burst(1, subscribers, subscribers, sample.site_size)
-        return sample.is_distant and burst.may_gain_by_gossip(self.uplink.bandwidth(now))
+        burst = Burst(size, size * subscribers, subscribers, sample.site_size)
+        return sample.is_distant and burst.is_faster_by_gossip(self.uplink.hoped_for(now))
 
-    def _event_rates(self, now: float) -> dict[str, float]:
-        """Return the events a second since the previous call, for each topic that had events or has a gossip swarm."""
+    def _rates(self, now: float) -> dict[str, _Traffic]:
+        """Return the traffic a second since the previous call, for each topic that had events or has a gossip swarm."""
         seconds = max(now - self._evaluated_at, 0.001)
         self._evaluated_at = now
         published = self._published
-        rates = dict.fromkeys(self.by_topic, 0.0)
+        rates = dict.fromkeys(self.by_topic, _Traffic())
         states = self.topics.by_name
         for state in reversed(states.values()):
-            before = published.get(state.topic)
-            if state.published == before:
+            total = _Traffic(state.published, state.published_bytes)
+            if total == published.get(state.topic):
                 break  # topics are ordered by their last event, so the rest are unchanged too
-            published[state.topic] = state.published
-            rates[state.topic] = max(state.published - (before or 0), 0) / seconds
+            before = published.get(state.topic, _Traffic())
+            published[state.topic] = total
+            events = max(total.events - before.events, 0)
+            size = max(total.bytes - before.bytes, 0)
+            rates[state.topic] = _Traffic(events / seconds, size / seconds)
         if len(published) > 2 * len(states) + 1_000:
-            self._published = {topic: count for topic, count in published.items() if topic in states}
+            self._published = {topic: total for topic, total in published.items() if topic in states}
         return rates
 
-    def _loads(self, rates: dict[str, float], now: float) -> Iterator[tuple[str, ModeSelector, TopicLoad]]:
+    def _loads(self, rates: dict[str, _Traffic], now: float) -> Iterator[tuple[str, ModeSelector, TopicLoad]]:
         """Yield each topic that uses gossip or could move to it, with the object that chooses its delivery mode and
         with its current traffic."""
         enough = len(self.directory.peers.sessions) >= MIN_SUBSCRIBERS
         match = self.context.subscriptions.match
         if not (self.by_topic or (enough and any(len(match(topic)) >= MIN_SUBSCRIBERS for topic in rates))):
             return  # none can move, and weighing a thousand busy topics would hold up their events
-        for topic, events in rates.items():
+        for topic, rate in rates.items():
             state = self.topics.by_name[topic]
             if (swarm := self.by_topic.get(topic)) is not None:
                 is_catching_up = state.lagging and self.uplink.is_busy(now)
@@ -442,8 +459,7 @@ class SwarmManager(Component, TopicListener):
             capable = sum(
                 self.directory.is_managed(peer) and self.directory.may_join(peer, topic) for peer in match(topic)
             )
-            size = state.ring.bytes / max(len(state.ring), 1)
-            yield topic, selector, TopicLoad(subscribers=capable, events=events, bytes=events * size)
+            yield topic, selector, TopicLoad(subscribers=capable, events=rate.events, bytes=rate.bytes)
 
     # -- callbacks of the swarms (SwarmOwner)
 

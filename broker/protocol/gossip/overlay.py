@@ -23,6 +23,8 @@ Rules:
    address. If no two members of a site have linked, all do so together.
 9. While hardly anybody has joined a new swarm, members without a link keep their places, and go into reserve together
    after `STALLED_TIME`. Each new place would make several spokes dial each other through the relay.
+10. A member that has reached nobody without a relay is *introduced*: it is told the relays of its next neighbours.
+    Rule 9 holds only from then on.
 
 Invariant: a spoke whose stream is stopped receives the current generation, or received a swarm a moment ago. Every
 other spoke is served by stream. A ``peer`` is a connection; of several with one NodeId, only one has a place.
@@ -116,7 +118,7 @@ class Action(NamedTuple):
     "relink" means that `Overlay.hub_neighbours` may have changed, and "finish" that all have left a swarm that ends.
     """
 
-    name: Literal["dismiss", "stop_stream", "resume_stream", "join", "leave", "relink", "finish"]
+    name: Literal["dismiss", "stop_stream", "resume_stream", "introduce", "join", "leave", "relink", "finish"]
     subject: int = 0
 
 
@@ -188,6 +190,8 @@ class Member:
     """Whether its router gives it another port than its own, and so perhaps one for each destination."""
     decompresses: bool = False
     """Whether the member reads compressed messages. Another hub does not count, since its spokes are not known."""
+    lacks_relays: bool = False
+    """Whether the member is not told its neighbours' relays."""
     linked: bool = False
     """Whether the member reports another spoke as a neighbour."""
     has_linked: bool = False
@@ -619,7 +623,7 @@ class Overlay:
 
     # -- streams
 
-    def _act(self, name: Literal["dismiss", "stop_stream", "resume_stream"], member: Member) -> None:
+    def _act(self, name: Literal["dismiss", "stop_stream", "resume_stream", "introduce"], member: Member) -> None:
         self._effects.append(Action(name, member.peer))
 
     def _on_joined(self, member: Member, claim: Place | None, now: float) -> None:
@@ -798,7 +802,12 @@ class Overlay:
         is_within_site = node.site == parent.site
         may_be_stranger = self.shares_site(member.peer) and (is_within_site or not member.linked)
         reaches_nobody = not (member.has_linked or may_be_stranger)
-        fails_like_most = reaches_nobody and member in self._founders and self._is_nearly_empty
+        needs_introduction = member.lacks_relays and not member.has_linked  # rule 10
+        if needs_introduction:
+            member.lacks_relays = False
+            self._act("introduce", member)
+        is_founder = member in self._founders
+        fails_like_most = reaches_nobody and is_founder and self._is_nearly_empty and not needs_introduction
         if fails_like_most and now < self._formed_at + STALLED_TIME:  # another place would not help (rule 9)
             self._timers.set(self._formed_at + STALLED_TIME, self._check, member)
             return

@@ -21,11 +21,11 @@ MIN_MEMBERS: Final = HUB_CHILDREN + 2
 DISTANT_RTT: Final = 0.01
 """The round trip from which a subscriber is *distant*, that is, across a wide-area network."""
 STANDBY_SUBSCRIBERS: Final = 16
-"""The distant subscribers from which a topic keeps a standby swarm, ready for bursts."""
+"""The distant subscribers from which a burst by stream can leave a standby swarm, ready for the next one."""
 MAX_STANDBY: Final = 8
 """The most standby swarms that the hub forms in advance. Each costs a subscriber up to six idle connections."""
 STANDBY_TIMEOUT: Final = 600.0
-"""The time without an event after which a standby swarm ends."""
+"""The time without a burst after which a standby swarm ends."""
 BACKOFF: Final = (300.0, 3_600.0, 86_400.0)
 """The time for which the hub remembers that a topic's swarm was slower than streams once, twice, or more often."""
 
@@ -33,7 +33,7 @@ BACKOFF: Final = (300.0, 3_600.0, 86_400.0)
 
 MIN_COST: Final = 0.01
 """The smallest share with which a topic moves to gossip, however much the other topics use."""
-RETURN_DIVISOR: Final = 3.0
+RETURN_DIVISOR: Final = 1.25
 """A topic leaves gossip if all streams would then use less than the budget divided by this, so that it cannot flap."""
 RETURN_DELAY: Final = 10.0
 """The time for which a topic's traffic must stay that light."""
@@ -49,7 +49,7 @@ MEASUREMENT_LIFETIME: Final = 3_600.0
 CHILD_BANDWIDTH: Final = 1_000_000
 """The uplink that the hub needs for each member that it feeds, beyond `HUB_CHILDREN`."""
 SITE_BANDWIDTH: Final = 250_000
-"""The uplink that the hub needs for each large site that it feeds."""
+"""The uplink that the hub needs for each site with several members that it feeds."""
 MAX_HUB_LINKS: Final = 256
 """The most members, and the most sites, that the hub feeds in one swarm."""
 

@@ -21,6 +21,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final, Literal, NamedTuple
 
 from broker.protocol.gossip.policy import (
@@ -227,13 +228,18 @@ class SwarmProgress:
 
     # -- members
 
-    def follow(self, peer: int, node_id: str, now: float) -> None:
-        """Start tracking a gossip swarm member, which must confirm all events that enter the swarm from now on."""
-        if peer not in self._members:
-            self._close()
-            self._members[peer] = _MemberProgress(
-                node_id, self._first + len(self._closed), now, self._early.pop(peer, {})
-            )
+    def follow(self, peer: int, node_id: str, now: float, *, lacks_burst: bool = False) -> None:
+        """Start tracking a gossip swarm member, which must confirm all events that enter the swarm from now on.
+
+        With ``lacks_burst`` it must also confirm those that are under way, because its stream will not bring them.
+        """
+        if peer in self._members:
+            return
+        self._close()
+        first = self._first if lacks_burst else self._first + len(self._closed)
+        for checkpoint in islice(self._closed, first - self._first, None):
+            checkpoint.waiting += 1
+        self._members[peer] = _MemberProgress(node_id, first, now, self._early.pop(peer, {}))
 
     def unfollow(self, peer: int, now: float) -> None:
         """Stop tracking a gossip swarm member, and no longer wait for it to confirm events."""

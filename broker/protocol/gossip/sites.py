@@ -7,11 +7,12 @@ lasts as long as their connections, so it serves every topic and outlives the sw
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-__all__ = ["Sites"]
+__all__ = ["LOCAL_ROUND_TRIP", "Sites"]
 
 LOCAL_ROUND_TRIP: Final = 0.03
 """The round trip up to which a link is local, however near the hub is. Small devices on Wi-Fi answer slowly."""
@@ -53,6 +54,16 @@ class Sites:
         is_local = round_trip <= max(hub_round_trip, LOCAL_ROUND_TRIP)
         if site and site == self.of(other) and is_local:
             self._sites[site].sharing.update((peer, other))
+
+    def in_turns(self, peers: Iterable[int]) -> list[int]:
+        """Return the first of these connections at each site, then the second at each, and so on."""
+        counts: Counter[str | int] = Counter()
+        turns = {}
+        for peer in peers:
+            site = self.of(peer) or peer
+            turns[peer] = counts[site]
+            counts[site] += 1
+        return sorted(turns, key=turns.__getitem__)
 
     def typical_size(self, sites: Sequence[str]) -> int:
         """Return the median number of spokes at these sites."""

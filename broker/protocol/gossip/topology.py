@@ -32,8 +32,8 @@ HUB_CHILDREN: Final = 3
 """The fewest members that the hub feeds, besides one for each large site. Each costs its uplink a copy."""
 CHILDREN: Final = 3
 """The most children of a member, and the most that all members of a site have at other sites."""
-LARGE_SITE: Final = 4
-"""The number of members from which the hub feeds a site itself."""
+LARGE_SITE: Final = 2
+"""The number of members from which the hub feeds a site itself. Its line may have too narrow an uplink for others."""
 PENALTY_LEVELS: Final = 3
 """The levels that a possible parent counts as deeper for each rank, and for sharing its line. A strict preference would
 arrange a minority of good members in one long path."""
@@ -126,10 +126,12 @@ class Topology:
         return (self._chain[index][1] for index in range(start, start + self._sites[node.site].size))
 
     def can_feed_site(self, node_id: str) -> bool:
-        """Return whether events enter a site through a member, and the hub could take the place of its parent."""
+        """Return whether events enter a site through a member, and the hub could take the place of its parent.
+
+        The hub's width is no limit here, because the site's streams would cost it more.
+        """
         node = self.nodes[node_id] if self.shares_site(node_id) else self.hub
-        has_room = len(self.hub.children) < self._max_sites + self._max_children
-        return has_room and node.parent not in (None, self.hub) and self._gateway(node) is node
+        return node.parent not in (None, self.hub) and self._gateway(node) is node
 
     def feed_site(self, node_id: str) -> None:
         """Make the hub the parent of a member for which `can_feed_site` holds."""

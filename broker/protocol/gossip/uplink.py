@@ -112,7 +112,7 @@ class Ramp:
     The members double with each stage of two round trips. If the rate then stops growing, the uplink is full. That
     takes a second stage unless packets queue or are lost, since new members start slowly. If the rate grows until all
     are served, the limit is in the subscribers' own lines, which gossip cannot widen. A rate that stops growing while
-    most members wait for room in the window, and nothing queues, shows only that the window is too small.
+    nothing queues shows only that the window is too small, until that has been widened and serves most members.
     """
 
     def __init__(self, uplink: Uplink, subscribers: int, round_trip: float, acknowledged: int, now: float) -> None:
@@ -200,7 +200,7 @@ class Ramp:
         self._is_flat = is_comparable and not has_grown and self._best > 0
         if self._is_flat:
             serves_few = 2 * len(self._served) < self.members  # the window has room for only a few large events
-            if serves_few and not self._has_been_congested:
+            if not self._has_been_congested and (serves_few or self._widening == 1):
                 self._widening = WIDENING
             elif was_flat or self._is_congested:  # new members start slowly, so one flat stage alone proves nothing
                 bandwidth = max((self._best + rate) / 2, self._best / GROWTH)

@@ -22,6 +22,8 @@ MEMBERS = range(1, STANDBY_SUBSCRIBERS + 1)
 PUBLISHER = 100
 STEP = 0.02
 UPLINK = 2_500_000
+STANDBY_BYTES = 250_000
+"""A burst that a ready swarm would deliver sooner than streams, and a new one would not."""
 
 
 def node(conn: int) -> str:
@@ -136,8 +138,8 @@ class Fleet:
                 self.send_message(conn, "topic.head", topic="a", author=author, epoch=epoch, seq=seq)
 
     def stand_by(self) -> None:
-        """Publish one event so that the hub forms a standby swarm, and have all members join it."""
-        self.publish()
+        """Publish one event that streams carry and that leaves a standby swarm, and have all members join that."""
+        self.publish(size=STANDBY_BYTES)
         self.run_until(self.invitation)
         assert self.invitation()["mode"] == "standby"
         self.join()

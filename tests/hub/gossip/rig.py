@@ -276,7 +276,7 @@ def tolerate_lag(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def event_rates_after_one_second(swarms: SwarmManager) -> dict[str, float]:
     """Return each topic's events since the last evaluation, as if that had been one second ago."""
-    return swarms._event_rates(swarms._evaluated_at + 1.0)
+    return {topic: rate.events for topic, rate in swarms._rates(swarms._evaluated_at + 1.0).items()}
 
 
 def allow_gossip_again(swarms: SwarmManager) -> None:

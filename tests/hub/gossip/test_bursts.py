@@ -267,6 +267,7 @@ def test_a_large_swarm_that_is_ready_waits_for_no_measurement(is_large, monkeypa
     monkeypatch.setattr(policy, "LARGE_SWARM", len(MEMBERS) - is_large)
     fleet = Broadcast(SLOW)
     fleet.send_burst(events=1, size=10)
+    fleet.router.swarms.open(fleet.router.topics.by_name["a"], standby=True)
     fleet.run(2.0, step=0.05)
     fleet.join_all()
     fleet.run(2.0, step=0.05)
@@ -322,6 +323,19 @@ def test_a_member_that_joins_during_a_burst_is_not_sent_it_by_stream_too(topics,
     fleet.run(0.5)
     assert len(fleet.streamed(late)) < EVENTS / 10
     assert fleet.received(late, "topic.head")
+
+
+def test_a_member_that_joins_during_a_burst_gets_its_stream_if_gossip_brings_it_nothing():
+    fleet, late = Broadcast(FAST, topics={"uplink_bytes": 2 * SLOW}), MEMBERS[-1]
+    fleet.send_burst()
+    fleet.run(0.8)
+    fleet.join_all(MEMBERS[:-1])
+    fleet.run(0.6)
+    fleet.join_all([late])
+    fleet.run(0.6)
+    fleet.confirm(MEMBERS[:-1])
+    fleet.run(policy.MAX_LAG + 2)
+    assert fleet.invitation(late)["reserve"]
 
 
 def test_gossip_gets_no_further_ahead_than_a_small_ring_can_repair():

@@ -10,7 +10,7 @@ from broker.hub.gossip.peers import MAX_UNUSED_PEERS
 from broker.protocol.gossip.policy import MAX_SILENCE, MAX_SWARM_FIRST, RETURN_DELAY, STANDBY_TIMEOUT
 from broker.protocol.gossip.progress import WINDOW_BYTES
 from broker.protocol.wire import ASSIGNED_GOSSIP, GOSSIP, MANAGED_GOSSIP
-from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, Fleet, node
+from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, STANDBY_BYTES, Fleet, node
 from tests.hub.gossip.rig import EPOCH
 
 STREAM, OTHER = 50, 101
@@ -49,9 +49,52 @@ async def test_a_standby_swarm_carries_nothing_and_falls_silent() -> None:
 async def test_subscribers_nearby_get_no_standby_swarm(addr: str, rtt: float) -> None:
     fleet = Fleet()
     fleet.endpoint.remote_addr, fleet.endpoint.rtt = addr, rtt
-    fleet.publish()
+    fleet.publish(size=STANDBY_BYTES)
     fleet.run(3.0)
     assert not fleet.endpoint.swarms
+
+
+@pytest.mark.parametrize("size", [100, 8_000])
+async def test_occasional_events_that_streams_deliver_sooner_form_no_swarm(size: int) -> None:
+    fleet = Fleet()
+    for _ in range(5):
+        fleet.publish(size=size)
+        fleet.run(3.0, step=0.1)
+    assert fleet.streamed(MEMBERS[0]) == [1, 2, 3, 4, 5]
+    assert not any(map(fleet.invitation, MEMBERS))
+
+
+@pytest.mark.parametrize("size", [100, 8_000])
+async def test_light_traffic_does_not_keep_a_standby_swarm(size: int) -> None:
+    fleet = Fleet()
+    fleet.stand_by()
+    for _ in range(3):
+        fleet.run(STANDBY_TIMEOUT / 3, step=1.0)
+        fleet.publish(size=size)
+    assert fleet.invitation()["id"] is None
+
+
+async def test_a_burst_keeps_a_standby_swarm_for_the_whole_time_again() -> None:
+    fleet = Fleet()
+    fleet.stand_by()
+    fleet.run(STANDBY_TIMEOUT / 2, step=1.0)
+    fleet.burst()
+    fleet.run(0.3)
+    fleet.confirm()
+    fleet.run(STANDBY_TIMEOUT, step=1.0)
+    assert fleet.invitation()["mode"] == "standby"
+
+
+async def test_small_events_after_a_burst_of_large_ones_count_with_their_own_size() -> None:
+    fleet = Fleet()
+    fleet.stand_by()
+    fleet.burst(count=10, size=200_000)
+    for _ in range(round(RETURN_DELAY) + 3):
+        fleet.publish(20, 10)
+        fleet.run(0.3)
+        fleet.confirm()
+        fleet.run(0.7)
+    assert fleet.invitation()["mode"] == "standby"
 
 
 async def test_a_legacy_spoke_is_invited_only_once_gossip_is_asked_for() -> None:
@@ -212,6 +255,7 @@ async def test_a_publisher_that_announced_itself_during_standby_is_listed_before
 async def test_a_topic_with_too_many_publishers_to_list_stays_on_streams() -> None:
     fleet = Fleet(access=SCOPES, limits=LimitsConfig(max_frame_bytes=4_096))
     fleet.stand_by()
+    sent_before = len(fleet.endpoint.sent)  # no real connection would have brought that large event
     for conn in range(OTHER, OTHER + 70):
         fleet.connect(conn)
         fleet.publish(conn=conn)
@@ -220,7 +264,7 @@ async def test_a_topic_with_too_many_publishers_to_list_stays_on_streams() -> No
     assert not fleet.swarm.published
     fleet.leave()
     fleet.run(1.0)
-    assert max(len(sent.frame) for sent in fleet.endpoint.sent) <= 4_096
+    assert max(len(sent.frame) for sent in fleet.endpoint.sent[sent_before:]) <= 4_096
     assert heads(fleet, MEMBERS[0])[node(PUBLISHER)] == 201
 
 

@@ -55,9 +55,9 @@ def test_a_few_subscribers_stay_with_the_stream_whatever_it_costs() -> None:
 def test_a_topic_returns_to_streams_after_ten_consecutive_cheap_seconds() -> None:
     one = ModeSelector("auto")
     moves_at(one, load(10, size=200_000), 0.0)
-    cheap, dear = load(10, size=30_000), load(10, size=40_000)
+    cheap, dear = load(10, size=79_000), load(10, size=81_000)
     assert not moves_at(one, cheap, 1.0)
-    assert not moves_at(one, dear, 5.0), "a third of the budget is not below a third"
+    assert not moves_at(one, dear, 5.0), "so near the budget, the topic could flap"
     assert not moves_at(one, cheap, 6.0)
     assert not moves_at(one, cheap, 6.0 + RETURN_DELAY - 0.1)
     assert moves_at(one, cheap, 6.0 + RETURN_DELAY)
@@ -138,12 +138,10 @@ def test_the_cheapest_topics_return_first_while_the_budget_allows() -> None:
     carriers = {topic: ModeSelector("auto") for topic in "abc"}
     for one in carriers.values():
         one.change("resume")
-    costs = {"a": 0.2, "b": 0.05, "c": 0.1}
+    costs = {"a": 0.5, "b": 0.1, "c": 0.3}
     topics = [(topic, carriers[topic], part(cost)) for topic, cost in costs.items()]
     assert select_modes(topics, BUDGET, 0.0) == []
-    assert select_modes(topics, BUDGET, RETURN_DELAY) == ["b", "c"], (
-        "with a third they would cost more than a third of the budget"
-    )
+    assert select_modes(topics, BUDGET, RETURN_DELAY) == ["b", "c"], "all three would cost over 80 % of the budget"
 
 
 @pytest.mark.slow

@@ -53,6 +53,15 @@ def test_a_member_owes_nothing_from_before_it_joined_nor_its_own_events() -> Non
     assert progress.idle
 
 
+def test_a_member_whose_stream_was_held_back_is_found_late_for_the_burst_that_it_joined() -> None:
+    progress = swarm(8)
+    progress.follow(99, "late", 0.1, lacks_burst=True)
+    report(progress, PEERS, 8, 0.2)
+    assert [one.peer for one in first_remedy(progress, 0.3)[1]] == [99]
+    report(progress, [99], 8, 5.0)
+    assert progress.idle
+
+
 def test_a_report_counts_that_came_before_the_member_was_followed() -> None:
     progress = SwarmProgress(FAST)
     progress.on_report(1, KEY, 5, 0.0)

@@ -36,3 +36,8 @@ def test_a_spoke_that_has_left_no_longer_counts():
     for peer, left in enumerate([2, 1, 1]):
         sites.remove(peer)
         assert sites.typical_size(["shop"]) == sites.typical_sharing(["shop"]) == left
+
+
+def test_each_site_has_its_turn_before_any_has_a_second():
+    sites = with_peers("shop", "shop", "shop", "office", "office", "", "")
+    assert sites.in_turns(range(7)) == [0, 3, 5, 6, 1, 4, 2]

@@ -64,6 +64,21 @@ def test_the_hub_feeds_each_large_site_once_in_whichever_order_devices_come(shop
     assert len(topology.hub.children) == fed_by_hub
 
 
+@pytest.mark.parametrize("size", [2, 3])
+def test_no_small_shop_uploads_to_another_while_the_hub_has_room(size):
+    topology = build([*range(8)] * size)
+    assert {node.parent.site for node in topology.nodes.values() if node.parent.site != node.site} == {""}
+
+
+def test_the_hub_can_take_over_every_late_site_whatever_its_width():
+    topology = build(sorted([*range(40)] * 3))
+    for node_id in topology.nodes:
+        if topology.can_feed_site(node_id):
+            topology.feed_site(node_id)
+    assert_sound(topology)
+    assert len(topology.hub.children) == 40
+
+
 def test_sites_beyond_the_hubs_uplink_feed_each_other():
     topology = build(sorted([*range(40)] * 6))
     assert set(copies_down(topology).values()) == {1}

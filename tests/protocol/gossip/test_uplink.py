@@ -86,7 +86,18 @@ def test_a_ramp_does_not_take_a_window_that_holds_one_large_event_for_a_full_upl
     assert uplink.bandwidth(now) == pytest.approx(min(hub, 24 * line), rel=0.1)
 
 
-def test_without_loss_or_a_queue_a_ramp_takes_one_more_stage():
+def test_a_ramp_does_not_take_its_own_window_for_a_full_uplink():
+    """Most subscribers are further away than the nearest, whose round trip sets the stages."""
+    uplink, total, now = Uplink(None), 0.0, 0.0
+    ramp = Ramp(uplink, 120, 0.05, 0, now)
+    while (result := ramp.update(round(total), now)) is None:
+        total += 0.01 * min(ramp.members * 1_250_000, ramp.window(now) / 0.13)
+        now += 0.01
+        ramp.observe(dict.fromkeys(range(ramp.members), ConnectionReading(0, 0, 1)))
+    assert result == "lines"
+
+
+def test_without_loss_or_a_queue_a_ramp_takes_more_stages():
     with_loss, without = run_ramp(2_500_000, 5_000_000), run_ramp(2_500_000, 5_000_000, loses=False)
     assert with_loss[0] == without[0] == "full"
     assert without[1] > with_loss[1]
