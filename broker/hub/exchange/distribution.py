@@ -230,7 +230,10 @@ class Distribution:
 
     def _tell(self, node: Node, other: Node, role: Role | None) -> None:
         member = self._by_node_id[node.id]
-        contact = self._context.swarms.directory.peers.contact(other.id)
+        peers = self._context.swarms.directory.peers
+        if node.is_unreachable:
+            peers.introduce(member.session.peer)
+        contact = peers.neighbour_contact(member.session.peer, other.id)
         detail: dict[str, Any] = {"number": member.join.number}
         if role and contact:
             detail |= {"add": [[contact, role]], "version": self._by_node_id[other.id].join.version}

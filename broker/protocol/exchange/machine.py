@@ -159,6 +159,12 @@ class ReceiverExchange(Exchange):
         if self._downloader.remove(peer, now):
             self._announce(now)
 
+    def change_role(self, peer: Peer, role: Role) -> None:
+        """Treat a connected neighbour in another role from now on."""
+        peer.role = role
+        self.uploader.add(peer)
+        self.uploader.wake(peer)
+
     def tick(self, now: float) -> None:
         self.uploader.tick(now, is_downloading=not self.is_whole)
         if not self.is_whole:

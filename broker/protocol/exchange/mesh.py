@@ -37,6 +37,8 @@ class Node:
     """The receiver's limit, in bytes a second."""
     links: dict[Node, Role] = field(default_factory=dict, repr=False)
     avoided: set[str] = field(default_factory=set)
+    is_unreachable: bool = False
+    """Whether it has failed to link with its parent, or with as many receivers as a root is given."""
 
     @property
     def parent(self) -> Node | None:
@@ -88,6 +90,8 @@ class Mesh:
         if other is not None:
             node.avoided.add(neighbour)
             other.avoided.add(node.id)
+            for end, far_end in (node, other), (other, node):
+                end.is_unreachable |= end.parent is far_end or len(end.avoided) >= MIN_LINKS
             self._unlink(node, other)
         return other is not None
 

@@ -31,6 +31,8 @@ class Turn:
     at: float
     run: range
     choices: tuple[range, ...] = ()
+    is_local: bool = False
+    """Whether the peer was local when it got the offer, so that the turn does not count against the upload window."""
 
 
 @dataclass(slots=True, eq=False)

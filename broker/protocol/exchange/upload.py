@@ -76,9 +76,12 @@ class Uploader:
         """The pieces that this node has passed on, or that a neighbour has."""
 
     def add(self, peer: Peer) -> None:
+        """Add a peer, or note its new role."""
         self.peers[peer] = None
         if peer.role == "child":
             self._children[peer] = None
+        else:
+            self._children.pop(peer, None)
 
     def remove(self, peer: Peer) -> None:
         for table in (self.peers, self._children, self._local, self._starved, self._others, self._paused):
@@ -177,11 +180,11 @@ class Uploader:
         return [wanted & ~(self._spread >> peer.start), *rank_by_rarity(wanted, lacked)]
 
     def _open_turn(self, peer: Peer, choices: tuple[range, ...], now: float) -> Turn:
-        turn = Turn(peer, now, choices[0], choices)
+        turn = Turn(peer, now, choices[0], choices, peer.is_local)
         peer.offers.append(turn)
         peer.offered |= bits_of(turn.run)
         self.allowance -= len(turn.run)
-        if not peer.is_local:
+        if not turn.is_local:
             self._window.open(turn, self._weigh(turn.run))
         if _spreads_pieces(peer):
             self._spread |= bits_of(turn.run)
@@ -195,7 +198,7 @@ class Uploader:
         turn = peer.offers.popleft()
         peer.offered ^= bits_of(turn.run)
         self.allowance += len(turn.run)
-        if not peer.is_local:
+        if not turn.is_local:
             self._window.on_answer(peer.measure_queue(packet.clock - turn.at))
         declined = bits_of(turn.run) & ~peer.has_or_expects
         self._spread &= ~declined
@@ -229,7 +232,7 @@ class Uploader:
         turn = peer.uploads.pop(run)
         peer.uploading ^= bits_of(run)
         self.resume(peer)
-        if not peer.is_local:
+        if not turn.is_local:
             self._window.on_got(turn, self._weigh(run), len(self.peers), now)
 
 

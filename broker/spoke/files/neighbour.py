@@ -9,10 +9,11 @@ from typing import Final, NamedTuple
 from broker.errors import Closed, FrameError
 from broker.protocol.codec import encode
 from broker.protocol.exchange.download import WrongPiece
-from broker.protocol.exchange.machine import Exchange
+from broker.protocol.exchange.machine import ReceiverExchange
 from broker.protocol.exchange.messages import MAX_PACKET_BYTES, Role
 from broker.protocol.exchange.peer import Peer
 from broker.protocol.exchange.rate import RateLimits
+from broker.protocol.gossip.sites import LOCAL_ROUND_TRIP
 from broker.protocol.messages import Contact
 from broker.protocol.wire import CloseCode
 from broker.spoke.link.link import Link
@@ -42,10 +43,11 @@ class Neighbour:
     def __init__(
         self,
         link: Link,
-        exchange: Exchange,
+        exchange: ReceiverExchange,
         name: list[str],
         assignment: Assignment,
         limits: RateLimits,
+        hub_round_trip: float,
         on_failed: Callable[[bool], None],
     ) -> None:
         self._link = link
@@ -54,7 +56,10 @@ class Neighbour:
         self._exchange = exchange
         self._name = name
         self._contact = assignment.contact
+        self._assigned_role = assignment.role
         self.role = assignment.role
+        """The assigned role, or "remote" while the neighbour is too far away for its site."""
+        self._hub_round_trip = hub_round_trip
         self._max_run = assignment.max_run
         self._limits = limits
         self._on_failed = on_failed
@@ -68,6 +73,8 @@ class Neighbour:
         if self._peer and self._link.transport and (stats := self._link.transport.stats(self._conns[0])):
             self._peer.round_trip = min(self._peer.round_trip, stats.rtt)
             self._peer.is_direct = stats.path == "direct"
+            if self._peer.is_direct:
+                self._review_role(self._peer, stats.rtt)
             if self._peer.is_direct and self._peer.was_heard:
                 self._deadline = now + DIAL_TIMEOUT
         if now >= self._deadline:
@@ -77,6 +84,21 @@ class Neighbour:
             contact = self._contact
             with suppress(ValueError, Closed):
                 self._connections.dial(self, contact.id, contact.addrs, contact.relays, timeout=DIAL_TIMEOUT)
+
+    def _review_role(self, peer: Peer, round_trip: float) -> None:
+        """Treat a parent or a child as remote if the link leaves the site's network.
+
+        The hub knows only that both have one public address, as the branches of a company do. Beyond the round trip of
+        a local network, a link counts as local only while it is quicker than that to the hub. A narrow uplink on the
+        way ends that with its queue.
+        """
+        is_far = peer.round_trip > LOCAL_ROUND_TRIP and round_trip > self._hub_round_trip
+        role = "remote" if is_far else self._assigned_role
+        if role != self.role:
+            self._exchange.roles.remove(self.role)
+            self._exchange.roles.append(role)
+            self._exchange.change_role(peer, role)
+            self.role = role
 
     def close(self) -> None:
         self._is_closed = True

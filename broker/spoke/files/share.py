@@ -270,7 +270,9 @@ class Share:
             node_id, assignment = self._assigned.popitem()
             if self.join.uploads and ext.is_node_id(node_id):
                 on_failed = partial(self._give_up, node_id)
-                self.neighbours[node_id] = Neighbour(self._link, exchange, self.name, assignment, limits, on_failed)
+                self.neighbours[node_id] = Neighbour(
+                    self._link, exchange, self.name, assignment, limits, self._hub.round_trip, on_failed
+                )
                 self._owner.runtime.directs.peers.also_admit(node_id, 1)
                 exchange.roles.append(assignment.role)
         self._tick_after(0)

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from broker.protocol.exchange.mesh import MAX_LINKS, Mesh, Node
+from broker.protocol.exchange.mesh import MAX_LINKS, MIN_LINKS, Mesh, Node
 from broker.protocol.exchange.messages import SPAN, Kind
 from tests.protocol.exchange.rig import PIECE_BITS, Fleet, Line
 
@@ -61,6 +61,37 @@ def test_the_hub_serves_the_child_of_a_parent_that_trickles():
     for second in range(COUNT):
         fleet.at(second, setattr, parent.exchange.uploader, "allowance", 1)
     assert fleet.run([child]) < 2 * ONE_COPY
+
+
+def test_a_parent_that_turns_out_to_be_remote_keeps_its_queue_short_and_the_hub_serves_its_child():
+    fleet = Fleet(0, COUNT, hub_up=100)
+    parent, child = fleet.add(Line(up=0.5), have=(1 << COUNT) - 1), fleet.add(Line(up=0.5))
+    child.node.site = parent.node.site
+
+    def find_far():
+        for one, other in (parent, child), (child, parent):
+            one.exchange.roles[:] = ["remote"]
+            one.exchange.change_role(one.peers[other], "remote")
+        parent.line.longest_queue = 0
+
+    fleet.mesh.settle()
+    find_far()
+    assert fleet.run([child]) < ONE_COPY / 2
+    assert parent.line.longest_queue < 1
+
+
+@pytest.mark.parametrize(("site", "failures"), [("shop", 1), ("", MIN_LINKS)], ids=["parent", "remote"])
+def test_a_receiver_is_unreachable_once_its_parent_or_all_its_first_links_have_failed(site, failures):
+    mesh = Mesh(lambda *_: None, Random(1).random)
+    for number in range(1 if site else 20):
+        mesh.add(Node(str(number), site, True))
+    mesh.add(node := Node("new", site, False))
+    mesh.settle()
+    for other in list(node.links)[:failures]:
+        assert not node.is_unreachable
+        mesh.give_up(node, other.id)
+        assert not other.is_unreachable
+    assert node.is_unreachable
 
 
 def test_a_device_without_neighbours_is_not_served_last():
