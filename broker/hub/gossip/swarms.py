@@ -3,7 +3,8 @@ from them.
 
 A topic gets a swarm when the configuration says so, when a spoke asks for one, or when streams would cost the hub too
 much (protocol/gossip/mode.py, bursts.py). After a burst it keeps a standby swarm for the next, since forming one
-takes seconds. Light traffic has none: a swarm's connections cost a device more bytes than such events do. One timer serves all swarms.
+takes seconds. Light traffic has none: a swarm's connections cost a device more bytes than such events do. One timer
+serves all swarms.
 
 In a cluster each hub decides for its own spokes, and links carry the events between hubs (replication/). Hubs share a
 swarm only where gossip is requested or configured, or where a hub cannot get the events otherwise.
