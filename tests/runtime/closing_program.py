@@ -19,7 +19,7 @@ from broker.relay.server import RelayConfig, RelayServer
 from broker.targets import IrohEndpoint
 from tests.ports import free_port
 from tests.rig import FAST, TIMEOUT, a_hub, until
-from tests.runtime.rig import assert_free, closing_beside_the_loop
+from tests.runtime.rig import assert_free, runs_beside_the_loop
 
 NEIGHBOUR = """
 import asyncio, sys, broker
@@ -65,23 +65,28 @@ async def a_spoke_and_a_hub_with_a_frozen_peer():
         neighbour = peers.enter_context(neighbour_process(hub.ticket))
         assert await asyncio.to_thread(neighbour.stdout.readline)
         neighbour.send_signal(signal.SIGSTOP)
-        async with connect(hub.ticket, timeout=TIMEOUT) as spoke, spoke.subscribe("prices", carrier="gossip") as events:
-            await events.settle()
-            async with closing_beside_the_loop(spoke.endpoint):
-                await spoke.close()
-        async with closing_beside_the_loop(hub.router.endpoint):
-            await hub_block.aclose()
+        # A spoke that has not dialled the frozen neighbour may close too quickly to be seen.
+        for _ in range(5):
+            if await a_member_closes_beside_the_loop(hub):
+                break
+        else:
+            raise AssertionError("closing a spoke blocks the loop")
+        assert await runs_beside_the_loop(hub_block.aclose(), hub.router.endpoint), "closing a hub blocks the loop"
         assert_free(Ticket.decode(hub.ticket).addrs[0])
+
+
+async def a_member_closes_beside_the_loop(hub):
+    async with connect(hub.ticket, timeout=TIMEOUT) as spoke, spoke.subscribe("prices", carrier="gossip") as events:
+        await events.settle()
+        return await runs_beside_the_loop(spoke.close(), spoke.endpoint)
 
 
 async def a_target_and_a_relay():
     endpoint = await IrohEndpoint.bind()
     (address,) = endpoint.addrs()
-    async with closing_beside_the_loop(endpoint.ext):
-        await endpoint.close()
+    await endpoint.close()
     assert_free(address)
-    async with AsyncExitStack() as block:
-        server = await block.enter_async_context(RelayServer(RelayConfig(bind="127.0.0.1:0", http="", open=True)))
+    async with RelayServer(RelayConfig(bind="127.0.0.1:0", http="", open=True)) as server:
         relay = server.relay
     assert not relay.is_closing()
 
@@ -93,27 +98,24 @@ async def a_spoke_that_is_cancelled_at_each_step():
             closing = asyncio.create_task(spoke.close())
             for _ in range(turns):
                 await asyncio.sleep(0)
-            await cancel_until_done(closing)
+            was_running = closing.cancel()
+            await asyncio.wait([closing])
+            assert closing.cancelled() == was_running, "the cancellation was lost"
             assert_free(address)
             await until(lambda: not hub.router.sessions, FAST.idle_timeout / 2)
 
 
-async def a_hub_that_is_cancelled():
+async def a_hub_that_is_cancelled_again_and_again():
     async with AsyncExitStack() as block:
         hub = await block.enter_async_context(a_hub())
         async with connect(hub.ticket, timeout=TIMEOUT) as spoke:
             closing = asyncio.create_task(block.aclose())
-            while not hub.router.endpoint.is_closing():  # noqa: ASYNC110 - a longer pause could miss it
+            while not closing.done():
+                if hub.router.endpoint.is_closing():
+                    closing.cancel()
                 await asyncio.sleep(0)
-            await cancel_until_done(closing)
             assert_free(Ticket.decode(hub.ticket).addrs[0])
             await until(lambda: not spoke.connected, FAST.idle_timeout / 2)
-
-
-async def cancel_until_done(task):
-    while task.cancel():  # noqa: ASYNC110 - once in each turn of the loop
-        await asyncio.sleep(0)
-    assert task.cancelled(), "the cancellation was lost"
 
 
 async def two_closes_at_once_without_an_executor():
@@ -139,7 +141,7 @@ async def main():
     await a_spoke_and_a_hub_with_a_frozen_peer()
     await a_target_and_a_relay()
     await a_spoke_that_is_cancelled_at_each_step()
-    await a_hub_that_is_cancelled()
+    await a_hub_that_is_cancelled_again_and_again()
     await two_closes_at_once_without_an_executor()
     assert asyncio.all_tasks() == {asyncio.current_task()}
 

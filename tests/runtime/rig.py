@@ -6,31 +6,31 @@ import os
 import socket
 import threading
 import traceback
-from contextlib import asynccontextmanager
 
 from broker.protocol.address import split_address
 from broker.runtime.tasks import in_background
 from tests.rig import TIMEOUT, until
 
 MIN_TURNS = 2
-"""A close that blocks lets another task see it in progress once at most, however fast or slow the machine is."""
 
 
-@asynccontextmanager
-async def closing_beside_the_loop(closable):
-    """Assert that the block closes an endpoint or a relay, and that another task runs while it is closing."""
+async def runs_beside_the_loop(close, endpoint):
+    """Await ``close``, and return whether another task ran repeatedly while the endpoint was closing.
+
+    That is never so if closing blocks, however fast the machine is.
+    """
     turns = 0
 
     async def count_turns():
         nonlocal turns
         while turns < MIN_TURNS:
-            turns += closable.is_closing()
+            turns += endpoint.is_closing()
             await asyncio.sleep(0)
 
     async with in_background(count_turns()):
-        yield
-    assert turns == MIN_TURNS, "no other task ran during the close"
-    assert not closable.is_closing(), "the close was not awaited"
+        await close
+        assert not endpoint.is_closing(), "the close was not awaited"
+    return turns == MIN_TURNS
 
 
 def assert_free(address):

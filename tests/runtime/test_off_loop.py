@@ -4,6 +4,7 @@ import asyncio
 import os
 import subprocess
 import sys
+import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,8 +13,11 @@ import pytest
 from broker import connect
 from broker.discovery import address_book
 from broker.discovery.address_book import AddressBook
+from broker.hub.data_dir import read_state
 from broker.protocol.ticket import Ticket
 from broker.relay.server import RelayConfig, RelayServer
+from broker.runtime.ffi import attach
+from broker.spoke.outboxes.file import OutboxFile
 from tests.rig import FAST, TIMEOUT, a_hub, until
 from tests.runtime.rig import WatchedDisk
 
@@ -77,6 +81,26 @@ async def test_connecting_sending_a_file_and_closing_wait_for_the_disk_in_thread
     assert (tmp_path / "received").read_bytes() == content
     assert AddressBook(tmp_path / "book").find(hub.node_id) is not None
     assert disk.elsewhere == {"fsync", "replace", "file_digest"}
+
+
+async def test_a_restarted_hub_forgets_its_clean_stop_before_it_takes_events(tmp_path, monkeypatch):
+    async with a_hub(data=tmp_path):
+        pass
+    assert read_state(tmp_path).mark is not None
+    marks = []
+    monkeypatch.setattr("broker.hub.hub.attach", lambda *args: marks.append(read_state(tmp_path).mark) or attach(*args))
+    async with a_hub(data=tmp_path):
+        assert marks == [None]
+
+
+async def test_an_outbox_is_closed_in_a_thread(tmp_path, monkeypatch):
+    close = OutboxFile.close
+    threads = []
+    monkeypatch.setattr(OutboxFile, "close", lambda file: threads.append(threading.current_thread()) or close(file))
+    async with a_hub() as hub, connect(hub.ticket, secret=os.urandom(32)) as spoke, spoke.outbox(tmp_path / "outbox"):
+        pass
+    assert threads
+    assert threading.current_thread() not in threads
 
 
 async def test_a_relay_writes_its_keys_in_a_thread(tmp_path, disk):
