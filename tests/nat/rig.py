@@ -21,25 +21,28 @@ from broker.lab.internet import Lan, Nat, sweep
 from broker.lab.network import GATEWAY, check_privileges, run_command
 from tests.faults.gossip_rig import START_TIMEOUT, ProcessLauncher, Program, published, until
 
-__all__ = ["NatNetwork", "NatTraffic", "change_host_address", "change_public_address", "nat_network"]
+__all__ = [
+    "NatNetwork",
+    "NatTraffic",
+    "RelayNetwork",
+    "change_host_address",
+    "change_public_address",
+    "nat_network",
+    "wait_until_ready",
+]
 
 RATE = 100
 """The number of calls, and of events, per second."""
 RELAY = 3340
 
 
-class NatNetwork(ProcessLauncher):
-    """Programs on an emulated internet. The hosts ``hub``, ``near`` and ``far`` are each behind their own NAT.
+class RelayNetwork(ProcessLauncher):
+    """Programs on an emulated internet, whose public hosts ``relay1``, ``relay2``, ... run relays."""
 
-    ``near`` calls and publishes; ``far`` answers and subscribes.
-    """
-
-    def __init__(self, folder: Path, internet: InternetWithLinks, hub_nat: Nat, spoke_nat: Nat, relays: int) -> None:
+    def __init__(self, folder: Path, internet: InternetWithLinks, relays: int) -> None:
         super().__init__(folder, internet)
         self.internet = internet
-        self.lans: dict[str, Lan] = {}
         self.relays: dict[str, Program] = {}
-        self.hub_program: Program
         authority = self.authority = Authority(folder)
         self._ca = {"BROKER_RELAY_CA": str(authority.file)}
         for number in range(1, relays + 1):
@@ -47,8 +50,6 @@ class NatNetwork(ProcessLauncher):
             internet.add(name)
             authority.issue(name, [internet.address(name)])
             self.start_relay(name)
-        for name, nat in (("hub", hub_nat), ("near", spoke_nat), ("far", spoke_nat)):
-            self.lans[name] = internet.add_lan(f"nat-{name}", nat, name)
 
     def url(self, relay: str) -> str:
         return f"https://{self.internet.address(relay)}:{RELAY}"
@@ -58,8 +59,22 @@ class NatNetwork(ProcessLauncher):
         cert, key = self.folder / f"{name}.pem", self.folder / f"{name}.key"
         relay = self.start(name, "relay", "--bind", bind, "--tls-cert", cert, "--tls-key", key, "--http", "off",
                            "--open", "--json")  # fmt: skip
-        _wait_until_ready(relay)
+        wait_until_ready(relay)
         self.relays[name] = relay
+
+
+class NatNetwork(RelayNetwork):
+    """Programs on an emulated internet. The hosts ``hub``, ``near`` and ``far`` are each behind their own NAT.
+
+    ``near`` calls and publishes; ``far`` answers and subscribes.
+    """
+
+    def __init__(self, folder: Path, internet: InternetWithLinks, hub_nat: Nat, spoke_nat: Nat, relays: int) -> None:
+        super().__init__(folder, internet, relays)
+        self.lans: dict[str, Lan] = {}
+        self.hub_program: Program
+        for name, nat in (("hub", hub_nat), ("near", spoke_nat), ("far", spoke_nat)):
+            self.lans[name] = internet.add_lan(f"nat-{name}", nat, name)
 
     def start_hub(self) -> None:
         """Start or restart the hub. Its key and port persist in the data directory."""
@@ -70,7 +85,7 @@ class NatNetwork(ProcessLauncher):
             "hub", "hub", "--open", "--data", self.folder / "hub-data", "--bind", "0.0.0.0:0", "--http", "off",
             "--json", "--ticket-file", ticket, *relays, **self._ca,
         )  # fmt: skip
-        _wait_until_ready(hub)
+        wait_until_ready(hub)
         self.hub_program = hub
 
     def spoke(self, host: str, command: str, *args: object, input: str = "") -> Program:
@@ -115,7 +130,7 @@ class NatTraffic:
         self._subscriber = wan.spoke(
             "far", "sub", topic, "--check", "--json", "--since", "start", "--log-level", "info"
         )
-        _wait_until_ready(server)
+        wait_until_ready(server)
         self._subscriber.wait_for_log("subscribed to")
         self.caller = wan.spoke("near", "lab probe", "--watch", 0, "--rate", RATE)
         self._publisher = wan.spoke("near", "pub", topic, "--file", feed.fifo, "--json", "--timeout", 60)
@@ -188,7 +203,7 @@ def change_host_address(lan: Lan, host: str) -> str:
     return lan.address(host)
 
 
-def _wait_until_ready(program: Program) -> None:
+def wait_until_ready(program: Program) -> None:
     until(lambda: program.lines() or not program.running, START_TIMEOUT, lambda: program.errors)
     assert program.lines(), program.errors
 
