@@ -137,7 +137,7 @@ class Distribution:
         return peer.progress > before
 
     def give_up(self, member: Member, neighbour: str, *, is_wrong: bool) -> None:
-        if member.node and self._mesh.give_up(member.node, neighbour) and is_wrong:
+        if member.node and self._mesh.give_up(member.node, neighbour, is_wrong=is_wrong) and is_wrong:
             self._context.counts["wrong"] += 1
             sender = self._by_node_id[neighbour].session.label
             log.warning("%s: %s reports a wrong piece from %s", self.source.topic, member.session.label, sender)

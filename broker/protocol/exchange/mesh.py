@@ -38,7 +38,9 @@ class Node:
     links: dict[Node, Role] = field(default_factory=dict, repr=False)
     avoided: set[str] = field(default_factory=set)
     is_unreachable: bool = False
-    """Whether it has failed to link with its parent, or with as many receivers as a root is given."""
+    """Whether it has failed to link with its parent, or with all that a root is given. It then needs a relay."""
+    retryable: set[str] = field(default_factory=set)
+    """Those of ``avoided`` that failed before then, and so get one more attempt."""
 
     @property
     def parent(self) -> Node | None:
@@ -48,7 +50,8 @@ class Node:
         return len(self.links) < (LINKS_AFTER_FAILURE if self.avoided else links)
 
     def may_link(self, other: Node) -> bool:
-        is_avoided = other.id in self.avoided or len(other.avoided) >= MAX_FAILURES
+        may_retry = self.is_unreachable and other.id in self.retryable
+        is_avoided = (other.id in self.avoided and not may_retry) or len(other.avoided) >= MAX_FAILURES
         return not (is_avoided or other is self or other in self.links)
 
 
@@ -84,16 +87,23 @@ class Mesh:
         for other in [other for other in node.links if other.is_whole]:
             self._unlink(node, other)
 
-    def give_up(self, node: Node, neighbour: str) -> bool:
-        """End a link for good, and return whether it existed."""
+    def give_up(self, node: Node, neighbour: str, *, is_wrong: bool = False) -> bool:
+        """End a link that has failed or has brought a wrong piece, and return whether it existed."""
         other = next((other for other in node.links if other.id == neighbour), None)
         if other is not None:
-            node.avoided.add(neighbour)
-            other.avoided.add(node.id)
-            for end, far_end in (node, other), (other, node):
-                end.is_unreachable |= end.parent is far_end or len(end.avoided) >= MIN_LINKS
+            self._avoid(node, other, is_wrong=is_wrong)
+            self._avoid(other, node, is_wrong=is_wrong)
             self._unlink(node, other)
         return other is not None
+
+    def _avoid(self, node: Node, other: Node, *, is_wrong: bool) -> None:
+        node.avoided.add(other.id)
+        if is_wrong or node.is_unreachable:
+            return
+        node.retryable.add(other.id)
+        first_links = min(MIN_LINKS, len(self._roots) - 1)
+        has_failed_all = node in self._places and len(node.avoided) >= first_links
+        node.is_unreachable = node.parent is other or has_failed_all
 
     def settle(self) -> None:
         """Find neighbours for the receivers that are new or have lost one."""
@@ -143,6 +153,8 @@ class Mesh:
     def _link(self, node: Node, other: Node, role: Role, own_role: Role) -> None:
         node.links[other] = role
         other.links[node] = own_role
+        node.retryable.discard(other.id)
+        other.retryable.discard(node.id)
         self._tell(node, other, role)
         self._tell(other, node, own_role)
 

@@ -69,7 +69,7 @@ class Device:
                 self.exchange.receive(self.peers[sender], data, self.now)
         except WrongPiece:
             self.counts["wrong"] += 1
-            self.fleet.mesh.give_up(self.node, sender.node.id)
+            self.fleet.mesh.give_up(self.node, sender.node.id, is_wrong=True)
 
     def upload(self, peer, run):
         assert all(self.exchange.have >> index & 1 for index in run)

@@ -90,8 +90,19 @@ def test_a_receiver_is_unreachable_once_its_parent_or_all_its_first_links_have_f
     for other in list(node.links)[:failures]:
         assert not node.is_unreachable
         mesh.give_up(node, other.id)
-        assert not other.is_unreachable
     assert node.is_unreachable
+
+
+@pytest.mark.parametrize(("is_wrong", "attempts"), [(False, 2), (True, 1)])
+def test_a_failed_link_is_tried_once_more_for_the_relay_unless_it_brought_a_wrong_piece(is_wrong, attempts):
+    mesh = Mesh(lambda *_: None, Random(1).random)
+    mesh.add(Node("old", "", True))
+    mesh.add(node := Node("new", "", False))
+    for _ in range(attempts):
+        mesh.settle()
+        assert mesh.give_up(node, "old", is_wrong=is_wrong)
+    mesh.settle()
+    assert not node.links
 
 
 def test_a_device_without_neighbours_is_not_served_last():
@@ -199,7 +210,7 @@ def test_under_churn_both_ends_know_each_link_and_every_tree_has_a_root(seed):
         for (node, other), role in links.items():
             assert (role == "remote") == (not node.site or node.site != other.site) == (links[other, node] == role)
             assert not (node.is_whole and other.is_whole)
-            assert other.id not in node.avoided
+            assert other.id not in node.avoided or node.is_unreachable or other.is_unreachable
         for node in nodes:
             assert len(node.links) <= MAX_LINKS + 1
             ancestors = [node]
