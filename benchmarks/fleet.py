@@ -23,14 +23,23 @@ import psutil
 
 from benchmarks.delivery import ERRORS, percentile
 from benchmarks.deployment import DeploymentRig
-from benchmarks.fleet_rows import BASIC_ROWS, FLEET_ROWS, NETWORK_ROWS, REALISTIC_ROWS, ROWS, SLOW_UP_MBIT, Scenario
+from benchmarks.fleet_rows import (
+    BASIC_ROWS,
+    FLEET_ROWS,
+    NETWORK_ROWS,
+    REALISTIC_ROWS,
+    ROWS,
+    SLOW_UP_MBIT,
+    Scenario,
+    warm_up_bytes,
+)
 from benchmarks.processes import AGAINST_VARIABLE, CpuMeter
 from benchmarks.servers import PROGRAMS
 from benchmarks.thousand.lines import HUB_DELAY_MS, mixed_lines
 from benchmarks.wan_lines import connect_lines
 from broker.errors import UsageError
 from broker.lab.deployment import BROKER, HUB_PORT, POLL_SECONDS, START_SECONDS
-from broker.lab.fleet import WARM_UP_BYTES, Fleet, FleetError, FleetSubscriberReport
+from broker.lab.fleet import Fleet, FleetError, FleetSubscriberReport
 from broker.lab.sites import add_routers
 from broker.lab.wan import HUB, PUBLISHER, Firewall, Wan, address, check_requirements, spoke_hosts
 
@@ -269,7 +278,7 @@ async def _prepare(publisher: Fleet, fleets: Fleets, row: Scenario, deadline: in
     """Publish a row's warm-up, if it has one, and pause. A paced row warms up with its own load instead of a pause."""
     if not row.warm_up:
         return await asyncio.sleep(COLD_IDLE_SECONDS)
-    count, size = (round(row.rate * IDLE_SECONDS), row.size) if row.rate else (1, WARM_UP_BYTES)
+    count, size = (round(row.rate * IDLE_SECONDS), row.size) if row.rate else (1, warm_up_bytes(row.subscribers))
     await publisher.publish(TOPIC, count=count, size=size, rate=row.rate)
     if not all([await fleet.wait(count, timeout=deadline) for fleet in fleets]):
         raise FleetError(f"the warm-up did not reach every subscriber in {row}")

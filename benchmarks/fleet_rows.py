@@ -4,7 +4,17 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-__all__ = ["BASIC_ROWS", "BURST", "FLEET_ROWS", "NETWORK_ROWS", "REALISTIC_ROWS", "ROWS", "SLOW_UP_MBIT", "Scenario"]
+__all__ = [
+    "BASIC_ROWS",
+    "BURST",
+    "FLEET_ROWS",
+    "NETWORK_ROWS",
+    "REALISTIC_ROWS",
+    "ROWS",
+    "SLOW_UP_MBIT",
+    "Scenario",
+    "warm_up_bytes",
+]
 
 SLOW_UP_MBIT = 0.5
 
@@ -68,3 +78,8 @@ REALISTIC_ROWS = {
 """The rows of ``brokers``. Their subscribers have the lines of the realistic fleet, which each round draws anew."""
 FLEET_ROWS = BASIC_ROWS | NETWORK_ROWS
 ROWS = FLEET_ROWS | REALISTIC_ROWS
+
+
+def warm_up_bytes(subscribers: int, topics: int = 1) -> int:
+    """Return the size of an event on each topic that leaves a standby swarm. Its copies must add up to a burst."""
+    return max(min(8_000_000 // subscribers, 100_000) // topics, 8_000)

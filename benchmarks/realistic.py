@@ -23,6 +23,7 @@ import typer
 from benchmarks.build import check_same_build, warn_of_development_build
 from benchmarks.delivery import ERRORS, describe_errors
 from benchmarks.fleet import COLD_IDLE_SECONDS, LINGER_SECONDS, Case, Figure, median_of
+from benchmarks.fleet_rows import warm_up_bytes
 from benchmarks.processes import AGAINST_VARIABLE
 from benchmarks.realistic_draws import KINDS, Draw, draw, kind_of, least_stream_times
 from benchmarks.realistic_limits import Check, Times, Trial, check_harm, is_miss, needs_another_seed, stream_call_needed
@@ -33,7 +34,6 @@ from benchmarks.thousand.lines import HUB_DELAY_MS, Line, churn, mixed_lines, ou
 from benchmarks.thousand.lockstep import SPEED, Lockstep
 from benchmarks.thousand.measure import SYSTEMS
 from broker.errors import UsageError
-from broker.lab.fleet import WARM_UP_BYTES
 from broker.lab.namespace import Namespace
 from broker.lab.wan import check_requirements
 
@@ -88,7 +88,7 @@ async def run(
             tasks.append(group.create_task(lab.tick()))
         steps = [await lab.trickle(*row.trickle)] if row.trickle else []
         if row.warm_up:
-            await lab.broadcast(row.topics, WARM_UP_BYTES, range(row.topics))
+            await lab.broadcast(row.topics, warm_up_bytes(row.devices, row.topics), range(row.topics))
         bursts = []
         for burst in range(row.bursts if row.kilobytes else 0):
             await network.sleep(row.pause_seconds * (burst or row.warm_up))

@@ -13,11 +13,10 @@ from pathlib import Path
 
 from benchmarks.delivery import ERRORS
 from benchmarks.fleet import COLD_IDLE_SECONDS, IDLE_SECONDS, Case, Figure, Plan, check_names, median_of
-from benchmarks.fleet_rows import BURST
+from benchmarks.fleet_rows import BURST, warm_up_bytes
 from benchmarks.thousand.deployment import LockstepDeployment
 from benchmarks.thousand.lines import Line, equal_lines
 from benchmarks.thousand.lockstep import Lockstep
-from broker.lab.fleet import WARM_UP_BYTES
 from broker.lab.namespace import Namespace
 from broker.lab.wan import check_requirements
 
@@ -83,7 +82,7 @@ async def _run(
         lab = LockstepDeployment(network, cleanup, cases[0], HUB_LINE, lines)
         await lab.connect()
         await network.sleep(COLD_IDLE_SECONDS)
-        untimed = [await lab.broadcast(1, WARM_UP_BYTES)] if ROWS[cases[0].row].warm_up else []
+        untimed = [await lab.broadcast(1, warm_up_bytes(len(lines)))] if ROWS[cases[0].row].warm_up else []
         for case in cases:
             row = ROWS[case.row].scaled(scale)
             if row.warm_up:

@@ -26,7 +26,7 @@ from broker.errors import BrokerError, UsageError
 from broker.lab.deployment import Deployment
 from broker.lab.experiment_plan import Plan
 from broker.lab.experiment_result import NodeRecord, Result, count_deliveries
-from broker.lab.fleet import WARM_UP_BYTES, Fleet, FleetError
+from broker.lab.fleet import Fleet, FleetError
 from broker.lab.namespace import enter_user_namespace
 from broker.lab.quantity import BYTES
 from broker.lab.sites import add_routers
@@ -154,7 +154,7 @@ class _Run:
             await fleet.connect(self._nodes[index::processes], TOPIC, address=address_of, timeout=CONNECT_SECONDS)
 
         self._on_progress("warming up", 0)
-        await self._publisher.publish(TOPIC, size=WARM_UP_BYTES)
+        await self._publisher.publish(TOPIC)
         if not all([await fleet.wait(1, timeout=CONNECT_SECONDS) for fleet in self._fleets]):
             raise FleetError(f"the warm-up event did not reach every node within {CONNECT_SECONDS:g} s")
         await asyncio.sleep(WARM_UP_SECONDS + WARM_UP_DELAYS * plan.delay)

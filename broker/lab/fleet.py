@@ -25,8 +25,6 @@ __all__ = ["Burst", "Fleet", "FleetDelivery", "FleetError", "FleetSubscriberRepo
 
 LOG: Final = "fleet"
 LOG_TAIL_CHARS: Final = 2_000
-WARM_UP_BYTES: Final = 8_000
-"""The size of an event that puts a topic in use. A hub forms no standby swarm for up to 2 kB in a second."""
 
 
 class FleetError(BrokerError):
