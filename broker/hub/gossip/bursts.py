@@ -27,7 +27,7 @@ from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import TopicListener
 from broker.protocol.gossip import policy
 from broker.protocol.gossip.policy import Burst
-from broker.protocol.gossip.uplink import GROWTH, HEADROOM_BYTES, Ramp, StreamWatch
+from broker.protocol.gossip.uplink import GROWTH, HEADROOM_BYTES, ConnectionReading, Ramp, StreamWatch
 from broker.protocol.wire import COMPRESSED_GOSSIP, COMPRESSED_STREAMS
 
 __all__ = ["POLL_INTERVAL", "UNTHROTTLED_BYTES", "BurstChooser"]
@@ -310,7 +310,9 @@ class BurstChooser(Component, TopicListener):
         if (swarm := self._swarms.open(part.state, standby=True)) is None:
             part.streams_until = now + RETRY_INTERVAL
             return False
-        return now < swarm.opened_at + policy.LOCAL_LINK_TIME
+        # Where one address has proved to be a shop, the others probably are too. The slowest lines report last.
+        has_shops = self._peers.sites.any_shares_line(part.sample.sites)
+        return now < swarm.opened_at + (policy.FORMING_TIME if has_shops else policy.LOCAL_LINK_TIME)
 
     def _capacity(self, part: _Part, now: float) -> int:
         """Choose again for a part, and return how many of its bytes may pass."""
@@ -436,14 +438,24 @@ class BurstChooser(Component, TopicListener):
         used = float(sum(size for size, _ in queued))
         step = HEADROOM_BYTES << max(int(window / (4 * HEADROOM_BYTES * ramp.members)).bit_length() - 1, 0)
         largest = max(part.largest * part.stream_ratio for part in parts)
+        sites = self._peers.sites
+        by_site: dict[str, dict[int, ConnectionReading]] = {}
+        for peer in filter(sites.is_shared, readings):
+            by_site.setdefault(sites.of(peer), {})[peer] = readings[peer]
+        headrooms: dict[str, float] = {site: ramp.headroom(members) for site, members in by_site.items()}
         is_starved = True
         for unacknowledged, peer in queued:
+            headroom = headrooms.get(site := sites.of(peer), math.inf)
+            if headroom < HEADROOM_BYTES / 2:
+                is_starved = False
+                continue
             limit = window if unacknowledged else 2 * window  # new members must not wait for narrow lines to drain
             if used and used + max(largest, 1) > limit:
                 return
             for part in parts:
-                if size := self._lagging.send_ahead(part.state, peer, round(step / part.stream_ratio)):
+                if size := self._lagging.send_ahead(part.state, peer, round(min(step, headroom) / part.stream_ratio)):
                     used = used + size * part.stream_ratio
+                    headrooms[site] = headroom - size * part.stream_ratio
                     is_starved = False
                     break
         if is_starved and used < window / 2:

@@ -96,10 +96,15 @@ class SwarmMembership:
     def _new_overlay(self) -> Overlay:
         context = self._context
         generation = context.cluster.generation(self._topic)
-        inherited = context.cluster.is_old(generation)
-        width = context.uplink.width(self._clock.monotonic())
-        mode = self._selector.mode
-        return Overlay(context.node_id, generation, context.rng.sample, inherited=inherited, mode=mode, width=width)
+        return Overlay(
+            context.node_id,
+            generation,
+            context.rng.sample,
+            inherited=context.cluster.is_old(generation),
+            mode=self._selector.mode,
+            width=context.uplink.width(self._clock.monotonic()),
+            is_line_full=self._directory.peers.is_line_full,
+        )
 
     @property
     def active(self) -> bool:

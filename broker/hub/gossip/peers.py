@@ -44,6 +44,8 @@ MAX_REMOTE_PEERS: Final = 20_000
 """The most gossip peers that are accepted from one other hub."""
 MAX_ROUND_TRIP: Final = 1.0
 """The longest round trip, in seconds, that the hub tells from others."""
+FULL_LINE_DELAY: Final = 0.25
+"""Seconds by which a connection's round trip exceeds its shortest while its line counts as full."""
 FINAL_CLOSE_CODES: Final = (CloseCode.BANNED, CloseCode.KICKED, CloseCode.NOT_ADMITTED)
 """The close codes after which a spoke is removed immediately from the list of allowed gossip peers."""
 
@@ -155,6 +157,11 @@ class GossipPeers:
     def round_trip(self, peer: int) -> float:
         """Return a connection's shortest round trip when it was located, as at registration, before any burst."""
         return self._round_trips.get(peer, MAX_ROUND_TRIP)
+
+    def is_line_full(self, peer: int) -> bool:
+        """Return whether a connection's packets wait in a long queue."""
+        stats = self._transport.stats(peer)
+        return stats is not None and stats.rtt > self.round_trip(peer) + FULL_LINE_DELAY
 
     def on_remote_peers(self, hub: str, add: Iterable[str], remove: Iterable[str], full: bool, now: float) -> int:
         """Apply another hub's update of its gossip peers, which may gossip with this hub's too. Return how many were

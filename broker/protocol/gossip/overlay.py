@@ -6,6 +6,8 @@ Rules:
    few *contacts*, through which it joins while it has no hub.
 2. A member that has joined the current generation keeps its stream for `STREAM_OVERLAP`, so that no event in flight is
    missed. Its stream resumes as soon as it reports that it is no longer joined. On standby no stream is stopped.
+   A member whose links lead to the hub when a burst begins gets that burst by gossip, so its stream stops too. On a
+   slow line it may join much later, because the heartbeat that it needs waits in the line's queue.
 3. A member that leaves, lags or cannot link is replaced by a leaf. A parent is the one at fault if none of its children
    can link with it, or if several are late and none is not. Whoever is at fault becomes a leaf, and a later choice as a
    parent.
@@ -25,9 +27,12 @@ Rules:
    after `STALLED_TIME`. Each new place would make several spokes dial each other through the relay.
 10. A member that has reached nobody without a relay is *introduced*: it is told the relays of its next neighbours.
     Rule 9 holds only from then on.
+11. A member whose line is full keeps its place for up to `FULL_LINE_TIMEOUT`, although it misses its deadlines. The
+    handshakes of a new place would fail in the same queue, and make it longer.
 
-Invariant: a spoke whose stream is stopped receives the current generation, or received a swarm a moment ago. Every
-other spoke is served by stream. A ``peer`` is a connection; of several with one NodeId, only one has a place.
+Invariant: a spoke whose stream is stopped receives the current generation, is linked to receive it, or received a
+swarm a moment ago. Every other spoke is served by stream. A ``peer`` is a connection; of several with one NodeId, only
+one has a place.
 """
 
 from __future__ import annotations
@@ -37,7 +42,7 @@ import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from itertools import count, islice
+from itertools import count, islice, pairwise
 from typing import Any, Final, Literal, NamedTuple
 
 from broker.protocol.gossip.policy import FORMING_PATIENCE, FORMING_PAUSE, MIN_MEMBERS, MIN_SUBSCRIBERS
@@ -63,6 +68,8 @@ ANSWER_TIMEOUT: Final = 10.0
 """Seconds that a member has to answer an invitation, which may be queued behind its stream."""
 LINK_TIMEOUT: Final = 3.0
 """Seconds that a member which has its invitation gets to link with its parent and to join."""
+FULL_LINE_TIMEOUT: Final = 60.0
+"""Seconds that a member gets instead while its line is full."""
 STALLED_TIME: Final = 1.5 * LINK_TIMEOUT
 """Seconds without progress after which a new swarm that hardly anybody has joined makes no further attempts."""
 MIN_INVITATION_INTERVAL: Final = 1.0
@@ -207,6 +214,8 @@ class Member:
     contact_of: dict[Member, None] = field(default_factory=dict, repr=False)
     was_late: bool = False
     attempts: int = 0
+    excused_since: float | None = None
+    """When a full line first made it miss a deadline, unless it has met one since."""
     strikes: int = 0
     """The number of times that the member was put in reserve, which selects its backoff."""
     joined_generation: int = 0
@@ -225,12 +234,22 @@ class Overlay:
         generation: The generation to start with, from 1.
         inherited: Whether that generation was in use before, so that any NodeId may know its id.
         width: The most members, and the most large sites, that the hub feeds itself.
+        is_line_full: Returns whether the packets of a connection wait in a long queue.
     """
 
     def __init__(
-        self, hub: str, generation: int, sample: Sample, *, inherited: bool, mode: Mode, width: tuple[int, int]
+        self,
+        hub: str,
+        generation: int,
+        sample: Sample,
+        *,
+        inherited: bool,
+        mode: Mode,
+        width: tuple[int, int],
+        is_line_full: Callable[[int], bool] = lambda _peer: False,
     ) -> None:
         self._hub = hub
+        self._is_line_full = is_line_full
         self.generation = generation
         self.ending = False
         self.mode: Mode = mode
@@ -424,7 +443,9 @@ class Overlay:
         """Apply a member's report of its state in the swarm."""
         if (member := self._members.get(peer)) is None:
             return
-        if not report.joined:
+        is_still_joining = member in self._joining and not member.joined_generation
+        keeps_parent = report.parent is not None and report.parent == member.linked_parent
+        if not (report.joined or (is_still_joining and keeps_parent)):  # rule 2
             self._on_not_joined(member)
         if self.ending:
             if report.joined:
@@ -551,7 +572,7 @@ class Overlay:
         for member in () if self.ending else self._members.values():
             if mode == "standby":
                 self._resume_stream(member)
-            elif was_standby and member.joined_generation == self.generation:
+            elif was_standby and (member.joined_generation == self.generation or self._is_linked_to_hub(member)):
                 self._stop_stream(member, now)
             if not member.subscribes and member.version > 1:
                 self._on_not_joined(member)
@@ -780,6 +801,14 @@ class Overlay:
             return member.linked or bool(member.joined_generation)
         return member.linked_parent == member.place.parent
 
+    def _is_linked_to_hub(self, member: Member) -> bool:
+        """Return whether the hub feeds the swarm, and each link between it and a member has been reported."""
+        if self.mode != "hub" or not self._has_place(member) or not member.linked or len(self._entered) > 1:
+            return False
+        node = self._topology.nodes[member.node_id]
+        links = pairwise((node, *_ancestors(node)))
+        return all(self._by_node[child.id].linked_parent == parent.id for child, parent in links)
+
     def _watch(self, member: Member, deadline: float) -> None:
         """Expect a member that has a place to be attached and joined by ``deadline``, unless it has one already."""
         if member.place is None:
@@ -788,12 +817,16 @@ class Overlay:
             self._joining.add(member)
         if member not in self._joining and self._is_attached(member):
             member.attempts = 0
+            member.excused_since = None
             self._timers.cancel(self._check, member)
         elif (self._check, member) not in self._timers.due:
             self._timers.set(deadline, self._check, member)
 
     def _check(self, member: Member, now: float) -> None:
         """Act on a member that has missed its deadline."""
+        if self._is_excused(member, now):
+            self._timers.set(now + LINK_TIMEOUT, self._check, member)
+            return
         node = self._topology.nodes[member.node_id]
         parent = node.parent or self._topology.hub
         # The tree has changed since its invitation, so it has had no chance to link with this parent.
@@ -829,6 +862,14 @@ class Overlay:
             self._split_site(member, now)
         else:
             self._blame(member, now, parent.id)
+
+    def _is_excused(self, member: Member, now: float) -> bool:
+        """Return whether a full line explains that a member has missed its deadline (rule 11)."""
+        if not self._is_line_full(member.peer):
+            return False
+        if member.excused_since is None:
+            member.excused_since = now
+        return now < member.excused_since + FULL_LINE_TIMEOUT
 
     def _is_parent_unreachable(self, member: Member, parent: Node, *, is_within_site: bool) -> bool:
         """Return whether it is the parent's fault that a member has not linked with it (rule 3)."""
@@ -882,7 +923,7 @@ class Overlay:
         member.linked_parent = None
         self._timers.set(now + REJOIN_BACKOFF[member.strikes - 1], self._retry, member)
         self._blame(member, now)
-        if slow and member.stream_stopped and member.version > 1:
+        if slow and member.stream_stopped and member.joined_generation and member.version > 1:
             member.joined_generation = 0
             self._timers.cancel(self._stop_stream, member)
             self._timers.by(now + MIGRATION_TIMEOUT, self._resume_stream, member)

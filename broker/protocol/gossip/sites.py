@@ -34,6 +34,10 @@ class Sites:
     def of(self, peer: int) -> str:
         return self._of_peer.get(peer, "")
 
+    def is_shared(self, peer: int) -> bool:
+        """Return whether other connections have the same public address."""
+        return peer in self._of_peer and self._sites[self._of_peer[peer]].size > 1
+
     def add(self, peer: int, site: str) -> None:
         """Note a connection's site. The first one counts."""
         if site and peer not in self._of_peer:
@@ -64,6 +68,10 @@ class Sites:
             turns[peer] = counts[site]
             counts[site] += 1
         return sorted(turns, key=turns.__getitem__)
+
+    def any_shares_line(self, sites: Iterable[str]) -> bool:
+        """Return whether spokes at one of these sites are known to share a line."""
+        return any(self._sites[site].sharing for site in sites if site in self._sites)
 
     def typical_size(self, sites: Sequence[str]) -> int:
         """Return the median number of spokes at these sites."""

@@ -131,6 +131,7 @@ class Ramp:
         """The most that the members have had on average. If all subscribers get less, their lines are not the limit."""
         self._lowest: dict[int, tuple[int, float]] = {}
         self._served: set[int] = set()
+        self._acknowledged_before: dict[int, int] = {}
         self._is_congested = self._is_flat = False
         self._has_been_congested = False
         self._widening = 1
@@ -158,6 +159,17 @@ class Ramp:
                 affected.append(reading.lost > lost or reading.round_trip > round_trip + MIN_QUEUE)
         self._is_congested = 3 * sum(affected) >= max(len(affected), 1)
         self._has_been_congested |= self._is_congested
+
+    def headroom(self, readings: Mapping[int, ConnectionReading]) -> int:
+        """Return the bytes that may be added for members which share a line. That doubles with each round trip.
+
+        A slow line would otherwise be full just when its members must link.
+        """
+        headroom = HEADROOM_BYTES
+        for peer, reading in readings.items():
+            before = self._acknowledged_before.setdefault(peer, reading.acknowledged)
+            headroom += reading.acknowledged - before - reading.unacknowledged
+        return headroom
 
     def on_starved(self) -> None:
         """Note that the members have been sent everything, and the window has room for more."""

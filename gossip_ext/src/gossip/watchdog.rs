@@ -16,7 +16,10 @@ use crate::wire::close;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a peer may leave frames unacknowledged before it counts as dead. Programs commonly pause for 2 s.
+/// [`DEAD_PEER_ROUND_TRIPS`] are added, in which a full line can repeat a lost packet. A new handshake would only add
+/// to its load.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(3);
+const DEAD_PEER_ROUND_TRIPS: u32 = 3;
 
 /// How long a connection that has been superseded by a newer one may stay idle before it is closed.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(30);
@@ -72,10 +75,8 @@ fn check(
         return;
     };
     let (age, idle) = (now - one.opened, now - one.read.at.max(one.written.at));
-    if one
-        .unanswered_since
-        .is_some_and(|since| now - since >= DEAD_PEER_TIMEOUT)
-    {
+    let patience = DEAD_PEER_TIMEOUT + DEAD_PEER_ROUND_TRIPS * one.round_trip;
+    if (one.unanswered_since).is_some_and(|since| now - since >= patience) {
         gossip.counters.gossip_stalled.inc();
         one.close(&close::stalled(now - one.received.at));
     } else if age > DIRECT_PATH_TIMEOUT

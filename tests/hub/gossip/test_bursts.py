@@ -170,6 +170,24 @@ def test_a_fast_hub_gossips_to_a_shared_address_only_if_its_spokes_link_locally(
     assert all(100 in fleet.streamed(conn) for conn in MEMBERS) != shares_lines
 
 
+def test_once_one_address_has_proved_to_be_a_shop_a_burst_waits_longer_for_the_others():
+    fleet = Broadcast(FAST, site_size=4)
+    fleet.send_burst()
+    fleet.run(0.1)
+    fleet.join_all(MEMBERS[:4])
+    fleet.run(policy.LOCAL_LINK_TIME + 0.3)
+    fleet.join_all()
+    fleet.run(0.2)
+    assert EVENTS in fleet.gossiped()
+
+
+def test_a_measurement_leaves_the_line_of_a_slow_shop_free_for_its_links():
+    fleet = Broadcast(FAST, line=8_000, site_size=4)
+    fleet.send_burst()
+    fleet.run(0.4)
+    assert sum(len(fleet.streamed(conn)) - UNHELD for conn in MEMBERS[:4]) <= 4
+
+
 def test_shops_that_linked_too_late_for_one_burst_get_the_next_by_gossip_on_any_topic():
     fleet = Broadcast(FAST, site_size=8)
     for conn in MEMBERS:

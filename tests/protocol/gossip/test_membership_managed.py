@@ -19,6 +19,7 @@ from broker.protocol.gossip.membership import (
     LeaveSwarm,
     Membership,
     MembershipTick,
+    MessageReceived,
     NeighbourChanged,
     Resubscribe,
     SendState,
@@ -70,6 +71,23 @@ def test_a_member_that_loses_the_last_other_spoke_goes_back_to_the_stream() -> N
         SendState(1, False, 1, want=True),
         Resubscribe(),
     ]
+
+
+def test_on_standby_it_does_not_ask_again_for_what_its_stream_is_bringing() -> None:
+    machine = invited(told("standby"), "a", HUB)
+    machine.handle(NeighbourChanged("x", "a", False), 10.0)
+    assert machine.handle(MembershipTick(), 10.0 + ISOLATION_TIMEOUT) == [SendState(1, False, 1, want=True)]
+    assert Resubscribe() not in invited(told("standby"), "a").handle(told("standby", reserve=True), 1.0)
+
+
+@pytest.mark.parametrize(("mode", "joins"), [("hub", True), ("gossip", False)])
+def test_an_event_replaces_the_heartbeat_only_if_it_must_have_come_from_the_hub(mode: Mode, joins: bool) -> None:
+    machine = Membership(lambda: 0.0)
+    machine.handle(HubUp(), 0.0)
+    machine.handle(Invited("x", 1, ("a",), (HUB,), mode, False, Place(1, "a", (), ()), 1.0), 0.0)
+    machine.handle(NeighbourChanged("x", "a", True), 0.0)
+    machine.handle(MessageReceived("x"), 0.1)
+    assert machine.joined == joins
 
 
 def test_a_spoke_in_reserve_subscribes_again_leaves_and_waits_to_be_invited() -> None:

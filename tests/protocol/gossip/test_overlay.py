@@ -9,6 +9,7 @@ from broker.protocol.gossip.overlay import (
     ANSWER_TIMEOUT,
     CLAIM_PAUSE,
     DISCONNECT_GRACE,
+    FULL_LINE_TIMEOUT,
     INVITATIONS_PER_TURN,
     LINK_TIMEOUT,
     MIGRATION_TIMEOUT,
@@ -34,7 +35,16 @@ class Swarm:
     """An overlay on a clock, with a record of its effects. The connection N has the NodeId "N"."""
 
     def __init__(self, count=0, *, mode="hub", inherited=False, join=True, **member):
-        self.one = Overlay(HUB, 1, Random(1).sample, inherited=inherited, mode=mode, width=(3, 8))
+        self.full_lines = set()
+        self.one = Overlay(
+            HUB,
+            1,
+            Random(1).sample,
+            inherited=inherited,
+            mode=mode,
+            width=(3, 8),
+            is_line_full=self.full_lines.__contains__,
+        )
         self.now, self.finished = 0.0, False
         self.invites, self.last, self.places, self.allowed = [], {}, {}, {}
         self.stopped, self.entered, self.dismissed = set(), set(), []
@@ -636,3 +646,48 @@ def play(rng):
     swarm.run(MIGRATION_TIMEOUT)
     assert swarm.stopped <= set(one.joined())
     assert swarm.finished == one.ending
+
+
+# -- slow lines
+
+
+def waiting_for_heartbeats(*, is_parent_linked):
+    """Return a standby swarm in which the last member and its parent have not joined, and these two."""
+    swarm = Swarm(12, mode="standby", join=False)
+    swarm.run(0.2)
+    child = 11
+    parent = int(swarm.places[child].parent)
+    swarm.join(*(peer for peer in range(12) if peer not in (child, parent)))
+    swarm.report(parent, linked=True, parent=HUB if is_parent_linked else None)
+    swarm.report(child, linked=True, parent=str(parent))
+    return swarm, parent, child
+
+
+@pytest.mark.parametrize("is_parent_linked", [False, True])
+def test_a_burst_is_not_streamed_to_a_member_whose_links_lead_to_the_hub(is_parent_linked):
+    swarm, parent, child = waiting_for_heartbeats(is_parent_linked=is_parent_linked)
+    swarm.one.set_mode("hub", swarm.now)
+    swarm.run(0.1)
+    assert (parent in swarm.stopped) == (child in swarm.stopped) == is_parent_linked
+
+
+def test_such_a_member_gets_its_stream_back_when_it_loses_its_parent_or_never_joins():
+    swarm, parent, child = waiting_for_heartbeats(is_parent_linked=True)
+    swarm.one.set_mode("hub", swarm.now)
+    swarm.report(child, linked=True, parent=str(parent), want=True)
+    assert child in swarm.stopped
+    swarm.report(child, linked=True)
+    assert child not in swarm.stopped
+    swarm.run(4 * LINK_TIMEOUT)
+    assert parent not in swarm.stopped
+
+
+def test_a_member_whose_line_is_full_keeps_its_place_for_a_limited_time():
+    swarm = Swarm(12)
+    swarm.full_lines.add(slow := 11)
+    place = swarm.places[slow]
+    swarm.report(slow, True, linked=True)
+    swarm.run(FULL_LINE_TIMEOUT)
+    assert swarm.places[slow] == place
+    swarm.run(2 * LINK_TIMEOUT)
+    assert swarm.places.get(slow) != place
