@@ -503,9 +503,9 @@ class Hub:
         if not cluster.restored:
             await self._wait_for_cluster_history()
         self._raise_if_failed()  # the router hears of no failure while the hub joins a cluster
-        router.watch.start()
-        router.admission.log_warnings()
         self.ticket = self._make_ticket(None).encode()
+        router.watch.start()  # a hub without a ticket would raise the alert NotReady
+        router.admission.log_warnings()
         await self._ticket_writer.write_first(self.ticket)
 
     async def _start_task(self, work: Coroutine[Any, Any, None], name: str) -> None:
