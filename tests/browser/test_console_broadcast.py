@@ -10,7 +10,7 @@ import orjson
 from playwright.async_api import expect
 
 from broker.lab.wan import spoke_hosts
-from broker.protocol.gossip.topology import Node, Topology
+from broker.protocol.gossip.topology import Node, Topology, Width
 from broker.protocol.reports.message import REPORTS
 from scripts.console_fleet import broadcast, emulated_hub, start_devices, wait_for_swarm
 from tests.browser.crowd import CROWDED, crowd
@@ -180,7 +180,7 @@ async def test_a_thousand_subscribers_stay_in_place_and_only_changes_are_sent(pa
 
 
 async def test_a_tree_of_a_thousand_has_no_overlap_and_few_move_when_a_parent_leaves(page, site):
-    topology = Topology("hub", (3, 50), Random(1).sample, lambda _: True)
+    topology = Topology("hub", Width(3, 50), Random(1).sample, lambda _: True)
     for at in range(1_000):
         topology.add(Node(f"n{at}", f"n{at}" if at < 500 else f"site{at % 70}"))
     sites = {node.id: node.site for node in topology.nodes.values()}

@@ -292,8 +292,7 @@ class BurstChooser(Component, TopicListener):
         if burst.is_faster_by_gossip(bandwidth):
             # Shared lines call for gossip with any uplink, but the uplink decides how many of them the hub feeds.
             is_for_shared_lines = burst.is_faster_by_gossip(math.inf)
-            feeds_all_sites = burst.subscribers <= burst.sharing * uplink.width(now)[1]
-            if uplink.is_known(now) or (is_for_shared_lines and feeds_all_sites):
+            if uplink.is_known(now) or (is_for_shared_lines and policy.feeds_all_sites(bandwidth, burst.subscribers)):
                 return "gossip"
             if self._measured is None:
                 return "measure" if self._may_measure(part, now) else "gossip"

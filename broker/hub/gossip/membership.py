@@ -102,7 +102,7 @@ class SwarmMembership:
             context.rng.sample,
             inherited=context.cluster.is_old(generation),
             mode=self._selector.mode,
-            width=context.uplink.width(self._clock.monotonic()),
+            width=context.uplink.width(len(context.subscriptions.match(self._topic)), self._clock.monotonic()),
             is_line_full=self._directory.peers.is_line_full,
         )
 
@@ -338,7 +338,7 @@ class SwarmMembership:
 
     def set_width(self, now: float) -> None:
         """Let the hub feed as many members as its uplink now allows."""
-        self.overlay.set_width(self._context.uplink.width(now))
+        self.overlay.set_width(self._context.uplink.width(len(self.overlay), now))
         self.apply(now)
 
     def repair_sources(self, key: Key) -> tuple[int | None, list[int], list[int]]:

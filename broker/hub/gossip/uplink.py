@@ -9,7 +9,8 @@ from broker.config import TopicsConfig
 from broker.hub.gossip.directory import GossipDirectory
 from broker.hub.topics.state import TopicState
 from broker.protocol.gossip.failures import FailedMoves
-from broker.protocol.gossip.policy import ASSUMED_UPLINK, DISTANT_RTT, MIN_SUBSCRIBERS, hub_children, hub_sites
+from broker.protocol.gossip.policy import ASSUMED_UPLINK, DISTANT_RTT, MIN_SUBSCRIBERS, hub_width
+from broker.protocol.gossip.topology import Width
 from broker.protocol.gossip.uplink import ConnectionReading, Uplink
 from broker.transport import Stats, Transport
 
@@ -67,9 +68,9 @@ class HubUplink(Uplink):
         """Return the bandwidth for a log line, such as "at least 9.0 Mbit/s"."""
         return f"{self.source(now).replace('_', ' ')} {self.bandwidth(now) * 8e-6:.1f} Mbit/s"
 
-    def width(self, now: float) -> tuple[int, int]:
-        """Return how many members and how many large sites the hub can feed in a swarm."""
-        return hub_children(self.bandwidth(now)), hub_sites(self.hoped_for(now))
+    def width(self, subscribers: int, now: float) -> Width:
+        """Return whom the hub can feed in a swarm."""
+        return hub_width(self.bandwidth(now), self.hoped_for(now), subscribers)
 
     def has_failed(self, topic: str, now: float) -> bool:
         """Return whether gossip has recently not helped a topic."""

@@ -47,7 +47,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from broker.protocol.gossip.policy import FORMING_PATIENCE, FORMING_PAUSE, MIN_MEMBERS, MIN_SUBSCRIBERS
 from broker.protocol.gossip.progress import Lagging
-from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, Node, Sample, Topology
+from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, Node, Sample, Topology, Width
 from broker.protocol.messages import Mode, Place, SwarmStateMessage
 
 __all__ = ["DISCONNECT_GRACE", "Action", "AllowPeers", "Effect", "Invite", "Location", "Member", "Overlay"]
@@ -233,7 +233,6 @@ class Overlay:
         hub: This hub's NodeId.
         generation: The generation to start with, from 1.
         inherited: Whether that generation was in use before, so that any NodeId may know its id.
-        width: The most members, and the most large sites, that the hub feeds itself.
         is_line_full: Returns whether the packets of a connection wait in a long queue.
     """
 
@@ -245,7 +244,7 @@ class Overlay:
         *,
         inherited: bool,
         mode: Mode,
-        width: tuple[int, int],
+        width: Width,
         is_line_full: Callable[[int], bool] = lambda _peer: False,
     ) -> None:
         self._hub = hub
@@ -580,7 +579,7 @@ class Overlay:
         self._effects.append(Action("relink"))
         self.invite_all(now)
 
-    def set_width(self, width: tuple[int, int]) -> None:
+    def set_width(self, width: Width) -> None:
         """Change how many members and large sites the hub feeds itself."""
         self._topology.set_width(width)
 

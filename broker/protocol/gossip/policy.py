@@ -8,9 +8,9 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
-from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN
+from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, Width
 
-__all__ = ["Burst", "hub_children", "hub_sites"]
+__all__ = ["Burst", "feeds_all_sites", "hub_children", "hub_width"]
 
 # -- which topics may use gossip
 
@@ -49,7 +49,7 @@ MEASUREMENT_LIFETIME: Final = 3_600.0
 CHILD_BANDWIDTH: Final = 1_000_000
 """The uplink that the hub needs for each member that it feeds, beyond `HUB_CHILDREN`."""
 SITE_BANDWIDTH: Final = 250_000
-"""The uplink that the hub needs for each site with several members that it feeds."""
+"""The uplink that the hub needs for each large site that it feeds."""
 MAX_HUB_LINKS: Final = 256
 """The most members, and the most sites, that the hub feeds in one swarm."""
 
@@ -115,9 +115,17 @@ def hub_children(uplink: float) -> int:
     return max(int(min(uplink / CHILD_BANDWIDTH, MAX_HUB_LINKS)), HUB_CHILDREN)
 
 
-def hub_sites(uplink: float) -> int:
-    """Return the number of large sites that a hub with this uplink feeds itself."""
-    return max(int(min(uplink / SITE_BANDWIDTH, MAX_HUB_LINKS)), HUB_CHILDREN)
+def feeds_all_sites(uplink: float, subscribers: int) -> bool:
+    """Return whether a hub with this uplink feeds every site, because its streams would beat a slow member's uplink."""
+    return uplink > subscribers * MIN_RATE
+
+
+def hub_width(proven: float, hoped_for: float, subscribers: int) -> Width:
+    """Return whom a hub feeds itself, given what its uplink has carried and what it may well carry."""
+    if feeds_all_sites(proven, subscribers):
+        return Width(hub_children(proven), MAX_HUB_LINKS, site_size=2)
+    sites = max(int(min(hoped_for / SITE_BANDWIDTH, MAX_HUB_LINKS)), HUB_CHILDREN)
+    return Width(hub_children(proven), sites)
 
 
 class Burst(NamedTuple):

@@ -22,18 +22,18 @@ from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from broker.protocol.messages import Place
 
-__all__ = ["CHILDREN", "HUB_CHILDREN", "LARGE_SITE", "Node", "Sample", "Topology"]
+__all__ = ["CHILDREN", "HUB_CHILDREN", "LARGE_SITE", "Node", "Sample", "Topology", "Width"]
 
 HUB_CHILDREN: Final = 3
 """The fewest members that the hub feeds, besides one for each large site. Each costs its uplink a copy."""
 CHILDREN: Final = 3
 """The most children of a member, and the most that all members of a site have at other sites."""
-LARGE_SITE: Final = 2
-"""The number of members from which the hub feeds a site itself. Its line may have too narrow an uplink for others."""
+LARGE_SITE: Final = 4
+"""The number of members from which a site is large, unless the hub's `Width` is ample for smaller ones too."""
 PENALTY_LEVELS: Final = 3
 """The levels that a possible parent counts as deeper for each rank, and for sharing its line. A strict preference would
 arrange a minority of good members in one long path."""
@@ -45,6 +45,14 @@ MAX_SKIPPED_STRANGERS: Final = 64
 Sample = Callable[[Sequence[Any], int], list[Any]]
 """A function like ``random.sample``."""
 _Key = tuple[int, int, int, str]
+
+
+class Width(NamedTuple):
+    """The most lone members and the most large sites that the hub feeds itself, and the size of a large site."""
+
+    children: int
+    sites: int
+    site_size: int = LARGE_SITE
 
 
 @dataclass(slots=True, eq=False)
@@ -83,15 +91,14 @@ class Topology:
     """The assigned links of one gossip swarm. ``changed`` collects the NodeIds whose places may have changed.
 
     Args:
-        width: The most members, and the most large sites, that the hub feeds itself.
         is_linked: Returns whether a member has shown that it can link with other spokes.
     """
 
-    def __init__(self, hub: str, width: tuple[int, int], sample: Sample, is_linked: Callable[[str], bool]) -> None:
+    def __init__(self, hub: str, width: Width, sample: Sample, is_linked: Callable[[str], bool]) -> None:
         self.hub = Node(hub, "")
         self._sample = sample
         self._is_linked = is_linked
-        self._max_children, self._max_sites = width
+        self._max_children, self._max_sites, self._large_site = width
         self.nodes: dict[str, Node] = {}
         self.changed: dict[str, None] = {}
         self._sites = {"": _Site(0)}
@@ -151,14 +158,18 @@ class Topology:
         if not is_served and self._is_large(node) and self._hub_has_room(node) and avoid is None:
             self._move(gateway, self.hub)
 
-    def set_width(self, width: tuple[int, int]) -> None:
+    def set_width(self, width: Width) -> None:
         """Let the hub feed more or fewer members, if its uplink has proved very different."""
-        if self._max_children / 2 < width[0] < 2 * self._max_children:
+        before = Width(self._max_children, self._max_sites, self._large_site)
+        if all(old / 2 < new < 2 * old for old, new in zip(before, width, strict=True)):
             return
-        self._max_children, self._max_sites = width
+        self._max_children, self._max_sites, self._large_site = width
         alone = [child for child in self.hub.children if not self._is_large(child)]
-        for node in alone[self._max_children :]:
+        large = [child for child in self.hub.children if self._is_large(child) and not child.changes_ports]
+        surplus = alone[self._max_children :] + large[self._max_sites :]
+        for node in surplus:  # all first, so that none becomes the parent of another before it has its own
             self._move(node, None)
+        for node in surplus:
             self._attach(node)
         below = deque(self.hub.children)
         while below:
@@ -276,7 +287,8 @@ class Topology:
 
     def _is_large(self, node: Node) -> bool:
         """Return whether a member's site is one for the hub to feed: a large one, unless lone members can do that."""
-        return self._sites[node.site].size >= LARGE_SITE and (node.changes_ports or 2 * self._alone <= len(self.nodes))
+        is_large = self._sites[node.site].size >= self._large_site
+        return is_large and (node.changes_ports or 2 * self._alone <= len(self.nodes))
 
     def _hub_has_room(self, node: Node) -> bool:
         is_large = self._is_large(node)

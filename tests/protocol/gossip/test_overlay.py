@@ -26,6 +26,7 @@ from broker.protocol.gossip.overlay import (
 )
 from broker.protocol.gossip.policy import FORMING_PAUSE
 from broker.protocol.gossip.progress import Lagging
+from broker.protocol.gossip.topology import Width
 from broker.protocol.messages import SwarmStateMessage
 
 HUB = "hub"
@@ -42,7 +43,7 @@ class Swarm:
             Random(1).sample,
             inherited=inherited,
             mode=mode,
-            width=(3, 8),
+            width=Width(3, 8),
             is_line_full=self.full_lines.__contains__,
         )
         self.now, self.finished = 0.0, False

@@ -5,14 +5,15 @@ from random import Random
 
 import pytest
 
-from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, LARGE_SITE, Node, Topology
+from broker.protocol.gossip.policy import hub_width
+from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, LARGE_SITE, Node, Topology, Width
 from broker.protocol.messages import Place
 
 HUB = "hub"
 
 
 def build(sites, max_sites=8, is_linked=lambda _: True):
-    topology = Topology(HUB, (HUB_CHILDREN, max_sites), Random(1).sample, is_linked)
+    topology = Topology(HUB, Width(HUB_CHILDREN, max_sites), Random(1).sample, is_linked)
     for number, site in enumerate(sites):
         topology.add(Node(f"n{number}", f"s{site}"))
     return topology
@@ -65,9 +66,22 @@ def test_the_hub_feeds_each_large_site_once_in_whichever_order_devices_come(shop
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_no_small_shop_uploads_to_another_while_the_hub_has_room(size):
-    topology = build([*range(8)] * size)
-    assert {node.parent.site for node in topology.nodes.values() if node.parent.site != node.site} == {""}
+def test_the_hub_feeds_small_shops_only_while_its_uplink_is_ample(size):
+    shops = 40
+    topology = build([*range(shops)] * size)
+    for uplink, fed_by_hub in (100 * 125_000, shops), (10 * 125_000, HUB_CHILDREN):
+        topology.set_width(hub_width(uplink, uplink, shops * size))
+        assert_sound(topology)
+        assert len(topology.hub.children) == fed_by_hub
+        assert set(copies_down(topology).values()) == {1}
+
+
+def test_a_hub_that_proves_narrow_leaves_most_large_sites_to_its_members():
+    topology = build([*range(40)] * LARGE_SITE, max_sites=50)
+    assert len(topology.hub.children) == 40
+    topology.set_width(Width(HUB_CHILDREN, 5))
+    assert_sound(topology)
+    assert len(topology.hub.children) == 5
 
 
 def test_the_hub_can_take_over_every_late_site_whatever_its_width():
@@ -122,7 +136,7 @@ def test_among_many_lone_members_the_hub_feeds_only_a_site_that_is_hard_to_reach
 def test_the_tree_follows_the_width_of_the_hubs_uplink():
     topology = build(range(100))
     for children, levels in ((25, 3), (HUB_CHILDREN, 6)):
-        topology.set_width((children, 8))
+        topology.set_width(Width(children, 8))
         assert_sound(topology)
         assert len(topology.hub.children) == children
         assert depth(topology) <= levels
