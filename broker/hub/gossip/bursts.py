@@ -281,7 +281,8 @@ class BurstChooser(Component, TopicListener):
     def _choose(self, part: _Part, burst: Burst, now: float) -> _Choice:
         uplink = self._uplink
         is_distant = part.sample.is_distant
-        bandwidth = uplink.bandwidth(now)
+        # An uplink that cannot be measured counts as ample until streams fill it.
+        bandwidth = uplink.bandwidth(now) if part.sample.can_measure_uplink or uplink.is_known(now) else math.inf
         if part.choice == "gossip":
             return "gossip"
         if now < part.streams_until or not (is_distant or uplink.is_full(now)):  # nearby, streams are cheap to try

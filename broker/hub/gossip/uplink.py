@@ -11,7 +11,7 @@ from broker.hub.topics.state import TopicState
 from broker.protocol.gossip.failures import FailedMoves
 from broker.protocol.gossip.policy import ASSUMED_UPLINK, DISTANT_RTT, MIN_SUBSCRIBERS, hub_width
 from broker.protocol.gossip.topology import Width
-from broker.protocol.gossip.uplink import ConnectionReading, Uplink
+from broker.protocol.gossip.uplink import FIRST_MEMBERS, ConnectionReading, Uplink
 from broker.transport import Stats, Transport
 
 __all__ = ["HubUplink", "Sample"]
@@ -29,6 +29,12 @@ class Sample(NamedTuple):
     sites: tuple[str, ...] = ("",)
     site_size: int = 1
     """The number of spokes behind a typical subscriber's public address. They may or may not share a line."""
+
+    @property
+    def can_measure_uplink(self) -> bool:
+        """Whether the subscribers have enough public addresses. Behind one or two, a limit may well be theirs."""
+        unknown = self.sites.count("")
+        return len(set(self.sites) - {""}) + unknown >= FIRST_MEMBERS
 
 
 class HubUplink(Uplink):

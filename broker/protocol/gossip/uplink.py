@@ -16,7 +16,7 @@ from typing import Final, Literal, NamedTuple
 
 from broker.protocol.gossip.policy import MEASUREMENT_LIFETIME, MIN_UPLINK
 
-__all__ = ["GROWTH", "HEADROOM_BYTES", "ConnectionReading", "Ramp", "StreamWatch", "Uplink"]
+__all__ = ["FIRST_MEMBERS", "GROWTH", "HEADROOM_BYTES", "ConnectionReading", "Ramp", "StreamWatch", "Uplink"]
 
 HEADROOM_BYTES: Final = 16_384
 """Bytes that the hub may queue for a subscriber beyond what its connection is known to carry: about QUIC's initial
