@@ -3,7 +3,8 @@
 import pytest
 
 from benchmarks.delivery import describe_errors
-from benchmarks.realistic import ROWS, run
+from benchmarks.realistic import ROWS, Row, run
+from benchmarks.realistic_rows import branches
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 
@@ -33,6 +34,25 @@ async def test_a_trickle_costs_a_mobile_device_about_as_much_as_by_stream(tmp_pa
 @pytest.mark.extended
 async def test_a_file_does_not_crawl_through_branches_behind_one_address(tmp_path):
     assert (await measure("branches", "ours", tmp_path))["p50"] <= 6
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("event_bytes", [4_000, 100_000])
+async def test_a_first_burst_does_not_crawl_through_branches_behind_one_address(tmp_path, event_bytes):
+    row = ROWS["branches"]._replace(
+        devices=20, groups=[branches(20, 16, 0.5, 300)], payload="text", kilobytes=500, event_bytes=event_bytes
+    )
+    (figure,) = await run(row, "ours", SEED, tmp_path)
+    assert describe_errors(figure) == ""
+    assert figure["most_uploaded"] < 250_000  # a parent would upload at least one copy
+
+
+@pytest.mark.extended
+async def test_the_invitations_of_many_swarms_do_not_keep_a_slow_hub_busy(tmp_path):
+    row = Row(146, hub_mbit=5, kilobytes=300, event_bytes=1_000, topics=12, tick_ms=8)
+    (figure,) = await run(row, "ours", SEED, tmp_path)
+    assert describe_errors(figure) == ""
+    assert figure["hub_bytes"] < 30e6  # streams need 39 MB
 
 
 @pytest.mark.extended

@@ -230,6 +230,7 @@ class SwarmMembership:
             **({"mode": self.overlay.mode, "reserve": invite.reserve} if version > 1 else {}),
             **({"place": invite.place and vars(invite.place), "patience": invite.patience} if version > 2 else {}),
         }
+        self._directory.peers.on_invitation(invite.peer)
         for frame in split_message("topic.swarm", detail, context.sessions.max_frame_bytes, cut=("bootstrap",)):
             context.sessions.queue(invite.peer, frame)
 

@@ -93,6 +93,8 @@ class GossipPeers:
         self._located: set[str] = set()
         """The NodeIds that had a direct path from another machine when they were last located."""
         self._introduced: set[int] = set()
+        self._invited_after: dict[int, int] = {}
+        """By connection, the total of acknowledged bytes at which its last invitation has its turn."""
         self._remote_contacts: dict[str, dict[str, Any]] = {}
         self._expires_at: dict[str, float] = {}
         """The times at which disconnected spokes are removed, earliest first."""
@@ -158,10 +160,18 @@ class GossipPeers:
         """Return a connection's shortest round trip when it was located, as at registration, before any burst."""
         return self._round_trips.get(peer, MAX_ROUND_TRIP)
 
+    def on_invitation(self, peer: int) -> None:
+        """Note what a connection has to deliver ahead of an invitation."""
+        if (stats := self._transport.stats(peer)) is not None:
+            self._invited_after[peer] = stats.acknowledged_bytes + stats.unacknowledged_bytes
+
     def is_line_full(self, peer: int) -> bool:
-        """Return whether a connection's packets wait in a long queue."""
-        stats = self._transport.stats(peer)
-        return stats is not None and stats.rtt > self.round_trip(peer) + FULL_LINE_DELAY
+        """Return whether a connection's packets wait in a long queue, or its last invitation still waits at the hub."""
+        if (stats := self._transport.stats(peer)) is None:
+            return False
+        is_behind = stats.acknowledged_bytes < self._invited_after.get(peer, 0)
+        is_invitation_queued = is_behind and stats.unacknowledged_bytes > 0  # the estimate ignores compression
+        return is_invitation_queued or stats.rtt > self.round_trip(peer) + FULL_LINE_DELAY
 
     def on_remote_peers(self, hub: str, add: Iterable[str], remove: Iterable[str], full: bool, now: float) -> int:
         """Apply another hub's update of its gossip peers, which may gossip with this hub's too. Return how many were
@@ -272,6 +282,7 @@ class GossipPeers:
             return
         self._round_trips.pop(session.peer, None)
         self._introduced.discard(session.peer)
+        self._invited_after.pop(session.peer, None)
         self.sites.remove(session.peer)
         if session.peer in self._lists:
             self._unlist(session.peer, list(self._lists[session.peer].node_ids))

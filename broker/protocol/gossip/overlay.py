@@ -28,7 +28,8 @@ Rules:
 10. A member that has reached nobody without a relay is *introduced*: it is told the relays of its next neighbours.
     Rule 9 holds only from then on.
 11. A member whose line is full keeps its place for up to `FULL_LINE_TIMEOUT`, although it misses its deadlines. The
-    handshakes of a new place would fail in the same queue, and make it longer.
+    handshakes of a new place would fail in the same queue, and make it longer. So would further invitations, for which
+    it asks in vain. The full line may be the hub's own.
 
 Invariant: a spoke whose stream is stopped receives the current generation, is linked to receive it, or received a
 swarm a moment ago. Every other spoke is served by stream. A ``peer`` is a connection; of several with one NodeId, only
@@ -233,7 +234,7 @@ class Overlay:
         hub: This hub's NodeId.
         generation: The generation to start with, from 1.
         inherited: Whether that generation was in use before, so that any NodeId may know its id.
-        is_line_full: Returns whether the packets of a connection wait in a long queue.
+        is_line_full: Returns whether the packets or the last invitation of a connection wait in a long queue.
     """
 
     def __init__(
@@ -454,7 +455,8 @@ class Overlay:
             return
         is_current = report.generation == self.generation
         may_ask = member.version > 1 or not self._in_reserve(member)  # a legacy spoke cannot be told to wait
-        needs_invitation = report.want or (report.joined and not is_current)
+        is_request = report.want and not self._is_line_full(peer)  # rule 11; the member will ask again
+        needs_invitation = is_request or (report.joined and not is_current)
         if may_ask and needs_invitation:
             self._timers.by(max(member.invited_at + MIN_INVITATION_INTERVAL, now), self._reinvite, member)
         if self._in_reserve(member):

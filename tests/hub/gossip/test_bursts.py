@@ -162,12 +162,23 @@ def test_narrow_lines_behind_a_fast_hub_stay_on_streams():
 def test_a_fast_hub_gossips_to_a_shared_address_only_if_its_spokes_link_locally(topics, report, shares_lines):
     fleet = Broadcast(FAST, site_size=8, topics=topics)
     fleet.send_burst(events=100)
-    fleet.run(0.1)
+    fleet.run(0.2)
     if report is not None:
         fleet.join_all(**report)
     fleet.run(0.7)
     assert (100 in fleet.gossiped()) == shares_lines
     assert all(100 in fleet.streamed(conn) for conn in MEMBERS) != shares_lines
+
+
+def test_a_slow_hub_learns_from_its_streams_if_its_subscribers_have_one_address():
+    fleet = Broadcast(SLOW, site_size=100)
+    fleet.send_burst()
+    fleet.run(0.5)
+    assert fleet.uplink[0] == "at_least"
+    fleet.join_all(parent_ms=80)
+    fleet.run(1.5)
+    assert fleet.uplink == ("measured", pytest.approx(SLOW, rel=0.2))
+    assert EVENTS in fleet.gossiped()
 
 
 def test_once_one_address_has_proved_to_be_a_shop_a_burst_waits_longer_for_the_others():

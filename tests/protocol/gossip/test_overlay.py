@@ -692,3 +692,16 @@ def test_a_member_whose_line_is_full_keeps_its_place_for_a_limited_time():
     assert swarm.places[slow] == place
     swarm.run(2 * LINK_TIMEOUT)
     assert swarm.places.get(slow) != place
+
+
+def test_a_member_whose_line_is_full_asks_in_vain_for_another_invitation():
+    swarm = Swarm(12)
+    swarm.full_lines.add(slow := 11)
+    swarm.invites.clear()
+    swarm.report(slow, want=True)
+    swarm.run(LINK_TIMEOUT / 2)
+    assert swarm.invites == []
+    swarm.full_lines.clear()
+    swarm.report(slow, want=True)
+    swarm.run(LINK_TIMEOUT / 4)
+    assert swarm.invites[0].peer == slow
