@@ -17,6 +17,11 @@ pub const SEND_BUFFER_BYTES: usize = 1024 * 1024;
 /// shares, and keeps a connection going behind other traffic's queue.
 const MIN_WINDOW: usize = 16 * 1024;
 
+/// That part shrinks to what the connection carries in this time, but not below [`STARVED_WINDOW`]. On a small share of
+/// a slow line, it would otherwise delay a call until that times out.
+const LONGEST_WAIT: Duration = Duration::from_secs(2);
+const STARVED_WINDOW: usize = 4 * 1024;
+
 /// More than twice QUIC's initial congestion window. Both double with each round trip, so QUIC's is the tighter one.
 const INITIAL_WINDOW: usize = 32 * 1024;
 
@@ -175,7 +180,7 @@ impl SendWindow {
     /// Returns the size of the next piece of a chunk with `bytes` left. No piece is too small to be tracked, unless the
     /// whole chunk is.
     pub fn piece(&self, bytes: usize) -> usize {
-        let piece = (self.limit / 8).min(MAX_PIECE_BYTES);
+        let piece = (self.limit / 8).clamp(MIN_TRACKED_BYTES, MAX_PIECE_BYTES);
         if bytes < piece + MIN_TRACKED_BYTES {
             bytes
         } else {
@@ -227,8 +232,12 @@ impl SendWindow {
         self.acknowledged = chunk.end;
         let base = self.base.map_or(Duration::ZERO, |(_, rtt)| rtt);
         let (delay, target) = (now.saturating_sub(chunk.written_at), 2 * base + QUEUE_DELAY);
-        let carried = chunk.flight as u128 * target.as_micros() / delay.as_micros().max(1);
-        let fitting = MIN_WINDOW + carried.min(MAX_WINDOW as u128) as usize;
+        let carried_in = |time: Duration| {
+            let bytes = chunk.flight as u128 * time.as_micros() / delay.as_micros().max(1);
+            bytes.min(MAX_WINDOW as u128) as usize
+        };
+        let fitting =
+            carried_in(LONGEST_WAIT).clamp(STARVED_WINDOW, MIN_WINDOW) + carried_in(target);
         self.limit = if fitting >= self.limit {
             // A shaper lets a first burst through at any speed, so only twice the proven amount is trusted.
             fitting.min(2 * chunk.flight).clamp(self.limit, MAX_WINDOW)

@@ -123,6 +123,15 @@ fn an_overload_fills_a_slow_link_and_keeps_its_queue_short() {
 }
 
 #[test]
+fn a_call_does_not_wait_for_long_on_a_small_share_of_a_slow_link() {
+    let mut link = Link::new(SLOW / 16.0, ms(100));
+    link.offer(2 * MEGABYTE, 60_000, 30);
+    let (queue, used) = link.offer(0, 1, 30);
+    assert!(queue < ms(4_000), "{queue:?}");
+    assert!(used > 0.99, "{used}");
+}
+
+#[test]
 fn light_traffic_does_not_widen_the_window_for_a_later_backlog() {
     for bytes in [200, 4_000] {
         let mut link = Link::new(SLOW, ms(100));
