@@ -4,7 +4,7 @@ import pytest
 
 from benchmarks.delivery import describe_errors
 from benchmarks.realistic import ROWS, Row, run
-from benchmarks.realistic_rows import branches
+from benchmarks.realistic_rows import branches, shops
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 
@@ -53,6 +53,16 @@ async def test_the_invitations_of_many_swarms_do_not_keep_a_slow_hub_busy(tmp_pa
     (figure,) = await run(row, "ours", SEED, tmp_path)
     assert describe_errors(figure) == ""
     assert figure["hub_bytes"] < 30e6  # streams need 39 MB
+
+
+@pytest.mark.extended
+async def test_the_children_of_a_site_leave_a_slow_downlink_to_their_root(tmp_path):
+    groups = [shops(1, 8, 0.4, 0.4, 1_500)]
+    row = ROWS["branches"]._replace(devices=25, groups=groups, kilobytes=2_000, event_bytes=2_000_000)
+    (figure,) = await run(row, "ours", 271_918, tmp_path)
+    assert describe_errors(figure) == ""
+    assert figure["failed_calls"] == 0
+    assert figure["seconds"] < 75  # one copy needs 42 s
 
 
 @pytest.mark.extended

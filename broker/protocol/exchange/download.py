@@ -6,7 +6,7 @@ import math
 from typing import Final, NamedTuple, Protocol
 
 from broker.protocol.exchange.bitmaps import all_below, bits_of, first_missing, first_run
-from broker.protocol.exchange.congestion import DownloadWindow
+from broker.protocol.exchange.congestion import MIN_AHEAD, DownloadWindow
 from broker.protocol.exchange.messages import HASH_BYTES, SPAN, STARVED_AFTER, TICK, Need, Role, bad_packet
 from broker.protocol.exchange.peer import Peer, Turn
 
@@ -14,6 +14,12 @@ SHUN_TIME: Final = 4.0
 """Seconds for which a receiver takes nothing from a neighbour whose run was overdue."""
 MIN_PARENT_RATE: Final = 10
 """The pieces a second below which a parent is slow."""
+FULL_LINE_DELAY: Final = 0.1
+"""Seconds for which a packet from the hub has waited in queues if the receiver's line is full."""
+FULL_LINE_TIME: Final = 10.0
+"""Seconds for which the line then counts as full, and for which a child on it waits for its parent's next piece."""
+QUICK_FETCH: Final = 0.5
+"""Seconds within which a run from the hub arrives, unless the line is slow."""
 
 
 class WrongPiece(Exception):
@@ -61,6 +67,8 @@ class Downloader:
         self._supplied_at = now
         self._parent_kept_up_until = now
         """The time up to which the parent has kept `MIN_PARENT_RATE`."""
+        self._line_full_at = -math.inf
+        self._fetched_quickly_at = -math.inf
 
     @property
     def covered(self) -> int:
@@ -84,6 +92,22 @@ class Downloader:
         skipped = max(self.start - first, 0)
         self._hashes += hashes[skipped * HASH_BYTES : (end - first) * HASH_BYTES]
         self._known = end
+
+    def on_hub_packet(self, queue_delay: float, now: float) -> None:
+        is_own_queue = now < self._fetched_quickly_at + 2 * QUICK_FETCH  # that of a download on a good line
+        if queue_delay > FULL_LINE_DELAY and not is_own_queue:
+            self._line_full_at = now
+
+    def waits_for_parent(self, roles: list[Role], now: float, *, is_linked: bool) -> bool:
+        """Return whether a child declines the hub's offers. ``is_linked`` is whether its parent is connected.
+
+        The two share a line. If that is full, the child's pieces delay its parent's, and so starve its siblings too.
+        """
+        if self._count <= MIN_AHEAD:  # so small a file arrives before a parent is linked
+            return False
+        if self.need(roles, now) == Need.NONE:  # the hub may not have heard of that yet
+            return True
+        return is_linked and now < min(self._line_full_at, self._supplied_at) + FULL_LINE_TIME
 
     def take(self, peer: Peer, choices: tuple[range, ...], now: float) -> range | None:
         """Return the pieces of an offer that the receiver expects from now on."""
@@ -120,6 +144,8 @@ class Downloader:
             self._add(run)
             self._sink.write(new)
             self._window.on_arrived(peer, turn, len(new), now)
+        if turn and peer.role == "hub" and now < turn.at + QUICK_FETCH:
+            self._fetched_quickly_at = now
         if new and peer.role in ("remote", "parent"):
             self._supplied_at = now
             self._parent_kept_up_until = min(self._parent_kept_up_until + len(new) / MIN_PARENT_RATE, now)

@@ -187,7 +187,7 @@ class ReceiverExchange(Exchange):
 
     def _handle(self, peer: Peer, packet: Packet, now: float) -> None:
         if packet.kind == Kind.OFFER:
-            run = self._downloader.take(peer, packet.runs, now)
+            run = None if self._waits_for_parent(peer, packet, now) else self._downloader.take(peer, packet.runs, now)
             self._send(peer, Kind.TAKE, (run,) if run else (), now)
         elif packet.kind == Kind.DATA:
             self._on_data(peer, packet, now)
@@ -195,6 +195,13 @@ class ReceiverExchange(Exchange):
             self._downloader.on_hashes(packet.start, packet.body)
         else:
             super()._handle(peer, packet, now)
+
+    def _waits_for_parent(self, peer: Peer, offer: Packet, now: float) -> bool:
+        if peer.role != "hub":
+            return False
+        self._downloader.on_hub_packet(peer.queue_delay_of(offer, now), now)
+        is_linked = any(other.role == "parent" for other in self.peers)
+        return self._downloader.waits_for_parent(self.roles, now, is_linked=is_linked)
 
     def _on_data(self, peer: Peer, packet: Packet, now: float) -> None:
         run = self._downloader.on_data(peer, packet.start, packet.body, now)

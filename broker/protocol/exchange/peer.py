@@ -128,6 +128,10 @@ class Peer:
         self._least_out = min(self._least_out, delay)
         return delay - min(self._least_out, self.round_trip - self._least_back)
 
+    def queue_delay_of(self, packet: Packet, now: float) -> float:
+        """Return how much longer than the quickest a packet from the peer has taken."""
+        return now - packet.clock - self._least_back
+
     def run_length(self, now: float) -> float:
         """Return the pieces in a run that suits the peer's line."""
         return min(self._speed_at(now) * RUN_SECONDS, self.max_run)
