@@ -113,7 +113,6 @@ async def test_auto_goes_back_to_streams_when_the_subscribers_cannot_forward_fas
     lab.wan.configure(HUB, up_mbit=30)
     lab.wan.configure(hosts, down_mbit=8, up_mbit=0.5)
     publisher, fleet = await start(lab, hosts)
-    await until_metric(lab, "broker_swarm_neighbours")
     burst = await publisher.publish(TOPIC, count=4, size=900_000)
     await assert_all_have(fleet, burst.numbers)
     assert (await lab.metrics("broker_carrier_failed"))["broker_carrier_failed_moves_total"] == 1
@@ -126,7 +125,6 @@ async def test_auto_stays_on_a_slow_swarm_when_the_hubs_uplink_is_slower_still(l
     lab.wan.configure(HUB, up_mbit=10)
     lab.wan.configure(hosts, up_mbit=3)
     publisher, fleet = await start(lab, hosts)
-    await until_metric(lab, "broker_swarm_neighbours")
     meter = lab.wan.meter()
     burst = await publisher.publish(TOPIC, count=100, size=20_000)
     await assert_all_have(fleet, burst.numbers)
