@@ -29,7 +29,8 @@ Rules:
     Rule 9 holds only from then on.
 11. A member whose line is full keeps its place for up to `FULL_LINE_TIMEOUT`, although it misses its deadlines. The
     handshakes of a new place would fail in the same queue, and make it longer. So would further invitations, for which
-    it asks in vain. The full line may be the hub's own.
+    it asks in vain. The full line may be the hub's own. A member that dials through a relay and has never linked gets
+    no such time, because the relay may share that line.
 
 Invariant: a spoke whose stream is stopped receives the current generation, is linked to receive it, or received a
 swarm a moment ago. Every other spoke is served by stream. A ``peer`` is a connection; of several with one NodeId, only
@@ -206,6 +207,7 @@ class Member:
     has_linked_at_site: bool = False
     """Whether the member has ever linked with a parent or a child behind its own public address."""
     has_reported: bool = False
+    was_introduced: bool = False
     is_stranger: bool = False
     """Whether the member counts as alone, because it could not link with the others behind its address."""
     linked_parent: str | None = None
@@ -839,6 +841,7 @@ class Overlay:
         needs_introduction = member.lacks_relays and not member.has_linked  # rule 10
         if needs_introduction:
             member.lacks_relays = False
+            member.was_introduced = True
             self._act("introduce", member)
         is_founder = member in self._founders
         fails_like_most = reaches_nobody and is_founder and self._is_nearly_empty and not needs_introduction
@@ -866,7 +869,8 @@ class Overlay:
 
     def _is_excused(self, member: Member, now: float) -> bool:
         """Return whether a full line explains that a member has missed its deadline (rule 11)."""
-        if not self._is_line_full(member.peer):
+        dials_by_relay = (member.was_introduced or member.site is None) and not member.has_linked
+        if dials_by_relay or not self._is_line_full(member.peer):
             return False
         if member.excused_since is None:
             member.excused_since = now

@@ -705,3 +705,15 @@ def test_a_member_whose_line_is_full_asks_in_vain_for_another_invitation():
     swarm.report(slow, want=True)
     swarm.run(LINK_TIMEOUT / 4)
     assert swarm.invites[0].peer == slow
+
+
+@pytest.mark.parametrize(("site", "is_excused"), [("", True), (None, False)], ids=["direct", "relayed"])
+def test_a_full_line_does_not_excuse_a_member_that_dials_through_a_relay_and_has_never_linked(site, is_excused):
+    swarm = Swarm(11)
+    swarm.admit(slow := 11, site=site)
+    swarm.full_lines.add(slow)
+    swarm.run(0.1)
+    place = swarm.places[slow]
+    swarm.report(slow)
+    swarm.run(1.5 * LINK_TIMEOUT)
+    assert (swarm.places.get(slow) == place) == is_excused
