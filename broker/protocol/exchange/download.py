@@ -15,7 +15,7 @@ SHUN_TIME: Final = 4.0
 MIN_PARENT_RATE: Final = 10
 """The pieces a second below which a parent is slow."""
 FULL_LINE_DELAY: Final = 0.1
-"""Seconds for which a packet from the hub has waited in queues if the receiver's line is full."""
+"""Seconds for which an offer of the hub has waited in queues if the receiver's line is full."""
 FULL_LINE_TIME: Final = 10.0
 """Seconds for which the line then counts as full, and for which a child on it waits for its parent's next piece."""
 QUICK_FETCH: Final = 0.5
@@ -93,7 +93,8 @@ class Downloader:
         self._hashes += hashes[skipped * HASH_BYTES : (end - first) * HASH_BYTES]
         self._known = end
 
-    def on_hub_packet(self, queue_delay: float, now: float) -> None:
+    def on_hub_offer(self, queue_delay: float, now: float) -> None:
+        """Note how long an offer of the hub has waited in queues, which shows whether the line is full."""
         is_own_queue = now < self._fetched_quickly_at + 2 * QUICK_FETCH  # that of a download on a good line
         if queue_delay > FULL_LINE_DELAY and not is_own_queue:
             self._line_full_at = now

@@ -199,7 +199,7 @@ class ReceiverExchange(Exchange):
     def _waits_for_parent(self, peer: Peer, offer: Packet, now: float) -> bool:
         if peer.role != "hub":
             return False
-        self._downloader.on_hub_packet(peer.queue_delay_of(offer, now), now)
+        self._downloader.on_hub_offer(peer.queue_delay_of(offer, now), now)
         is_linked = any(other.role == "parent" for other in self.peers)
         return self._downloader.waits_for_parent(self.roles, now, is_linked=is_linked)
 
