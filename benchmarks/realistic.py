@@ -92,6 +92,10 @@ async def run(
         bursts = []
         for burst in range(row.bursts if row.kilobytes else 0):
             await network.sleep(row.pause_seconds * (burst or row.warm_up))
+            if burst and row.quiet_seconds:
+                await network.hurry(row.quiet_seconds)
+            if burst and row.restarts:
+                await lab.restart()
             idle = await lab.idle(row.idle_seconds) if row.idle_seconds else {}
             if row.churn:
                 tasks.append(group.create_task(lab.interrupt(churn(row.devices, row.churn, seed))))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from benchmarks.fleet_rows import REALISTIC_ROWS
 from benchmarks.thousand.lines import (
     Group,
     Line,
@@ -84,11 +85,17 @@ class Row(NamedTuple):
     """So many devices lose their network in the first seconds of a burst, and as many new ones connect."""
     tick_ms: int = 4
     """The clock's step. A longer one is cheaper, but a round trip in a LAN takes two steps."""
+    is_steady: bool = False
+    """Whether the devices stay online, although their lines are drawn from ``network``."""
+    quiet_seconds: float = 0
+    """A further pause before each later burst, through which the clock hurries."""
+    restarts: bool = False
+    """Whether the hub restarts before each later burst."""
 
     @property
     def has_outages(self) -> bool:
         """Whether devices go offline at random. With a relay they cannot, because the emulator never drops TCP."""
-        return not (self.lines or self.groups or self.has_relay)
+        return not (self.is_steady or self.lines or self.groups or self.has_relay)
 
     def draw_lines(self, seed: int) -> list[Line]:
         if self.lines:
@@ -114,6 +121,12 @@ class Row(NamedTuple):
             parts.append(f"{self.churn} devices come and go")
         if self.warm_up:
             parts.append("in use")
+        if self.is_steady:
+            parts.append("no outages")
+        if self.quiet_seconds:
+            parts.append(f"{self.quiet_seconds:g} quiet seconds between bursts")
+        if self.restarts:
+            parts.append("a restart between bursts")
         if self.network != "mixed":
             parts.append(self.network)
         if self.earlier_outages:
@@ -137,10 +150,26 @@ def branches(number: int, down: float, up: float, queue: float) -> Group:
     return Group(number, Line(down, up, 0, queue, nat=Nat.KEEPS_PORT, carrier=1, is_branch=True))
 
 
+def _like_brokers(name: str) -> Row:
+    """Return the fleet and the payload of a row that ``brokers`` runs in real time, with two later bursts."""
+    real = REALISTIC_ROWS[name]
+    kilobytes = real.events * real.size // 1_000
+    return Row(real.subscribers, real.hub_mbit, kilobytes, real.size, bursts=3, is_steady=True)
+
+
 WITH_CALLS = Row(hub_mbit=1_000, has_calls=True, tick_ms=8)
+SLOW_HUB = _like_brokers("slow-hub")
+STEADY_HUNDRED = Row(is_steady=True)
+QUIET_SECONDS = 660
+"""A minute longer than the hub keeps a standby swarm."""
 
 ROWS = {
+    "slow-hub": SLOW_HUB,
+    "slow-hub-quiet": SLOW_HUB._replace(bursts=2, quiet_seconds=QUIET_SECONDS),
+    "slow-hub-restart": SLOW_HUB._replace(bursts=2, restarts=True),
+    "fast-hub": _like_brokers("fast-hub"),
     "hundred": Row(),
+    "hundred-no-outages": STEADY_HUNDRED,
     "six-hundred": Row(600),
     "six-hundred-in-use": Row(600, warm_up=True),
     "one-topic": Row(40),

@@ -177,6 +177,7 @@ class LockstepDeployment:
             "most_uploaded": round(max(self._traffic_since(uploaded, "sent").values())),
             "copies_down": round(used["subscriber_bytes"] / payload, 2),
             **changes,
+            "neighbours_before": counts["neighbours"],
             "disconnects": _totals(await collect(self._online_since(-math.inf), reset=False))["disconnects"],
             **count_errors(reports, burst.numbers),
         }

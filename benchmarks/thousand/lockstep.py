@@ -27,6 +27,8 @@ FIRST_ROUTER = HOSTS // 2
 TICK_NANOSECONDS = 2_000_000
 SPEED = 4
 """How many times faster than the real clock the shared one may run."""
+IDLE_SPEED = 40
+"""The same while nothing is published, so that disks and helper threads have little to keep up with."""
 POLL_SECONDS = 0.02
 STALL_SECONDS = 120
 """Real seconds without a tick after which a run is given up."""
@@ -138,6 +140,15 @@ class Lockstep:
         until = self.now + seconds
         while self.now < until:  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
+
+    async def hurry(self, seconds: float) -> None:
+        """Sleep through an idle time quickly. The steps keep their length, so round trips and timers are as usual."""
+        usual = self._shared.speed
+        self._shared.speed = IDLE_SPEED
+        try:
+            await self.sleep(seconds)
+        finally:
+            self._shared.speed = usual
 
     async def watch(self) -> None:
         """Raise FleetError once a process ends or hangs, because that stops the clock and every deadline on it."""
