@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import ast
+import asyncio
 import re
 import sys
 import threading
+from base64 import b64encode
+from contextlib import AsyncExitStack
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -16,7 +20,8 @@ from broker.hub.component import Component
 from tests.clock import ManualClock
 from tests.fuzz.endpoint import FakeEndpoint
 from tests.fuzz.hub import router_on
-from tests.rig import until
+from tests.hub.gossip.rig import has_all_reports, treat_as_distant
+from tests.rig import a_hub, details, spokes, take, until
 
 pytestmark = pytest.mark.lint
 
@@ -107,9 +112,16 @@ def test_only_fault_injection_patches_anything():
     assert {name for name in patching if not name.startswith("test_")} == {"mutations.py", "old_faults.py"}
 
 
-async def test_a_durable_event_takes_the_steps_of_the_architecture_page(tmp_path):
+def steps_under(heading):
+    """Return the functions in the table of one section of the architecture page."""
     page = (ROOT / "docs/internals/architecture.md").read_text()
-    steps, taken = re.findall(r"^\| \d+ \| `([\w.]+)` \|", page, re.MULTILINE), []
+    section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    return re.findall(r"^\| \d+ \| `([^`]+)` \|", section, re.MULTILINE)
+
+
+async def test_a_durable_event_takes_the_steps_of_the_architecture_page(tmp_path):
+    steps = steps_under("The path of a durable event")
+    taken = []
     assert len(steps) > 10
 
     def trace(frame, event, _argument):
@@ -129,6 +141,46 @@ async def test_a_durable_event_takes_the_steps_of_the_architecture_page(tmp_path
     finally:
         sys.setprofile(None)
         threading.setprofile(None)
+
+
+async def test_a_gossiped_event_takes_the_steps_of_the_architecture_page(monkeypatch):
+    steps = steps_under("The path of an event by gossip")
+    taken = []
+    assert len(steps) > 10
+
+    def trace(frame, event, _argument):
+        # Only first calls count, because the throttle polls and every member takes the last steps.
+        name = frame.f_code.co_qualname
+        if event == "call" and name in steps and name not in taken:
+            taken.append(name)
+
+    # Twelve copies of an event that hardly compresses would take this uplink 18 s, so `auto` chooses gossip.
+    treat_as_distant(monkeypatch)
+    burst = b64encode(Random(0).randbytes(75_000)).decode()
+    names = [f"member {number}" for number in range(12)]
+    async with (
+        a_hub(topics={"uplink_bytes": 50_000}) as hub,
+        spokes(hub.ticket, "publisher", *names) as (publisher, *members),
+        AsyncExitStack() as stack,
+    ):
+        subscriptions = [await stack.enter_async_context(member.subscribe("news")) for member in members]
+        for subscription in subscriptions:
+            await subscription.settle()
+        sys.setprofile(trace)
+        try:
+            await publisher.publish("news", burst)
+            for subscription in subscriptions:
+                assert details(await take(subscription, 1)) == [burst]
+            await until(lambda: has_all_reports(hub, "news"))
+        finally:
+            sys.setprofile(None)
+        assert taken == steps
+
+        # The steps in Rust: the publisher stayed outside the swarm, and a member passed the event on.
+        assert publisher.gossip_counts()["swarms"] == 0
+        counts = [member.gossip_counts() for member in members]
+        assert any(one.get("events_in") == 1 and one["sent_bytes"] > len(burst) / 2 for one in counts)
+        await asyncio.gather(*(member.close() for member in members))  # one by one, they take seconds to leave
 
 
 def test_the_architecture_names_each_folder():

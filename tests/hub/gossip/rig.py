@@ -18,6 +18,7 @@ from broker import _gossip_ext as ext
 from broker.config import GossipConfig
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.gossip.swarms import SwarmManager
+from broker.hub.gossip.uplink import HubUplink
 from broker.hub.topics.lagging import LaggingSubscribers
 from broker.protocol.gossip import overlay, progress
 from broker.protocol.gossip.membership import GossipRequested
@@ -272,6 +273,17 @@ def tolerate_lag(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep members that report no progress in their places. The hub would move them to streams within seconds."""
     for name in ("LATE_DELAY", "MAX_LAG", "MAX_SILENCE"):
         monkeypatch.setattr(progress, name, 3_600.0)
+
+
+def treat_as_distant(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make hubs take spokes on loopback for distant ones. A burst to a hub's own machine always goes by stream."""
+    monkeypatch.setattr(HubUplink, "_is_remote", lambda _self, _stats: True)
+    monkeypatch.setattr("broker.hub.gossip.uplink.DISTANT_RTT", 0.0)
+
+
+def has_all_reports(hub: Hub, topic: str) -> bool:
+    """Return whether a swarm's members have reported every event that the hub has sent into it."""
+    return hub.router.swarms.by_topic[topic].membership.progress.idle
 
 
 def event_rates_after_one_second(swarms: SwarmManager) -> dict[str, float]:
