@@ -25,19 +25,20 @@ from benchmarks.delivery import ERRORS, describe_errors
 from benchmarks.fleet import COLD_IDLE_SECONDS, LINGER_SECONDS, Case, Figure, median_of
 from benchmarks.fleet_rows import warm_up_bytes
 from benchmarks.processes import AGAINST_VARIABLE
-from benchmarks.realistic_draws import KINDS, Draw, draw, kind_of, least_stream_times
+from benchmarks.realistic_bound import physical_bound
+from benchmarks.realistic_draws import KINDS, LEAST_RATIOS, Draw, draw, kind_of, least_stream_times
 from benchmarks.realistic_limits import Check, Times, Trial, check_harm, is_miss, needs_another_seed, stream_call_needed
 from benchmarks.realistic_rows import ROWS, Row
 from benchmarks.table import Table
-from benchmarks.thousand.deployment import DEADLINE_SECONDS, LockstepDeployment
-from benchmarks.thousand.lines import HUB_DELAY_MS, Line, churn, mixed_lines, outages
+from benchmarks.thousand.deployment import DEADLINE_SECONDS, PUBLISHER_LINE, LockstepDeployment
+from benchmarks.thousand.lines import churn, mixed_lines, outages
 from benchmarks.thousand.lockstep import SPEED, Lockstep
 from benchmarks.thousand.measure import SYSTEMS
 from broker.errors import UsageError
 from broker.lab.namespace import Namespace
 from broker.lab.wan import check_requirements
 
-__all__ = ["ROWS", "Row", "run"]
+__all__ = ["ROWS", "Row", "bound_of", "run"]
 
 FAST_TICK_MS = 8
 FAST_SPEED = 8
@@ -53,6 +54,8 @@ CHURN_SECONDS = 3
 FEED_AFTER_SECONDS = 15
 """The time after a burst from which a feed is measured."""
 FEED_SECONDS = 8
+HEADER_FACTOR = 1.04
+"""The least bytes on a line for each byte of content: IP, UDP and QUIC add about 60 to a packet of 1,500."""
 HARM_COLUMNS = {
     "slowest_call": "Slowest call, s",
     "failed_calls": "Failed calls, all runs",
@@ -77,9 +80,8 @@ async def run(
         network = Lockstep(namespace, row.tick_ms * 1_000_000, FAST_SPEED if row.tick_ms >= FAST_TICK_MS else SPEED)
         tasks = [group.create_task(network.watch())]
         case = Case(row.payload, row.devices, system)
-        hub = Line(0, row.hub_mbit, HUB_DELAY_MS)
         lab = LockstepDeployment(
-            network, cleanup, case, hub, row.draw_lines(seed), has_relay=row.has_relay, has_calls=row.has_calls
+            network, cleanup, case, row.hub_line, row.draw_lines(seed), has_relay=row.has_relay, has_calls=row.has_calls
         )
         await _prepare(lab, network, row)
         if row.has_outages:
@@ -101,7 +103,8 @@ async def run(
                 tasks.append(group.create_task(lab.interrupt(churn(row.devices, row.churn, seed))))
                 tasks.append(group.create_task(lab.admit(mixed_lines(row.churn, seed), CHURN_SECONDS)))
             topics = _topics_of_events(row)
-            bursts.append(await lab.broadcast(len(topics), row.event_bytes, topics, deadline, slow_call) | idle)
+            figure = await lab.broadcast(len(topics), row.event_bytes, topics, deadline, slow_call)
+            bursts.append(figure | idle | {"bound": round(bound_of(row, seed), 3)})
         if row.feed:
             steps.append(await lab.feed(*row.feed, FEED_AFTER_SECONDS - LINGER_SECONDS, FEED_SECONDS))
         if row.has_calls:
@@ -113,6 +116,13 @@ async def run(
         for task in tasks:
             task.cancel()
     return [_merge(burst, steps) for burst in bursts or [{}]]
+
+
+def bound_of(row: Row, seed: int) -> float:
+    """Return the physical bound on the time from the start of a row's burst until the last device has it."""
+    size = row.kilobytes * 1_000 * LEAST_RATIOS[row.payload] * HEADER_FACTOR
+    to_hub = (PUBLISHER_LINE.delay + row.hub_line.delay) / 1_000
+    return to_hub + physical_bound(size, [row.hub_line], row.draw_lines(seed))
 
 
 async def _prepare(lab: LockstepDeployment, network: Lockstep, row: Row) -> None:
@@ -217,8 +227,8 @@ class _Runs:
             for burst, turns in enumerate(zip(*runs, strict=True), 1):
                 harm_cells = (_format_harm(turns, key) for key in harms)
                 rows.append([name, system, str(burst), *_burst_cells(turns), *harm_cells])
-        columns = ["Row", "System", "Burst", "Median, s", "p90, s", "Last, s", "Hub MB", "Most uploaded, MB"]
-        columns += ["Disconnects, worst run", *(HARM_COLUMNS[key] for key in harms)]
+        columns = ["Row", "System", "Burst", "Median, s", "p90, s", "Last, s", "Bound, s", "Hub MB"]
+        columns += ["Most uploaded, MB", "Disconnects, worst run", *(HARM_COLUMNS[key] for key in harms)]
         return Table(f"Medians of the seeds {', '.join(map(str, seeds))}", columns, rows)
 
     async def table_of_draws(self, system: str, seeds: Sequence[int]) -> Table:
@@ -230,10 +240,11 @@ class _Runs:
 
 def _burst_cells(turns: Sequence[Figure]) -> list[str]:
     if "p50" not in turns[0]:
-        return [""] * 6
+        return [""] * 7
     times = (_format(median_of(turns, key)) for key in ("p50", "p90", "seconds"))
     sizes = (f"{median_of(turns, key) / 1e6:.1f}" for key in ("hub_bytes", "most_uploaded"))
-    return [*times, *sizes, str(max(one["disconnects"] for one in turns))]
+    bound = f"{median_of(turns, 'bound'):.2f}"
+    return [*times, bound, *sizes, str(max(one["disconnects"] for one in turns))]
 
 
 def _format_harm(turns: Sequence[Figure], key: str) -> str:

@@ -12,7 +12,7 @@ from benchmarks.realistic_rows import Feed, Row, Trickle, branches, homes, shops
 from benchmarks.thousand.lines import MOBILE, Group, Nat
 from broker.lab.wan import BYTES_PER_MBIT
 
-__all__ = ["KINDS", "Draw", "Limit", "Times", "Trial", "draw", "kind_of", "least_stream_times"]
+__all__ = ["KINDS", "LEAST_RATIOS", "Draw", "Limit", "Times", "Trial", "draw", "kind_of", "least_stream_times"]
 
 SHARES = {"p50": 0.5, "p90": 0.9}
 LEAST_RATIOS = {"text": 0.75, "file": 1, "json": 0}

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from benchmarks.fleet_rows import REALISTIC_ROWS
 from benchmarks.thousand.lines import (
+    HUB_DELAY_MS,
     Group,
     Line,
     Nat,
@@ -96,6 +97,10 @@ class Row(NamedTuple):
     def has_outages(self) -> bool:
         """Whether devices go offline at random. With a relay they cannot, because the emulator never drops TCP."""
         return not (self.is_steady or self.lines or self.groups or self.has_relay)
+
+    @property
+    def hub_line(self) -> Line:
+        return Line(0, self.hub_mbit, HUB_DELAY_MS)
 
     def draw_lines(self, seed: int) -> list[Line]:
         if self.lines:

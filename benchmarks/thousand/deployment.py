@@ -23,7 +23,7 @@ from broker.lab.deployment import BROKER, HUB_PORT, SPOKE_WORKER
 from broker.lab.fleet import Burst, Fleet, FleetError, FleetSubscriberReport
 from broker.lab.wan import BYTES_PER_MBIT, FIRST_SPOKE, HUB, PUBLISHER, RELAY
 
-__all__ = ["LockstepDeployment"]
+__all__ = ["DEADLINE_SECONDS", "PUBLISHER_LINE", "LockstepDeployment"]
 
 HUB_SLOT, PUBLISHER_SLOT, TICKER_SLOT, RELAY_SLOT, BACK_END_SLOT, FIRST_FLEET_SLOT = range(6)
 TICKER = 4
