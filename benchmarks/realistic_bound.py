@@ -17,11 +17,14 @@ def physical_bound(size: float, hubs: Sequence[Line], lines: Sequence[Line]) -> 
     A rate of 0 is unlimited.
     """
     source = hubs[0]
-    leaving = _seconds(size, source.up)
-    slowest_line = max(max(leaving, _seconds(size * _copies(line), line.down)) + _delay(source, line) for line in lines)
+    leaving = _seconds(size, source.up, [source])
+    slowest_line = max(
+        max(leaving, _seconds(size * _copies(line), line.down, [line])) + _delay(source, line) for line in lines
+    )
     # Whatever enters a line has left another, so all uplinks together must send every copy.
-    uplinks = sum(line.up or math.inf for line in (*hubs, *lines))
-    all_copies = _seconds(size * sum(map(_copies, lines)), uplinks)
+    senders = [*hubs, *lines]
+    uplinks = sum(line.up or math.inf for line in senders)
+    all_copies = _seconds(size * sum(map(_copies, lines)), uplinks, senders)
     return max(slowest_line, all_copies)
 
 
@@ -30,8 +33,10 @@ def _copies(line: Line) -> int:
     return line.devices if line.is_isolated else 1
 
 
-def _seconds(size: float, mbit: float) -> float:
-    return size / (mbit * BYTES_PER_MBIT) if mbit else 0
+def _seconds(size: float, mbit: float, lines: Sequence[Line]) -> float:
+    """Return the time for ``size`` bytes at a rate. What fits into the token buckets of the lines takes none."""
+    beyond_buckets = max(size - sum(line.bucket.kilobytes for line in lines) * 1_000, 0)
+    return beyond_buckets / (mbit * BYTES_PER_MBIT) if mbit else 0
 
 
 def _delay(one: Line, other: Line) -> float:

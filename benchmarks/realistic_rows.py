@@ -11,11 +11,13 @@ from benchmarks.thousand.lines import (
     Group,
     Line,
     Nat,
+    bucket_lines,
     carrier_lines,
     equal_lines,
     grouped_lines,
     isolated_lines,
     mixed_lines,
+    posing_lines,
 )
 
 __all__ = ["NETWORKS", "ROWS", "Feed", "Row", "Trickle", "branches", "homes", "shops"]
@@ -24,6 +26,8 @@ NETWORKS: dict[str, Callable[[int, int], list[Line]]] = {
     "mixed": mixed_lines,
     "carrier-grade NAT": carrier_lines,
     "isolated": isolated_lines,
+    "token buckets": bucket_lines,
+    "slow lines that pose as fast": posing_lines,
 }
 
 
@@ -172,9 +176,12 @@ ROWS = {
     "slow-hub": SLOW_HUB,
     "slow-hub-quiet": SLOW_HUB._replace(bursts=2, quiet_seconds=QUIET_SECONDS),
     "slow-hub-restart": SLOW_HUB._replace(bursts=2, restarts=True),
+    "slow-hub-buckets": SLOW_HUB._replace(network="token buckets"),
+    "slow-hub-posers": SLOW_HUB._replace(network="slow lines that pose as fast"),
     "fast-hub": _like_brokers("fast-hub"),
     "hundred": Row(),
     "hundred-no-outages": STEADY_HUNDRED,
+    "hundred-buckets": STEADY_HUNDRED._replace(network="token buckets"),
     "six-hundred": Row(600),
     "six-hundred-in-use": Row(600, warm_up=True),
     "one-topic": Row(40),

@@ -14,9 +14,11 @@ __all__ = [
     "HUB_DELAY_MS",
     "MOBILE",
     "OUTAGE_SECONDS",
+    "Bucket",
     "Group",
     "Line",
     "Nat",
+    "bucket_lines",
     "carrier_lines",
     "churn",
     "equal_lines",
@@ -24,6 +26,7 @@ __all__ = [
     "isolated_lines",
     "mixed_lines",
     "outages",
+    "posing_lines",
 ]
 
 T = TypeVar("T")
@@ -36,6 +39,14 @@ class Nat(IntEnum):
     KEEPS_PORT = 1
     CHANGES_PORT = 2
     SYMMETRIC = 3
+
+
+class Bucket(NamedTuple):
+    """A token bucket in each direction: an idle line passes so many kB at its peak rates, which are in Mbit/s."""
+
+    kilobytes: float = 0
+    peak_down: float = 0
+    peak_up: float = 0
 
 
 class Line(NamedTuple):
@@ -54,6 +65,8 @@ class Line(NamedTuple):
     """For a single device behind carrier-grade NAT, the number of the public address that it shares, from 1."""
     is_branch: bool = False
     """Whether that address is a company's, whose branches reach each other over their lines, as with MPLS or a VPN."""
+    bucket: Bucket = Bucket()
+    """Only the emulated clock's network has this too."""
 
 
 class Group(NamedTuple):
@@ -73,18 +86,24 @@ class Group(NamedTuple):
         return f"{owners} on {line.down:g}/{line.up:g} Mbit/s with a queue of {line.queue:g} ms"
 
 
+CABLE = Line(150, 15, 8, 150)
+ADSL = Line(10, 1, 16, 600)
 MOBILE = Line(25, 6, 22, 400)
 TECHNOLOGIES = {
     Line(300, 100, 4, 30): 30,  # fibre
-    Line(150, 15, 8, 150): 27,  # cable
+    CABLE: 27,
     Line(40, 8, 12, 200): 15,  # VDSL
-    Line(10, 1, 16, 600): 8,  # ADSL
+    ADSL: 8,
     MOBILE: 20,
 }
 """The typical lines, each with its share in per cent, like the next three tables."""
 LOSSES = {0.0: 75, 0.002: 17, 0.007: 5, 0.012: 2, 0.02: 1}
 MOBILE_ROUTERS = {Nat.CHANGES_PORT: 60, Nat.SYMMETRIC: 40}
 FIXED_ROUTERS = {Nat.KEEPS_PORT: 85, Nat.NONE: 10, Nat.SYMMETRIC: 5}
+BUCKETS = {CABLE: Bucket(40, 1_000, 100), MOBILE: Bucket(30, 150, 50)}
+POSER_BUCKET = Bucket(64, 1_000, 1_000)
+POSER_DELAY_MS = 2
+"""Less than that of any other mixed line, just as a poser's peak rates are higher than any other's."""
 CARRIER_ADDRESSES = 3
 OFFICE = Line(300, 100, 4, 30, nat=Nat.KEEPS_PORT, is_isolated=True)
 HUB_DELAY_MS = 2
@@ -106,6 +125,24 @@ def equal_lines(devices: int, down: float, up: float) -> list[Line]:
 
 def mixed_lines(devices: int, seed: int, in_sites: float = SHARE_IN_SITES) -> list[Line]:
     """Draw a fleet's lines. With an odd seed, a line's delay says nothing about its speed."""
+    return [line for _, line in _draw_mix(devices, seed, in_sites)]
+
+
+def bucket_lines(devices: int, seed: int) -> list[Line]:
+    """Draw the same lines as `mixed_lines`, and give the cable and mobile ones a token bucket."""
+    return [line._replace(bucket=BUCKETS.get(typical, Bucket())) for typical, line in _draw_mix(devices, seed)]
+
+
+def posing_lines(devices: int, seed: int) -> list[Line]:
+    """Draw the same lines as `mixed_lines`, but let the slowest seem the nearest, and the fastest to a short probe."""
+    return [
+        line._replace(delay=POSER_DELAY_MS, loss=0, bucket=POSER_BUCKET) if typical is ADSL else line
+        for typical, line in _draw_mix(devices, seed)
+    ]
+
+
+def _draw_mix(devices: int, seed: int, in_sites: float = SHARE_IN_SITES) -> list[tuple[Line, Line]]:
+    """Return each line's key in `TECHNOLOGIES`, and the line."""
     rng, sizes = random.Random(seed), list[int]()
     while sum(sizes) + SITE_SIZES[0] <= in_sites * devices:
         sizes.append(rng.randint(*SITE_SIZES))
@@ -119,7 +156,7 @@ def mixed_lines(devices: int, seed: int, in_sites: float = SHARE_IN_SITES) -> li
         nat = (mobile if line is MOBILE else fixed).pop()
         nat = Nat.KEEPS_PORT if size > 1 and nat is Nat.NONE else nat
         lines.append(_vary(line._replace(delay=delay, loss=loss, nat=nat, devices=size), rng))
-    return lines
+    return list(zip(typical, lines, strict=True))
 
 
 def carrier_lines(devices: int, seed: int) -> list[Line]:

@@ -41,7 +41,7 @@ class Host(ctypes.Structure):
     _fields_ = (
         *((name, ctypes.c_int64) for name in ("delay", "up", "down", "queue", "loss", "nat", "router")),
         *((name, ctypes.c_int64) for name in ("offline", "sent", "received", "isolated", "carrier")),
-        *((name, ctypes.c_int64) for name in ("tcp_sent", "tcp_received")),
+        *((name, ctypes.c_int64) for name in ("tcp_sent", "tcp_received", "bucket", "peak_up", "peak_down")),
     )
 
 
@@ -98,13 +98,18 @@ class Lockstep:
         devices = range(first, first + line.devices)
         rates = line.up * BYTES_PER_MBIT, line.down * BYTES_PER_MBIT
         settings = line.delay * 1e6, *rates, line.queue * 1e6, line.loss * 1e6
+        bucket = {
+            "bucket": round(line.bucket.kilobytes * 1_000),
+            "peak_up": round(line.bucket.peak_up * BYTES_PER_MBIT),
+            "peak_down": round(line.bucket.peak_down * BYTES_PER_MBIT),
+        }
         if line.carrier:
             router = HOSTS - line.carrier
             self.hosts[router] = Host(nat=line.nat, isolated=not line.is_branch, carrier=True)
-            self.hosts[first] = Host(*map(round, settings))
+            self.hosts[first] = Host(*map(round, settings), **bucket)
         else:
             router = FIRST_ROUTER + first if line.nat else 0
-            self.hosts[router or first] = Host(*map(round, settings), nat=line.nat, isolated=line.is_isolated)
+            self.hosts[router or first] = Host(*map(round, settings), nat=line.nat, isolated=line.is_isolated, **bucket)
         for device in devices:
             self.hosts[device].router = router
         return devices

@@ -7,7 +7,7 @@ import pytest
 from benchmarks.realistic import bound_of
 from benchmarks.realistic_bound import physical_bound
 from benchmarks.realistic_rows import ROWS
-from benchmarks.thousand.lines import Line
+from benchmarks.thousand.lines import Bucket, Line
 
 MEGABYTE = 1_000_000
 FAST = Line(800, 800, 0)
@@ -26,6 +26,8 @@ UNLIMITED = Line(0, 0, 0)
         pytest.param([SLOW_HUB], [Line(800, 1, 0)] * 8, 4, id="all uplinks together"),
         pytest.param([SLOW_HUB] * 2, [Line(800, 1, 0)] * 16, 4, id="with those of all hubs"),
         pytest.param([SLOW_HUB] * 2, [FAST], 1, id="but only one hub has the burst"),
+        pytest.param([SLOW_HUB], [Line(2, 800, 0, bucket=Bucket(250, 800, 800))], 3, id="a downlink's bucket"),
+        pytest.param([SLOW_HUB], [Line(800, 1, 0, bucket=Bucket(250, 800, 800))] * 8, 3, id="the uplinks' buckets"),
         pytest.param([UNLIMITED], [Line(0, 1, 30)] * 8, 0.03, id="no limit leaves the delay"),
     ],
 )

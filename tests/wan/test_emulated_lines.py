@@ -1,4 +1,4 @@
-"""The network of the emulated clock carries TCP and a company's branches over their lines, and tills call over it."""
+"""The network of the emulated clock carries TCP, branches and calls over its lines, and has token buckets."""
 
 import asyncio
 import socket
@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.fleet import Case
 from benchmarks.thousand.deployment import POOL, LockstepDeployment
-from benchmarks.thousand.lines import Line, Nat
+from benchmarks.thousand.lines import Bucket, Line, Nat
 from benchmarks.thousand.lockstep import Lockstep, address
 from broker.lab.namespace import Namespace
 from broker.lab.wan import FIRST_SPOKE, HUB, RELAY
@@ -89,6 +89,35 @@ def test_the_customers_of_a_carrier_do_not_reach_each_other(network, bind):
     sources = dict(hub.recvfrom(99) for _ in range(2))
     hub.sendto(b"reply", sources[b"out"])
     assert other.recv(99) == b"reply"
+
+
+@pytest.mark.parametrize(
+    ("line", "route"),
+    [
+        pytest.param(Line(8, 0.08, 2, 5_000, bucket=Bucket(20, 80, 0.8)), (ONE, HUB), id="up"),
+        pytest.param(Line(0.08, 8, 2, 5_000, bucket=Bucket(20, 0.8, 80)), (HUB, ONE), id="down"),
+    ],
+)
+async def test_a_token_bucket_passes_its_bytes_at_the_peak_rate_and_refills_to_its_size(network, bind, line, route):
+    network.connect(HUB, SERVER)
+    network.connect(ONE, line)
+    sender, receiver = map(bind, route)
+
+    def arrivals():
+        """Send 40 packets of 1 kB. Each takes 0.1 s at the line's rate, and 0.01 s at its peak rate."""
+        began = network.now
+        for _ in range(40):
+            sender.sendto(bytes(972), receiver.getsockname())
+        return [network.now - began for _ in range(40) if receiver.recv(999)]
+
+    new = arrivals()
+    drained = arrivals()
+    await network.sleep(5)  # the bucket is full after 2 s
+    rested = arrivals()
+    for times in (new, rested):
+        assert 0.19 < times[19] < 1.2
+        assert 1.99 < times[39] < 3
+    assert drained[19] > 1.2
 
 
 @pytest.mark.extended
