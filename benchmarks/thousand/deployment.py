@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from statistics import fmean
 from subprocess import Popen
+from typing import NamedTuple
 
 from benchmarks.delivery import percentile
 from benchmarks.fleet import LINGER_SECONDS, TOPIC, Case, Figure, collect, count_errors, environment, hub_config
@@ -23,7 +24,7 @@ from broker.lab.deployment import BROKER, HUB_PORT, SPOKE_WORKER
 from broker.lab.fleet import Burst, Fleet, FleetError, FleetSubscriberReport
 from broker.lab.wan import BYTES_PER_MBIT, FIRST_SPOKE, HUB, PUBLISHER, RELAY
 
-__all__ = ["DEADLINE_SECONDS", "PUBLISHER_LINE", "LockstepDeployment"]
+__all__ = ["DEADLINE_SECONDS", "DEVICE_SYSTEMS", "PUBLISHER_LINE", "LockstepDeployment"]
 
 HUB_SLOT, PUBLISHER_SLOT, TICKER_SLOT, RELAY_SLOT, BACK_END_SLOT, FIRST_FLEET_SLOT = range(6)
 TICKER = 4
@@ -56,6 +57,17 @@ WORKERS = {row: (sys.executable, "-P", str(Path(__file__).with_name(f"{row}_work
 """The commands of the fleets that do not publish random text, by row."""
 CALLING_WORKER = (sys.executable, "-m", "benchmarks.thousand.call_worker")
 UNCOMPRESSED = (sys.executable, "-m", "benchmarks.uncompressed_hub")
+DEVICE_SYSTEMS = {"mixed": ("ours", "before"), "old": ("before",)}
+"""The systems in which only devices run the other checkout, each with the systems that its devices take in turn."""
+
+
+class _Process(NamedTuple):
+    """A process of subscribers."""
+
+    hosts: list[int]
+    tcp_host: int
+    """The host whose address its TCP connections have."""
+    system: str
 
 
 class LockstepDeployment:
@@ -107,8 +119,8 @@ class LockstepDeployment:
             await self._start_relay()
         await self._start_hub()
         self._publisher = await self._start_fleet(PUBLISHER_SLOT, 1, self._worker, PUBLISHER)
-        for slot, (tcp_host, hosts) in enumerate(self._divide_subscribers(), FIRST_FLEET_SLOT):
-            fleet = await self._start_fleet(slot, len(hosts), self._worker, tcp_host)
+        for slot, (hosts, tcp_host, system) in enumerate(self._plan_processes(), FIRST_FLEET_SLOT):
+            fleet = await self._start_fleet(slot, len(hosts), self._worker, tcp_host, system)
             self._fleets[fleet] = hosts
             self._tcp_hosts.setdefault(tcp_host, []).extend(hosts)
             if set(hosts).intersection(self._tills):
@@ -116,6 +128,13 @@ class LockstepDeployment:
         await self._publisher.connect([PUBLISHER])
         interval = len(self._fleets) / CONNECTS_PER_SECOND
         await asyncio.gather(*(self._subscribe(fleet, hosts, interval) for fleet, hosts in self._fleets.items()))
+
+    async def packages(self) -> dict[int, str]:
+        """Return the file from which the publisher and each subscriber have imported ``broker``, by host."""
+        packages = {PUBLISHER: await self._publisher.package()}
+        for fleet, hosts in self._fleets.items():
+            packages |= dict.fromkeys(hosts, await fleet.package())
+        return packages
 
     async def admit(self, lines: Sequence[Line], seconds: float) -> None:
         """Connect further subscribers, spread over a time. They are not measured."""
@@ -348,6 +367,16 @@ class LockstepDeployment:
         pooled = [(POOL, others[index::processes]) for index in range(processes)]
         return [*((hosts[0], [*hosts]) for hosts in apart), *pooled]
 
+    def _plan_processes(self) -> list[_Process]:
+        """Divide the subscribers further, because a process can run only one checkout."""
+        systems = DEVICE_SYSTEMS.get(self._system, (self._system,))
+        processes = []
+        for tcp_host, hosts in self._divide_subscribers():
+            for turn, system in enumerate(systems):
+                if share := [host for host in hosts if host % len(systems) == turn]:
+                    processes.append(_Process(share, tcp_host, system))
+        return processes
+
     async def _subscribe(self, fleet: Fleet, hosts: Sequence[int], interval: float) -> None:
         await fleet.connect(hosts, self._pattern, address=address, interval=interval, timeout=DEADLINE_SECONDS)
 
@@ -384,9 +413,11 @@ class LockstepDeployment:
             raise FleetError(f"{failure} within {DEADLINE_SECONDS} s")
         await asyncio.sleep(POLL_SECONDS)
 
-    async def _start_fleet(self, slot: int, spokes: int, worker: Sequence[str], tcp_host: int) -> CallingFleet:
+    async def _start_fleet(
+        self, slot: int, spokes: int, worker: Sequence[str], tcp_host: int, system: str = ""
+    ) -> CallingFleet:
         ticket = self._ticket.read_text().strip()
-        env = environment(self._system) | self._network.enrol(slot, spokes, tcp_host)
+        env = environment(system or self._system) | self._network.enrol(slot, spokes, tcp_host)
         fleet = await CallingFleet.start(self._network.namespace, worker, lambda: (ticket, {}), env)
         self._cleanup.push_async_callback(fleet.kill)
         self._network.watched[fleet.process] = "fleet"
