@@ -83,7 +83,14 @@ async def run(
         tasks = [group.create_task(network.watch())]
         case = Case(row.payload, row.devices, system)
         lab = LockstepDeployment(
-            network, cleanup, case, row.hub_line, row.draw_lines(seed), has_relay=row.has_relay, has_calls=row.has_calls
+            network,
+            cleanup,
+            case,
+            row.hub_line,
+            row.draw_lines(seed),
+            has_relay=row.has_relay,
+            has_calls=row.has_calls,
+            has_second_hub=row.has_second_hub,
         )
         await _prepare(lab, network, row)
         if row.has_outages:
@@ -124,7 +131,8 @@ def bound_of(row: Row, seed: int) -> float:
     """Return the physical bound on the time from the start of a row's burst until the last device has it."""
     size = row.kilobytes * 1_000 * LEAST_RATIOS[row.payload] * HEADER_FACTOR
     to_hub = (PUBLISHER_LINE.delay + row.hub_line.delay) / 1_000
-    return to_hub + physical_bound(size, [row.hub_line], row.draw_lines(seed))
+    hubs = [row.hub_line] * (2 if row.has_second_hub else 1)
+    return to_hub + physical_bound(size, hubs, row.draw_lines(seed))
 
 
 async def _prepare(lab: LockstepDeployment, network: Lockstep, row: Row) -> None:

@@ -96,6 +96,8 @@ class Row(NamedTuple):
     """A further pause before each later burst, through which the clock hurries."""
     restarts: bool = False
     """Whether the hub restarts before each later burst."""
+    has_second_hub: bool = False
+    """Whether every second line's devices use another hub of the cluster, whose line is like the first's."""
 
     @property
     def has_outages(self) -> bool:
@@ -117,6 +119,8 @@ class Row(NamedTuple):
     def __str__(self) -> str:
         groups = f" ({'; '.join(map(str, self.groups))})" if self.groups else ""
         parts = [f"{self.devices} devices{groups}", f"{self.hub_mbit:g} Mbit/s"]
+        if self.has_second_hub:
+            parts.append("two hubs")
         if self.has_relay:
             parts.append("a relay")
         if self.trickle:
@@ -178,6 +182,7 @@ ROWS = {
     "slow-hub-restart": SLOW_HUB._replace(bursts=2, restarts=True),
     "slow-hub-buckets": SLOW_HUB._replace(network="token buckets"),
     "slow-hub-posers": SLOW_HUB._replace(network="slow lines that pose as fast"),
+    "two-hubs": SLOW_HUB._replace(has_second_hub=True),
     "fast-hub": _like_brokers("fast-hub"),
     "hundred": Row(),
     "hundred-no-outages": STEADY_HUNDRED,

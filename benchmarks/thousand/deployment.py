@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import random
 import sys
@@ -26,17 +27,20 @@ from broker.lab.wan import BYTES_PER_MBIT, FIRST_SPOKE, HUB, PUBLISHER, RELAY
 
 __all__ = ["DEADLINE_SECONDS", "DEVICE_SYSTEMS", "PUBLISHER_LINE", "LockstepDeployment"]
 
-HUB_SLOT, PUBLISHER_SLOT, TICKER_SLOT, RELAY_SLOT, BACK_END_SLOT, FIRST_FLEET_SLOT = range(6)
+HUB_SLOT, PUBLISHER_SLOT, TICKER_SLOT, RELAY_SLOT, BACK_END_SLOT, SECOND_HUB_SLOT, FIRST_FLEET_SLOT = range(7)
 TICKER = 4
 BACK_END = 5
 POOL = 6
 """The host whose line carries the TCP connections of the subscribers that have no process for their own line."""
+SECOND_HUB = 7
 PUBLISHER_LINE = Line(0, 0, 10)
 RELAY_LINE = Line(0, 0, 2)
 POOL_LINE = Line(0, 0, 20)
 RELAY_PORT = 3340
 RELAY_SECONDS = 1.5
 """The time in which a new hub connects to its relay."""
+JOIN_SECONDS = 2
+"""The time in which a second hub connects to the first."""
 LINE_PROCESSES = 6
 """With a relay, so many of the slowest lines get a process each, so that they carry their own TCP connections."""
 PATTERN = "fleet.*"
@@ -68,6 +72,7 @@ class _Process(NamedTuple):
     tcp_host: int
     """The host whose address its TCP connections have."""
     system: str
+    hub: int
 
 
 class LockstepDeployment:
@@ -83,6 +88,7 @@ class LockstepDeployment:
         *,
         has_relay: bool = False,
         has_calls: bool = False,
+        has_second_hub: bool = False,
     ) -> None:
         self._network, self._cleanup, self._system = network, cleanup, case.system
         self._has_relay = has_relay
@@ -97,10 +103,14 @@ class LockstepDeployment:
         self._tills: list[int] = []
         self._calling: list[CallingFleet] = []
         self._outages: list[Outage] = []
-        self._ticket = network.namespace.directory / "ticket"
+        self._tickets = {HUB: network.namespace.directory / "ticket"}
+        """The ticket file of each hub, by its host."""
+        if has_second_hub:
+            self._tickets[SECOND_HUB] = network.namespace.directory / "second.ticket"
         self._back_at: dict[int, float] = {}
         """The end of the latest outage of each subscriber that has had one."""
-        network.connect(HUB, hub)
+        for host in self._tickets:
+            network.connect(host, hub)
         network.connect(RELAY, RELAY_LINE)
         network.connect(POOL, POOL_LINE)
         for server in (PUBLISHER, TICKER, BACK_END):
@@ -118,9 +128,11 @@ class LockstepDeployment:
         if self._has_relay:
             await self._start_relay()
         await self._start_hub()
+        if SECOND_HUB in self._tickets:
+            await self._join_second_hub()
         self._publisher = await self._start_fleet(PUBLISHER_SLOT, 1, self._worker, PUBLISHER)
-        for slot, (hosts, tcp_host, system) in enumerate(self._plan_processes(), FIRST_FLEET_SLOT):
-            fleet = await self._start_fleet(slot, len(hosts), self._worker, tcp_host, system)
+        for slot, (hosts, tcp_host, system, hub) in enumerate(self._plan_processes(), FIRST_FLEET_SLOT):
+            fleet = await self._start_fleet(slot, len(hosts), self._worker, tcp_host, system, hub)
             self._fleets[fleet] = hosts
             self._tcp_hosts.setdefault(tcp_host, []).extend(hosts)
             if set(hosts).intersection(self._tills):
@@ -368,13 +380,15 @@ class LockstepDeployment:
         return [*((hosts[0], [*hosts]) for hosts in apart), *pooled]
 
     def _plan_processes(self) -> list[_Process]:
-        """Divide the subscribers further, because a process can run only one checkout."""
+        """Divide the subscribers further, because a process has one checkout and one hub. A site stays at one hub."""
         systems = DEVICE_SYSTEMS.get(self._system, (self._system,))
+        hub_of = {host: hub for hosts, hub in zip(self._lines, itertools.cycle(self._tickets)) for host in hosts}
         processes = []
         for tcp_host, hosts in self._divide_subscribers():
-            for turn, system in enumerate(systems):
-                if share := [host for host in hosts if host % len(systems) == turn]:
-                    processes.append(_Process(share, tcp_host, system))
+            shares: dict[tuple[str, int], list[int]] = {}
+            for host in hosts:
+                shares.setdefault((systems[host % len(systems)], hub_of[host]), []).append(host)
+            processes += [_Process(share, tcp_host, system, hub) for (system, hub), share in shares.items()]
         return processes
 
     async def _subscribe(self, fleet: Fleet, hosts: Sequence[int], interval: float) -> None:
@@ -389,18 +403,35 @@ class LockstepDeployment:
             await self._pause(began, "the relay did not start")
 
     async def _start_hub(self) -> None:
+        self._hub = await self._launch_hub("hub", HUB_SLOT, HUB, "--data data")
+
+    async def _join_second_hub(self) -> None:
+        namespace, began = self._network.namespace, self._network.now
+        command = [*BROKER, "invite", "@ticket", "--key", "data/admin.key", "--scopes", "realm"]
+        with (namespace.directory / "invite").open("wb") as invite:
+            inviting = namespace.start(command, log="invite", env=environment(self._system), stdout=invite)
+        while inviting.poll() is None:
+            await self._pause(began, "the first hub gave no invite")
+        if inviting.returncode:
+            raise FleetError(f"the first hub gave no invite: {namespace.read_log('invite')}")
+        await self._launch_hub("second", SECOND_HUB_SLOT, SECOND_HUB, "--data second --join @invite")
+        await self._network.sleep(JOIN_SECONDS)
+
+    async def _launch_hub(self, name: str, slot: int, host: int, flags: str) -> Popen[bytes]:
         network, began = self._network, self._network.now
-        self._ticket.unlink(missing_ok=True)
-        self._ticket.with_name("hub.toml").write_text(hub_config(self._system))
-        flags = f"--open --config hub.toml --data data --ticket-file ticket --http off --bind {address(HUB)}:{HUB_PORT}"
+        ticket = self._tickets[host]
+        ticket.unlink(missing_ok=True)
+        ticket.with_name("hub.toml").write_text(hub_config(self._system))
+        flags += f" --open --config hub.toml --ticket-file {ticket.name} --http off --bind {address(host)}:{HUB_PORT}"
         if self._has_relay:
             flags += " --relay @relay/relay.ticket"
         broker = UNCOMPRESSED if self._system == "uncompressed" else BROKER
-        self._hub = self._start_server("hub", HUB_SLOT, HUB, [*broker, "hub", *flags.split()])
-        while not self._ticket.exists():
+        process = self._start_server(name, slot, host, [*broker, "hub", *flags.split()])
+        while not ticket.exists():
             await self._pause(began, "the hub did not start")
         if self._has_relay:
             await network.sleep(RELAY_SECONDS)
+        return process
 
     def _start_server(self, name: str, slot: int, host: int, command: Sequence[str]) -> Popen[bytes]:
         env = environment(self._system) | self._network.enrol(slot, 1, host)
@@ -414,9 +445,9 @@ class LockstepDeployment:
         await asyncio.sleep(POLL_SECONDS)
 
     async def _start_fleet(
-        self, slot: int, spokes: int, worker: Sequence[str], tcp_host: int, system: str = ""
+        self, slot: int, spokes: int, worker: Sequence[str], tcp_host: int, system: str = "", hub: int = HUB
     ) -> CallingFleet:
-        ticket = self._ticket.read_text().strip()
+        ticket = self._tickets[hub].read_text().strip()
         env = environment(system or self._system) | self._network.enrol(slot, spokes, tcp_host)
         fleet = await CallingFleet.start(self._network.namespace, worker, lambda: (ticket, {}), env)
         self._cleanup.push_async_callback(fleet.kill)
@@ -428,8 +459,10 @@ class LockstepDeployment:
 
     def _meters(self) -> dict[str, float]:
         network = self._network
+        sent = {hub: network.hosts[hub].sent + network.hosts[hub].tcp_sent for hub in self._tickets}
         return {
-            "hub_bytes": network.hosts[HUB].sent + network.hosts[HUB].tcp_sent,
+            "hub_bytes": sum(sent.values()),
+            **({"second_hub_bytes": sent[SECOND_HUB]} if SECOND_HUB in sent else {}),
             "hub_cpu": network.cpu_seconds(HUB_SLOT),
             "subscriber_bytes": round(sum(self._traffic("received").values())),
             **({"relay_bytes": network.hosts[RELAY].tcp_sent} if self._has_relay else {}),

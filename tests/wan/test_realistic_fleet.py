@@ -57,3 +57,11 @@ async def test_earlier_outages_do_not_slow_a_broadcast(tmp_path, outages, events
     assert describe_errors(later) == ""
     assert later["disconnects"] == 0
     assert later["seconds"] <= 1.5 * new["seconds"]
+
+
+async def test_each_of_two_hubs_serves_its_own_devices(tmp_path):
+    row = ROWS["two-hubs"]._replace(devices=6, kilobytes=100, bursts=1, lines=[MOBILE] * 6)
+    (burst,) = await run(row, "stream", SEED, tmp_path)
+    copy = 75_000
+    assert describe_errors(burst) == ""
+    assert 3 * copy < burst["second_hub_bytes"] < burst["hub_bytes"] / 2
