@@ -41,7 +41,7 @@ from broker.lab.wan import check_requirements
 RESULTS = Path(__file__).parent / "results"
 FLEET_DEFAULTS = {
     "fleet": (",".join(FLEET_ROWS), "", ",".join(fleet.SYSTEMS)),
-    "brokers": (",".join(REALISTIC_ROWS), "", "ours,nats,mosquitto"),
+    "brokers": (",".join(REALISTIC_ROWS), "", "ours,nats,nats-cubic,mosquitto"),
     "transfer": (",".join(transfer.ALL_ROWS), "", "ours,libtorrent"),
     "thousand": (",".join(thousand.ROWS), "", "ours"),
     "sweep": ("warm,cold", "10,30,100,300,1000", "ours"),
@@ -119,7 +119,7 @@ def main(
     fleet_systems: Annotated[
         str,
         typer.Option(
-            help="Systems of fleet (default: ours,stream,nats), brokers (default: ours,nats,mosquitto), "
+            help="Systems of fleet (default: ours,stream,nats), brokers (default: ours,nats,nats-cubic,mosquitto), "
             f"transfer ({', '.join(transfer.SYSTEMS)}; default: ours,libtorrent), or thousand and sweep "
             f"({', '.join(thousand.SYSTEMS)}; default: ours)."
         ),

@@ -19,8 +19,16 @@ from benchmarks.table import Table
 __all__ = ["PICTURE", "draw", "tables"]
 
 PICTURE = Path(__file__).parent.parent / "docs/images/broadcast.png"
-COLOURS = {"ours": "#1971c2", "stream": "#868e96", "before": "#2f9e44", "nats": "#e8590c", "mosquitto": "#9c36b5"}
-DASHES = {"nats": "--", "mosquitto": ":"}
+COLOURS = {
+    "ours": "#1971c2",
+    "stream": "#868e96",
+    "before": "#2f9e44",
+    "nats": "#e8590c",
+    "nats-cubic": "#f08c00",
+    "mosquitto": "#9c36b5",
+}
+DASHES = {"nats": "--", "nats-cubic": "-.", "mosquitto": ":"}
+CONGESTION_CONTROLS = {"bbr": "BBR", "cubic": "Cubic", "reno": "Reno"}
 COLUMNS = (
     *("Uplink, Mbit/s", "Devices", "System", "Median device, s", "Last device, s"),
     *("MB sent by the server", "CPU time of all devices, s", "Delivery"),
@@ -33,7 +41,7 @@ def tables(figures: Sequence[Figure]) -> Iterator[Table]:
         (
             f"{REALISTIC_ROWS[one['row']].hub_mbit:,}",
             str(one["subscribers"]),
-            NAMES[one["system"]],
+            _name(one),
             format_seconds(one, "p50"),
             format_seconds(one),
             f"{one['hub_bytes'] / 1e6:.1f}",
@@ -45,6 +53,14 @@ def tables(figures: Sequence[Figure]) -> Iterator[Table]:
     ]
     if rows:
         yield Table("Broadcast beside other brokers", COLUMNS, rows)
+
+
+def _name(figure: Figure) -> str:
+    """Name a result's system, with the congestion control that its TCP connections had."""
+    if not (control := figure.get("congestion_control")):
+        return NAMES[figure["system"]]
+    product = NAMES[figure["system"].removesuffix("-cubic")]
+    return f"{product}, {CONGESTION_CONTROLS.get(control, control)}"
 
 
 def draw(figures: Sequence[Figure], path: Path) -> None:
@@ -59,7 +75,7 @@ def draw(figures: Sequence[Figure], path: Path) -> None:
     panels = dict(zip(rows, picture.subplots(1, len(rows), sharey=True, squeeze=False)[0], strict=True))
     for (row, system), result in results.items():
         times = [0, *(seconds for seconds in result["finished"] if seconds is not None)]
-        label = "iroh-broker" if system == "ours" else NAMES[system]
+        label = "iroh-broker" if system == "ours" else _name(result)
         style = {"color": COLOURS[system], "linestyle": DASHES.get(system, "-"), "linewidth": 2}
         panels[row].step(times, range(len(times)), where="post", label=label, **style)
     for row, axes in panels.items():

@@ -33,6 +33,7 @@ from benchmarks.fleet_rows import (
     Scenario,
     warm_up_bytes,
 )
+from benchmarks.fleet_tcp import congestion_control_at, set_congestion_control
 from benchmarks.processes import AGAINST_VARIABLE, CpuMeter
 from benchmarks.servers import PROGRAMS
 from benchmarks.thousand.lines import HUB_DELAY_MS, mixed_lines
@@ -81,9 +82,13 @@ PEER_CONFIGS = {
         "user {user}\nmax_queued_messages 0\nset_tcp_nodelay true\nlistener {port} {address}\nallow_anonymous true\n"
     ),
 }
+PEERS = {"nats": "nats", "nats-cubic": "nats", "mosquitto": "mosquitto"}
+"""The server of each system that is another product."""
+CONGESTION_CONTROLS = {"nats-cubic": "cubic"}
+"""The systems whose TCP does not have the machine's default."""
 SYSTEMS = ("ours", "stream", "nats")
 GOSSIPING = ("ours", "before")
-MOSTLY_WAITING = ("stream", "nats", "mosquitto", "libtorrent")
+MOSTLY_WAITING = ("stream", *PEERS, "libtorrent")
 MEDIANS = ("seconds", "p99", "slowest", "hub_bytes", "copies_down", "copies_up")
 
 Figure = dict[str, Any]
@@ -117,7 +122,11 @@ class Plan:
 
 def check(plan: Plan) -> None:
     """Raise ValueError for an invalid plan, and UsageError if this machine cannot run it."""
-    check_names(plan, REALISTIC_ROWS if plan.figure == "brokers" else FLEET_ROWS, (*SYSTEMS, "mosquitto", "before"))
+    check_names(
+        plan,
+        REALISTIC_ROWS if plan.figure == "brokers" else FLEET_ROWS,
+        (*SYSTEMS, "nats-cubic", "mosquitto", "before"),
+    )
     if not (cases := _cases(plan)):
         raise ValueError(f"{plan.systems[0]} runs only in the rows {', '.join(BASIC_ROWS)}")
     for count in plan.subscribers:
@@ -126,8 +135,8 @@ def check(plan: Plan) -> None:
     check_requirements()
     if any(ROWS[row].site_size or row in REALISTIC_ROWS for row in plan.rows) and not shutil.which("nft"):
         raise UsageError("the rows with NAT routers need `nft` (Debian package nftables)")
-    for system in {case.system for case in cases} & PEER_CONFIGS.keys():
-        if not shutil.which(program := PROGRAMS[system]):
+    for system in {case.system for case in cases} & PEERS.keys():
+        if not shutil.which(program := PROGRAMS[PEERS[system]]):
             raise UsageError(f"the comparison needs {program}; install it, or leave {system} out with --fleet-systems")
 
 
@@ -153,7 +162,7 @@ def _cases(plan: Plan) -> list[Case]:
         for row in plan.rows
         for count in plan.subscribers or [ROWS[row].subscribers]
         for system in plan.systems
-        if system not in PEER_CONFIGS or row not in NETWORK_ROWS
+        if system not in PEERS or row not in NETWORK_ROWS
     ]
 
 
@@ -211,7 +220,8 @@ async def _run(case: Case, row: Scenario, parent: Path, seed: int) -> list[Figur
             for fleet, share in fleets.items():
                 await fleet.connect(share, TOPIC if row.topics == 1 else f"{TOPIC}.>", address=addresses.__getitem__)
             await _prepare(publisher, fleets, row, deadline)
-            bursts = [await _burst(lab.wan, publisher, fleets, lines, row, deadline, seed)]
+            tcp = {"congestion_control": congestion_control_at(lab.wan, PEER_PORT)} if case.system in PEERS else {}
+            bursts = [await _burst(lab.wan, publisher, fleets, lines, row, deadline, seed) | tcp]
             if case.system in GOSSIPING and case.row in BASIC_ROWS and not bursts[0]["missing"]:
                 await asyncio.sleep(IDLE_SECONDS)
                 bursts.append(await _burst(lab.wan, publisher, fleets, lines, row, deadline, seed))
@@ -245,15 +255,18 @@ async def collect(fleets: Fleets, *, reset: bool = True) -> list[FleetSubscriber
 
 async def _start_system(lab: DeploymentRig, system: str, hubs: int, processes: int, deadline: int) -> list[Fleet]:
     """Start the system's servers, and return ``processes`` processes for its clients, which use the hubs in turn."""
-    if system not in PEER_CONFIGS:
+    if system not in PEERS:
         env = environment(system)
         await lab.start_hub("--data", "data", config=hub_config(system), env=env)
         tickets = [lab.ticket, await _join_hub(lab, env)] if hubs == 2 else [lab.ticket]
         return [await lab.start_fleet(env=env, server=tickets[index % hubs]) for index in range(processes)]
+    if system in CONGESTION_CONTROLS:
+        set_congestion_control(lab.wan, CONGESTION_CONTROLS[system])
+    peer = PEERS[system]
     values = {"address": address(HUB), "port": PEER_PORT, "deadline": deadline, "user": getpass.getuser()}
-    (lab.directory / "server.conf").write_text(PEER_CONFIGS[system].format_map(values))
-    await lab.start_server([PROGRAMS[system], "-c", "server.conf"], HUB, PEER_PORT, log=system)
-    command, server = (sys.executable, "-m", f"benchmarks.fleet_{system}"), f"{system}://{address(HUB)}:{PEER_PORT}"
+    (lab.directory / "server.conf").write_text(PEER_CONFIGS[peer].format_map(values))
+    await lab.start_server([PROGRAMS[peer], "-c", "server.conf"], HUB, PEER_PORT, log=peer)
+    command, server = (sys.executable, "-m", f"benchmarks.fleet_{peer}"), f"{peer}://{address(HUB)}:{PEER_PORT}"
     return [await lab.start_fleet(command=command, server=server) for _ in range(processes)]
 
 
@@ -391,6 +404,7 @@ def summarise(plan: Plan, case: Case, burst: str, turns: Sequence[Figure]) -> Fi
         "burst": burst,
         "events": row.events,
         "size": row.size,
+        **({"congestion_control": turns[0]["congestion_control"]} if "congestion_control" in turns[0] else {}),
         **medians,
         **(_summarise_devices(turns) if case.row in REALISTIC_ROWS else {}),
         "hub_copies": round(medians["hub_bytes"] / (row.events * row.size), 1),

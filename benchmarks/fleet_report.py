@@ -27,6 +27,7 @@ NAMES = {
     "uncompressed": "ours, uncompressed",
     "stream": "ours, stream",
     "nats": "core NATS",
+    "nats-cubic": "core NATS, Cubic",
     "mosquitto": "Mosquitto",
     "libtorrent": "libtorrent",
     "rsync": "rsync -z",

@@ -74,14 +74,20 @@ async def test_json_is_measured_with_and_without_compression_and_a_file_arrives(
 
 @pytest.mark.extended
 async def test_three_brokers_deliver_on_realistic_lines(tmp_path):
-    plan, figures = fleet.Plan("brokers", ["slow-hub"], [5], ["ours", "nats", "mosquitto"], 1, 0.4, parallel=2), []
+    systems = ["ours", "nats", "nats-cubic", "mosquitto"]
+    plan, figures = fleet.Plan("brokers", ["slow-hub"], [5], systems, 1, 0.4, parallel=3), []
     fleet.check(plan)
     await fleet.measure(plan, tmp_path, figures.append, print)
-    assert [describe_errors(one) for one in figures] == ["", "", ""]
+    assert [describe_errors(one) for one in figures] == [""] * 4
     assert all(0 < one["finished"][0] <= one["p50"] <= one["finished"][4] == one["seconds"] for one in figures)
     assert all(5 * 0.75 <= one["hub_copies"] < 5 for one in figures[1:])  # their clients compress
     assert all(one["copies_down"] >= 0.75 for one in figures)  # each client is on its own line
-    assert "| 5 | 5 | Mosquitto |" in report.markdown([report.machine(), *figures])
+    machine = report.machine()
+    default = machine["tcp_congestion_control"]
+    assert [one.get("congestion_control") for one in figures] == [None, default, "cubic", default]
+    tables = report.markdown([machine, *figures])
+    assert "| 5 | 5 | core NATS, Cubic |" in tables
+    assert "| 5 | 5 | Mosquitto, " in tables
 
 
 @pytest.mark.extended
