@@ -654,6 +654,12 @@ class Endpoint:
         A new connection has 4 s to find one. An older one is closed when it carries data through a relay.
         """
 
+    def uplink(self) -> float | None:
+        """Return the bytes a second that this endpoint's line is estimated to send, or None if nothing shows it."""
+
+    def send_train(self, conn: int, bytes: int) -> None:
+        """Send up to 32 KiB of padding at once on a dialled hub link. Its acknowledgements inform `uplink`."""
+
     def gossip_round_trip(self, node_id: str) -> float | None:
         """Return the round trip to a gossip peer in seconds, or None without a connection to it."""
 

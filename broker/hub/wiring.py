@@ -45,6 +45,7 @@ from broker.hub.gossip.bursts import BurstChooser
 from broker.hub.gossip.messages import OpenBatch, SwarmMessages
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.gossip.throttle import IngressThrottle
+from broker.hub.gossip.trains import Trains
 from broker.hub.groups.coordinator_proxy import CoordinatorProxy
 from broker.hub.groups.handler import NEEDS_SHARED_STORE, GroupHandler
 from broker.hub.groups.manager import GroupManager
@@ -313,7 +314,8 @@ class HubRouter(Router):
         self.bursts = BurstChooser(config.topics, swarms, scheduler)
         topics.add_listener(self.bursts)
         self.throttle = IngressThrottle(swarms, self.bursts, metrics, scheduler)
-        swarm_messages = SwarmMessages(swarms, self.throttle, missing, metrics, factories.open_batch)
+        trains = Trains(swarms, scheduler)
+        swarm_messages = SwarmMessages(swarms, trains, self.throttle, missing, metrics, factories.open_batch)
         holding = Holding(
             topics,
             topic_store,
@@ -493,6 +495,7 @@ class HubRouter(Router):
             swarms.catch_ups,
             swarms.unshared,
             swarm_messages,
+            trains,
             *filter(None, [forwarding, storing]),
             self.links,
             self.leaving,

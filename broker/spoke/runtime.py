@@ -24,6 +24,7 @@ from broker.protocol.topics.publication import ACK_LISTS
 from broker.protocol.wire import (
     ASSIGNED_GOSSIP,
     BEGIN,
+    CATCH_UP_GOSSIP,
     COMPRESSED_GOSSIP,
     COMPRESSED_STREAMS,
     DIRECT,
@@ -38,6 +39,7 @@ from broker.protocol.wire import (
     STARTS,
     STARTS_AT_LAST,
     STORING,
+    UPLINK_REPORTS,
 )
 from broker.runtime.batch_sizes import BatchSizes
 from broker.runtime.clock import Clock
@@ -52,6 +54,7 @@ from broker.spoke.draining import CallDrain, flush_before_close
 from broker.spoke.gossip.peer_repair import PeerRepair
 from broker.spoke.gossip.repairs import RepairResponder
 from broker.spoke.gossip.swarms import SpokeSwarms
+from broker.spoke.gossip.uplink import UplinkReporter
 from broker.spoke.groups.memberships import Memberships
 from broker.spoke.groups.presence import PresenceAnnouncer
 from broker.spoke.link.health import HealthWatch
@@ -89,7 +92,14 @@ CAPABILITIES: Final = (
     LEAVING,
     STORING,
 )
-GOSSIP_CAPABILITIES: Final = (GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP, COMPRESSED_GOSSIP)
+GOSSIP_CAPABILITIES: Final = (
+    GOSSIP,
+    MANAGED_GOSSIP,
+    ASSIGNED_GOSSIP,
+    COMPRESSED_GOSSIP,
+    CATCH_UP_GOSSIP,
+    UPLINK_REPORTS,
+)
 INVITE_BYTES: Final = 512
 """Bytes of the ``hub.register`` message that are reserved for an invite's secret."""
 MAX_REASONS: Final = 5
@@ -169,7 +179,8 @@ class SpokeRuntime:
             arriving=lambda: self.swarms.arriving(),
             wait_published=lambda patterns: self.deferred.wait_published(patterns),
         )
-        self.swarms: SpokeSwarms = SpokeSwarms(link, self.subscriptions, lambda: self.publisher)
+        self.uplink = UplinkReporter(link)
+        self.swarms: SpokeSwarms = SpokeSwarms(link, self.subscriptions, lambda: self.publisher, self.uplink.watch)
         self.publisher: Publisher = Publisher(link, self.swarms, caller=self.owner.caller)
         self.deferred: DeferredEvents = DeferredEvents(self.owner, link, self.publisher)
         self.datagrams = SpokeDatagrams(link, self.subscriptions)
@@ -192,6 +203,7 @@ class SpokeRuntime:
             self.groups,
             listeners,
             self.presence,
+            self.uplink,  # before the subscriptions, for which the hub may place the spoke in a swarm
             self.log,
             self.subscriptions,
             self.reporter,  # after the subscriptions: the hub ignores reports on other topics

@@ -55,6 +55,19 @@ def test_a_new_parent_sends_what_its_child_has_missed_since_it_joined():
         assert nodes[2].endpoint.counters()["gossip_data_in"] == 2
 
 
+def test_a_late_child_gets_what_its_parent_has_had_since_it_was_assigned():
+    with peers(3) as nodes:
+        swarms = assigned(nodes[:2])
+        link(nodes[:2], swarms, [None, 0])
+        send(nodes, swarms, 1, 1)
+        swarms[1].assign(nodes[0].node_id, [nodes[2].node_id], [], 10.0)
+        send(nodes, swarms, 2, 1)
+        send(nodes, swarms, 3, 1)
+        swarms += assigned(nodes[2:])
+        link(nodes, swarms, [None, 0, 1])
+        assert list(receive_events(nodes[2], swarms[2], 2)) == [2, 3]
+
+
 def test_the_parent_dials_a_child_that_cannot_dial_it():
     with peers(2) as nodes:
         nodes[1].endpoint.learn(nodes[0].node_id, [])

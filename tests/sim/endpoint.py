@@ -160,6 +160,12 @@ class SimEndpoint:
     def gossip_direct_only(self, direct_only: bool) -> None:
         """Do nothing: all simulated paths between neighbours are direct."""
 
+    def uplink(self) -> float | None:
+        """Return None: simulated paths have no bandwidth to measure."""
+
+    def send_train(self, conn: int, bytes: int) -> None:
+        """Do nothing, so that the uplink stays unknown."""
+
     def gossip_round_trip(self, node_id: str) -> float | None:
         """Return None, so that the hub takes every link within a site to be local."""
 

@@ -119,6 +119,8 @@ class BurstChooser(Component, TopicListener):
         self._measured: str | None = None
         """The result of this burst's `Ramp`, if it has had one."""
         self._line_rate = 0.0
+        self._drained_at = -math.inf
+        """When the uplink will have carried what that `Ramp` has left in its queue."""
         self.unserved: set[TopicState] = set()
         """The topics whose last burst needed a swarm, and found too few members that reach each other."""
 
@@ -270,13 +272,14 @@ class BurstChooser(Component, TopicListener):
                     subscribers=largest.subscribers,
                     sharing=self._peers.sites.typical_sharing(sample.sites) if sample.site_size > 1 else 1,
                     joins=sum(part.subscribers for part in unformed),
+                    slowest_share=self._peers.sites.slowest_share(sample.slow_sites, is_proven=True),
                 ),
             )
         return self._burst
 
     def _is_formed(self, part: _Part, now: float) -> bool:
         swarm = self._swarms.by_topic.get(part.state.topic)
-        return swarm is not None and not swarm.overlay.ending and not swarm.overlay.is_forming(now)
+        return swarm is not None and not swarm.overlay.ending and swarm.overlay.is_ready(now)
 
     def _choose(self, part: _Part, burst: Burst, now: float) -> _Choice:
         uplink = self._uplink
@@ -287,9 +290,11 @@ class BurstChooser(Component, TopicListener):
             return "gossip"
         if now < part.streams_until or not (is_distant or uplink.is_full(now)):  # nearby, streams are cheap to try
             return "stream"
-        if part.size <= policy.SMALL_BYTES or burst.stream_size <= PACING_INTERVAL * uplink.hoped_for(now):
+        slowest_share = self._peers.sites.slowest_share(part.sample.slow_sites, is_proven=False)
+        if_sites_share = burst._replace(sharing=part.sample.site_size, slowest_share=slowest_share)
+        is_cheap = burst.stream_size <= PACING_INTERVAL * uplink.hoped_for(now) and slowest_share == math.inf
+        if part.size <= policy.SMALL_BYTES or is_cheap:
             return "stream"
-        if_sites_share = burst._replace(sharing=part.sample.site_size)
         if burst.is_faster_by_gossip(bandwidth):
             # Shared lines call for gossip with any uplink, but the uplink decides how many of them the hub feeds.
             is_for_shared_lines = burst.is_faster_by_gossip(math.inf)
@@ -299,7 +304,7 @@ class BurstChooser(Component, TopicListener):
                 return "measure" if self._may_measure(part, now) else "gossip"
             if is_for_shared_lines or self._measured == "unknown":  # "unknown": short of bandwidth or processor time
                 return "gossip"
-        elif if_sites_share.may_gain_by_gossip(bandwidth) and self._is_arriving(burst, now):
+        elif if_sites_share.may_gain_by_gossip(policy.MARGIN * bandwidth) and self._is_arriving(burst, now):
             return "measure" if part.choice == "measure" else "wait"
         if if_sites_share.is_faster_by_gossip(math.inf) and self._await_local_links(part, now):
             return "wait"
@@ -311,7 +316,9 @@ class BurstChooser(Component, TopicListener):
             part.streams_until = now + RETRY_INTERVAL
             return False
         # Where one address has proved to be a shop, the others probably are too. The slowest lines report last.
-        has_shops = self._peers.sites.any_shares_line(part.sample.sites)
+        sites = self._peers.sites
+        has_slow_site = sites.slowest_share(part.sample.slow_sites, is_proven=False) < math.inf
+        has_shops = has_slow_site or sites.any_shares_line(part.sample.sites)
         return now < swarm.opened_at + (policy.FORMING_TIME if has_shops else policy.LOCAL_LINK_TIME)
 
     def _capacity(self, part: _Part, now: float) -> int:
@@ -428,6 +435,9 @@ class BurstChooser(Component, TopicListener):
         self._line_rate = self._ramp.line_rate
         if self._measured is None:
             self._feed_ramp(self._ramp, parts, now)
+        elif self._measured == "full":
+            readings = filter(None, map(self._uplink.reading, self._nearest[: self._ramp.members]))
+            self._drained_at = now + sum(one.unacknowledged for one in readings) / self._uplink.bandwidth(now)
 
     def _feed_ramp(self, ramp: Ramp, parts: list[_Part], now: float) -> None:
         """Send the next events to those of the nearest subscribers that have the fewest bytes unacknowledged."""
@@ -470,7 +480,9 @@ class BurstChooser(Component, TopicListener):
         swarm = self._swarms.open(state, standby=True)
         if swarm is not None and not swarm.overlay.ending:
             swarm.membership.set_width(now)
-            if swarm.overlay.is_forming(now, burst.forming_patience(uplink.hoped_for(now))):
+            if not swarm.overlay.is_ready(now, burst.forming_patience(uplink.hoped_for(now))):
+                return 0
+            if now < self._drained_at:  # a loss in its first packets would keep a swarm's link slow for seconds
                 return 0
             if (members := len(swarm.overlay.joined())) >= policy.MIN_MEMBERS:
                 self.unserved.discard(state)

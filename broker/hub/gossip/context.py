@@ -66,6 +66,8 @@ class SwarmContext(OrderingContext):
     """The largest gossip message, in bytes."""
     acquaintances: Callable[[int], Iterable[str]]
     """Yields the NodeIds that may link with a connection in any swarm."""
+    on_uplink_changed: Callable[[int], None]
+    """Tells all swarms that the figure for a connection's uplink has changed."""
     subscriptions: SubscriptionTable
     directory: GossipDirectory
     uplink: HubUplink

@@ -8,7 +8,8 @@ the topic's streams and repairs wait, so that the swarm has the whole uplink.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from broker.hub.component import earliest
@@ -19,8 +20,10 @@ from broker.hub.ordering.ingress import Item
 from broker.hub.ordering.repairs import Key
 from broker.hub.topics.state import TopicState
 from broker.protocol.gossip.mode import ModeSelector
-from broker.protocol.gossip.policy import MAX_SWARM_FIRST
+from broker.protocol.gossip.policy import LATE_DELAY, MAX_SWARM_FIRST
 from broker.protocol.gossip.progress import WINDOW_BYTES
+from broker.protocol.gossip.spoke_uplinks import Family, ParentWatch
+from broker.protocol.gossip.topology import FAST_UPLINK, HUB_CHILDREN
 
 __all__ = ["SwarmFeed"]
 
@@ -67,6 +70,8 @@ class SwarmFeed:
         self._swarm_first_until: float | None = None
         """The time until which delivery by stream is paused in favour of a burst that is entering the gossip swarm;
         None once it has entered."""
+        self._parents = ParentWatch()
+        self._relinked_at = -math.inf
         self._held_back_from = 0
         """The position in the topic's log of the first event that is withheld from stream subscribers while a burst
         enters the gossip swarm."""
@@ -116,7 +121,10 @@ class SwarmFeed:
         for _, seq, frame in items[len(seen) :]:
             self.queue.add(key, seq, frame)
         is_burst = self.queue.size + membership.progress.unsent > BURST_BYTES
-        swarm_goes_first = is_burst and membership.overlay.mode == "hub" and self._selector.uplink_limited
+        is_forming = membership.overlay.is_forming(now)  # those that are about to join catch up by gossip
+        swarm_goes_first = (
+            (is_burst or is_forming) and membership.overlay.mode == "hub" and self._selector.uplink_limited
+        )
         if self._swarm_first_until is None and swarm_goes_first:
             self._swarm_first_until = now + MAX_SWARM_FIRST
             self._held_back_from = index
@@ -214,6 +222,7 @@ class SwarmFeed:
         counters = membership.handle.counters() if membership.handle is not None else {}
         gain = 1 + counters.get("compression_saved_bytes_out", 0) / (counters.get("bytes_out") or 1)
         progress.uplink = gain * share * uplink.bandwidth(now)
+        is_due = now >= (progress.next_due() or math.inf)
         lagging = progress.check(now, not uplink.is_busy(now), self.queue.size, membership.overlay.may_trail)
         if membership.overlay.mode == "hub" and (rate := progress.failing_rate(now)) is not None:
             self._move_to_stream(rate / gain, now)
@@ -223,23 +232,59 @@ class SwarmFeed:
             name = context.directory.peers.sessions[peer].name
             reason = "is slower than the other swarm members" if slow else "makes no progress in the swarm"
             log.info("%s: %s %s and is now served by stream", self._state.topic, name, reason)
+        if is_due and membership.overlay.mode == "hub":
+            self._limit_slow_parents(gain, now)
+            self._use_idle_uplink(now)
         membership.apply(now)
         if self._swarm_first_until is not None:
-            sent = not self.queue and membership.progress.unsent <= BURST_BYTES // 2
+            has_formed = not membership.overlay.is_forming(now)
+            sent = has_formed and not self.queue and membership.progress.unsent <= BURST_BYTES // 2
             if sent or now >= self._swarm_first_until:
                 context.lagging.skip_gossiped(self._state, self._held_back_from)  # members that have joined since
                 self._serve_streams()
             if sent:
                 self._swarm_first_until = None
 
+    def _limit_slow_parents(self, gain: float, now: float) -> None:
+        """Correct the figures of the parents that pass on far less than expected. ``gain`` is that of compression."""
+        context = self._context
+        peers = context.directory.peers
+        for peer, rate in self._parents.check(self._families(now), now).items():
+            if 2 * rate / gain < (peers.uplink_of(peer) or FAST_UPLINK):
+                peers.uplinks.limit(peers.sessions[peer].node_id, rate / gain)
+                context.on_uplink_changed(peer)
+                self._relinked_at = now
+
+    def _families(self, now: float) -> Iterator[Family]:
+        progress = self._membership.progress
+        at_hub = 0 if self._context.uplink.is_busy(now) else progress.entered  # a busy uplink may be the limit itself
+        for source, parent, children in self._membership.overlay.families():
+            at_source = at_hub if source is None else progress.received(source)
+            available = max(at_source or 0, progress.received(parent.peer) or 0)
+            followed = [received for received in map(progress.received, children) if received is not None]
+            yield Family(parent.peer, parent.round_trip, available, followed)
+
+    def _use_idle_uplink(self, now: float) -> None:
+        """Feed more members if the hub's uplink idles while most of them lack events."""
+        overlay = self._membership.overlay
+        progress = self._membership.progress
+        if self._context.uplink.is_busy(now) or now < self._relinked_at + LATE_DELAY:  # new links take a moment
+            return
+        offset = progress.held_up_at(now, is_narrow=len(overlay.hub_neighbours()) < HUB_CHILDREN)
+        if offset is not None:
+            self._relinked_at = now
+            overlay.widen(lambda peer: (received := progress.received(peer)) is not None and received <= offset)
+
     def next_due(self) -> float | None:
         """Return the next time at which the hub must send events or announcements into the gossip swarm, or check its
         members' progress; None if nothing is pending."""
         membership = self._membership
         state = self._state
+        forming_until = membership.overlay.forming_until()
         return earliest(
             membership.progress.next_due(),
             self._swarm_first_until if state.swarm_first else None,
+            forming_until if state.swarm_first and forming_until > self._clock.monotonic() else None,
             self._heads.next_due() if membership.handles and not self.queue else None,
             membership.hold_until if self.queue and not state.acks_withheld else None,
         )

@@ -22,7 +22,7 @@ from broker.protocol.gossip.overlay import Action, AllowPeers, Invite, Member, O
 from broker.protocol.gossip.pacing import Pacing
 from broker.protocol.gossip.progress import Lagging, SwarmProgress
 from broker.protocol.messages import SwarmStateMessage
-from broker.protocol.wire import COMPRESSED_GOSSIP
+from broker.protocol.wire import CATCH_UP_GOSSIP, COMPRESSED_GOSSIP
 
 __all__ = ["SwarmMembership", "too_many_publishers"]
 
@@ -283,6 +283,7 @@ class SwarmMembership:
         elif selector.setting != "stream" and (version > 1 or requested or selector.mode == "gossip"):
             decompresses = COMPRESSED_GOSSIP in session.registration.capabilities
             member = Member(peer, session.node_id, subscribes, version, *peers.locate(peer), decompresses)
+            member.catches_up = CATCH_UP_GOSSIP in session.registration.capabilities
             member.lacks_relays = peers.withholds_relays(peer)
             self.overlay.admit(member, now)
             if not self._directory.is_reachable(peer):

@@ -21,6 +21,7 @@ from broker.hub.gossip.peers import MAX_REMOTE_PEERS
 from broker.hub.gossip.swarm import TopicSwarm
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.gossip.throttle import IngressThrottle
+from broker.hub.gossip.trains import Trains
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.ordering.ingress import OrderedIngress
 from broker.hub.ordering.repairs import DENIALS_UNTIL_LOST
@@ -52,6 +53,7 @@ class SwarmMessages(Component):
     def __init__(
         self,
         swarms: SwarmManager,
+        trains: Trains,
         throttle: IngressThrottle,
         missing: MissingTopics,
         metrics: HubMetrics,
@@ -59,6 +61,7 @@ class SwarmMessages(Component):
     ) -> None:
         context = swarms.context
         self._swarms = swarms
+        self._trains = trains
         self._throttle = throttle
         self._missing = missing
         self._metrics = metrics
@@ -81,6 +84,7 @@ class SwarmMessages(Component):
 
     def subscribed(self, session: Session, patterns: Sequence[str]) -> None:
         self._swarms.members.on_subscribe(session, patterns)
+        self._trains.on_subscribe(session, patterns)
 
     def unsubscribed(self, peer: int) -> None:
         self._swarms.members.on_unsubscribe(peer)

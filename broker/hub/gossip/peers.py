@@ -29,6 +29,7 @@ from broker.hub.session import Session
 from broker.protocol.chunks import split_message
 from broker.protocol.gossip.overlay import DISCONNECT_GRACE, Location
 from broker.protocol.gossip.sites import Sites
+from broker.protocol.gossip.spoke_uplinks import SpokeUplinks
 from broker.protocol.messages import Contact
 from broker.protocol.registration import GossipAddress
 from broker.protocol.wire import ASSIGNED_GOSSIP, MANAGED_GOSSIP, CloseCode
@@ -74,7 +75,9 @@ class GossipPeers:
         queue: Callable[[int, bytes], None],
         *,
         max_frame_bytes: int,
+        uplinks: SpokeUplinks,
     ) -> None:
+        self.uplinks = uplinks
         self._transport = transport
         self._endpoint = endpoint
         self._queue = queue
@@ -154,7 +157,11 @@ class GossipPeers:
         changes_ports = not any(one.endswith(f":{port}") for one in own)
         # Behind NAT, a spoke lists a private address beside any that a relay has shown it.
         is_public = [one for one in own if not one.startswith("[")] == [stats.remote_addr]
-        return Location(site, round_trip, int(changes_ports), is_public, changes_ports)
+        return Location(site, round_trip, int(changes_ports), is_public, changes_ports, self.uplink_of(peer))
+
+    def uplink_of(self, peer: int) -> float | None:
+        """Return the bytes a second that a connection's line can send: its own figure, or else that of its site."""
+        return self.uplinks.of(self.sessions[peer].node_id) or self.sites.uplink(peer)
 
     def round_trip(self, peer: int) -> float:
         """Return a connection's shortest round trip when it was located, as at registration, before any burst."""

@@ -57,6 +57,7 @@ from broker.protocol.gossip.policy import (
     Burst,
 )
 from broker.protocol.gossip.references import Frame
+from broker.protocol.gossip.spoke_uplinks import SpokeUplinks
 from broker.protocol.messages import HeadMessage
 from broker.protocol.registration import GossipAddress
 from broker.protocol.topics.patterns import SubscriptionTable, matches
@@ -135,7 +136,14 @@ class SwarmManager(Component, TopicListener):
         self.message_bytes = config.gossip.message_bytes
         self.by_topic: dict[str, TopicSwarm] = {}
         self.totals = SwarmTotals()
-        peers = GossipPeers(transport, endpoint, cluster.hubs, sessions.queue, max_frame_bytes=sessions.max_frame_bytes)
+        peers = GossipPeers(
+            transport,
+            endpoint,
+            cluster.hubs,
+            sessions.queue,
+            max_frame_bytes=sessions.max_frame_bytes,
+            uplinks=SpokeUplinks(clock.monotonic),
+        )
         self.directory = GossipDirectory(peers, sessions, admission, cluster, clock.monotonic())
         self.uplink = HubUplink(config.topics.uplink_bytes, transport, endpoint, self.directory)
         self.context = SwarmContext(
@@ -145,6 +153,7 @@ class SwarmManager(Component, TopicListener):
             address=self.address,
             message_bytes=self.message_bytes,
             acquaintances=self._acquaintances,
+            on_uplink_changed=self._on_uplink_changed,
             send_head_to_hubs=lambda *head: self.linked.send_head(HeadMessage(*head)),
             is_catching_up=self._is_catching_up,
             sessions=sessions,
@@ -206,6 +215,16 @@ class SwarmManager(Component, TopicListener):
 
     def _acquaintances(self, peer: int) -> Iterator[str]:
         return (one for swarm in self.by_topic.values() for one in swarm.overlay.acquaintances(peer))
+
+    def _on_uplink_changed(self, peer: int) -> None:
+        peers = self.directory.peers
+        if (uplink := peers.uplink_of(peer)) is None:
+            return
+        peers.sites.set_uplink(peer, uplink)
+        for swarm in self.by_topic.values():
+            if peer in swarm.overlay:
+                swarm.overlay.on_uplink(peer, uplink)
+                swarm.membership.apply(self._clock.monotonic())
 
     # -- which topics have a swarm
 

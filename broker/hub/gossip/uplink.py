@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from broker import _gossip_ext as ext
@@ -29,6 +31,8 @@ class Sample(NamedTuple):
     sites: tuple[str, ...] = ("",)
     site_size: int = 1
     """The number of spokes behind a typical subscriber's public address. They may or may not share a line."""
+    slow_sites: Mapping[str, int] = MappingProxyType({})
+    """The number of all subscribers at each slow site that has several."""
 
     @property
     def can_measure_uplink(self) -> bool:
@@ -114,4 +118,4 @@ class HubUplink(Uplink):
         known = self._directory.peers.sites
         sites = tuple(map(known.of, capable[:: max(len(capable) // SAMPLED_SITES, 1)]))
         is_distant = 2 * sum(rtt >= DISTANT_RTT for rtt in rtts.values()) >= len(drawn)
-        return Sample(list(rtts), is_distant, sites, known.typical_size(sites))
+        return Sample(list(rtts), is_distant, sites, known.typical_size(sites), known.slow_sites(capable))

@@ -47,9 +47,9 @@ from dataclasses import dataclass, field, replace
 from itertools import count, islice, pairwise
 from typing import Any, Final, Literal, NamedTuple
 
-from broker.protocol.gossip.policy import FORMING_PATIENCE, FORMING_PAUSE, MIN_MEMBERS, MIN_SUBSCRIBERS
+from broker.protocol.gossip.policy import FORMING_PATIENCE, FORMING_PAUSE, MAX_HUB_LINKS, MIN_MEMBERS, MIN_SUBSCRIBERS
 from broker.protocol.gossip.progress import Lagging
-from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, Node, Sample, Topology, Width
+from broker.protocol.gossip.topology import CHILD_BANDWIDTH, CHILDREN, HUB_CHILDREN, Node, Sample, Topology, Width
 from broker.protocol.messages import Mode, Place, SwarmStateMessage
 
 __all__ = ["DISCONNECT_GRACE", "Action", "AllowPeers", "Effect", "Invite", "Location", "Member", "Overlay"]
@@ -178,6 +178,7 @@ class Location(NamedTuple):
     rank: int = 0
     is_public: bool = False
     changes_ports: bool = False
+    uplink: float | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -197,10 +198,14 @@ class Member:
     is_public: bool = False
     changes_ports: bool = False
     """Whether its router gives it another port than its own, and so perhaps one for each destination."""
+    uplink: float | None = None
+    """The bytes a second that its line can send, if that is known."""
     decompresses: bool = False
     """Whether the member reads compressed messages. Another hub does not count, since its spokes are not known."""
     lacks_relays: bool = False
     """Whether the member is not told its neighbours' relays."""
+    catches_up: bool = False
+    """Whether the member sends a new child the events from before their link came up."""
     linked: bool = False
     """Whether the member reports another spoke as a neighbour."""
     has_linked: bool = False
@@ -260,13 +265,15 @@ class Overlay:
         self._timers = Timers()
         self._members: dict[int, Member] = {}
         self._by_node: dict[str, Member] = {}
-        self._topology = Topology(hub, width, sample, lambda node_id: self._by_node[node_id].linked)
+        self._width = width
+        self._topology = Topology(hub, self._width_in_mode(), sample, lambda node_id: self._by_node[node_id].linked)
         self._hubs: dict[Member, tuple[str, ...]] = {}
         """The other hubs, each with the spoke of its own that links with this hub's first."""
         self._first: str | None = None
         self._legacy: set[Member] = set()
         self._uncompressed: set[Member] = set()
         """The members that need uncompressed messages, and those that may still be linked without a connection."""
+        self._without_catch_up: set[Member] = set()
         self._unplaced: dict[Member, str | None] = {}
         """The members that wait for a place or for contacts, each with the NodeId that failed as its parent."""
         self._strangers: dict[Member, None] = {}
@@ -370,11 +377,29 @@ class Overlay:
         """Whether any member awaits a heartbeat."""
         return any(self.awaits_heartbeat(member.peer) for member in self._joining)
 
-    def is_forming(self, now: float, patience: float = FORMING_PATIENCE[0]) -> bool:
-        """Return whether a new swarm has made progress within ``patience``, so that a burst should wait for it."""
+    def forming_until(self, patience: float = FORMING_PATIENCE[0]) -> float:
+        """Return until when more of a new swarm's founders can be expected, unless one makes progress before."""
         missing = len(self._founders) / max(len(self), 1)
         pause = patience if missing > 1 / 2 else 2 * FORMING_PAUSE if missing > 1 / 5 else FORMING_PAUSE
-        return missing > 0 and now < self._formed_at + pause
+        return self._formed_at + pause if missing else -math.inf
+
+    def is_forming(self, now: float, patience: float = FORMING_PATIENCE[0]) -> bool:
+        return now < self.forming_until(patience)
+
+    def is_ready(self, now: float, patience: float = FORMING_PATIENCE[0]) -> bool:
+        """Return whether a burst can begin: the swarm has formed, or it works and the rest can catch up (rule 2)."""
+        missing = len(self._founders)
+        works = len(self) - missing >= max(missing, MIN_MEMBERS)
+        return (works and not self._without_catch_up) or not self.is_forming(now, patience)
+
+    def families(self) -> Iterator[tuple[int | None, Member, list[int]]]:
+        """Yield each linked parent's source (None for the hub), itself, and its linked children at other sites."""
+        for node in self._topology.nodes.values():
+            if node.children and (parent := self._by_node[node.id]).linked_parent is not None:
+                source = self._by_node.get(parent.linked_parent)
+                children = (self._by_node[child.id] for child in node.children if child.site != node.site)
+                if source is not None or parent.linked_parent == self._hub:
+                    yield source and source.peer, parent, [one.peer for one in children if one.linked_parent == node.id]
 
     @property
     def is_inviting(self) -> bool:
@@ -426,6 +451,8 @@ class Overlay:
         if (older := self._by_node.get(member.node_id)) is not None:
             self._suspend(older, now)
         self._by_node[member.node_id] = member
+        if not member.catches_up:
+            self._without_catch_up.add(member)
         if member.version == 1:
             self._legacy.add(member)
         if member.subscribes and not self._topology.nodes:
@@ -492,8 +519,17 @@ class Overlay:
     def on_located(self, peer: int, location: Location, now: float) -> None:
         """Move a member that was placed before it had a direct path to the hub, now that its site is known."""
         if location.site and (member := self._members.get(peer)) is not None and member.site is None and member.place:
-            member.site, member.round_trip, member.rank, member.is_public, member.changes_ports = location
+            member.site, member.round_trip, member.rank, member.is_public, member.changes_ports, member.uplink = (
+                location
+            )
             self._replace(member, now)
+
+    def on_uplink(self, peer: int, uplink: float) -> None:
+        """Note what a member's line can send, which may cost it its children."""
+        member = self._members[peer]
+        member.uplink = uplink
+        if self._has_place(member) and not self.ending:
+            self._topology.set_uplink(member.node_id, uplink)
 
     def on_hub_invitation(self, peer: int, spokes: tuple[str, ...]) -> None:
         """Link this hub's first member with one of another hub's, so that the swarm stays whole without the hubs."""
@@ -560,6 +596,7 @@ class Overlay:
         if self._hubs.pop(member, None) is not None:
             self._effects.append(Action("relink"))
         self._legacy.discard(member)
+        self._without_catch_up.discard(member)
         if member in self._uncompressed:
             may_be_linked = member.joined_generation and not dismiss
             self._timers.set(now + DISCONNECT_GRACE if may_be_linked else now, self._stop_counting, member)
@@ -572,6 +609,8 @@ class Overlay:
         """Change the source of the swarm's events to nobody ("standby"), the hub or the publishers ("gossip")."""
         was_standby = self.mode == "standby"
         self.mode = mode
+        if mode == "gossip":
+            self.set_width(self._width)
         for member in () if self.ending else self._members.values():
             if mode == "standby":
                 self._resume_stream(member)
@@ -585,7 +624,17 @@ class Overlay:
 
     def set_width(self, width: Width) -> None:
         """Change how many members and large sites the hub feeds itself."""
-        self._topology.set_width(width)
+        self._width = width
+        self._topology.set_width(self._width_in_mode())
+
+    def _width_in_mode(self) -> Width:
+        """Return the width. Where the publishers send into the swarm, one link would not save the hub any copy."""
+        least = HUB_CHILDREN if self.mode == "gossip" else 1
+        return self._width._replace(children=max(self._width.children, least))
+
+    def widen(self, lacks_events: Callable[[int], bool]) -> None:
+        """Let the hub feed more of the connections that lack events, for the rest of a burst."""
+        self._topology.widen(lambda node_id: lacks_events(self._by_node[node_id].peer), MAX_HUB_LINKS)
 
     def invite_all(self, now: float) -> None:
         """Send all members the swarm's current mode, and its lists of hubs and of allowed publishers."""
@@ -653,10 +702,11 @@ class Overlay:
     def _on_joined(self, member: Member, claim: Place | None, now: float) -> None:
         member.joined_generation = self.generation
         member.joined_at = now
+        is_caught_up = member in self._founders and self.mode == "hub" and not self._without_catch_up
         self._founders.discard(member)
         self._joining.discard(member)
         self._timers.cancel(self._reinvite, member)
-        self._timers.by(now + STREAM_OVERLAP, self._stop_stream, member)
+        self._timers.by(now if is_caught_up else now + STREAM_OVERLAP, self._stop_stream, member)
         if (
             claim is not None
             and member.version == 3
@@ -745,7 +795,9 @@ class Overlay:
         def order(one: Member) -> tuple[float, ...]:
             """Put good parents first. Sites come last, unless they compete for the parents with a public address."""
             comes_last = (sizes[_site(one)] > 1) != one.changes_ports
-            return one.rank, comes_last, one.is_public, turns.get(one, 0), one.round_trip
+            speed = one.uplink or CHILD_BANDWIDTH
+            is_slow = speed < CHILD_BANDWIDTH / 2
+            return one.rank + is_slow, comes_last, one.is_public, turns.get(one, 0), -speed, one.round_trip
 
         for member in sorted(waiting, key=order):
             if not self._in_reserve(member) and member not in self._claims:
@@ -1090,4 +1142,5 @@ def _node(member: Member) -> Node:
         is_public=member.is_public,
         changes_ports=member.changes_ports,
         address=member.site,
+        uplink=member.uplink,
     )

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from typing import Final, NamedTuple
 
-from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, Width
+from broker.protocol.gossip.topology import CHILD_BANDWIDTH, CHILDREN, HUB_CHILDREN, Width
 
 __all__ = ["Burst", "feeds_all_sites", "hub_children", "hub_width"]
 
@@ -46,8 +46,6 @@ ASSUMED_UPLINK: Final = 12_500_000.0
 """The rate up to which steady traffic passes unexamined, until the uplink is found to be full."""
 MEASUREMENT_LIFETIME: Final = 3_600.0
 """The time after which the hub checks again whether an uplink that was full has become faster."""
-CHILD_BANDWIDTH: Final = 1_000_000
-"""The uplink that the hub needs for each member that it feeds, beyond `HUB_CHILDREN`."""
 SITE_BANDWIDTH: Final = 250_000
 """The uplink that the hub needs for each large site that it feeds."""
 MAX_HUB_LINKS: Final = 256
@@ -111,8 +109,8 @@ MARGIN: Final = 1.5
 
 
 def hub_children(uplink: float) -> int:
-    """Return the number of members that a hub with this uplink feeds itself."""
-    return max(int(min(uplink / CHILD_BANDWIDTH, MAX_HUB_LINKS)), HUB_CHILDREN)
+    """Return the number of members that a hub with this uplink feeds itself, if one of them is known to be fast."""
+    return max(int(min(uplink / CHILD_BANDWIDTH, MAX_HUB_LINKS)), 1)
 
 
 def feeds_all_sites(uplink: float, subscribers: int) -> bool:
@@ -136,6 +134,7 @@ class Burst(NamedTuple):
         stream_size: The bytes of all copies by stream.
         sharing: The number of spokes that share a typical subscriber's line.
         joins: The subscribers of each topic that has no swarm yet, added up.
+        slowest_share: The rate at which streams would reach the spokes of the slowest shop, however few they are.
     """
 
     size: float
@@ -144,15 +143,16 @@ class Burst(NamedTuple):
     sharing: int = 1
     joins: int = 0
     swarm_rate: float = SWARM_RATE
+    slowest_share: float = math.inf
 
     def stream_time(self, uplink: float) -> float:
         """Estimate the seconds that the burst takes by stream."""
         shared_line = self.sharing * self.size / SWARM_RATE if self.sharing > 1 else 0.0
-        return max(self.stream_size / uplink, shared_line)
+        return max(self.stream_size / uplink, shared_line, self.size / self.slowest_share)
 
     def gossip_time(self, uplink: float) -> float:
         """Estimate the seconds that the burst takes by gossip."""
-        children = min(hub_children(uplink), self.subscribers)
+        children = min(max(hub_children(uplink), HUB_CHILDREN), self.subscribers)
         levels = 1 + math.log(self.subscribers / children, CHILDREN)
         forming = FORMING_TIME * min(self.joins / SMALL_SWARM, 1) + self.joins * JOIN_BYTES / uplink
         return forming + levels * HOP_TIME + self.size * max(children / uplink, 1 / self.swarm_rate)
@@ -162,7 +162,9 @@ class Burst(NamedTuple):
 
     def may_gain_by_gossip(self, uplink: float) -> bool:
         """Return whether gossip would be faster if the burst went on for long enough."""
-        return self.sharing > 1 or self.stream_size * self.swarm_rate > self.size * uplink
+        return (
+            self.sharing > 1 or self.slowest_share < math.inf or self.stream_size * self.swarm_rate > self.size * uplink
+        )
 
     def gathering_pause(self, uplink: float) -> float:
         """Return the seconds for which the burst waits for its next event: the more its copies cost, the longer."""

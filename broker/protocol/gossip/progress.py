@@ -41,6 +41,7 @@ from broker.protocol.gossip.topology import CHILDREN
 
 __all__ = [
     "BURST_BYTES",
+    "CHECKPOINT_BYTES",
     "REPORT_BYTES",
     "REPORT_DELAY",
     "REPORT_EVENTS",
@@ -117,8 +118,8 @@ class _Checkpoint:
     """A group of gossip events whose receipt the hub tracks as one unit. They entered the swarm at about the time
     ``at``, after ``offset`` bytes of earlier events.
 
-    ``leaders_at`` and ``half_at`` are when `LEADERS` members and half of the members had confirmed them, and
-    ``spread_at`` is the time of the last confirmation.
+    ``first_at``, ``leaders_at`` and ``half_at`` are when one member, `LEADERS` members and half of the members had
+    confirmed them, and ``spread_at`` is the time of the last confirmation.
     """
 
     at: float
@@ -128,6 +129,7 @@ class _Checkpoint:
     waiting: int = 0
     confirmed: int = 0
     spread_at: float = -math.inf
+    first_at: float | None = None
     leaders_at: float | None = None
     half_at: float | None = None
 
@@ -136,6 +138,8 @@ class _Checkpoint:
 
         There are two thresholds: the first `LEADERS` members (``leaders_at``), and half of the swarm (``half_at``).
         """
+        if self.first_at is None and self.confirmed:
+            self.first_at = now
         if self.leaders_at is None and (self.confirmed >= LEADERS or not self.waiting):
             self.leaders_at = now
         if self.half_at is None and self.confirmed >= self.waiting:
@@ -220,6 +224,36 @@ class SwarmProgress:
         by gossip."""
         carried = self._bytes - self._busy_offset
         return 2 * sum(2 * member.repaired > carried for member in self._members.values()) > len(self._members)
+
+    @property
+    def entered(self) -> int:
+        """The bytes of all events that have entered the swarm."""
+        return self._bytes
+
+    def received(self, peer: int) -> int | None:
+        """Return the bytes of the swarm's events that a member has confirmed, or None if it is not followed."""
+        if (member := self._members.get(peer)) is None:
+            return None
+        index = member.next - self._first
+        lacking = self._closed[index] if index < len(self._closed) else self._open
+        return self._bytes if lacking is None else lacking.offset
+
+    def held_up_at(self, now: float, *, is_narrow: bool) -> int | None:
+        """Return where the events begin that most members lack, if more sources would bring them clearly sooner.
+
+        Args:
+            is_narrow: Whether the hub feeds so few members, all fast, that their silence indicates a failure.
+        """
+        late = next((checkpoint for checkpoint in self._closed if checkpoint.half_at is None), None)
+        if late is None:
+            return None
+        if late.first_at is None:
+            # The check before this one may yet replace a slow parent, which costs the hub no copy.
+            is_overdue = now > report_due(max(late.at, self._awake_at), late.size) + LATE_DELAY + REPORT_DELAY
+            return late.offset if is_narrow and is_overdue else None
+        remaining = (self._bytes - late.offset) / self._rate(late, now)
+        is_overdue = now > max(late.first_at, self._awake_at) + LATE_DELAY
+        return late.offset if is_overdue and remaining > LATE_DELAY else None
 
     def next_due(self) -> float | None:
         """Return when `check` should next look for lagging gossip swarm members, or None if all events are

@@ -7,8 +7,9 @@ lasts as long as their connections, so it serves every topic and outlives the sw
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -16,12 +17,21 @@ __all__ = ["LOCAL_ROUND_TRIP", "Sites"]
 
 LOCAL_ROUND_TRIP: Final = 0.03
 """The round trip up to which a link is local, however near the hub is. Small devices on Wi-Fi answer slowly."""
+SLOW_UPLINK: Final = 70_000
+"""The bytes a second below which a site is *slow*. A copy for each of its spokes may then make their calls fail."""
+DOWNLINK_FACTOR: Final = 2
+"""How many times as fast as its uplink a slow site's downlink is taken to be. The hub cannot see that."""
 
 
 @dataclass(slots=True)
 class _Site:
     size: int = 0
     sharing: set[int] = field(default_factory=set)
+    uplink: float | None = None
+    """The latest figure of one of its spokes, in bytes a second."""
+    has_sent_train: bool = False
+    has_distant_link: bool = False
+    """Whether two of its spokes have linked across a wide-area network, as a company's branches do."""
 
 
 class Sites:
@@ -56,8 +66,44 @@ class Sites:
         """Note a link that ``peer`` has reported, with its round trips to the other spoke and to the hub."""
         site = self.of(peer)
         is_local = round_trip <= max(hub_round_trip, LOCAL_ROUND_TRIP)
-        if site and site == self.of(other) and is_local:
+        if not site or site != self.of(other):
+            return
+        if is_local:
             self._sites[site].sharing.update((peer, other))
+        else:
+            self._sites[site].has_distant_link = True
+
+    def slow_sites(self, peers: Iterable[int]) -> dict[str, int]:
+        """Return the slow sites that have several of these connections, each with their number."""
+        counts = Counter(self.of(peer) for peer in peers if (self.uplink(peer) or math.inf) < SLOW_UPLINK)
+        return {name: count for name, count in counts.items() if count > 1}
+
+    def slowest_share(self, slow_sites: Mapping[str, int], *, is_proven: bool) -> float:
+        """Return the fewest bytes a second that a spoke at one of these sites would get by stream.
+
+        With ``is_proven``, only sites count whose spokes are known to share a line. Otherwise all count that may.
+        """
+        shares = [math.inf]
+        for name, count in slow_sites.items():
+            site = self._sites.get(name)
+            if site is not None and site.uplink and (site.sharing or not (is_proven or site.has_distant_link)):
+                shares.append(DOWNLINK_FACTOR * site.uplink / count)
+        return min(shares)
+
+    def uplink(self, peer: int) -> float | None:
+        """Return the latest figure for the uplink of any spoke at a connection's site."""
+        return self._sites[self._of_peer[peer]].uplink if peer in self._of_peer else None
+
+    def set_uplink(self, peer: int, uplink: float) -> None:
+        if peer in self._of_peer:
+            self._sites[self._of_peer[peer]].uplink = uplink
+
+    def claim_train(self, peer: int) -> bool:
+        """Return whether a connection is the first of its site to be asked for a measurement of the uplink."""
+        site = self._sites[self._of_peer[peer]]
+        is_first = not site.has_sent_train
+        site.has_sent_train = True
+        return is_first
 
     def in_turns(self, peers: Iterable[int]) -> list[int]:
         """Return the first of these connections at each site, then the second at each, and so on."""

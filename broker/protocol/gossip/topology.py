@@ -5,7 +5,11 @@ A *site* is the members behind one public address. A member's parent is the firs
 1. a member of its site, so that the site's line carries one copy;
 2. a member with a public address, if its own router changes ports and so may admit no other;
 3. the hub, which feeds as many members and large sites as its uplink allows;
-4. the member that is nearest to the hub, preferably one with a good rank, a line of its own and no public address.
+4. the member that is nearest to the hub, preferably one with a fast uplink, a good rank, a line of its own and no
+   public address.
+
+A member's *strain* is how many times its site's uplink would have to double to carry one more child at
+`CHILD_BANDWIDTH`. An unknown uplink has none.
 
 Members that share an address but not a network are sites of their own, and *strangers* to the others at that address.
 A stranger is the last choice as a parent.
@@ -18,6 +22,7 @@ the hub. Only a change of the hub's width visits all members.
 from __future__ import annotations
 
 import heapq
+import math
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -26,17 +31,36 @@ from typing import Any, Final, NamedTuple
 
 from broker.protocol.messages import Place
 
-__all__ = ["CHILDREN", "HUB_CHILDREN", "LARGE_SITE", "Node", "Sample", "Topology", "Width"]
+__all__ = [
+    "CHILDREN",
+    "CHILD_BANDWIDTH",
+    "FAST_UPLINK",
+    "HUB_CHILDREN",
+    "LARGE_SITE",
+    "MAX_CHILDREN",
+    "Node",
+    "Sample",
+    "Topology",
+    "Width",
+]
 
 HUB_CHILDREN: Final = 3
-"""The fewest members that the hub feeds, besides one for each large site. Each costs its uplink a copy."""
+"""The fewest members that the hub feeds, unless one of them has a fast uplink. Each costs the hub's uplink a copy."""
 CHILDREN: Final = 3
-"""The most children of a member, and the most that all members of a site have at other sites."""
+"""The most children of a member, and the most that all members of a site have at other sites, without a fast uplink."""
+MAX_CHILDREN: Final = 6
+"""The same with any uplink."""
+CHILD_BANDWIDTH: Final = 1_000_000
+"""The bytes a second that the hub's or a member's uplink should have for each child."""
+FAST_UPLINK: Final = CHILDREN * CHILD_BANDWIDTH
+"""The uplink from which a member can forward in the hub's place."""
+SLOW_STRAIN: Final = 2.0
+"""The strain above which a parent would be slow."""
 LARGE_SITE: Final = 4
 """The number of members from which a site is large, unless the hub's `Width` is ample for smaller ones too."""
 PENALTY_LEVELS: Final = 3
-"""The levels that a possible parent counts as deeper for each rank, and for sharing its line. A strict preference would
-arrange a minority of good members in one long path."""
+"""The levels that a possible parent counts as deeper for each rank, for each unit of strain, and for sharing its
+line. A strict preference would arrange a minority of good members in one long path."""
 HEIR_CANDIDATES: Final = 24
 """The number of members among which a leaf is sought to take a place. Over half of all members are leaves."""
 MAX_SKIPPED_STRANGERS: Final = 64
@@ -44,7 +68,7 @@ MAX_SKIPPED_STRANGERS: Final = 64
 
 Sample = Callable[[Sequence[Any], int], list[Any]]
 """A function like ``random.sample``."""
-_Key = tuple[int, int, int, str]
+_Key = tuple[float, int, int, str]
 
 
 class Width(NamedTuple):
@@ -68,6 +92,8 @@ class Node:
     changes_ports: bool = False
     address: str | None = None
     """The public address, if it is known."""
+    uplink: float | None = None
+    """The bytes a second that its line could send when it was placed, if that was known."""
     number: int = 0
     """The position in the chain, which the members of a site share."""
     parent: Node | None = field(default=None, repr=False)
@@ -84,6 +110,7 @@ class _Site:
     size: int = 0
     uploads: int = 0
     """The number of children at other sites."""
+    uplink: float | None = None
     parents: list[_Key] = field(default_factory=list)
 
 
@@ -99,6 +126,8 @@ class Topology:
         self._sample = sample
         self._is_linked = is_linked
         self._max_children, self._max_sites, self._large_site = width
+        self._fed = max(width.children, HUB_CHILDREN)
+        """The number of lone members for which the hub's children were last chosen."""
         self.nodes: dict[str, Node] = {}
         self.changed: dict[str, None] = {}
         self._sites = {"": _Site(0)}
@@ -153,20 +182,21 @@ class Topology:
         self._enter(node, self._chain[-1][0] + 1 if self._chain else 1)
         self._attach(node, avoid)
         gateway = self._gateway(node)
-        source = gateway.parent or self.hub
-        is_served = source is self.hub or (node.changes_ports and source.is_public)
-        if not is_served and self._is_large(node) and self._hub_has_room(node) and avoid is None:
+        if not self._is_served(gateway) and self._is_large(node) and self._hub_has_room(node) and avoid is None:
             self._move(gateway, self.hub)
 
     def set_width(self, width: Width) -> None:
-        """Let the hub feed more or fewer members, if its uplink has proved very different."""
+        """Let the hub feed more or fewer members, if its uplink has proved very different, or those of its children."""
         before = Width(self._max_children, self._max_sites, self._large_site)
-        if all(old / 2 < new < 2 * old for old, new in zip(before, width, strict=True)):
+        if not all(old / 2 < new < 2 * old for old, new in zip(before, width, strict=True)):
+            self._max_children, self._max_sites, self._large_site = width
+        elif self._fed == self._most_lone_children():
             return
-        self._max_children, self._max_sites, self._large_site = width
+        self._fed = self._most_lone_children()
         alone = [child for child in self.hub.children if not self._is_large(child)]
+        alone.sort(key=lambda child: not self._is_fast_alone(child))
         large = [child for child in self.hub.children if self._is_large(child) and not child.changes_ports]
-        surplus = alone[self._max_children :] + large[self._max_sites :]
+        surplus = alone[self._fed :] + large[self._max_sites :]
         for node in surplus:  # all first, so that none becomes the parent of another before it has its own
             self._move(node, None)
         for node in surplus:
@@ -174,8 +204,55 @@ class Topology:
         below = deque(self.hub.children)
         while below:
             below += (node := below.popleft()).children
-            if node.parent is not self.hub and self._gateway(node) is node and self._hub_has_room(node):
+            # A hub with room for few copies keeps them for the sites that no member can serve.
+            is_served = self._is_served(node) if self._fed < HUB_CHILDREN else node.parent is self.hub
+            if not is_served and self._gateway(node) is node and self._hub_has_room(node):
                 self._move(node, self.hub)
+
+    def widen(self, lacks_events: Callable[[str], bool], most: int) -> None:
+        """Double the hub's children until the next `set_width`, with the highest members that lack events."""
+        wanted = min(max(2 * len(self.hub.children), HUB_CHILDREN), most)
+        below = deque(self.hub.children)
+        while below and len(self.hub.children) < wanted:
+            node = below.popleft()
+            if node.parent is not self.hub and self._gateway(node) is node and lacks_events(node.id):
+                self._move(node, self.hub)
+                self._fed += 1
+            else:
+                below += node.children
+
+    def set_uplink(self, node_id: str, uplink: float) -> None:
+        """Note what a member's line can send. If that is too little for its children, a faster leaf takes over."""
+        node = self.nodes[node_id]
+        site = self._sites[node.site]
+        site.uplink = uplink
+        self._offer(node)
+        is_hard_to_replace = node.is_public and any(child.changes_ports for child in node.children)
+        if not site.uploads or self._strain(node, 0) <= (SLOW_STRAIN if is_hard_to_replace else 1):
+            return
+        gateway = self._gateway(node)
+        heir = self._lone_heir(gateway)
+        # An heir of unknown speed may be no better, and each change costs a slow line handshakes.
+        if heir is not None and self.uplink(heir.id) >= 2 * uplink:
+            self._relieve_site(gateway, heir)
+
+    def uplink(self, node_id: str) -> float:
+        """Return what a member's line can send, or 0 if that is unknown."""
+        return self._sites[self.nodes[node_id].site].uplink or 0.0
+
+    def _relieve_site(self, gateway: Node, heir: Node) -> None:
+        """Give an heir the place of a site, which keeps its inner links and becomes a leaf."""
+        parent = gateway.parent
+        members = [gateway]
+        orphans = []
+        for member in members:
+            members += [child for child in member.children if child.site == gateway.site]
+            orphans += [child for child in member.children if child.site != gateway.site and child is not heir]
+        for node in (*orphans, gateway):
+            self._move(node, None)
+        self._move(heir, parent)
+        self._place_orphans(orphans, heir)
+        self._attach(gateway)
 
     def restore(self, claims: Iterable[tuple[Node, Place]]) -> None:
         """Give members the places that an earlier hub gave them, as far as their claims obey the rules."""
@@ -228,7 +305,10 @@ class Topology:
             self._move(member, None)
         if heir is not None:
             self._move(heir, parent)
-        for orphan in sorted(orphans, key=lambda orphan: orphan.site != node.site):
+        self._place_orphans(sorted(orphans, key=lambda orphan: orphan.site != node.site), heir)
+
+    def _place_orphans(self, orphans: Iterable[Node], heir: Node | None) -> None:
+        for orphan in orphans:
             if heir is not None and self._may_adopt(heir, orphan):
                 self._move(orphan, heir)
             else:
@@ -249,7 +329,9 @@ class Topology:
         def order(one: Node) -> tuple[float, ...]:
             """Prefer members known to link, then those with few children. The last in the chain wins a tie."""
             lacks_room = one.max_children < len(node.children)
-            return not self._is_linked(one.id), len(one.children), lacks_room, one.rank, one.round_trip, -one.number
+            rank = one.rank + self._strain(one, CHILDREN)
+            line = -self.uplink(one.id), one.round_trip
+            return not self._is_linked(one.id), len(one.children), lacks_room, rank, *line, -one.number
 
         return min(
             (one for one in candidates if all(child.site != one.site for child in one.children)),
@@ -261,6 +343,7 @@ class Topology:
 
     def _enter(self, node: Node, number: int) -> None:
         site = self._sites.setdefault(node.site, _Site(number))
+        site.uplink = node.uplink or site.uplink
         self._resize(site, 1)
         self.nodes[node.id] = node
         node.number = site.number
@@ -290,15 +373,40 @@ class Topology:
         is_large = self._sites[node.site].size >= self._large_site
         return is_large and (node.changes_ports or 2 * self._alone <= len(self.nodes))
 
+    def _is_served(self, gateway: Node) -> bool:
+        """Return whether the hub feeds a site, or a member with a public address does so for a router that needs one."""
+        source = gateway.parent or self.hub
+        return source is self.hub or (gateway.changes_ports and source.is_public)
+
     def _hub_has_room(self, node: Node) -> bool:
         is_large = self._is_large(node)
         alike = sum(self._is_large(child) == is_large for child in self.hub.children)
-        is_full = len(self.hub.children) >= self._max_sites + self._max_children  # sites change size in their places
-        return not is_full and alike < (self._max_sites if is_large else self._max_children)
+        most_lone = self._most_lone_children()
+        is_full = len(self.hub.children) >= self._max_sites + most_lone  # sites change size in their places
+        return not is_full and alike < (self._max_sites if is_large else most_lone)
+
+    def _most_lone_children(self) -> int:
+        """Return how many lone members the hub feeds. It relies on fewer than `HUB_CHILDREN` only if one is fast."""
+        if self._max_children >= HUB_CHILDREN or any(map(self._is_fast_alone, self.hub.children)):
+            return self._max_children
+        return HUB_CHILDREN
+
+    def _is_fast_alone(self, node: Node) -> bool:
+        site = self._sites[node.site]
+        return site.size == 1 and (site.uplink or 0) >= FAST_UPLINK
 
     def _has_room(self, parent: Node, child: Node) -> bool:
-        has_uplink = parent.site == child.site or self._sites[parent.site].uploads < CHILDREN
-        return has_uplink and len(parent.children) < parent.max_children
+        site = self._sites[parent.site]
+        extra = min(max(int((site.uplink or 0) / CHILD_BANDWIDTH), CHILDREN), MAX_CHILDREN) - CHILDREN
+        if parent.max_children < CHILDREN or site.size > 1:  # it has few links, or its line has other work
+            extra = 0
+        has_uplink = parent.site == child.site or site.uploads < CHILDREN + extra
+        return has_uplink and len(parent.children) < parent.max_children + extra
+
+    def _strain(self, node: Node, more_children: int = 1) -> float:
+        site = self._sites[node.site]
+        needed = CHILD_BANDWIDTH * (site.uploads + more_children)
+        return max(math.log2(needed / site.uplink), 0.0) if site.uplink else 0.0
 
     @staticmethod
     def _gateway(node: Node) -> Node:
@@ -316,6 +424,8 @@ class Topology:
             parent = full
         if parent is None and node.changes_ports:
             parent = self._best(self._public_parents, node, avoid)
+            if parent is not None and self._strain(parent) > SLOW_STRAIN:  # most such routers admit others too
+                parent = None
         if parent is None and not (self._hub_has_room(node) and avoid != self.hub.id):
             parent = self._best(self._parents, node, avoid)
         self._move(node, parent or self.hub)
@@ -336,7 +446,7 @@ class Topology:
 
     def _key(self, node: Node) -> _Key | None:
         """Return a member's order among the possible parents, or None while it has no path to the hub."""
-        depth = PENALTY_LEVELS * (node.rank + node.is_public + (self._sites[node.site].size > 1))
+        depth = PENALTY_LEVELS * (node.rank + node.is_public + (self._sites[node.site].size > 1) + self._strain(node))
         above = node
         while above.parent is not None:
             depth = depth + 1

@@ -255,6 +255,9 @@ class SubscriptionTable:
     def count_peers(self, pattern: str) -> int:
         return len(self._subscribers.get(pattern, ()))
 
+    def peers_of(self, pattern: str) -> list[Peer]:
+        return list(self._subscribers.get(pattern, ()))
+
     def rows(self) -> list[tuple[str, int]]:
         """Return each pattern with its number of subscribers, sorted by pattern."""
         return sorted((pattern, len(peers)) for pattern, peers in self._subscribers.items())

@@ -251,6 +251,7 @@ class Share:
     def _send_run(self, peer: Peer, run: range, packed: dict[int, bytes]) -> None:
         if self._exchange and peer in self._exchange.peers:
             self._counts["sent"] += len(run)
+            self._owner.runtime.uplink.watch()
             self._owner.uploaded[self.join.transfer.sha256] += len(run)
             peer.send(peer.data_packet(run, [packed[index] for index in run]))
 

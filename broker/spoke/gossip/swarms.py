@@ -23,7 +23,7 @@ from broker.protocol.codec import Parts, Run, decode, decode_batch, decode_parts
 from broker.protocol.gossip import membership as m
 from broker.protocol.gossip.heartbeat import HeadSchedule
 from broker.protocol.gossip.membership import Membership
-from broker.protocol.gossip.progress import REPORT_BYTES, REPORT_EVENTS, report_due
+from broker.protocol.gossip.progress import BURST_BYTES, REPORT_BYTES, REPORT_EVENTS, report_due
 from broker.protocol.gossip.references import Frame, split_runs
 from broker.protocol.messages import Contact, InvitationMessage, PeerList
 from broker.protocol.reports.sizes import stream_bytes
@@ -163,9 +163,20 @@ class _Handle:
 
 class SpokeSwarms(Component):
     """Manages all gossip swarms of a spoke. It receives the extension's swarm events and sends the
-    publisher's batches."""
+    publisher's batches.
 
-    def __init__(self, link: Link, subscriptions: SubscriptionManager, publisher: Callable[[], Publisher]) -> None:
+    Args:
+        on_traffic: Called now and then while events pass through a swarm, which the spoke may be forwarding.
+    """
+
+    def __init__(
+        self,
+        link: Link,
+        subscriptions: SubscriptionManager,
+        publisher: Callable[[], Publisher],
+        on_traffic: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_traffic = on_traffic
         self._link = link
         self._subscriptions = subscriptions
         self._publisher = publisher
@@ -666,6 +677,8 @@ class SpokeSwarms(Component):
             if entry.unreported_bytes >= REPORT_BYTES or len(entry.unreported) >= MAX_HEADS:
                 self._report_all(entry)
             elif entry.report_due != before:
+                if entry.unreported_bytes >= BURST_BYTES:
+                    self._on_traffic()
                 self._schedule(entry)
 
     def _report_all(self, entry: SwarmTopic) -> None:

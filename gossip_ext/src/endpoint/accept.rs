@@ -39,7 +39,11 @@ pub fn start(core: &Arc<Core>, socket: &Socket, accept: bool, others: Handlers) 
     let configs = [Profile::Peer, Profile::HubLink, Profile::MeteredHubLink].map(|profile| {
         let config = (socket.iroh)
             .create_server_config_builder(vec![FRAMED_ALPN.to_vec()])
-            .set_transport_config(core.options.timeouts.transport(profile));
+            .set_transport_config(
+                core.options
+                    .timeouts
+                    .transport(profile, &core.options.meter),
+            );
         (profile, Arc::new(config.build()))
     });
     let framed = FramedHandler {

@@ -44,6 +44,7 @@ pub async fn dial(
             peer: addr,
             timeouts: core.options.timeouts,
             profile,
+            meter: &core.options.meter,
         };
         let quic = handshake.connect().await?;
         let (send, recv) = quic.open_bi().await.map_err(ConnectError::from)?;

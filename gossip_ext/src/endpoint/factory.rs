@@ -140,9 +140,10 @@ impl SocketFactory {
     pub async fn bind_socket(&self, number: u64, bind: &[SocketAddr]) -> Result<Socket> {
         let settings = &self.settings;
         let retired = Arc::new(AtomicBool::new(false));
+        let options = &settings.options;
         let mut builder = iroh::Endpoint::builder(presets::Minimal)
             .secret_key(settings.secret.clone())
-            .transport_config(settings.options.timeouts.gossip_transport())
+            .transport_config(options.timeouts.gossip_transport(&options.meter))
             .hooks(Hook(self.admission.clone()))
             .portmapper_config(PortmapperConfig::Disabled)
             .dns_resolver(dns::resolver())

@@ -78,7 +78,8 @@ pub async fn bind(settings: Settings, grounds: Grounds) -> Result<Arc<EndpointSt
         ))
     });
     let gossips = gossip.is_some();
-    let (id, options) = (factory.settings.secret.public(), factory.settings.options);
+    let id = factory.settings.secret.public();
+    let options = factory.settings.options.clone();
     let core = Arc::new(Core::new(id, options, sockets, inbox, counters, admission));
     let state = Arc::new(EndpointState::new(core.clone(), factory, relays, gossip));
     core.sockets.serve(spawn_router(&state, &first));

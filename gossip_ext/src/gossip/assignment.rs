@@ -9,8 +9,7 @@ use tokio::time::Instant;
 
 use crate::wire::batch::{self, HASH_BYTES};
 
-/// The first and the longest pause between requests for missing links. One end of a link asks immediately, and the
-/// other after the first pause: that opens both NAT routers, and saves a second connection where there are none.
+/// The first and the longest pause between requests for missing links.
 const FIRST_RETRY: Duration = Duration::from_millis(500);
 const MAX_RETRY: Duration = Duration::from_secs(120);
 
@@ -25,6 +24,9 @@ const BURST_RETENTION: Duration = Duration::from_secs(15);
 /// The size from which a payload is part of a burst, and the most bytes that are cached for that long.
 const BURST_PAYLOAD_BYTES: usize = 2048;
 const MAX_BURST_BYTES: usize = 3 * 1024 * 1024;
+
+/// The time for which a parent keeps its payloads for a new child that has yet to link. A later one has its stream.
+const CATCH_UP_TIME: Duration = Duration::from_secs(3);
 
 /// The id of a payload: its hash.
 pub type PayloadId = [u8; HASH_BYTES];
@@ -45,6 +47,8 @@ pub enum Role {
 pub struct Assignment {
     /// Each assigned neighbour's role.
     pub roles: BTreeMap<PublicKey, Role>,
+    /// For each child, when it was assigned, and how many payloads this node had by then.
+    children_since: BTreeMap<PublicKey, (Instant, u64)>,
     /// When the missing links are next requested, and the pause before that.
     pub retry: Option<(Instant, Duration)>,
     /// When the links return to their roles, unless another payload arrives first.
@@ -52,6 +56,25 @@ pub struct Assignment {
 }
 
 impl Assignment {
+    /// Replaces the roles, and returns the former ones. This node has had `payloads` so far.
+    pub fn replace(
+        &mut self,
+        roles: BTreeMap<PublicKey, Role>,
+        payloads: u64,
+        now: Instant,
+    ) -> BTreeMap<PublicKey, Role> {
+        let children = roles.iter().filter(|(_, role)| **role == Role::Child);
+        let since = |peer| *self.children_since.get(peer).unwrap_or(&(now, payloads));
+        self.children_since = children.map(|(peer, _)| (*peer, since(peer))).collect();
+        std::mem::replace(&mut self.roles, roles)
+    }
+
+    /// Returns the number of the first payload that a new child would have had, if it had linked immediately.
+    pub fn owed_from(&self, peer: &PublicKey, now: Instant) -> Option<u64> {
+        let (assigned_at, first) = self.children_since.get(peer)?;
+        (now < *assigned_at + CATCH_UP_TIME).then_some(*first)
+    }
+
     /// Schedules a request for the missing links: soon, or after twice the `last` pause.
     pub fn retry_after(&mut self, last: Option<Duration>, now: Instant) {
         let pause = last.map_or(FIRST_RETRY, |last| (2 * last).min(MAX_RETRY));
@@ -69,6 +92,8 @@ impl Assignment {
 #[derive(Debug, Default)]
 pub struct Recent {
     ids: VecDeque<PayloadId>,
+    /// The number of payloads so far, which is also the number of the next.
+    pub count: u64,
     /// The bytes since the cache was last trimmed, and when the last payload of a burst arrived.
     bytes: usize,
     burst_at: Option<Instant>,
@@ -81,6 +106,7 @@ impl Recent {
             self.ids.pop_front();
         }
         self.ids.push_back(batch::hash(content));
+        self.count += 1;
         self.bytes += content.len();
         if content.len() >= BURST_PAYLOAD_BYTES {
             self.burst_at = Some(now);
@@ -101,16 +127,15 @@ impl Recent {
             .collect()
     }
 
-    /// Returns the ids that another node's summary lacks, from the first on that both have.
-    pub fn missed(&self, summary: &[u8]) -> Vec<PayloadId> {
+    /// Returns the ids that another node's summary lacks, from the first on that both have or that it is owed.
+    pub fn missed(&self, summary: &[u8], owed_from: Option<u64>) -> Vec<PayloadId> {
         let known: HashSet<_> = summary.chunks(SHORT_ID_BYTES).take(MAX_RECENT).collect();
         let lacks = |id: &&PayloadId| !known.contains(&id[..SHORT_ID_BYTES]);
-        self.ids
-            .iter()
-            .skip_while(lacks)
-            .filter(lacks)
-            .copied()
-            .collect()
+        let owed = owed_from.map_or(0, |first| (self.count - first) as usize);
+        let before_owed = self.ids.len().saturating_sub(owed);
+        let before_shared = self.ids.iter().take_while(lacks).count();
+        let candidates = self.ids.iter().skip(before_shared.min(before_owed));
+        candidates.filter(lacks).copied().collect()
     }
 
     /// Decides whether the cache is trimmed now, or keeps a burst for longer.

@@ -115,8 +115,9 @@ pub fn graft(id: Option<PayloadId>) -> Option<Message> {
     decode(&postcard::to_allocvec(&(BROADCAST, kind, id, hops)).ok()?)
 }
 
-/// Builds a [`Kind::Resume`].
+/// Builds a [`Kind::Resume`]. In place of an empty summary it has a byte that matches no id, or it would be a graft.
 pub fn resume(summary: &[u8]) -> FramedMessage {
+    let summary = if summary.is_empty() { &[0] } else { summary };
     let (kind, bytes) = (Kind::Resume, framed(&[&RESUME, summary].concat()));
     FramedMessage { kind, bytes }
 }

@@ -104,7 +104,10 @@ impl<'a, H: Host> Node<'a, H> {
             Kind::Resume => {
                 self.protocol.tree.unprune(&peer);
                 self.inject(peer, message::graft(None));
-                for id in self.protocol.recent.missed(&frame[message::RESUME.len()..]) {
+                let assignment = self.protocol.assignment.as_ref();
+                let owed_from = assignment.and_then(|one| one.owed_from(&peer, Instant::now()));
+                let summary = &frame[message::RESUME.len()..];
+                for id in self.protocol.recent.missed(summary, owed_from) {
                     self.inject(peer, message::graft(Some(id)));
                 }
             }
@@ -136,8 +139,9 @@ impl<'a, H: Host> Node<'a, H> {
     /// Makes these peers the neighbours, in place of all others.
     pub fn assign(&mut self, roles: BTreeMap<PublicKey, Role>, patience: Duration) {
         self.protocol.tree.patience = patience;
+        let payloads = self.protocol.recent.count;
         let assignment = self.protocol.assignment.get_or_insert_default();
-        let before = std::mem::replace(&mut assignment.roles, roles.clone());
+        let before = assignment.replace(roles.clone(), payloads, Instant::now());
         if before == roles {
             return;
         }
@@ -163,11 +167,27 @@ impl<'a, H: Host> Node<'a, H> {
         {
             if self.protocol.neighbours.contains(&peer) {
                 self.take_up(peer);
-            } else if role == Role::Parent || (role == Role::Spare && peer < self.host.node_id()) {
+            } else if self.dials_first(&peer, role) {
                 self.tell(peer, message::neighbour());
             }
         }
         self.swarm.timers_changed.notify_one();
+    }
+
+    /// Returns whether this node requests a new link immediately, and not only after a pause.
+    ///
+    /// NAT routers open once both ends have dialled. That costs a second connection where there are none, so it is
+    /// done only for the tree, which a burst waits for. A hub's router is open to its spokes already.
+    fn dials_first(&self, peer: &PublicKey, role: Role) -> bool {
+        match role {
+            Role::Parent => true,
+            Role::Child => !self.is_hub(),
+            Role::Spare => *peer < self.host.node_id(),
+        }
+    }
+
+    fn is_hub(&self) -> bool {
+        self.swarm.rules().hubs.contains(&self.host.node_id())
     }
 
     /// Leaves the choice of neighbours to HyParView. The current ones stay.
@@ -197,7 +217,7 @@ impl<'a, H: Host> Node<'a, H> {
     }
 
     fn has_room_for(&self, peer: &PublicKey) -> bool {
-        let is_hub = self.swarm.rules().hubs.contains(&self.host.node_id());
+        let is_hub = self.is_hub();
         let guests = self
             .protocol
             .neighbours

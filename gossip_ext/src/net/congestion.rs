@@ -31,6 +31,7 @@ use noq_proto::congestion::CubicConfig;
 
 use crate::runtime::lock;
 use crate::runtime::panics::Place;
+use crate::wire::meter::{Arrival, Meter};
 use crate::wire::queue::{Ceiling, Crowd, LOCAL_RTT, Outage, RandomLoss, Spacing};
 
 /// A round trip counts as inflated if it takes this many times the path's shortest one, and at least
@@ -52,7 +53,14 @@ const ANSWER_AFTER_PACKET: Duration = Duration::from_millis(200);
 /// The time without an acknowledgement from which a path is taken to have an outage, and not merely to be slow.
 const OUTAGE_AFTER: Duration = Duration::from_secs(3);
 
+/// The bytes a second at which a train leaves, which is faster than any line that it must tell from others.
+const TRAIN_RATE: u64 = 125_000_000;
+
 static ACKNOWLEDGED_BYTES: AtomicU64 = AtomicU64::new(0);
+static NEXT_PATH: AtomicU64 = AtomicU64::new(0);
+
+/// An endpoint's estimate of its uplink, which all its paths feed.
+pub type SharedMeter = Shared<Meter>;
 
 /// Returns the bytes that peers beyond the local network have acknowledged to this process, on all connections.
 pub fn acknowledged_bytes() -> u64 {
@@ -67,11 +75,19 @@ struct Acks {
     paths: usize,
 }
 
-#[derive(Debug, Default, Clone)]
-struct Shared<T>(Arc<Mutex<T>>);
+/// State that the controllers of several paths share.
+#[derive(Debug, Default)]
+pub struct Shared<T>(Arc<Mutex<T>>);
+
+impl<T> Clone for Shared<T> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
 
 impl<T> Shared<T> {
-    fn lock(&self) -> MutexGuard<'_, T> {
+    /// Locks the state. QUIC holds a connection's lock when it takes this one, so the holder must not call QUIC.
+    pub fn lock(&self) -> MutexGuard<'_, T> {
         lock(&self.0)
     }
 }
@@ -84,6 +100,8 @@ pub struct RecoveringCubic {
     crowd: Option<Shared<Crowd>>,
     answers_in_outage: bool,
     is_gossip: bool,
+    meter: Option<SharedMeter>,
+    leads_to_hub: bool,
 }
 
 impl RecoveringCubic {
@@ -110,6 +128,15 @@ impl RecoveringCubic {
         Self {
             acks: Some(Shared::default()),
             ..Self::default()
+        }
+    }
+
+    /// Lets the paths feed an endpoint's estimate of its uplink. Those that lead to its hub also carry its trains.
+    pub fn feeding(self, meter: &SharedMeter, leads_to_hub: bool) -> Self {
+        Self {
+            meter: Some(meter.clone()),
+            leads_to_hub,
+            ..self
         }
     }
 }
@@ -145,6 +172,9 @@ impl ControllerFactory for RecoveringCubic {
             may_answer_at: now + ANSWER_AFTER_ACK,
             answers_in_outage: self.answers_in_outage,
             last_ack: now,
+            meter: self.meter.clone(),
+            leads_to_hub: self.leads_to_hub,
+            path: NEXT_PATH.fetch_add(1, Ordering::Relaxed),
         })
     }
 }
@@ -177,6 +207,10 @@ struct Recovering {
     has_ack: bool,
     /// For a path that opened during an outage, the time of the connection's last acknowledgement before it.
     held_since: Option<Instant>,
+    meter: Option<SharedMeter>,
+    leads_to_hub: bool,
+    /// The number by which the meter tells this path from others.
+    path: u64,
 }
 
 impl Recovering {
@@ -202,6 +236,17 @@ impl Recovering {
             self.spacing = Spacing::default();
             self.random_loss = RandomLoss::default();
         }
+    }
+
+    /// Returns the meter if this path carries its trains.
+    fn train_meter(&self) -> Option<MutexGuard<'_, Meter>> {
+        let meter = self.meter.as_ref().filter(|_| self.leads_to_hub)?;
+        Some(meter.lock())
+    }
+
+    /// Returns the size of a train that waits for this path.
+    fn waiting_train(&self) -> Option<u64> {
+        self.train_meter()?.waiting_train()
     }
 
     fn is_held(&self) -> bool {
@@ -232,6 +277,17 @@ impl Controller for Recovering {
         if rtt.min() >= LOCAL_RTT {
             ACKNOWLEDGED_BYTES.fetch_add(bytes, Ordering::Relaxed);
             self.random_loss.on_ack(rtt.conservative(), rtt.min());
+            if let Some(meter) = &self.meter {
+                let arrival = Arrival {
+                    path: self.path,
+                    leads_to_hub: self.leads_to_hub,
+                    bytes,
+                    sent,
+                    min_rtt: rtt.min(),
+                    has_backlog: !app_limited,
+                };
+                meter.lock().on_ack(arrival, now);
+            }
         }
         let network_delay = delay.saturating_sub(MAX_ACK_DELAY);
         self.outage.on_ack(now, network_delay, rtt.min());
@@ -273,6 +329,9 @@ impl Controller for Recovering {
                 metrics.pacing_rate = Some(rate as u64);
             }
         }
+        if self.waiting_train().is_some() {
+            metrics.pacing_rate = Some(TRAIN_RATE);
+        }
         metrics
     }
 
@@ -283,6 +342,9 @@ impl Controller for Recovering {
     fn on_packet_sent(&mut self, now: Instant, bytes: u16, pn: u64) {
         self.may_answer_at = self.may_answer_at.max(now + ANSWER_AFTER_PACKET);
         self.outage.on_sent(now);
+        if let Some(mut meter) = self.train_meter() {
+            meter.on_sent_to_hub(self.path, bytes.into(), now);
+        }
         self.inner.on_packet_sent(now, bytes, pn);
     }
 
@@ -365,11 +427,10 @@ impl Controller for Recovering {
         match self.is_held() {
             true => 1, // less than a packet
             false if self.may_answer() => u32::MAX.into(),
-            false => self
-                .inner
-                .window()
-                .min(self.ceiling.bytes())
-                .max(self.min_window),
+            false => {
+                let usual = self.inner.window().min(self.ceiling.bytes());
+                usual.max(self.min_window) + self.waiting_train().unwrap_or(0)
+            }
         }
     }
 
@@ -383,6 +444,7 @@ impl Controller for Recovering {
             config: self.config.clone(),
             acks: self.acks.clone(),
             crowd: self.crowd.clone(),
+            meter: self.meter.clone(),
             ..*self
         })
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use iroh::PublicKey;
 
 use crate::net::admission::Admission;
+use crate::net::congestion::SharedMeter;
 use crate::net::connection::{BufferLimits, Link};
 use crate::net::quic::{Profile, Timeouts};
 use crate::net::sockets::Sockets;
@@ -18,7 +19,7 @@ use crate::runtime::lock;
 use crate::runtime::process::OwningProcess;
 
 /// The limits and timeouts of an endpoint's framed connections.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Options {
     /// The largest payload that may be sent.
     pub max_frame_bytes: usize,
@@ -32,6 +33,8 @@ pub struct Options {
     pub timeouts: Timeouts,
     /// The profile of the hub links that this endpoint dials.
     pub hub_link: Profile,
+    /// The estimate of the endpoint's uplink, which its connections feed.
+    pub meter: SharedMeter,
 }
 
 /// The connection layer of one endpoint.

@@ -13,6 +13,7 @@ use iroh::{Endpoint, EndpointAddr, SecretKey, TransportAddr};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::net::addresses::{self, LocalNetworks};
+use crate::net::congestion::SharedMeter;
 use crate::net::drain::Drain;
 use crate::net::quic::{Profile, Timeouts};
 use crate::wire::alpn::FRAMED_ALPN;
@@ -55,6 +56,8 @@ pub struct Handshake<'a> {
     pub timeouts: Timeouts,
     /// The profile of the connection.
     pub profile: Profile,
+    /// The endpoint's estimate of its uplink.
+    pub meter: &'a SharedMeter,
 }
 
 impl Handshake<'_> {
@@ -112,7 +115,9 @@ impl Handshake<'_> {
     /// Makes a handshake that assumes this round trip. If QUIC's idle timeout ends it, it is begun again.
     async fn attempt(&self, to: &EndpointAddr, rtt: Duration) -> Result<Connection, ConnectError> {
         loop {
-            let transport = self.timeouts.builder(self.profile, Side::Client);
+            let transport = self
+                .timeouts
+                .builder(self.profile, Side::Client, self.meter);
             let marker = self.profile.marker().into_iter().map(<[u8]>::to_vec);
             let options = ConnectOptions::new()
                 .with_transport_config(transport.initial_rtt(rtt).build())

@@ -19,4 +19,5 @@ pub mod router;
 pub mod sockets;
 pub mod stats;
 pub mod stream;
+pub mod train;
 pub mod turns;

@@ -7,7 +7,7 @@ use iroh::endpoint::{
     IdleTimeout, Incoming, QuicTransportConfig, QuicTransportConfigBuilder, Side,
 };
 
-use crate::net::congestion::RecoveringCubic;
+use crate::net::congestion::{RecoveringCubic, SharedMeter};
 use crate::wire::alpn::{FRAMED_ALPN, HUB_LINK_MARKER, METERED_MARKER};
 use crate::wire::window::{FILE_WINDOW_BYTES, SEND_BUFFER_BYTES};
 
@@ -141,19 +141,25 @@ pub struct Timeouts {
 
 impl Timeouts {
     /// Returns the QUIC settings of an incoming connection with this profile.
-    pub fn transport(&self, profile: Profile) -> QuicTransportConfig {
-        self.builder(profile, Side::Server).build()
+    pub fn transport(&self, profile: Profile, meter: &SharedMeter) -> QuicTransportConfig {
+        self.builder(profile, Side::Server, meter).build()
     }
 
     /// Returns the QUIC settings of gossip connections, which are a socket's default.
-    pub fn gossip_transport(&self) -> QuicTransportConfig {
-        self.builder(Profile::Peer, Side::Server)
-            .congestion_controller_factory(Arc::new(RecoveringCubic::for_gossip()))
+    pub fn gossip_transport(&self, meter: &SharedMeter) -> QuicTransportConfig {
+        let congestion = RecoveringCubic::for_gossip().feeding(meter, false);
+        self.builder(Profile::Peer, Side::Server, meter)
+            .congestion_controller_factory(Arc::new(congestion))
             .build()
     }
 
     /// Returns the QUIC settings of one side of a connection, in a form that can still be changed.
-    pub fn builder(&self, profile: Profile, side: Side) -> QuicTransportConfigBuilder {
+    pub fn builder(
+        &self,
+        profile: Profile,
+        side: Side,
+        meter: &SharedMeter,
+    ) -> QuicTransportConfigBuilder {
         let (idle, longest_keep_alive) = match profile {
             Profile::Peer => (self.idle, MAX_KEEP_ALIVE),
             Profile::HubLink => (self.outage, HUB_LINK_KEEP_ALIVE),
@@ -175,8 +181,11 @@ impl Timeouts {
             _ => (idle.min(MAX_PATH_IDLE), keep_alive),
         };
         let congestion = match (profile, side) {
-            (Profile::HubLink, Side::Client) if self.relays => RecoveringCubic::holding_new_paths(),
-            (Profile::Peer, _) | (_, Side::Client) => RecoveringCubic::default(),
+            (Profile::HubLink, Side::Client) if self.relays => {
+                RecoveringCubic::holding_new_paths().feeding(meter, true)
+            }
+            (Profile::Peer, _) => RecoveringCubic::default().feeding(meter, false),
+            (_, Side::Client) => RecoveringCubic::default().feeding(meter, true),
             _ => RecoveringCubic::spacing_packets(self.relays),
         };
         let windows = profile.windows(side);

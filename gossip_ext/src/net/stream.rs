@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::net::connection::Link;
 use crate::net::core::Core;
+use crate::net::train;
 use crate::net::turns;
 use crate::runtime::inbox::{FRAME_COST, Item};
 use crate::wire::close::{self, Close, CloseInfo};
@@ -255,6 +256,9 @@ async fn guard(core: &Core, link: &Arc<Link>) -> Close {
 
 async fn receive_datagrams(core: &Core, link: &Arc<Link>) {
     while let Ok(payload) = link.quic.read_datagram().await {
+        if train::is_padding(&payload) {
+            continue;
+        }
         if link.inbox.is_full() || core.inbox.is_overloaded() {
             core.counters.datagrams_dropped.inc();
             continue;

@@ -24,6 +24,7 @@ use crate::net::core::{Core, Options};
 use crate::net::flight::Progress;
 use crate::net::keys;
 use crate::net::quic::{Profile, Timeouts};
+use crate::net::train;
 use crate::python::args::{
     GroundsArgument, check_payload, parse_all, parse_grounds, payloads, public_set, seconds,
 };
@@ -191,6 +192,7 @@ impl Endpoint {
                     true => Profile::MeteredHubLink,
                     false => Profile::HubLink,
                 },
+                meter: Default::default(),
             },
         };
         let grounds = parse_grounds(relay_grounds)?;
@@ -446,6 +448,16 @@ impl Endpoint {
 
     fn acknowledged_bytes(&self) -> u64 {
         crate::net::congestion::acknowledged_bytes()
+    }
+
+    fn uplink(&self) -> Option<f64> {
+        self.core.options.meter.lock().rate()
+    }
+
+    fn send_train(&self, conn: u64, bytes: usize) {
+        if let Some(link) = self.core.link(conn) {
+            train::send(&link.quic, &self.core.options.meter, bytes);
+        }
     }
 
     fn set_receive_limit(&self, conn: u64, limit: usize) {

@@ -12,6 +12,7 @@ pub mod close;
 pub mod compress;
 pub mod event;
 pub mod frame;
+pub mod meter;
 pub mod outbox;
 pub mod pace;
 pub mod pieces;

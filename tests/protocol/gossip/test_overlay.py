@@ -717,3 +717,25 @@ def test_a_full_line_does_not_excuse_a_member_that_dials_through_a_relay_and_has
     swarm.report(slow)
     swarm.run(1.5 * LINK_TIMEOUT)
     assert (swarm.places.get(slow) == place) == is_excused
+
+
+@pytest.mark.parametrize("catches_up", [True, False])
+def test_a_burst_begins_with_half_of_a_new_swarm_if_the_rest_can_catch_up(catches_up):
+    swarm = Swarm(19, mode="standby", join=False, catches_up=True)
+    swarm.admit(19, catches_up=catches_up)
+    swarm.run(0.5)
+    swarm.join(*range(9))
+    assert not swarm.one.is_ready(swarm.now)
+    swarm.join(9)
+    assert swarm.one.is_ready(swarm.now) == catches_up
+    assert swarm.one.is_forming(swarm.now)
+    swarm.one.set_mode("hub", swarm.now)
+    swarm.join(10)
+    assert (10 in swarm.stopped) == catches_up
+
+
+@pytest.mark.parametrize(("mode", "links"), [("hub", 1), ("gossip", 3)])
+def test_a_slow_hub_keeps_several_links_where_publishers_send_into_the_swarm(mode, links):
+    swarm = Swarm(20, mode=mode, uplink=10_000_000)
+    swarm.one.set_width(Width(1, 3))
+    assert len(swarm.one.hub_neighbours()) == links

@@ -213,3 +213,20 @@ def test_the_whole_window_is_free_once_all_members_have_confirmed_all(steps: lis
     report(progress, range(4), seq, now)
     assert progress.check(now + 1.0, has_room=True) == []
     assert (progress.idle, progress.capacity) == (True, WINDOW_BYTES)
+
+
+def test_a_burst_is_held_up_if_most_members_lack_what_one_has_had_for_a_while() -> None:
+    progress = swarm(16)
+    report(progress, PEERS, 2, 0.3)
+    report(progress, PEERS[:4], 16, 0.3)
+    assert progress.held_up_at(0.9, is_narrow=False) is None
+    assert progress.held_up_at(1.2, is_narrow=False) == progress.received(9) == 2 * CHECKPOINT_BYTES
+    report(progress, [4], 16, 1.2)
+    assert progress.held_up_at(1.2, is_narrow=False) is None
+
+
+def test_the_silence_of_all_members_holds_a_burst_up_only_at_a_hub_with_few_children() -> None:
+    progress = swarm(16)
+    assert progress.held_up_at(1.0, is_narrow=True) is None
+    assert progress.held_up_at(1.5, is_narrow=True) == 0
+    assert progress.held_up_at(1.5, is_narrow=False) is None

@@ -1,5 +1,7 @@
 """Which spokes behind one address count as sharing a line."""
 
+import math
+
 import pytest
 
 from broker.protocol.gossip.sites import Sites
@@ -41,3 +43,24 @@ def test_a_spoke_that_has_left_no_longer_counts():
 def test_each_site_has_its_turn_before_any_has_a_second():
     sites = with_peers("shop", "shop", "shop", "office", "office", "", "")
     assert sites.in_turns(range(7)) == [0, 3, 5, 6, 1, 4, 2]
+
+
+@pytest.mark.parametrize(
+    ("link", "possible", "proven"),
+    [(None, 20_000, math.inf), (0.001, 20_000, 20_000), (0.08, math.inf, math.inf)],
+    ids=["not linked yet", "a shop", "branches"],
+)
+def test_one_slow_shop_counts_among_any_number_of_others(link, possible, proven):
+    sites = with_peers("slow", "slow", "slow", "fast", "fast", "slow home", *map(str, range(100)))
+    for peer, uplink in (0, 30_000), (3, 1_000_000), (5, 10_000):
+        sites.set_uplink(peer, uplink)
+    if link:
+        sites.on_link(0, 1, link, 0.04)
+    assert (slow := sites.slow_sites(range(106))) == {"slow": 3}
+    assert sites.slowest_share(slow, is_proven=False) == possible
+    assert sites.slowest_share(slow, is_proven=True) == proven
+
+
+def test_a_line_is_asked_for_one_train():
+    sites = with_peers("shop", "shop", "home")
+    assert [sites.claim_train(peer) for peer in (0, 1, 2, 0)] == [True, False, True, False]

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from broker.protocol.gossip.policy import hub_width
-from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, LARGE_SITE, Node, Topology, Width
+from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, LARGE_SITE, MAX_CHILDREN, Node, Topology, Width
 from broker.protocol.messages import Place
 
 HUB = "hub"
@@ -205,3 +205,116 @@ def test_false_claims_break_no_rule(parent):
     assert_sound(topology)
     assert len(topology.hub.children) == HUB_CHILDREN
     assert max(place.number for place in places(topology).values()) == 50
+
+
+# -- uplinks
+
+FIBRE, CABLE, ADSL = 12_000_000, 1_800_000, 120_000
+SLOW_HUB = hub_width(600_000, 600_000, 30)
+
+
+def with_uplinks(uplinks, width=SLOW_HUB):
+    topology = Topology(HUB, width, Random(1).sample, lambda _: True)
+    for number, uplink in enumerate(uplinks):
+        topology.add(Node(f"n{number}", f"s{number}", uplink=uplink))
+    return topology
+
+
+def parents(topology):
+    return {node.id for node in topology.nodes.values() if node.children}
+
+
+@pytest.mark.parametrize(("first", "copies"), [(FIBRE, 1), (CABLE, HUB_CHILDREN), (None, HUB_CHILDREN)])
+def test_a_slow_hub_sends_one_copy_only_to_a_member_that_is_known_to_be_fast(first, copies):
+    topology = with_uplinks([first] + [None] * 29)
+    assert len(topology.hub.children) == copies
+
+
+def test_a_slow_line_is_no_parent_while_a_fast_one_has_room():
+    uplinks = [FIBRE, *Random(2).choices([FIBRE, CABLE, ADSL, ADSL], k=200)]
+    topology = with_uplinks(uplinks)
+    assert {topology.uplink(one) for one in parents(topology)} == {FIBRE, CABLE}
+    assert max(len(node.children) for node in topology.nodes.values()) == MAX_CHILDREN
+
+
+def test_a_router_that_changes_ports_gets_no_slow_parent_for_its_public_address():
+    topology = with_uplinks([FIBRE] * 3)
+    topology.add(public := Node("public", "public", is_public=True, uplink=ADSL))
+    topology.add(Node("mobile", "mobile", rank=1, changes_ports=True))
+    assert not public.children
+
+
+def test_a_parent_that_proves_slow_hands_its_children_to_a_fast_leaf():
+    topology = with_uplinks([FIBRE] * 20)
+    children = set(topology.place("n0").children)
+    topology.set_uplink("n0", ADSL)
+    (heir,) = topology.hub.children
+    assert {child.id for child in heir.children} == children
+    assert "n0" not in parents(topology)
+    assert depth(topology) == 3
+
+
+def test_a_slow_shop_that_hands_over_its_children_keeps_one_copy():
+    topology = build(sorted([*range(9)] * 2))
+    for number in range(30, 40):
+        topology.add(Node(f"n{number}", f"s{number}", uplink=FIBRE))
+    shop = [node for node in topology.nodes.values() if node.site == "s0"]
+    assert any(child.site != "s0" for node in shop for child in node.children)
+    topology.set_uplink("n1", ADSL)
+    assert all(child.site == "s0" for node in shop for child in node.children)
+    assert copies_down(topology)["s0"] == 1
+    depth(topology)
+
+
+@pytest.mark.parametrize("others", [None, ADSL])
+def test_a_slow_parent_stays_unless_another_is_known_to_be_faster(others):
+    topology = with_uplinks([others] * 20)
+    before = places(topology)
+    topology.set_uplink("n0", ADSL)
+    assert places(topology) == before
+
+
+def test_the_hub_feeds_more_members_for_one_burst_only():
+    topology = with_uplinks([FIBRE] * 30)
+    topology.set_width(SLOW_HUB)
+    topology.widen("n1".__ne__, most=256)
+    assert [child.id for child in topology.hub.children] == ["n0", "n2", "n3"]
+    topology.widen("n1".__ne__, most=5)
+    assert len(topology.hub.children) == 5
+    topology.set_width(SLOW_HUB)
+    assert len(topology.hub.children) == 1
+    depth(topology)
+
+
+def test_the_next_burst_uses_what_the_last_has_shown_of_the_children_of_the_hub():
+    topology = with_uplinks([None] * 30)
+    topology.set_uplink("n2", FIBRE)
+    topology.set_width(SLOW_HUB)
+    assert [child.id for child in topology.hub.children] == ["n2"]
+    topology.remove("n2")
+    topology.set_width(SLOW_HUB)
+    assert len(topology.hub.children) == HUB_CHILDREN
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_any_figures_leave_every_member_a_path_to_the_hub(seed):
+    rng = Random(seed)
+    topology = with_uplinks([])
+    for step in range(300):
+        ids = list(topology.nodes)
+        uplink = rng.choice([FIBRE, CABLE, ADSL])
+        match rng.choice(["add"] * 4 + ["figure"] * 4 + ["remove", "widen", "narrow"]) if ids else "add":
+            case "add":
+                site = f"shop{rng.randrange(6)}" if rng.random() < 0.3 else f"s{step}"
+                kind = {"is_public": rng.random() < 0.1, "changes_ports": rng.random() < 0.2}
+                topology.add(Node(f"n{step}", site, uplink=rng.choice([None, uplink]), **kind))
+            case "figure":
+                topology.set_uplink(rng.choice(ids), uplink)
+            case "remove":
+                topology.remove(rng.choice(ids))
+            case "widen":
+                topology.widen(lambda _: rng.random() < 0.5, most=256)
+            case "narrow":
+                topology.set_width(SLOW_HUB)
+        depth(topology)
+        assert all(len(node.children) <= MAX_CHILDREN for node in topology.nodes.values())

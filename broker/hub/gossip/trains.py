@@ -1,0 +1,97 @@
+"""Collects the spokes' reports of their uplinks, and asks for a measurement where one is missing and may be needed.
+
+A measurement costs a spoke up to 36 kB of padding (*trains*), so the hub asks only those that could become parents in a
+swarm. It asks before the first burst, because a train is timed well only while the hub and the line are idle.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any, Final
+
+from broker.hub.component import Component, Scheduler
+from broker.hub.gossip.swarms import SwarmManager
+from broker.hub.session import Session
+from broker.protocol.gossip.policy import DISTANT_RTT, MIN_SUBSCRIBERS, hub_children
+from broker.protocol.messages import UplinkMessage
+from broker.protocol.wire import UPLINK_REPORTS
+
+__all__ = ["Trains"]
+
+REQUEST_INTERVAL: Final = 0.0125
+"""Seconds between two requests. Trains that meet in the hub's downlink would measure that instead."""
+BUSY_INTERVAL: Final = 0.25
+"""Seconds after which a hub that was too busy looks again."""
+MAX_LATENESS: Final = 0.02
+"""Seconds by which the hub's timer may be late, before the hub counts as too busy to acknowledge a train promptly."""
+
+
+class Trains(Component):
+    """Asks the subscribers of popular patterns for trains, one at a time, and passes their figures to the swarms."""
+
+    def __init__(self, swarms: SwarmManager, scheduler: Scheduler) -> None:
+        self._swarms = swarms
+        self._scheduler = scheduler
+        self._context = swarms.context
+        self._peers = swarms.directory.peers
+        self.controls = {UplinkMessage.TYPE: self._on_report}
+        self._waiting: dict[int, None] = {}
+        self._due = -math.inf
+
+    def on_subscribe(self, session: Session, patterns: Sequence[str]) -> None:
+        """Queue the subscribers of those patterns whose bursts would probably go by gossip."""
+        subscriptions = self._context.subscriptions
+        now = self._context.clock.monotonic()
+        for pattern in patterns:
+            count = subscriptions.count_peers(pattern)
+            if count < MIN_SUBSCRIBERS or self._swarms.setting_for(pattern) == "stream":
+                continue
+            if count <= hub_children(self._swarms.uplink.bandwidth(now)):  # the hub would feed them all itself
+                continue
+            newcomers = subscriptions.peers_of(pattern) if count == MIN_SUBSCRIBERS else [session.peer]
+            for peer in filter(self._lacks_figure, newcomers):
+                self._waiting[peer] = None
+                self._due = max(self._due, now)
+                self._scheduler.schedule_flush(self)
+
+    def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
+        self._waiting.pop(session.peer, None)
+
+    def flush(self, now: float) -> float | None:
+        return self._due if self._waiting else None
+
+    def tick(self, now: float) -> None:
+        if now < self._due:
+            return
+        uplink = self._swarms.uplink
+        if now > self._due + MAX_LATENESS or (uplink.is_known(now) and uplink.is_busy(now)):
+            self._due = now + BUSY_INTERVAL
+            return
+        while self._waiting:
+            del self._waiting[peer := next(iter(self._waiting))]
+            # A shop's line is measured once, however many devices share it.
+            if self._could_be_parent(peer) and self._peers.sites.claim_train(peer):
+                self._context.sessions.send(peer, UplinkMessage.TYPE, {})
+                self._due = now + REQUEST_INTERVAL
+                return
+
+    def _lacks_figure(self, peer: int) -> bool:
+        session = self._peers.sessions.get(peer)
+        if session is None or UPLINK_REPORTS not in session.registration.capabilities or session.is_hub:
+            return False
+        return self._peers.round_trip(peer) >= DISTANT_RTT and self._peers.uplink_of(peer) is None
+
+    def _could_be_parent(self, peer: int) -> bool:
+        """Return whether a figure is missing and could matter. Mobile networks change ports, and are spared."""
+        if not self._lacks_figure(peer):
+            return False
+        location = self._peers.locate(peer)
+        return bool(location.site) and not location.changes_ports
+
+    def _on_report(self, session: Session, detail: Any) -> None:
+        """Handle ``hub.uplink``: a spoke's estimate of its uplink."""
+        rate = UplinkMessage.read(detail).rate
+        if rate and session.peer in self._peers.sessions:
+            self._peers.uplinks.on_report(session.node_id, rate)
+            self._context.on_uplink_changed(session.peer)

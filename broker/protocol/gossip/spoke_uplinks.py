@@ -1,0 +1,113 @@
+"""What a hub believes that each spoke's line can send (its *uplink*), in bytes a second.
+
+A spoke's own figure is a hint: a shaper can fool its measurement, and it can lie. So the hub also watches what each
+parent passes on in a burst (`ParentWatch`). A parent that falls far short gets a *limit*, which outranks its reports.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, NamedTuple, TypeVar
+
+from broker.protocol.gossip.policy import LATE_DELAY
+from broker.protocol.gossip.progress import CHECKPOINT_BYTES
+
+__all__ = ["Family", "ParentWatch", "SpokeUplinks"]
+
+MAX_SPOKES: Final = 50_000
+"""The most NodeIds whose figures, and whose limits, are remembered."""
+LIMIT_LIFETIME: Final = 7 * 86_400.0
+"""Seconds for which a limit holds. It outlasts the pause between daily bursts, and lets a better line prove itself."""
+MIN_LEAD: Final = 2 * CHECKPOINT_BYTES
+"""The bytes that all its children must lack for a parent to be watched. Reports are not more precise."""
+START_ROUND_TRIPS: Final = 10
+"""The round trips that new links get to pass on a checkpoint, because they start slowly."""
+SLOW_RATE: Final = 150_000
+"""The bytes a second for each child below which a parent falls far short."""
+
+T = TypeVar("T")
+
+
+class SpokeUplinks:
+    """The figures and limits by NodeId. They outlast connections, so a spoke that restarts is not measured again."""
+
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self._monotonic = monotonic
+        self._reported: dict[str, float] = {}
+        self._limits: dict[str, tuple[float, float]] = {}
+        """Each limit with the time at which it ends."""
+
+    def on_report(self, node_id: str, rate: float) -> None:
+        _remember(self._reported, node_id, rate)
+
+    def limit(self, node_id: str, rate: float) -> None:
+        """Believe no higher figure for a NodeId from now on."""
+        _remember(self._limits, node_id, (rate, self._monotonic() + LIMIT_LIFETIME))
+
+    def of(self, node_id: str) -> float | None:
+        """Return a NodeId's uplink, or None if nothing is known of it."""
+        rate = self._reported.get(node_id)
+        limit, until = self._limits.get(node_id, (0.0, -math.inf))
+        return min(rate or limit, limit) if self._monotonic() < until else rate
+
+
+def _remember(table: dict[str, T], node_id: str, value: T) -> None:
+    table.pop(node_id, None)
+    if len(table) >= MAX_SPOKES:
+        del table[next(iter(table))]
+    table[node_id] = value
+
+
+class Family(NamedTuple):
+    """A parent in a swarm. Progress is in bytes of the swarm's events.
+
+    Attributes:
+        available: The progress of the parent or of its own source, whichever is further. A parent whose uplink is full
+            cannot acknowledge packets either, and so stops receiving.
+        children: The progress of its children at other sites.
+    """
+
+    peer: int
+    round_trip: float
+    available: int
+    children: Sequence[int]
+
+
+class _Lead(NamedTuple):
+    """When a parent was found to have events to pass on, up to where, and the progress of its fastest child then."""
+
+    since: float
+    available: int
+    child: int
+
+
+class ParentWatch:
+    """Finds the parents of one swarm that have had events to pass on for a while, and whose children all got little.
+
+    An only child proves nothing, since its own line may be the limit.
+    """
+
+    def __init__(self) -> None:
+        self._leads: dict[int, _Lead] = {}
+
+    def check(self, families: Iterable[Family], now: float) -> dict[int, float]:
+        """Return the connections of such parents, each with the most bytes a second that it can have sent."""
+        before = self._leads
+        self._leads = {}
+        rates = {}
+        for peer, round_trip, available, children in families:
+            if len(children) < 2:
+                continue
+            fastest = max(children)
+            lead = before.get(peer)
+            if lead is None or fastest + CHECKPOINT_BYTES >= lead.available:  # a child has caught up with that lead
+                if available >= fastest + MIN_LEAD:
+                    self._leads[peer] = _Lead(now, available, fastest)
+            elif now < lead.since + max(LATE_DELAY, START_ROUND_TRIPS * round_trip):
+                self._leads[peer] = lead
+            else:
+                passed_on = fastest - lead.child + CHECKPOINT_BYTES  # a part of the next checkpoint may have arrived
+                if (rate := passed_on / (now - lead.since)) < SLOW_RATE:
+                    rates[peer] = len(children) * rate
+        return rates
