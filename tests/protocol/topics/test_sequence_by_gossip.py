@@ -89,6 +89,22 @@ def test_a_new_publisher_starts_at_one_and_not_at_the_first_event_seen() -> None
     assert verdict(known).start == 5
 
 
+def test_a_run_that_fills_an_announced_gap_in_order_is_returned_itself() -> None:
+    seqs = one()
+    feed(seqs, 1)
+    seqs.on_head(T, A, E, 9, 0.0)
+    run = [2, 3]
+    assert seqs.on_run(T, A, E, 2, run, 0.0) is run
+    assert seqs.on_run(T, A, E, 3, [3, 4], 0.0) == [4]
+    assert verdict(seqs).missing == ((5, 9),)
+
+
+def test_a_held_event_is_not_mistaken_for_a_repeated_one_of_the_run_that_releases_it() -> None:
+    seqs = one()
+    feed(seqs, 1, 3)
+    assert seqs.on_run(T, A, E, 1, [1, 2], 0.0) == [2, 3]
+
+
 def test_a_head_of_the_swarm_shows_what_is_missing_at_the_end() -> None:
     seqs = one()
     feed(seqs, 1, 2)
