@@ -279,7 +279,7 @@ class BurstChooser(Component, TopicListener):
 
     def _is_formed(self, part: _Part, now: float) -> bool:
         swarm = self._swarms.by_topic.get(part.state.topic)
-        return swarm is not None and not swarm.overlay.ending and swarm.overlay.is_ready(now)
+        return swarm is not None and not swarm.overlay.ending and not swarm.overlay.is_forming(now)
 
     def _choose(self, part: _Part, burst: Burst, now: float) -> _Choice:
         uplink = self._uplink
@@ -413,7 +413,10 @@ class BurstChooser(Component, TopicListener):
         """List a topic's subscribers for a measurement, and let its swarm form meanwhile."""
         directory = self._swarms.directory
         present = filter(directory.is_reachable, part.state.held_back)  # bytes for the absent would fill the window
-        capable = filter(directory.can_gossip, present)
+        capable = list(filter(directory.can_gossip, present))
+        # A slow shop would add nothing to the rate, and needs its line for the links of the swarm.
+        others = [peer for peer in capable if self._peers.sites.of(peer) not in part.sample.slow_sites]
+        capable = others if len(others) >= policy.MIN_SUBSCRIBERS else capable
         # A second subscriber on a line would cost that line a copy, and make the uplink look full.
         self._nearest = self._peers.sites.in_turns(sorted(capable, key=self._peers.round_trip)) or [0]
         self._swarms.open(part.state, standby=True)
@@ -480,7 +483,10 @@ class BurstChooser(Component, TopicListener):
         swarm = self._swarms.open(state, standby=True)
         if swarm is not None and not swarm.overlay.ending:
             swarm.membership.set_width(now)
-            if not swarm.overlay.is_ready(now, burst.forming_patience(uplink.hoped_for(now))):
+            bandwidth = uplink.hoped_for(now)
+            # While invitations fill the uplink, a burst would only delay the members that it does not wait for.
+            may_begin = swarm.overlay.can_catch_up and burst.invitation_time(bandwidth) < policy.FORMING_TIME
+            if swarm.overlay.is_forming(now, burst.forming_patience(bandwidth)) and not may_begin:
                 return 0
             if now < self._drained_at:  # a loss in its first packets would keep a swarm's link slow for seconds
                 return 0

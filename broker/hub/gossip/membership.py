@@ -284,6 +284,7 @@ class SwarmMembership:
             decompresses = COMPRESSED_GOSSIP in session.registration.capabilities
             member = Member(peer, session.node_id, subscribes, version, *peers.locate(peer), decompresses)
             member.catches_up = CATCH_UP_GOSSIP in session.registration.capabilities
+            member.is_in_slow_shop = peers.sites.is_shared(peer) and peers.sites.is_slow(peer)
             member.lacks_relays = peers.withholds_relays(peer)
             self.overlay.admit(member, now)
             if not self._directory.is_reachable(peer):

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import takewhile
 from typing import Any, Final
 
 from broker.hub.component import Component, Scheduler
 from broker.hub.gossip.swarms import SwarmManager
 from broker.hub.session import Session
 from broker.protocol.gossip.policy import DISTANT_RTT, MIN_SUBSCRIBERS, hub_children
+from broker.protocol.gossip.sites import TRAIN_INTERVAL
 from broker.protocol.messages import UplinkMessage
 from broker.protocol.wire import UPLINK_REPORTS
 
@@ -23,6 +25,8 @@ REQUEST_INTERVAL: Final = 0.0125
 """Seconds between two requests. Trains that meet in the hub's downlink would measure that instead."""
 BUSY_INTERVAL: Final = 0.25
 """Seconds after which a hub that was too busy looks again."""
+MAX_TURNS: Final = 4
+"""The most times that a connection is considered after it has subscribed."""
 MAX_LATENESS: Final = 0.02
 """Seconds by which the hub's timer may be late, before the hub counts as too busy to acknowledge a train promptly."""
 
@@ -36,7 +40,10 @@ class Trains(Component):
         self._context = swarms.context
         self._peers = swarms.directory.peers
         self.controls = {UplinkMessage.TYPE: self._on_report}
-        self._waiting: dict[int, None] = {}
+        self._waiting: dict[int, int] = {}
+        """The connections that wait for their turn, each with the number of turns that it has left."""
+        self._deferred: dict[int, tuple[float, int]] = {}
+        """Those that get a further turn if they still lack a figure, with its time, earliest first."""
         self._due = -math.inf
 
     def on_subscribe(self, session: Session, patterns: Sequence[str]) -> None:
@@ -50,18 +57,22 @@ class Trains(Component):
             if count <= hub_children(self._swarms.uplink.bandwidth(now)):  # the hub would feed them all itself
                 continue
             newcomers = subscriptions.peers_of(pattern) if count == MIN_SUBSCRIBERS else [session.peer]
-            for peer in filter(self._lacks_figure, newcomers):
-                self._waiting[peer] = None
-                self._due = max(self._due, now)
-                self._scheduler.schedule_flush(self)
+            for peer in newcomers:
+                self._queue(peer, MAX_TURNS, now)
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         self._waiting.pop(session.peer, None)
+        self._deferred.pop(session.peer, None)
 
     def flush(self, now: float) -> float | None:
-        return self._due if self._waiting else None
+        if self._waiting:
+            return self._due
+        return next((due for due, _ in self._deferred.values()), None)
 
     def tick(self, now: float) -> None:
+        for peer, (_, turns) in list(takewhile(lambda entry: entry[1][0] <= now, self._deferred.items())):
+            del self._deferred[peer]
+            self._queue(peer, turns, now)
         if now < self._due:
             return
         uplink = self._swarms.uplink
@@ -69,25 +80,37 @@ class Trains(Component):
             self._due = now + BUSY_INTERVAL
             return
         while self._waiting:
-            del self._waiting[peer := next(iter(self._waiting))]
-            # A shop's line is measured once, however many devices share it.
-            if self._could_be_parent(peer) and self._peers.sites.claim_train(peer):
-                self._context.sessions.send(peer, UplinkMessage.TYPE, {})
+            peer = next(iter(self._waiting))
+            if self._take_turn(peer, self._waiting.pop(peer), now):
                 self._due = now + REQUEST_INTERVAL
                 return
+
+    def _queue(self, peer: int, turns: int, now: float) -> None:
+        if peer not in self._deferred and self._lacks_figure(peer):
+            if not self._waiting:
+                self._due = max(self._due, now)
+            self._waiting.setdefault(peer, turns)
+            self._scheduler.schedule_flush(self)
+
+    def _take_turn(self, peer: int, turns: int, now: float) -> bool:
+        """Ask a connection for trains if it could become a parent, and return whether it was asked."""
+        if not self._lacks_figure(peer):
+            return False
+        location = self._peers.locate(peer)
+        if location.changes_ports:  # mostly a mobile network, whose traffic is paid for
+            return False
+        if turns > 1:  # a new connection may still use a relay, and a train may be lost
+            self._deferred[peer] = now + TRAIN_INTERVAL, turns - 1
+        if not (location.site and self._peers.sites.claim_train(peer, now)):
+            return False
+        self._context.sessions.send(peer, UplinkMessage.TYPE, {})
+        return True
 
     def _lacks_figure(self, peer: int) -> bool:
         session = self._peers.sessions.get(peer)
         if session is None or UPLINK_REPORTS not in session.registration.capabilities or session.is_hub:
             return False
         return self._peers.round_trip(peer) >= DISTANT_RTT and self._peers.uplink_of(peer) is None
-
-    def _could_be_parent(self, peer: int) -> bool:
-        """Return whether a figure is missing and could matter. Mobile networks change ports, and are spared."""
-        if not self._lacks_figure(peer):
-            return False
-        location = self._peers.locate(peer)
-        return bool(location.site) and not location.changes_ports
 
     def _on_report(self, session: Session, detail: Any) -> None:
         """Handle ``hub.uplink``: a spoke's estimate of its uplink."""

@@ -206,6 +206,8 @@ class Member:
     """Whether the member is not told its neighbours' relays."""
     catches_up: bool = False
     """Whether the member sends a new child the events from before their link came up."""
+    is_in_slow_shop: bool = False
+    """Whether others share its public address, and the uplink there is slow (sites.py)."""
     linked: bool = False
     """Whether the member reports another spoke as a neighbour."""
     has_linked: bool = False
@@ -274,6 +276,7 @@ class Overlay:
         self._uncompressed: set[Member] = set()
         """The members that need uncompressed messages, and those that may still be linked without a connection."""
         self._without_catch_up: set[Member] = set()
+        self._in_slow_shops: set[Member] = set()
         self._unplaced: dict[Member, str | None] = {}
         """The members that wait for a place or for contacts, each with the NodeId that failed as its parent."""
         self._strangers: dict[Member, None] = {}
@@ -381,16 +384,19 @@ class Overlay:
         """Return until when more of a new swarm's founders can be expected, unless one makes progress before."""
         missing = len(self._founders) / max(len(self), 1)
         pause = patience if missing > 1 / 2 else 2 * FORMING_PAUSE if missing > 1 / 5 else FORMING_PAUSE
+        if not self._founders.isdisjoint(self._in_slow_shops):  # their streams would cost their line a copy each
+            pause = max(pause, LINK_TIMEOUT)
         return self._formed_at + pause if missing else -math.inf
 
     def is_forming(self, now: float, patience: float = FORMING_PATIENCE[0]) -> bool:
         return now < self.forming_until(patience)
 
-    def is_ready(self, now: float, patience: float = FORMING_PATIENCE[0]) -> bool:
-        """Return whether a burst can begin: the swarm has formed, or it works and the rest can catch up (rule 2)."""
+    @property
+    def can_catch_up(self) -> bool:
+        """Whether half of a new swarm has joined, and the rest would get a burst's beginning from their parents."""
         missing = len(self._founders)
         works = len(self) - missing >= max(missing, MIN_MEMBERS)
-        return (works and not self._without_catch_up) or not self.is_forming(now, patience)
+        return works and not self._without_catch_up
 
     def families(self) -> Iterator[tuple[int | None, Member, list[int]]]:
         """Yield each linked parent's source (None for the hub), itself, and its linked children at other sites."""
@@ -451,6 +457,8 @@ class Overlay:
         if (older := self._by_node.get(member.node_id)) is not None:
             self._suspend(older, now)
         self._by_node[member.node_id] = member
+        if member.is_in_slow_shop:
+            self._in_slow_shops.add(member)
         if not member.catches_up:
             self._without_catch_up.add(member)
         if member.version == 1:
@@ -597,6 +605,7 @@ class Overlay:
             self._effects.append(Action("relink"))
         self._legacy.discard(member)
         self._without_catch_up.discard(member)
+        self._in_slow_shops.discard(member)
         if member in self._uncompressed:
             may_be_linked = member.joined_generation and not dismiss
             self._timers.set(now + DISCONNECT_GRACE if may_be_linked else now, self._stop_counting, member)

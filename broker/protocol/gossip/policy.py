@@ -154,8 +154,12 @@ class Burst(NamedTuple):
         """Estimate the seconds that the burst takes by gossip."""
         children = min(max(hub_children(uplink), HUB_CHILDREN), self.subscribers)
         levels = 1 + math.log(self.subscribers / children, CHILDREN)
-        forming = FORMING_TIME * min(self.joins / SMALL_SWARM, 1) + self.joins * JOIN_BYTES / uplink
+        forming = FORMING_TIME * min(self.joins / SMALL_SWARM, 1) + self.invitation_time(uplink)
         return forming + levels * HOP_TIME + self.size * max(children / uplink, 1 / self.swarm_rate)
+
+    def invitation_time(self, uplink: float) -> float:
+        """Estimate the seconds that the hub's uplink needs to take the members into the burst's new swarms."""
+        return self.joins * JOIN_BYTES / uplink
 
     def is_faster_by_gossip(self, uplink: float) -> bool:
         return self.gossip_time(uplink) < self.stream_time(uplink)

@@ -19,6 +19,8 @@ LOCAL_ROUND_TRIP: Final = 0.03
 """The round trip up to which a link is local, however near the hub is. Small devices on Wi-Fi answer slowly."""
 SLOW_UPLINK: Final = 70_000
 """The bytes a second below which a site is *slow*. A copy for each of its spokes may then make their calls fail."""
+TRAIN_INTERVAL: Final = 3.0
+"""Seconds that a measurement of a site's uplink may take."""
 DOWNLINK_FACTOR: Final = 2
 """How many times as fast as its uplink a slow site's downlink is taken to be. The hub cannot see that."""
 
@@ -29,7 +31,7 @@ class _Site:
     sharing: set[int] = field(default_factory=set)
     uplink: float | None = None
     """The latest figure of one of its spokes, in bytes a second."""
-    has_sent_train: bool = False
+    train_at: float = -math.inf
     has_distant_link: bool = False
     """Whether two of its spokes have linked across a wide-area network, as a company's branches do."""
 
@@ -73,9 +75,12 @@ class Sites:
         else:
             self._sites[site].has_distant_link = True
 
+    def is_slow(self, peer: int) -> bool:
+        return (self.uplink(peer) or math.inf) < SLOW_UPLINK
+
     def slow_sites(self, peers: Iterable[int]) -> dict[str, int]:
         """Return the slow sites that have several of these connections, each with their number."""
-        counts = Counter(self.of(peer) for peer in peers if (self.uplink(peer) or math.inf) < SLOW_UPLINK)
+        counts = Counter(map(self.of, filter(self.is_slow, peers)))
         return {name: count for name, count in counts.items() if count > 1}
 
     def slowest_share(self, slow_sites: Mapping[str, int], *, is_proven: bool) -> float:
@@ -98,12 +103,13 @@ class Sites:
         if peer in self._of_peer:
             self._sites[self._of_peer[peer]].uplink = uplink
 
-    def claim_train(self, peer: int) -> bool:
-        """Return whether a connection is the first of its site to be asked for a measurement of the uplink."""
+    def claim_train(self, peer: int, now: float) -> bool:
+        """Return whether a connection may measure its site's uplink, which one of them does in `TRAIN_INTERVAL`."""
         site = self._sites[self._of_peer[peer]]
-        is_first = not site.has_sent_train
-        site.has_sent_train = True
-        return is_first
+        if now < site.train_at + TRAIN_INTERVAL:
+            return False
+        site.train_at = now
+        return True
 
     def in_turns(self, peers: Iterable[int]) -> list[int]:
         """Return the first of these connections at each site, then the second at each, and so on."""

@@ -45,7 +45,6 @@ class UplinkReporter(Component):
         self._watch_until = -math.inf
         self._is_wanted = False
         """Whether a hub is connected that reads the reports."""
-        self._has_sent_train = False
         self._reported: float | None = None
 
     def watch(self) -> None:
@@ -57,7 +56,6 @@ class UplinkReporter(Component):
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         self._is_wanted = self._link.options.gossip and UPLINK_REPORTS in hub.registration.capabilities
-        self._has_sent_train = False
         self._reported = None
         self._report()
 
@@ -76,10 +74,9 @@ class UplinkReporter(Component):
     def _on_request(self, detail: Any) -> None:
         """Handle ``hub.uplink``: measure the uplink, unless it is known or its traffic is paid for."""
         UplinkMessage.read(detail)
-        if not self._is_wanted or self._has_sent_train or self._link.options.metered:
+        if not self._is_wanted or self._link.options.metered:
             return
         if self._estimate() is None and (stats := self._link.stats()) is not None:
-            self._has_sent_train = True
             self._send_train(FIRST_TRAIN_BYTES)
             self._train_alarm.set(self._clock.monotonic() + stats.rtt + TRAIN_TIME)
         else:

@@ -25,8 +25,9 @@ const BURST_RETENTION: Duration = Duration::from_secs(15);
 const BURST_PAYLOAD_BYTES: usize = 2048;
 const MAX_BURST_BYTES: usize = 3 * 1024 * 1024;
 
-/// The time for which a parent keeps its payloads for a new child that has yet to link. A later one has its stream.
-const CATCH_UP_TIME: Duration = Duration::from_secs(3);
+/// The time for which a parent keeps its payloads for a new child that has yet to link. It must outlast the wait for a
+/// slow shop, in which the hub holds that child's stream back. A later child has its stream.
+const CATCH_UP_TIME: Duration = Duration::from_secs(10);
 
 /// The id of a payload: its hash.
 pub type PayloadId = [u8; HASH_BYTES];

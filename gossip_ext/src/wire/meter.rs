@@ -17,6 +17,10 @@ const LONG_QUEUE: Duration = Duration::from_millis(100);
 /// The bytes a second from which traffic gives a first estimate. Less only shows that there was little to send.
 const MIN_TELLING_RATE: f64 = 1_000_000.0;
 
+/// The least size of a full packet, and the least bytes in those from which an interval can show a full line.
+const FULL_PACKET_BYTES: u64 = 1_000;
+const MIN_BACKLOG_BYTES: u64 = 5 * FULL_PACKET_BYTES;
+
 /// The longest round trip within a site (`LOCAL_ROUND_TRIP` in broker/protocol/gossip/sites.py).
 const SITE_RTT: Duration = Duration::from_millis(30);
 
@@ -49,7 +53,8 @@ struct Interval {
     bytes: u64,
     first_path: u64,
     has_other_path: bool,
-    has_backlog: bool,
+    /// The bytes in full packets behind which more data waited.
+    backlog_bytes: u64,
 }
 
 impl Interval {
@@ -61,11 +66,13 @@ impl Interval {
             bytes: 0,
             first_path: arrival.path,
             has_other_path: false,
-            has_backlog: false,
+            backlog_bytes: 0,
         });
         interval.bytes += arrival.bytes;
         interval.has_other_path |= arrival.path != interval.first_path;
-        interval.has_backlog |= arrival.has_backlog;
+        if arrival.has_backlog && arrival.bytes >= FULL_PACKET_BYTES {
+            interval.backlog_bytes += arrival.bytes;
+        }
         ended
     }
 
@@ -148,7 +155,9 @@ impl Meter {
         } else if let Some(interval) = Interval::add(&mut self.queued, arrival, now) {
             // After a pause, an outage may have delayed the packets.
             let is_steady = now < interval.began + 2 * INTERVAL;
-            if is_steady && interval.has_backlog && interval.has_other_path {
+            // A full downlink delays acknowledgements too, however little this end sends.
+            let has_backlog = interval.backlog_bytes >= MIN_BACKLOG_BYTES.max(interval.bytes / 2);
+            if is_steady && has_backlog && interval.has_other_path {
                 self.rate = Some(interval.rate(now));
             }
         }
@@ -246,6 +255,20 @@ mod tests {
             flow(&mut meter, began, queues);
             assert_eq!(kilobytes(&meter), Some(1_000));
         }
+    }
+
+    #[test]
+    fn small_packets_behind_a_full_downlink_lower_nothing() {
+        let (mut meter, began) = (Meter::default(), Instant::now());
+        train(&mut meter, began, ms(1));
+        for (n, now) in (100..300).map(|n| (n, began + ms(10 * n))) {
+            let small = Arrival {
+                bytes: 200,
+                ..arrival(n % 2, now - ms(500))
+            };
+            meter.on_ack(small, now);
+        }
+        assert_eq!(kilobytes(&meter), Some(1_000));
     }
 
     #[test]

@@ -725,9 +725,9 @@ def test_a_burst_begins_with_half_of_a_new_swarm_if_the_rest_can_catch_up(catche
     swarm.admit(19, catches_up=catches_up)
     swarm.run(0.5)
     swarm.join(*range(9))
-    assert not swarm.one.is_ready(swarm.now)
+    assert not swarm.one.can_catch_up
     swarm.join(9)
-    assert swarm.one.is_ready(swarm.now) == catches_up
+    assert swarm.one.can_catch_up == catches_up
     assert swarm.one.is_forming(swarm.now)
     swarm.one.set_mode("hub", swarm.now)
     swarm.join(10)

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from broker.protocol.gossip.sites import Sites
+from broker.protocol.gossip.sites import TRAIN_INTERVAL, Sites
 
 
 def with_peers(*names):
@@ -61,6 +61,7 @@ def test_one_slow_shop_counts_among_any_number_of_others(link, possible, proven)
     assert sites.slowest_share(slow, is_proven=True) == proven
 
 
-def test_a_line_is_asked_for_one_train():
+def test_a_line_is_asked_for_one_train_at_a_time():
     sites = with_peers("shop", "shop", "home")
-    assert [sites.claim_train(peer) for peer in (0, 1, 2, 0)] == [True, False, True, False]
+    assert [sites.claim_train(peer, 0.0) for peer in (0, 1, 2, 0)] == [True, False, True, False]
+    assert sites.claim_train(1, TRAIN_INTERVAL)
