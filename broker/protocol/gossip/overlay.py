@@ -97,6 +97,9 @@ PATIENCE: Final = 1.0
 """Seconds by which a parent may be behind a spare neighbour, if all events start at the hub (`Swarm.assign`)."""
 SITE_PATIENCE: Final = 20.0
 """`PATIENCE` for a member that shares its line, on which a second copy would slow the whole site."""
+SLOW_SHOP_PATIENCE: Final = 60.0
+"""The same in a slow shop, where a parent is often silent for seconds. Events from a spare neighbour would overtake the
+parent's, and every device would then ask the hub for the gap."""
 MAX_INFORMED_NODES: Final = 20_000
 """The most NodeIds that are remembered as knowing a swarm's secret id. Beyond that, all are assumed to know it."""
 
@@ -1097,7 +1100,7 @@ class Overlay:
     def _patience(self, member: Member) -> float:
         """Return the seconds by which a member's parent may be behind a spare neighbour."""
         if self.shares_site(member.peer):
-            return SITE_PATIENCE
+            return SLOW_SHOP_PATIENCE if member.is_in_slow_shop else SITE_PATIENCE
         if self.mode == "gossip":  # events can start at any member, and so need not come from the parent
             return 0.0
         return PATIENCE

@@ -98,6 +98,8 @@ pub struct Recent {
     /// The bytes since the cache was last trimmed, and when the last payload of a burst arrived.
     bytes: usize,
     burst_at: Option<Instant>,
+    /// The `count` after that payload.
+    burst_end: u64,
 }
 
 impl Recent {
@@ -111,7 +113,13 @@ impl Recent {
         self.bytes += content.len();
         if content.len() >= BURST_PAYLOAD_BYTES {
             self.burst_at = Some(now);
+            self.burst_end = self.count;
         }
+    }
+
+    /// Returns whether any payload from this number on belongs to a burst.
+    pub fn has_burst_from(&self, first: u64) -> bool {
+        self.burst_end > first
     }
 
     /// Returns whether there has been no payload.

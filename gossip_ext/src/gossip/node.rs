@@ -104,10 +104,8 @@ impl<'a, H: Host> Node<'a, H> {
             Kind::Resume => {
                 self.protocol.tree.unprune(&peer);
                 self.inject(peer, message::graft(None));
-                let assignment = self.protocol.assignment.as_ref();
-                let owed_from = assignment.and_then(|one| one.owed_from(&peer, Instant::now()));
                 let summary = &frame[message::RESUME.len()..];
-                for id in self.protocol.recent.missed(summary, owed_from) {
+                for id in self.protocol.recent.missed(summary, self.owed_from(&peer)) {
                     self.inject(peer, message::graft(Some(id)));
                 }
             }
@@ -127,7 +125,7 @@ impl<'a, H: Host> Node<'a, H> {
         let changes = self.handle(InEvent::RecvMessage(peer, message));
         if stranger && assigned {
             self.take_up(peer);
-            self.expect_prune(peer);
+            self.await_request(peer);
         } else if stranger {
             self.add_neighbour();
         } else if changes.prune && self.protocol.tree.wants_messages(&peer) {
@@ -203,6 +201,11 @@ impl<'a, H: Host> Node<'a, H> {
         self.protocol.assignment.as_ref()?.roles.get(peer).copied()
     }
 
+    fn owed_from(&self, peer: &PublicKey) -> Option<u64> {
+        let assignment = self.protocol.assignment.as_ref()?;
+        assignment.owed_from(peer, Instant::now())
+    }
+
     /// Returns the assigned peers that are not neighbours.
     fn missing(&self) -> Vec<PublicKey> {
         let assigned = self
@@ -240,10 +243,16 @@ impl<'a, H: Host> Node<'a, H> {
         }
     }
 
-    /// Sends a new spare neighbour no payloads. In a burst, those of the round trip until its own request arrives would
-    /// fill a narrow uplink for a second.
-    fn expect_prune(&mut self, peer: PublicKey) {
-        if self.role(&peer) == Some(Role::Spare) && self.protocol.neighbours.contains(&peer) {
+    /// Sends a new neighbour no payloads until its own request arrives, if those of that round trip would do harm.
+    ///
+    /// For a spare, they would fill a narrow uplink for a second. For a child that is owed the beginning of a burst,
+    /// they would overtake that, and so look like a gap.
+    fn await_request(&mut self, peer: PublicKey) {
+        let owed_from = self.owed_from(&peer);
+        let is_owed_burst =
+            owed_from.is_some_and(|first| self.protocol.recent.has_burst_from(first));
+        let must_wait = is_owed_burst || self.role(&peer) == Some(Role::Spare);
+        if must_wait && self.protocol.neighbours.contains(&peer) {
             self.protocol.tree.pruned_by(peer);
             self.inject(peer, message::prune());
         }
