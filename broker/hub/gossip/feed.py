@@ -2,7 +2,8 @@
 the topic's gossip swarm, and watches whether the members keep up.
 
 The hub forwards every event that reached it by stream and was not seen in the swarm. While a burst enters the swarm,
-the topic's streams and repairs wait, so that the swarm has the whole uplink.
+the topic's streams and repairs wait, so that the swarm has the whole uplink. If that uplink idles while most members
+lack events, the hub feeds more of them.
 """
 
 from __future__ import annotations
@@ -121,7 +122,7 @@ class SwarmFeed:
         for _, seq, frame in items[len(seen) :]:
             self.queue.add(key, seq, frame)
         is_burst = self.queue.size + membership.progress.unsent > BURST_BYTES
-        is_forming = membership.overlay.is_forming(now)  # those that are about to join catch up by gossip
+        is_forming = now < membership.overlay.streams_wait_until  # late founders catch up by gossip
         swarm_goes_first = (
             (is_burst or is_forming) and membership.overlay.mode == "hub" and self._selector.uplink_limited
         )
@@ -237,7 +238,7 @@ class SwarmFeed:
             self._use_idle_uplink(now)
         membership.apply(now)
         if self._swarm_first_until is not None:
-            has_formed = not membership.overlay.is_forming(now)
+            has_formed = now >= membership.overlay.streams_wait_until
             sent = has_formed and not self.queue and membership.progress.unsent <= BURST_BYTES // 2
             if sent or now >= self._swarm_first_until:
                 context.lagging.skip_gossiped(self._state, self._held_back_from)  # members that have joined since
@@ -251,7 +252,9 @@ class SwarmFeed:
         peers = context.directory.peers
         for peer, rate in self._parents.check(self._families(now), now).items():
             if 2 * rate / gain < (peers.uplink_of(peer) or FAST_UPLINK):
-                peers.uplinks.limit(peers.sessions[peer].node_id, rate / gain)
+                session = peers.sessions[peer]
+                log.info("%s: %s forwards at most %.1f Mbit/s", self._state.topic, session.name, rate / gain * 8e-6)
+                peers.uplinks.limit(session.node_id, rate / gain)
                 context.on_uplink_changed(peer)
                 self._relinked_at = now
 
@@ -280,7 +283,7 @@ class SwarmFeed:
         members' progress; None if nothing is pending."""
         membership = self._membership
         state = self._state
-        forming_until = membership.overlay.forming_until()
+        forming_until = membership.overlay.streams_wait_until
         return earliest(
             membership.progress.next_due(),
             self._swarm_first_until if state.swarm_first else None,

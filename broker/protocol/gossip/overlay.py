@@ -7,7 +7,9 @@ Rules:
 2. A member that has joined the current generation keeps its stream for `STREAM_OVERLAP`, so that no event in flight is
    missed. Its stream resumes as soon as it reports that it is no longer joined. On standby no stream is stopped.
    A member whose links lead to the hub when a burst begins gets that burst by gossip, so its stream stops too. On a
-   slow line it may join much later, because the heartbeat that it needs waits in the line's queue.
+   slow line it may join much later, because the heartbeat that it needs waits in the line's queue. A *founder*, that
+   is, one of a new swarm's first subscribers, may also join after the burst has begun. Its parent then sends it the
+   beginning, provided that all members can do that, and its stream stops at once.
 3. A member that leaves, lags or cannot link is replaced by a leaf. A parent is the one at fault if none of its children
    can link with it, or if several are late and none is not. Whoever is at fault becomes a leaf, and a later choice as a
    parent.
@@ -383,16 +385,22 @@ class Overlay:
         """Whether any member awaits a heartbeat."""
         return any(self.awaits_heartbeat(member.peer) for member in self._joining)
 
-    def forming_until(self, patience: float = FORMING_PATIENCE[0]) -> float:
+    def _forming_until(self, patience: float) -> float:
         """Return until when more of a new swarm's founders can be expected, unless one makes progress before."""
         missing = len(self._founders) / max(len(self), 1)
         pause = patience if missing > 1 / 2 else 2 * FORMING_PAUSE if missing > 1 / 5 else FORMING_PAUSE
-        if not self._founders.isdisjoint(self._in_slow_shops):  # their streams would cost their line a copy each
-            pause = max(pause, LINK_TIMEOUT)
         return self._formed_at + pause if missing else -math.inf
 
     def is_forming(self, now: float, patience: float = FORMING_PATIENCE[0]) -> bool:
-        return now < self.forming_until(patience)
+        """Return whether a new swarm has made progress within ``patience``, so that more founders may soon join."""
+        return now < self._forming_until(patience)
+
+    @property
+    def streams_wait_until(self) -> float:
+        """Until when the streams should wait for founders. In a slow shop, each stream would cost its line a copy."""
+        has_slow_founder = not self._founders.isdisjoint(self._in_slow_shops)
+        until = self._forming_until(FORMING_PATIENCE[0])
+        return max(until, self._formed_at + LINK_TIMEOUT) if has_slow_founder else until
 
     @property
     def can_catch_up(self) -> bool:

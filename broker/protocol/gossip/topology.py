@@ -374,7 +374,7 @@ class Topology:
         return is_large and (node.changes_ports or 2 * self._alone <= len(self.nodes))
 
     def _is_served(self, gateway: Node) -> bool:
-        """Return whether the hub feeds a site, or a member with a public address does so for a router that needs one."""
+        """Return whether the hub feeds a site, or a member with a public address feeds one that needs it."""
         source = gateway.parent or self.hub
         return source is self.hub or (gateway.changes_ports and source.is_public)
 
