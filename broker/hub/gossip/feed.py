@@ -102,6 +102,7 @@ class SwarmFeed:
         self._context.uplink.share(self._state.topic, 0)
         self._swarm_first_until = None
         self._heads = HeadTimers(self._max_sequences)
+        self._parents = ParentWatch()
         self._serve_streams()
         self._allow_acks(True)
 

@@ -412,11 +412,12 @@ class Overlay:
     def families(self) -> Iterator[tuple[int | None, Member, list[int]]]:
         """Yield each linked parent's source (None for the hub), itself, and its linked children at other sites."""
         for node in self._topology.nodes.values():
-            if node.children and (parent := self._by_node[node.id]).linked_parent is not None:
-                source = self._by_node.get(parent.linked_parent)
-                children = (self._by_node[child.id] for child in node.children if child.site != node.site)
-                if source is not None or parent.linked_parent == self._hub:
-                    yield source and source.peer, parent, [one.peer for one in children if one.linked_parent == node.id]
+            parent = self._by_node[node.id]
+            if not node.children or node.parent is None or parent.linked_parent != node.parent.id:
+                continue
+            source = None if node.parent.id == self._hub else self._by_node[node.parent.id].peer
+            children = (self._by_node[child.id] for child in node.children if child.site != node.site)
+            yield source, parent, [one.peer for one in children if one.linked_parent == node.id]
 
     @property
     def is_inviting(self) -> bool:

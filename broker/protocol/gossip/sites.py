@@ -19,6 +19,8 @@ LOCAL_ROUND_TRIP: Final = 0.03
 """The round trip up to which a link is local, however near the hub is. Small devices on Wi-Fi answer slowly."""
 SLOW_UPLINK: Final = 70_000
 """The bytes a second below which a site is *slow*. A copy for each of its spokes may then make their calls fail."""
+LEAST_UPLINK: Final = 16_000
+"""The lowest figure that counts. A spoke that reports less must not move every small burst to gossip."""
 TRAIN_INTERVAL: Final = 3.0
 """Seconds that a measurement of a site's uplink may take."""
 DOWNLINK_FACTOR: Final = 2
@@ -92,7 +94,7 @@ class Sites:
         for name, count in slow_sites.items():
             site = self._sites.get(name)
             if site is not None and site.uplink and (site.sharing or not (is_proven or site.has_distant_link)):
-                shares.append(DOWNLINK_FACTOR * site.uplink / count)
+                shares.append(DOWNLINK_FACTOR * max(site.uplink, LEAST_UPLINK) / count)
         return min(shares)
 
     def uplink(self, peer: int) -> float | None:

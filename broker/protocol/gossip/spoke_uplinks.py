@@ -17,8 +17,8 @@ __all__ = ["Family", "ParentWatch", "SpokeUplinks"]
 
 MAX_SPOKES: Final = 50_000
 """The most NodeIds whose figures, and whose limits, are remembered."""
-LIMIT_LIFETIME: Final = 7 * 86_400.0
-"""Seconds for which a limit holds. It outlasts the pause between daily bursts, and lets a better line prove itself."""
+LIMIT_LIFETIMES: Final = (3_600.0, 7 * 86_400.0)
+"""Seconds for which a spoke's first limit holds, and its later ones. The first may be due to a brief outage."""
 MIN_LEAD: Final = 2 * CHECKPOINT_BYTES
 """The bytes that all its children must lack for a parent to be watched. Reports are not more precise."""
 START_ROUND_TRIPS: Final = 10
@@ -43,7 +43,13 @@ class SpokeUplinks:
 
     def limit(self, node_id: str, rate: float) -> None:
         """Believe no higher figure for a NodeId from now on."""
-        _remember(self._limits, node_id, (rate, self._monotonic() + LIMIT_LIFETIME))
+        now = self._monotonic()
+        _, until = self._limits.get(node_id, (rate, None))
+        if until is None:
+            until = now + LIMIT_LIFETIMES[0]
+        elif until <= now:
+            until = now + LIMIT_LIFETIMES[1]
+        _remember(self._limits, node_id, (rate, until))
 
     def of(self, node_id: str) -> float | None:
         """Return a NodeId's uplink, or None if nothing is known of it."""
@@ -107,7 +113,8 @@ class ParentWatch:
             elif now < lead.since + max(LATE_DELAY, START_ROUND_TRIPS * round_trip):
                 self._leads[peer] = lead
             else:
-                passed_on = fastest - lead.child + CHECKPOINT_BYTES  # a part of the next checkpoint may have arrived
+                # The fastest child may have left, and a part of the next checkpoint may have arrived.
+                passed_on = max(fastest - lead.child, 0) + CHECKPOINT_BYTES
                 if (rate := passed_on / (now - lead.since)) < SLOW_RATE:
                     rates[peer] = len(children) * rate
         return rates

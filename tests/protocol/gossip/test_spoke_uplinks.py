@@ -4,12 +4,12 @@ import pytest
 
 from broker.protocol.gossip import spoke_uplinks
 from broker.protocol.gossip.progress import CHECKPOINT_BYTES
-from broker.protocol.gossip.spoke_uplinks import LIMIT_LIFETIME, Family, ParentWatch, SpokeUplinks
+from broker.protocol.gossip.spoke_uplinks import LIMIT_LIFETIMES, Family, ParentWatch, SpokeUplinks
 
 BURST = 16 * CHECKPOINT_BYTES
 
 
-def test_a_limit_outranks_higher_reports_until_it_ends():
+def test_a_limit_outranks_higher_reports_for_longer_the_second_time():
     now = [0.0]
     uplinks = SpokeUplinks(lambda: now[0])
     assert uplinks.of("a") is None
@@ -18,7 +18,12 @@ def test_a_limit_outranks_higher_reports_until_it_ends():
     for reported, believed in (50, 50), (10**9, 100):
         uplinks.on_report("a", reported)
         assert uplinks.of("a") == believed
-    now[0] = LIMIT_LIFETIME
+    now[0] = LIMIT_LIFETIMES[0]
+    assert uplinks.of("a") == 10**9
+    uplinks.limit("a", 100)
+    now[0] += LIMIT_LIFETIMES[1] - 1
+    assert uplinks.of("a") == 100
+    now[0] += 1
     assert uplinks.of("a") == 10**9
 
 
