@@ -24,7 +24,8 @@ Rules:
 7. Members that return to an empty swarm, as after a restart of the hub, *claim* their places. They keep their links
    until no more return, and then get those places.
 8. A member that cannot link within its site becomes a site of its own, and tries again with a parent at another
-   address. If no two members of a site have linked, all do so together.
+   address. If no two members of a site have linked, all do so together. Behind a router that changes ports, as a
+   carrier's does, they do not wait for their deadlines.
 9. While hardly anybody has joined a new swarm, members without a link keep their places, and go into reserve together
    after `STALLED_TIME`. Each new place would make several spokes dial each other through the relay.
 10. A member that has reached nobody without a relay is *introduced*: it is told the relays of its next neighbours.
@@ -51,7 +52,16 @@ from typing import Any, Final, Literal, NamedTuple
 
 from broker.protocol.gossip.policy import FORMING_PATIENCE, FORMING_PAUSE, MAX_HUB_LINKS, MIN_MEMBERS, MIN_SUBSCRIBERS
 from broker.protocol.gossip.progress import Lagging
-from broker.protocol.gossip.topology import CHILD_BANDWIDTH, CHILDREN, HUB_CHILDREN, Node, Sample, Topology, Width
+from broker.protocol.gossip.topology import (
+    CHILD_BANDWIDTH,
+    CHILDREN,
+    HUB_CHILDREN,
+    LARGE_SITE,
+    Node,
+    Sample,
+    Topology,
+    Width,
+)
 from broker.protocol.messages import Mode, Place, SwarmStateMessage
 
 __all__ = ["DISCONNECT_GRACE", "Action", "AllowPeers", "Effect", "Invite", "Location", "Member", "Overlay"]
@@ -74,6 +84,8 @@ LINK_TIMEOUT: Final = 3.0
 """Seconds that a member which has its invitation gets to link with its parent and to join."""
 FULL_LINE_TIMEOUT: Final = 60.0
 """Seconds that a member gets instead while its line is full."""
+CARRIER_TIMEOUT: Final = 1.0
+"""Seconds in which two founders behind a router that changes ports must link, to count as sharing a network."""
 STALLED_TIME: Final = 1.5 * LINK_TIMEOUT
 """Seconds without progress after which a new swarm that hardly anybody has joined makes no further attempts."""
 MIN_INVITATION_INTERVAL: Final = 1.0
@@ -795,6 +807,7 @@ class Overlay:
         self._joining.discard(member)
         self._founders.discard(member)
         self._timers.cancel(self._check, member)
+        self._timers.cancel(self._check_carrier, member)
         self._timers.cancel(self._seek_place, member)
 
     def _replace(self, member: Member, now: float, avoid: str | None = None) -> None:
@@ -966,6 +979,18 @@ class Overlay:
             have_failed = sum(one.has_reported and one.version == 3 for one in everyone)  # older ones name no parent
             if 2 * have_failed > len(everyone):
                 leaving = everyone
+        self._make_strangers(leaving, now)
+
+    def _check_carrier(self, gateway: Member, now: float) -> None:
+        """Split a site whose members have all had their invitations, and of which no two have linked (rule 8)."""
+        everyone = list(self._site_members(gateway))
+        if len(everyone) < LARGE_SITE or self._site_has_linked(gateway):  # few links could all be late by chance
+            return
+        have_tried = (one.version == 3 and one.place and not self._is_line_full(one.peer) for one in everyone)
+        if all(have_tried):
+            self._make_strangers(everyone, now)
+
+    def _make_strangers(self, leaving: list[Member], now: float) -> None:
         for one in leaving:
             self._strangers[one] = None
             self._timers.cancel(self._check, one)
@@ -1075,6 +1100,8 @@ class Overlay:
         is_first_invitation = member.invited_at == -math.inf
         if member in self._founders and is_first_invitation:
             self._formed_at = now
+            if member.changes_ports and self._has_place(member) and self._topology.is_gateway(member.node_id):
+                self._timers.set(now + CARRIER_TIMEOUT, self._check_carrier, member)
         member.invited_at = now
         member.has_addresses = True
 

@@ -161,13 +161,16 @@ class Topology:
         start = bisect_left(self._chain, (node.number, ""))
         return (self._chain[index][1] for index in range(start, start + self._sites[node.site].size))
 
+    def is_gateway(self, node_id: str) -> bool:
+        """Return whether events enter a site of several members through this one."""
+        return self.shares_site(node_id) and self._gateway(self.nodes[node_id]) is self.nodes[node_id]
+
     def can_feed_site(self, node_id: str) -> bool:
         """Return whether events enter a site through a member, and the hub could take the place of its parent.
 
         The hub's width is no limit here, because the site's streams would cost it more.
         """
-        node = self.nodes[node_id] if self.shares_site(node_id) else self.hub
-        return node.parent not in (None, self.hub) and self._gateway(node) is node
+        return self.is_gateway(node_id) and self.nodes[node_id].parent not in (None, self.hub)
 
     def feed_site(self, node_id: str) -> None:
         """Make the hub the parent of a member for which `can_feed_site` holds."""

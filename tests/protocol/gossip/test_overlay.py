@@ -316,6 +316,7 @@ def test_a_shop_whose_router_changes_ports_keeps_one_copy_beside_an_isolated_dev
 
 def test_a_shop_whose_invitations_are_delayed_stays_one_site():
     swarm = Swarm(6, site="shop", changes_ports=True, join=False)
+    swarm.full_lines.add(0)
     swarm.run(0.2)
     swarm.report(5)
     swarm.run(LINK_TIMEOUT + 0.2)
@@ -739,3 +740,15 @@ def test_a_slow_hub_keeps_several_links_where_publishers_send_into_the_swarm(mod
     swarm = Swarm(20, mode=mode, uplink=10_000_000)
     swarm.one.set_width(Width(1, 3))
     assert len(swarm.one.hub_neighbours()) == links
+
+
+@pytest.mark.parametrize("cause", ["a carrier", "a shop on LTE", "a full line", "an ordinary router"])
+def test_only_devices_behind_a_carriers_address_count_as_strangers_before_their_deadline(cause):
+    swarm = Swarm(6, join=False, site="address", changes_ports=cause != "an ordinary router")
+    swarm.run(0.2)
+    if cause == "a shop on LTE":
+        swarm.report(1, linked=True, parent=swarm.places[1].parent)
+    if cause == "a full line":
+        swarm.full_lines.add(5)
+    swarm.run(overlay.CARRIER_TIMEOUT)
+    assert swarm.one.shares_site(5) == (cause != "a carrier")
