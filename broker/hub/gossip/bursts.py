@@ -434,6 +434,7 @@ class BurstChooser(Component, TopicListener):
                 return  # a full uplink would lose invitations
             round_trip = self._peers.round_trip(self._nearest[len(self._nearest) // 8])
             self._ramp = Ramp(self._uplink, len(self._nearest), round_trip, acknowledged, now)
+        self._ramp.has_slow_members = any(self._may_be_slow_branches(part.sample) for part in parts)
         self._measured = self._ramp.update(acknowledged, now)
         self._line_rate = self._ramp.line_rate
         if self._measured is None:
@@ -441,6 +442,11 @@ class BurstChooser(Component, TopicListener):
         elif self._measured == "full":
             readings = filter(None, map(self._uplink.reading, self._nearest[: self._ramp.members]))
             self._drained_at = now + sum(one.unacknowledged for one in readings) / self._uplink.bandwidth(now)
+
+    def _may_be_slow_branches(self, sample: Sample) -> bool:
+        """Return whether most subscribers share addresses but no lines, and have uplinks that handshakes fill."""
+        in_slow_sites = sum(site in sample.slow_sites for site in sample.sites)
+        return 2 * in_slow_sites > len(sample.sites) and not self._peers.sites.any_shares_line(sample.sites)
 
     def _feed_ramp(self, ramp: Ramp, parts: list[_Part], now: float) -> None:
         """Send the next events to those of the nearest subscribers that have the fewest bytes unacknowledged."""

@@ -21,6 +21,7 @@ from broker.hub.ordering.ingress import Item
 from broker.hub.ordering.repairs import Key
 from broker.hub.topics.state import TopicState
 from broker.protocol.gossip.mode import ModeSelector
+from broker.protocol.gossip.overlay import Member
 from broker.protocol.gossip.policy import LATE_DELAY, MAX_SWARM_FIRST
 from broker.protocol.gossip.progress import WINDOW_BYTES
 from broker.protocol.gossip.spoke_uplinks import Family, ParentWatch
@@ -254,19 +255,27 @@ class SwarmFeed:
         for peer, rate in self._parents.check(self._families(now), now).items():
             if 2 * rate / gain < (peers.uplink_of(peer) or FAST_UPLINK):
                 session = peers.sessions[peer]
-                log.info("%s: %s forwards at most %.1f Mbit/s", self._state.topic, session.name, rate / gain * 8e-6)
-                peers.uplinks.limit(session.node_id, rate / gain)
+                log.info("%s: %s holds its children up; it is slow, busy or gone", self._state.topic, session.name)
+                peers.limit_uplink(peer, rate / gain)
                 context.on_uplink_changed(peer)
                 self._relinked_at = now
 
     def _families(self, now: float) -> Iterator[Family]:
+        overlay = self._membership.overlay
         progress = self._membership.progress
-        at_hub = 0 if self._context.uplink.is_busy(now) else progress.entered  # a busy uplink may be the limit itself
-        for source, parent, children in self._membership.overlay.families():
-            at_source = at_hub if source is None else progress.received(source)
-            available = max(at_source or 0, progress.received(parent.peer) or 0)
-            followed = [received for received in map(progress.received, children) if received is not None]
-            yield Family(parent.peer, parent.round_trip, available, followed)
+        offered: dict[Member, int] = {}
+        if not self._context.uplink.is_busy(now):  # otherwise the hub's uplink may be the limit itself
+            offered = dict.fromkeys(overlay.linked_children(None), progress.entered)
+        followed: dict[Member, list[int]] = {}
+        for parent in overlay.parents():
+            children = overlay.linked_children(parent)
+            received = (progress.received(child.peer) for child in children)
+            followed[parent] = [size for size in received if size is not None]
+            # Only a sibling shows what a source has offered. The source itself may be slow, or dead.
+            offered |= dict.fromkeys(children, max(followed[parent], default=0))
+        for parent, sizes in followed.items():
+            available = max(offered.get(parent, 0), progress.received(parent.peer) or 0)
+            yield Family(parent.peer, parent.round_trip, available, sizes)
 
     def _use_idle_uplink(self, now: float) -> None:
         """Feed more members if the hub's uplink idles while most of them lack events."""

@@ -341,6 +341,8 @@ class SwarmMembership:
 
     def set_width(self, now: float) -> None:
         """Let the hub feed as many members as its uplink now allows."""
+        for peer in self._directory.peers.uplinks_restored():
+            self._context.on_uplink_changed(peer)
         self.overlay.set_width(self._context.uplink.width(len(self.overlay), now))
         self.apply(now)
 

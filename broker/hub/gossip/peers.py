@@ -96,6 +96,7 @@ class GossipPeers:
         self._located: set[str] = set()
         """The NodeIds that had a direct path from another machine when they were last located."""
         self._introduced: set[int] = set()
+        self._limited: dict[int, float] = {}
         self._invited_after: dict[int, int] = {}
         """By connection, the total of acknowledged bytes at which its last invitation has its turn."""
         self._remote_contacts: dict[str, dict[str, Any]] = {}
@@ -158,6 +159,18 @@ class GossipPeers:
         # Behind NAT, a spoke lists a private address beside any that a relay has shown it.
         is_public = [one for one in own if not one.startswith("[")] == [stats.remote_addr]
         return Location(site, round_trip, int(changes_ports), is_public, changes_ports, self.uplink_of(peer))
+
+    def limit_uplink(self, peer: int, rate: float) -> None:
+        """Believe no higher figure for a connection's uplink for a while."""
+        self.uplinks.limit(self.sessions[peer].node_id, rate)
+        self._limited[peer] = rate
+
+    def uplinks_restored(self) -> list[int]:
+        """Return the connections whose limits have ended since the last call."""
+        ended = [peer for peer, rate in self._limited.items() if (self.uplink_of(peer) or 0) > rate]
+        for peer in ended:
+            del self._limited[peer]
+        return ended
 
     def uplink_of(self, peer: int) -> float | None:
         """Return the bytes a second that a connection's line can send: its own figure, or else that of its site."""
@@ -289,6 +302,7 @@ class GossipPeers:
             return
         self._round_trips.pop(session.peer, None)
         self._introduced.discard(session.peer)
+        self._limited.pop(session.peer, None)
         self._invited_after.pop(session.peer, None)
         self.sites.remove(session.peer)
         if session.peer in self._lists:

@@ -421,15 +421,15 @@ class Overlay:
         works = len(self) - missing >= max(missing, MIN_MEMBERS)
         return works and not self._without_catch_up
 
-    def families(self) -> Iterator[tuple[int | None, Member, list[int]]]:
-        """Yield each linked parent's source (None for the hub), itself, and its linked children at other sites."""
-        for node in self._topology.nodes.values():
-            parent = self._by_node[node.id]
-            if not node.children or node.parent is None or parent.linked_parent != node.parent.id:
-                continue
-            source = None if node.parent.id == self._hub else self._by_node[node.parent.id].peer
-            children = (self._by_node[child.id] for child in node.children if child.site != node.site)
-            yield source, parent, [one.peer for one in children if one.linked_parent == node.id]
+    def linked_children(self, member: Member | None) -> list[Member]:
+        """Return the children at other sites that have linked with a member, or with the hub for None."""
+        node = self._topology.hub if member is None else self._topology.nodes[member.node_id]
+        children = (self._by_node[child.id] for child in node.children if child.site != node.site)
+        return [child for child in children if child.linked_parent == node.id]
+
+    def parents(self) -> Iterator[Member]:
+        """Yield the members that have children."""
+        return (self._by_node[node.id] for node in self._topology.nodes.values() if node.children)
 
     @property
     def is_inviting(self) -> bool:
@@ -584,7 +584,7 @@ class Overlay:
             if one.remedy == "wait":
                 continue
             member = members[one.peer]
-            ancestors = list(_ancestors(nodes.get(member.node_id)))  # from its parent to the hub
+            ancestors = list(nodes[member.node_id].ancestors()) if member.node_id in nodes else []
             depth = len(ancestors)
             is_parent_late = depth > 0 and ancestors[0] in late
             may_accuse = depth > 1 and not member.was_late  # never the hub, and only once
@@ -656,9 +656,10 @@ class Overlay:
         self.invite_all(now)
 
     def set_width(self, width: Width) -> None:
-        """Change how many members and large sites the hub feeds itself."""
+        """Prepare for a burst: change how many members and large sites the hub feeds, and replace slow parents."""
         self._width = width
         self._topology.set_width(self._width_in_mode())
+        self._topology.relieve_slow_parents()
 
     def _width_in_mode(self) -> Width:
         """Return the width. Where the publishers send into the swarm, one link would not save the hub any copy."""
@@ -895,7 +896,7 @@ class Overlay:
         if self.mode != "hub" or not self._has_place(member) or not member.linked or len(self._entered) > 1:
             return False
         node = self._topology.nodes[member.node_id]
-        links = pairwise((node, *_ancestors(node)))
+        links = pairwise((node, *node.ancestors()))
         return all(self._by_node[child.id].linked_parent == parent.id for child, parent in links)
 
     def _watch(self, member: Member, deadline: float) -> None:
@@ -1151,11 +1152,6 @@ class Overlay:
             self._effects.append(Invite(member.peer, reserve=True))  # it leaves, and so dials again
             self._on_not_joined(member)
         self._effects.append(Invite(member.peer, tuple(dict.fromkeys((*hub, place.parent, *ready)))[:4]))
-
-
-def _ancestors(node: Node | None) -> Iterator[Node]:
-    while node is not None and (node := node.parent) is not None:
-        yield node
 
 
 def _delays_children(parent: Node, late: set[Node]) -> bool:

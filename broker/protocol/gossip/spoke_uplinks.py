@@ -17,8 +17,12 @@ __all__ = ["Family", "ParentWatch", "SpokeUplinks"]
 
 MAX_SPOKES: Final = 50_000
 """The most NodeIds whose figures, and whose limits, are remembered."""
-LIMIT_LIFETIMES: Final = (3_600.0, 7 * 86_400.0)
-"""Seconds for which a spoke's first limit holds, and its later ones. The first may be due to a brief outage."""
+MAX_RATE: Final = 10_000_000
+"""The highest figure that counts. Among the spokes that report it, a round trip decides, which they cannot choose."""
+LIMIT_LIFETIMES: Final = (15.0, 600.0, 86_400.0, 7 * 86_400.0)
+"""Seconds for which a spoke's successive limits hold. The first may well be due to an outage or a busy processor."""
+FORGIVEN_AFTER: Final = 2 * 86_400.0
+"""Seconds after the end of a limit from which the next counts as the first."""
 MIN_LEAD: Final = 2 * CHECKPOINT_BYTES
 """The bytes that all its children must lack for a parent to be watched. Reports are not more precise."""
 START_ROUND_TRIPS: Final = 10
@@ -29,32 +33,41 @@ SLOW_RATE: Final = 150_000
 T = TypeVar("T")
 
 
+class _Limit(NamedTuple):
+    """The most that is believed of a spoke until a time. ``step`` is the index in `LIMIT_LIFETIMES`."""
+
+    rate: float
+    until: float
+    step: int
+
+
+_NO_LIMIT: Final = _Limit(0.0, -math.inf, 0)
+
+
 class SpokeUplinks:
     """The figures and limits by NodeId. They outlast connections, so a spoke that restarts is not measured again."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._reported: dict[str, float] = {}
-        self._limits: dict[str, tuple[float, float]] = {}
-        """Each limit with the time at which it ends."""
+        self._limits: dict[str, _Limit] = {}
 
     def on_report(self, node_id: str, rate: float) -> None:
-        _remember(self._reported, node_id, rate)
+        _remember(self._reported, node_id, min(rate, MAX_RATE))
 
     def limit(self, node_id: str, rate: float) -> None:
         """Believe no higher figure for a NodeId from now on."""
         now = self._monotonic()
-        _, until = self._limits.get(node_id, (rate, None))
-        if until is None:
-            until = now + LIMIT_LIFETIMES[0]
-        elif until <= now:
-            until = now + LIMIT_LIFETIMES[1]
-        _remember(self._limits, node_id, (rate, until))
+        _, until, step = self._limits.get(node_id, _NO_LIMIT)
+        if now >= until:
+            step = 0 if now > until + FORGIVEN_AFTER else min(step + 1, len(LIMIT_LIFETIMES) - 1)
+            until = now + LIMIT_LIFETIMES[step]
+        _remember(self._limits, node_id, _Limit(rate, until, step))
 
     def of(self, node_id: str) -> float | None:
         """Return a NodeId's uplink, or None if nothing is known of it."""
         rate = self._reported.get(node_id)
-        limit, until = self._limits.get(node_id, (0.0, -math.inf))
+        limit, until, _ = self._limits.get(node_id, _NO_LIMIT)
         return min(rate or limit, limit) if self._monotonic() < until else rate
 
 
@@ -69,8 +82,8 @@ class Family(NamedTuple):
     """A parent in a swarm. Progress is in bytes of the swarm's events.
 
     Attributes:
-        available: The progress of the parent or of its own source, whichever is further. A parent whose uplink is full
-            cannot acknowledge packets either, and so stops receiving.
+        available: What the parent has had, or could have had from its source. A parent whose uplink is full cannot
+            acknowledge packets either, and so stops receiving.
         children: The progress of its children at other sites.
     """
 

@@ -37,6 +37,7 @@ __all__ = [
     "FAST_UPLINK",
     "HUB_CHILDREN",
     "LARGE_SITE",
+    "MANY_CHILDREN",
     "MAX_CHILDREN",
     "Node",
     "Sample",
@@ -48,8 +49,10 @@ HUB_CHILDREN: Final = 3
 """The fewest members that the hub feeds, unless one of them has a fast uplink. Each costs the hub's uplink a copy."""
 CHILDREN: Final = 3
 """The most children of a member, and the most that all members of a site have at other sites, without a fast uplink."""
-MAX_CHILDREN: Final = 6
-"""The same with any uplink."""
+MANY_CHILDREN: Final = 6
+"""The same with a fast uplink, unless only slow lines could take further children."""
+MAX_CHILDREN: Final = 10
+"""The same in that case. With its other links, a member then has as many as the extension allows."""
 CHILD_BANDWIDTH: Final = 1_000_000
 """The bytes a second that the hub's or a member's uplink should have for each child."""
 FAST_UPLINK: Final = CHILDREN * CHILD_BANDWIDTH
@@ -99,6 +102,13 @@ class Node:
     parent: Node | None = field(default=None, repr=False)
     children: list[Node] = field(default_factory=list, repr=False)
 
+    def ancestors(self) -> Iterator[Node]:
+        """Yield the member's parent, that one's parent, and so on up to the hub."""
+        node = self
+        while node.parent is not None:
+            node = node.parent
+            yield node
+
     def is_stranger_to(self, other: Node) -> bool:
         """Return whether two members share a public address, but cannot be expected to reach each other."""
         return bool(self.address) and self.address == other.address and self.site != other.site
@@ -128,6 +138,7 @@ class Topology:
         self._max_children, self._max_sites, self._large_site = width
         self._fed = max(width.children, HUB_CHILDREN)
         """The number of lone members for which the hub's children were last chosen."""
+        self._may_have_slow_parents = False
         self.nodes: dict[str, Node] = {}
         self.changed: dict[str, None] = {}
         self._sites = {"": _Site(0)}
@@ -225,19 +236,40 @@ class Topology:
                 below += node.children
 
     def set_uplink(self, node_id: str, uplink: float) -> None:
-        """Note what a member's line can send. If that is too little for its children, a faster leaf takes over."""
+        """Note what a member's line can send, which may be too little for its children."""
         node = self.nodes[node_id]
-        site = self._sites[node.site]
-        site.uplink = uplink
+        self._sites[node.site].uplink = uplink
         self._offer(node)
+        self._relieve(node)
+        self._may_have_slow_parents = True
+
+    def relieve_slow_parents(self) -> None:
+        """Give the children of all slow parents to faster members, if those may have room by now."""
+        if self._may_have_slow_parents:
+            self._may_have_slow_parents = False
+            for node in [node for node in self.nodes.values() if node.children]:
+                self._relieve(node)
+
+    def _relieve(self, node: Node) -> None:
+        """Let members that are known to be twice as fast feed the children of one that has too many.
+
+        One of unknown speed may be no better, and each change costs a slow line handshakes.
+        """
         is_hard_to_replace = node.is_public and any(child.changes_ports for child in node.children)
-        if not site.uploads or self._strain(node, 0) <= (SLOW_STRAIN if is_hard_to_replace else 1):
+        if not self._sites[node.site].uploads or self._strain(node, 0) <= (SLOW_STRAIN if is_hard_to_replace else 1):
             return
+        least = 2 * self.uplink(node.id)
         gateway = self._gateway(node)
         heir = self._lone_heir(gateway)
-        # An heir of unknown speed may be no better, and each change costs a slow line handshakes.
-        if heir is not None and self.uplink(heir.id) >= 2 * uplink:
+        if heir is not None and self.uplink(heir.id) >= least:
             self._relieve_site(gateway, heir)
+            return
+        for child in [child for child in node.children if child.site != node.site and not child.changes_ports]:
+            parent = self._best(self._parents, child, node.id)
+            if parent is None or self.uplink(parent.id) < least or self._strain(parent) > SLOW_STRAIN:
+                return
+            if node not in parent.ancestors():
+                self._move(child, parent)
 
     def uplink(self, node_id: str) -> float:
         """Return what a member's line can send, or 0 if that is unknown."""
@@ -279,6 +311,7 @@ class Topology:
     def remove(self, node_id: str) -> None:
         """Take a member out, and give its place to a leaf: one of its site, if there are others."""
         node = self.nodes.pop(node_id)
+        self._may_have_slow_parents = True
         site = self._sites[node.site]
         self._unchain(node)
         heir = None
@@ -400,7 +433,7 @@ class Topology:
 
     def _has_room(self, parent: Node, child: Node) -> bool:
         site = self._sites[parent.site]
-        extra = min(max(int((site.uplink or 0) / CHILD_BANDWIDTH), CHILDREN), MAX_CHILDREN) - CHILDREN
+        extra = MAX_CHILDREN - CHILDREN if (site.uplink or 0) >= FAST_UPLINK else 0
         if parent.max_children < CHILDREN or site.size > 1:  # it has few links, or its line has other work
             extra = 0
         has_uplink = parent.site == child.site or site.uploads < CHILDREN + extra
@@ -449,7 +482,10 @@ class Topology:
 
     def _key(self, node: Node) -> _Key | None:
         """Return a member's order among the possible parents, or None while it has no path to the hub."""
-        depth = PENALTY_LEVELS * (node.rank + node.is_public + (self._sites[node.site].size > 1) + self._strain(node))
+        site = self._sites[node.site]
+        usual = min(max((site.uplink or 0) // CHILD_BANDWIDTH, CHILDREN), MANY_CHILDREN)
+        strain = max(self._strain(node), SLOW_STRAIN if site.uploads >= usual and site.uplink else 0)
+        depth = PENALTY_LEVELS * (node.rank + node.is_public + (site.size > 1) + strain)
         above = node
         while above.parent is not None:
             depth = depth + 1

@@ -135,6 +135,9 @@ class Ramp:
         self._is_congested = self._is_flat = False
         self._has_been_congested = False
         self._widening = 1
+        self._has_loss = False
+        self.has_slow_members = False
+        """Whether most members' own uplinks may delay their acknowledgements. Only loss then shows a full uplink."""
 
     @property
     def members(self) -> int:
@@ -156,6 +159,7 @@ class Ramp:
             self._lowest[peer] = lost, min(round_trip, reading.round_trip)
             if reading.unacknowledged:
                 self._served.add(peer)
+                self._has_loss |= reading.lost > lost
                 affected.append(reading.lost > lost or reading.round_trip > round_trip + MIN_QUEUE)
         self._is_congested = 3 * sum(affected) >= max(len(affected), 1)
         self._has_been_congested |= self._is_congested
@@ -215,6 +219,8 @@ class Ramp:
             if not self._has_been_congested and (serves_few or self._widening == 1):
                 self._widening = WIDENING
             elif was_flat or self._is_congested:  # new members start slowly, so one flat stage alone proves nothing
+                if self.has_slow_members and not self._has_loss:
+                    return "lines"
                 bandwidth = max((self._best + rate) / 2, self._best / GROWTH)
                 self._uplink.on_full(bandwidth, now)
                 return "full"

@@ -4,12 +4,19 @@ import pytest
 
 from broker.protocol.gossip import spoke_uplinks
 from broker.protocol.gossip.progress import CHECKPOINT_BYTES
-from broker.protocol.gossip.spoke_uplinks import LIMIT_LIFETIMES, Family, ParentWatch, SpokeUplinks
+from broker.protocol.gossip.spoke_uplinks import (
+    FORGIVEN_AFTER,
+    LIMIT_LIFETIMES,
+    MAX_RATE,
+    Family,
+    ParentWatch,
+    SpokeUplinks,
+)
 
 BURST = 16 * CHECKPOINT_BYTES
 
 
-def test_a_limit_outranks_higher_reports_for_longer_the_second_time():
+def test_a_limit_outranks_higher_reports_for_longer_each_time():
     now = [0.0]
     uplinks = SpokeUplinks(lambda: now[0])
     assert uplinks.of("a") is None
@@ -18,13 +25,16 @@ def test_a_limit_outranks_higher_reports_for_longer_the_second_time():
     for reported, believed in (50, 50), (10**9, 100):
         uplinks.on_report("a", reported)
         assert uplinks.of("a") == believed
-    now[0] = LIMIT_LIFETIMES[0]
-    assert uplinks.of("a") == 10**9
+    for lifetime in (*LIMIT_LIFETIMES, LIMIT_LIFETIMES[-1]):
+        uplinks.limit("a", 100)
+        now[0] += lifetime - 1
+        assert uplinks.of("a") == 100
+        now[0] += 1
+        assert uplinks.of("a") == MAX_RATE
+    now[0] += FORGIVEN_AFTER + 1
     uplinks.limit("a", 100)
-    now[0] += LIMIT_LIFETIMES[1] - 1
-    assert uplinks.of("a") == 100
-    now[0] += 1
-    assert uplinks.of("a") == 10**9
+    now[0] += LIMIT_LIFETIMES[0]
+    assert uplinks.of("a") == MAX_RATE
 
 
 def test_the_oldest_figures_are_forgotten(monkeypatch):

@@ -6,7 +6,16 @@ from random import Random
 import pytest
 
 from broker.protocol.gossip.policy import hub_width
-from broker.protocol.gossip.topology import CHILDREN, HUB_CHILDREN, LARGE_SITE, MAX_CHILDREN, Node, Topology, Width
+from broker.protocol.gossip.topology import (
+    CHILDREN,
+    HUB_CHILDREN,
+    LARGE_SITE,
+    MANY_CHILDREN,
+    MAX_CHILDREN,
+    Node,
+    Topology,
+    Width,
+)
 from broker.protocol.messages import Place
 
 HUB = "hub"
@@ -234,7 +243,22 @@ def test_a_slow_line_is_no_parent_while_a_fast_one_has_room():
     uplinks = [FIBRE, *Random(2).choices([FIBRE, CABLE, ADSL, ADSL], k=200)]
     topology = with_uplinks(uplinks)
     assert {topology.uplink(one) for one in parents(topology)} == {FIBRE, CABLE}
-    assert max(len(node.children) for node in topology.nodes.values()) == MAX_CHILDREN
+    assert max(len(node.children) for node in topology.nodes.values()) == MANY_CHILDREN
+
+
+def test_few_fast_lines_take_more_children_before_a_slow_one_takes_any():
+    topology = with_uplinks([FIBRE] * 2 + [ADSL] * 19)
+    assert parents(topology) == {"n0", "n1"}
+
+
+def test_slow_parents_are_relieved_once_a_fast_line_has_room_again():
+    topology = with_uplinks([FIBRE] + [ADSL] * 18)
+    (leaf, *_) = (node.id for node in topology.hub.children[0].children if not node.children)
+    assert len(parents(topology)) > 1
+    topology.set_uplink(leaf, FIBRE)
+    topology.relieve_slow_parents()
+    assert parents(topology) == {"n0", leaf}
+    depth(topology)
 
 
 def test_a_router_that_changes_ports_gets_no_slow_parent_for_its_public_address():
@@ -316,5 +340,6 @@ def test_any_figures_leave_every_member_a_path_to_the_hub(seed):
                 topology.widen(lambda _: rng.random() < 0.5, most=256)
             case "narrow":
                 topology.set_width(SLOW_HUB)
+                topology.relieve_slow_parents()
         depth(topology)
         assert all(len(node.children) <= MAX_CHILDREN for node in topology.nodes.values())
