@@ -74,6 +74,7 @@ class SwarmFeed:
         None once it has entered."""
         self._parents = ParentWatch()
         self._relinked_at = -math.inf
+        self._is_uplink_idle = False
         self._held_back_from = 0
         """The position in the topic's log of the first event that is withheld from stream subscribers while a burst
         enters the gossip swarm."""
@@ -281,7 +282,11 @@ class SwarmFeed:
         """Feed more members if the hub's uplink idles while most of them lack events."""
         overlay = self._membership.overlay
         progress = self._membership.progress
-        if self._context.uplink.is_busy(now) or now < self._relinked_at + LATE_DELAY:  # new links take a moment
+        was_idle = self._is_uplink_idle
+        self._is_uplink_idle = not self._context.uplink.is_busy(now)
+        if not (was_idle and self._is_uplink_idle):  # one loss can halve the rate for a moment
+            return
+        if now < self._relinked_at + LATE_DELAY:  # new links take a moment
             return
         offset = progress.held_up_at(now, is_narrow=len(overlay.hub_neighbours()) < HUB_CHILDREN)
         if offset is not None:
