@@ -179,6 +179,15 @@ static int segmented_size(const unsigned char *data, int length) {
     return size + further_segments * headers;
 }
 
+/* Linux gives the segments of one UDP write wrong checksums if it translates their address and the device has no
+ * offload. A real NAT router is another machine, and has no such fault. In IPv4, a checksum of 0 means none. */
+static void clear_udp_checksum(unsigned char *ip, int length) {
+    const int ip_header = 4 * (ip[0] & 15);
+    const int is_later_fragment = (ip[6] & 31) || ip[7];
+    if (ip[9] != IPPROTO_UDP || is_later_fragment || length < ip_header + UDP_HEADER_BYTES) return;
+    memset(ip + ip_header + UDP_HEADER_BYTES - 2, 0, 2);
+}
+
 static void route(const unsigned char *data, int length, double now) {
     const int prefix = state->offload ? sizeof(Offload) : 0;
     const unsigned char *ip = data + prefix;
@@ -196,6 +205,7 @@ static void route(const unsigned char *data, int length, double now) {
     }
     *packet = (Packet){.due = due, .to = to, .size = size, .length = length, .passed_downlink = same_site};
     memcpy(packet->data, data, length);
+    if (!state->offload) clear_udp_checksum(packet->data, length);
     heap_push(packet);
 }
 

@@ -18,6 +18,8 @@ from benchmarks.wan_lines import connect_lines
 from broker.lab.sites import add_routers
 from broker.lab.wan import HUB, RELAY, Wan, address
 
+UDP_SEGMENT = 103  # from linux/udp.h
+
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
 
@@ -155,3 +157,7 @@ def test_a_site_has_one_public_address_and_admits_only_replies(tmp_path):
         assert one.recvfrom(99) == (b"local", neighbour.getsockname())
         one.sendto(b"punched", (address(11), 5022))
         assert distant.recvfrom(99) == (b"punched", (address(10), 5020))
+
+        one.setsockopt(socket.SOL_UDP, UDP_SEGMENT, 4)  # QUIC writes several packets at once
+        one.sendto(b"one two ", server.getsockname())
+        assert [server.recv(99), server.recv(99)] == [b"one ", b"two "]
