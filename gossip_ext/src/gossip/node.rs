@@ -37,6 +37,8 @@ const MAX_PEER_LISTS: usize = 8;
 /// How long a new member waits for a first payload from its parent before it heeds announcements. Those concern
 /// payloads from before its links were made, and a graft would bend the tree.
 const PARENT_WAIT: Duration = Duration::from_millis(1500);
+/// The patience from which a member shares its public address (`SITE_PATIENCE` in broker/protocol/gossip/overlay.py).
+const SITE_PATIENCE: Duration = Duration::from_secs(20);
 /// The silence after which the grafts and prunes of a burst are undone. It is shorter than the heartbeat interval.
 const RESTORE_DELAY: Duration = Duration::from_millis(1800);
 
@@ -175,11 +177,12 @@ impl<'a, H: Host> Node<'a, H> {
     /// Returns whether this node requests a new link immediately, and not only after a pause.
     ///
     /// NAT routers open once both ends have dialled. That costs a second connection where there are none, so it is
-    /// done only for the tree, which a burst waits for. A hub's router is open to its spokes already.
+    /// done only for the tree, which a burst waits for. A hub's router is open to its spokes already. The children of
+    /// a member of a site are mostly behind the same router, and a second handshake with each would fill a slow uplink.
     fn dials_first(&self, peer: &PublicKey, role: Role) -> bool {
         match role {
             Role::Parent => true,
-            Role::Child => !self.is_hub(),
+            Role::Child => !self.is_hub() && self.protocol.tree.patience < SITE_PATIENCE,
             Role::Spare => *peer < self.host.node_id(),
         }
     }
