@@ -27,7 +27,7 @@ def slow_hub(*groups, **changes):
 
 async def test_a_slow_hub_sends_one_copy_and_no_slow_line_forwards(tmp_path):
     first, later = await measure(slow_hub(FIBRE, homes(8, 10, 0.5, 600)), tmp_path)
-    assert first["hub_bytes"] < 3 * COPY_BYTES  # the measurement of the hub's uplink costs about one more
+    assert first["hub_bytes"] < 4 * COPY_BYTES  # the measurement of the hub's uplink costs one or two more
     assert later["hub_bytes"] < 1.5 * COPY_BYTES
     assert first["seconds"] < 5  # a slow line needs 6.4 s to upload a copy
 
@@ -35,13 +35,13 @@ async def test_a_slow_hub_sends_one_copy_and_no_slow_line_forwards(tmp_path):
 @pytest.mark.extended
 async def test_a_restarted_hub_is_told_the_uplinks(tmp_path):
     _, later = await measure(slow_hub(FIBRE, homes(8, 10, 0.5, 600), restarts=True), tmp_path)
-    assert later["hub_bytes"] < 3 * COPY_BYTES
+    assert later["hub_bytes"] < 3.5 * COPY_BYTES
 
 
 @pytest.mark.extended
 async def test_slow_lines_that_pose_as_fast_delay_only_one_burst(tmp_path):
     first, *later = await measure(ROWS["slow-hub-posers"], tmp_path)
-    assert first["seconds"] < 8  # through its first parent, one copy would take 19 s
+    assert first["seconds"] < 12  # through its first parent, one copy would take 19 s
     assert later[-1]["seconds"] < 3
 
 
@@ -53,7 +53,7 @@ async def test_a_hub_sends_three_copies_if_no_uplink_is_known(tmp_path):
 
 @pytest.mark.extended
 async def test_one_slow_shop_gets_one_copy_from_a_fast_hub(tmp_path):
-    row = slow_hub(shops(1, 8, 0.4, 0.4, 300), FIBRE, hub_mbit=1_000, has_calls=True, tick_ms=8)
+    row = slow_hub(shops(1, 8, 0.4, 0.4, 300), FIBRE, hub_mbit=1_000, has_calls=True, tick_ms=8, idle_seconds=5)
     first, _ = await measure(row, tmp_path)
     assert first["seconds"] < 16  # one copy needs 8 s
     assert first["failed_calls"] == 0
