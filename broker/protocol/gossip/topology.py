@@ -224,7 +224,12 @@ class Topology:
                 self._move(node, self.hub)
 
     def widen(self, lacks_events: Callable[[str], bool], most: int) -> None:
-        """Double the hub's children until the next `set_width`, with the highest members that lack events."""
+        """Double the hub's children until the next `set_width`, with the highest members that lack events.
+
+        Without a fast child, the hub would end up feeding everybody in every burst. Such a swarm must fail instead.
+        """
+        if len(self.hub.children) >= HUB_CHILDREN and not any(map(self._is_fast_alone, self.hub.children)):
+            return
         wanted = min(max(2 * len(self.hub.children), HUB_CHILDREN), most)
         below = deque(self.hub.children)
         while below and len(self.hub.children) < wanted:

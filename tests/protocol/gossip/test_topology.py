@@ -310,6 +310,12 @@ def test_the_hub_feeds_more_members_for_one_burst_only():
     depth(topology)
 
 
+def test_the_hub_does_not_widen_a_swarm_of_slow_lines():
+    topology = with_uplinks([ADSL] * 16)
+    topology.widen(lambda _: True, most=256)
+    assert len(topology.hub.children) == HUB_CHILDREN
+
+
 def test_the_next_burst_uses_what_the_last_has_shown_of_the_children_of_the_hub():
     topology = with_uplinks([None] * 30)
     topology.set_uplink("n2", FIBRE)
