@@ -244,7 +244,7 @@ class SwarmProgress:
         Args:
             is_narrow: Whether the hub feeds so few members, all fast, that their silence indicates a failure.
         """
-        late = next((checkpoint for checkpoint in self._closed if checkpoint.half_at is None), None)
+        late = self._first_lacked_by_most()
         if late is None:
             return None
         if late.first_at is None:
@@ -375,7 +375,7 @@ class SwarmProgress:
 
     def failing_rate(self, now: float) -> float | None:
         """Return gossip's throughput in bytes a second if streams would be clearly faster, else None."""
-        late = next((checkpoint for checkpoint in self._closed if checkpoint.half_at is None), None)
+        late = self._first_lacked_by_most()
         if late is None or self._bytes - late.offset < CHECKPOINT_BYTES:
             return None
         rate = self._rate(late, now)
@@ -390,6 +390,9 @@ class SwarmProgress:
         return rate if now > expected + 2 * HOP_TIME * math.log(1 + members / CHILDREN, CHILDREN) else None
 
     # -- internals
+
+    def _first_lacked_by_most(self) -> _Checkpoint | None:
+        return next((checkpoint for checkpoint in self._closed if checkpoint.half_at is None), None)
 
     def _rate(self, checkpoint: _Checkpoint, now: float) -> float:
         """Return the bytes a second that a member has had in this burst, if it is about to confirm a checkpoint."""
