@@ -43,7 +43,7 @@ class Trains(Component):
         self._waiting: dict[int, int] = {}
         """The connections that wait for their turn, each with the number of turns that it has left."""
         self._deferred: dict[int, tuple[float, int]] = {}
-        """Those that get a further turn if they still lack a figure, with its time, earliest first."""
+        """The connections that get a further turn if they still lack a figure: its time, and their turns left."""
         self._due = -math.inf
 
     def on_subscribe(self, session: Session, patterns: Sequence[str]) -> None:

@@ -112,8 +112,10 @@ PATIENCE: Final = 1.0
 SITE_PATIENCE: Final = 20.0
 """`PATIENCE` for a member that shares its line, on which a second copy would slow the whole site."""
 SLOW_SHOP_PATIENCE: Final = 60.0
-"""The same in a slow shop, where a parent is often silent for seconds. Events from a spare neighbour would overtake the
-parent's, and every device would then ask the hub for the gap."""
+"""`PATIENCE` for a member in a slow shop, where a parent is often silent for seconds.
+
+Events from a spare neighbour would overtake the parent's, and every device would then ask the hub for the gap.
+"""
 MAX_INFORMED_NODES: Final = 20_000
 """The most NodeIds that are remembered as knowing a swarm's secret id. Beyond that, all are assumed to know it."""
 

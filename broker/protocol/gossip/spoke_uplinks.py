@@ -1,4 +1,4 @@
-"""What a hub believes that each spoke's line can send (its *uplink*), in bytes a second.
+"""Keeps a hub's figures for the bytes a second that each spoke's line can send (its *uplink*).
 
 A spoke's own figure is a hint: a shaper can fool its measurement, and it can lie. So the hub also watches what each
 parent passes on in a burst (`ParentWatch`). A parent that falls far short gets a *limit*, which outranks its reports.

@@ -50,9 +50,9 @@ HUB_CHILDREN: Final = 3
 CHILDREN: Final = 3
 """The most children of a member, and the most that all members of a site have at other sites, without a fast uplink."""
 MANY_CHILDREN: Final = 6
-"""The same with a fast uplink, unless only slow lines could take further children."""
+"""The children from which a member with a fast uplink gets more only if the other possible parents are slow."""
 MAX_CHILDREN: Final = 10
-"""The same in that case. With its other links, a member then has as many as the extension allows."""
+"""The most children of a member with a fast uplink. With its other links, that is all that the extension allows."""
 CHILD_BANDWIDTH: Final = 1_000_000
 """The bytes a second that the hub's or a member's uplink should have for each child."""
 FAST_UPLINK: Final = CHILDREN * CHILD_BANDWIDTH
