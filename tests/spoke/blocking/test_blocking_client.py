@@ -117,6 +117,27 @@ async def test_subscribe_raises_a_refusal_that_arrives_after_the_hubs_reply(monk
             await subscribing
 
 
+@pytest.mark.parametrize("ending", ["answer", "disconnect"])
+async def test_subscribe_waits_for_a_slow_hub_while_that_is_connected(monkeypatch, ending):
+    monkeypatch.setattr("broker.spoke.blocking.methods.REGISTER_TIMEOUT", 0.01)
+    async with a_hub() as hub, a_client(hub.ticket) as client:
+        subscribe, delayed = hub.router.topics.subscribe, []
+        monkeypatch.setattr(hub.router.topics, "subscribe", lambda *args, **named: delayed.append((args, named)) or [])
+        subscribing = asyncio.create_task(to_thread(client.subscribe, "a"))
+        await until(lambda: delayed)
+        assert not (await asyncio.wait([subscribing], timeout=0.1))[0]
+        if ending == "answer":
+            args, named = delayed[0]
+            subscribe(*args, **named)
+            await to_thread(client.publish, "a", 1)
+            with await subscribing as events:
+                assert (await to_thread(events.get, TIMEOUT)).detail == 1
+        else:
+            hub.close()
+            with pytest.raises(CallTimeout, match="before its connection ended"):
+                await subscribing
+
+
 async def test_closing_a_client_ends_the_waits_of_other_threads():
     called = asyncio.Event()
 
