@@ -7,7 +7,7 @@ which topics/fan_out.py fills.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from broker.config import LimitsConfig
@@ -221,6 +221,15 @@ class Sessions(dict[int, Session]):
         about = None if about is None else about[:MAX_ABOUT_CHARS]
         detail = {"code": code, "message": message[:MAX_ERROR_CHARS], "about": about}
         self.send(peer, "hub.error", detail if action is None else {**detail, "action": action})
+
+    def tell_waiting(self, session: Session, reason: str, topic: str, also: Sequence[str] = ()) -> None:
+        """Tell a publisher that the hub makes some topics wait. That is not counted as the peer's error."""
+        # A browser client takes any other code for a refusal, and would drop the events.
+        code = "STORE_FAILS" if "topic.ack" in session.registration.capabilities else "LIMIT"
+        notice: dict[str, Any] = {"code": code, "message": reason, "about": topic, "action": "publish"}
+        if also:
+            notice["also"] = also
+        self.send(session.peer, "hub.error", notice)
 
     def deny_hub_message(self, session: Session, type: str) -> None:
         """Send an ``ACCESS_DENIED`` error for a message that only the cluster's hubs may send."""

@@ -51,6 +51,11 @@ class HubRefusal(NamedTuple):
     """The action that the hub refused, such as "publish". It is needed because a topic and an operation may have the
     same name."""
 
+    @property
+    def is_wait(self) -> bool:
+        """Whether the hub refuses nothing, and only says that it makes the events of a topic wait."""
+        return self.code == "STORE_FAILS" and self.action == "publish"
+
 
 class Component:
     """One feature of a spoke, such as publishing or calls. A subclass overrides the lifecycle hooks that it needs."""

@@ -454,6 +454,8 @@ class SpokeRuntime:
         # Each further publish on a refused topic asks the hub again, and raises its answer.
         if not (error.action == "publish" and self.publisher.is_refused(error.about or "")):
             log.warning("the hub reports %s: %s", error.code, error.message)
-        if error.about is not None:
+        if error.about is None:
+            return
+        for about in (*error.also, error.about):
             for component in self.components:
-                component.on_refusal(HubRefusal(error.code, error.message, error.about, error.action))
+                component.on_refusal(HubRefusal(error.code, error.message, about, error.action))

@@ -57,6 +57,8 @@ NOTICE_DELAY: Final = 0.25
 """Seconds without progress after which a publisher is told why it waits."""
 NOTICE_INTERVAL: Final = 5.0
 """Minimum seconds between two such notices to a connection that has held events all the time."""
+MAX_NOTICE_BYTES: Final = 2_500
+"""Limits a notice's list of topics, so that it fits into the smallest frame. The next notice names further ones."""
 LOG_INTERVAL: Final = 60.0
 """Minimum seconds between log warnings that publishers wait."""
 BEHIND: Final = "the hub's store is behind by more than store.waiting_bytes"
@@ -103,6 +105,9 @@ class _Queue:
     discarded: dict[str, bool] = field(default_factory=dict)
     """The topics of the discarded events, oldest first, each with whether its first one followed another by key."""
     discarded_keys: set[int] = field(default_factory=set)
+    is_told: dict[tuple[str, str], bool] = field(default_factory=dict)
+    """For each (topic, epoch) with a held or discarded event, whether a notice has named it since the last progress.
+    Each outbox of a spoke has its own epochs, and needs a notice that follows its own events."""
     is_rewinding: bool = False
     noticed_at: float = -math.inf
 
@@ -118,6 +123,33 @@ class _Queue:
 
     def topics(self) -> list[str]:
         return [name for name in self.blocked if isinstance(name, str)]
+
+    def note_waiting(self, event: HeldEvent) -> None:
+        if len(self.is_told) < MAX_BLOCKED:
+            self.is_told.setdefault((event.topic, event.epoch), False)
+
+    def on_progress(self, now: float) -> None:
+        """Note that events were released. The publisher may then take its wait for ended, and must be told again."""
+        self.progressed_at = now
+        self.is_told = {(topic, epoch): False for topic, epoch in self.is_told if self.is_waiting(topic)}
+
+    def take_untold(self) -> set[str]:
+        """Return the waiting topics for the next notice, and count them as told."""
+        topics = set()
+        size = 0
+        for (topic, epoch), is_told in self.is_told.items():
+            if is_told:
+                continue
+            size += len(topic) + len('"",')
+            if size > MAX_NOTICE_BYTES:
+                break
+            self.is_told[topic, epoch] = True
+            if self.is_waiting(topic):
+                topics.add(topic)
+        return topics
+
+    def is_waiting(self, topic: str) -> bool:
+        return topic in self.blocked or topic in self.discarded
 
     def take(self) -> list[HeldEvent]:
         events = self.events
@@ -260,6 +292,7 @@ class Holding(Component, Collector):
             return True
         check_topic(topic)
         queue = self._queue_of(session)
+        queue.note_waiting(event)
         if self._bytes + event.cost <= self._max_bytes and not queue.follows_discarded(event):
             queue.append(event)
             self._bytes += event.cost
@@ -361,7 +394,7 @@ class Holding(Component, Collector):
         self._interval = min(2 * self._interval, MAX_POLL_INTERVAL)
         for peer, queue in list(self._queues.items()):
             if not queue.session.closing and self._release(queue):
-                queue.progressed_at = now
+                queue.on_progress(now)
                 self._interval = MIN_POLL_INTERVAL
                 self._queues[peer] = self._queues.pop(peer)  # the others go first next time
                 self._topics.schedule_flush()
@@ -417,20 +450,21 @@ class Holding(Component, Collector):
             self._sessions.close(session.peer, CloseCode.LIMIT, reason)
 
     def _explain(self, queue: _Queue, now: float) -> None:
-        """Tell a publisher that has stopped making progress why it waits, so that it can say so when it times out."""
+        """Tell a publisher that has stopped making progress which topics wait, and why.
+
+        It can then say so when it times out, and its outboxes can send their other topics.
+        """
         if queue.is_rewinding:  # it would take the notice for the answer to a topic.head, and resend out of order
             return
-        is_told = queue.noticed_at > queue.progressed_at
-        if is_told or now < max(queue.progressed_at + NOTICE_DELAY, queue.noticed_at + NOTICE_INTERVAL):
+        if all(queue.is_told.values()):
             return
-        topic = queue.events[0].topic if queue.events else next(iter(queue.discarded))
-        if obstacle := self._obstacle(topic):
+        if now < max(queue.progressed_at + NOTICE_DELAY, queue.noticed_at + NOTICE_INTERVAL):
+            return
+        oldest = queue.events[0].topic if queue.events else next(iter(queue.discarded))
+        if obstacle := self._obstacle(oldest):
             queue.noticed_at = now
-            session = queue.session
-            # A browser client takes any other code for a refusal, and would drop the events.
-            code = "STORE_FAILS" if "topic.ack" in session.registration.capabilities else "LIMIT"
-            notice = {"code": code, "message": obstacle, "about": topic, "action": "publish"}
-            self._sessions.send(session.peer, "hub.error", notice)  # not counted as the peer's error
+            others = queue.take_untold() - {oldest}
+            self._sessions.tell_waiting(queue.session, obstacle, oldest, also=sorted(others))
             self._log(obstacle)
 
     def _log(self, obstacle: str) -> None:

@@ -20,6 +20,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
+import orjson
+
 from broker.errors import Closed, EventTooLarge, OutboxError, OutboxFull, TopicError
 from broker.protocol.codec import encode
 from broker.protocol.text import format_count
@@ -120,10 +122,7 @@ class OutboxFile:
             rows = self._batch(start)
             following = rows[-1].position + 1 if rows else self.end
             wanted = [row for row in rows if self._is_waiting(row) and row.topic not in skipped]
-        events = [
-            StoredEvent(row.position, row.topic, row.epoch, row.seq, row.frame(), row.is_intact()) for row in wanted
-        ]
-        return events, following
+        return [_stored_event(row) for row in wanted], following
 
     def acknowledge(self, positions: list[int], *, delete_now: bool = False) -> None:
         """Take events out of the backlog, and empty the list. A disk that cannot be written does not prevent that."""
@@ -214,7 +213,10 @@ class OutboxFile:
     def _shortage(self, size: int) -> str | None:
         """Return why there is no room for an event, if there is none."""
         if self.used_bytes + size > self.max_bytes:
-            return f"it is full, with {self.used_bytes} of {self.max_bytes} bytes; reach the hub, or raise max_bytes"
+            return (
+                f"it is full, with {self.used_bytes} of {self.max_bytes} bytes; "
+                "reach the hub, discard the topics in backlog().refused, or raise max_bytes"
+            )
         needed = DISK_RESERVE + 2 * size  # in the log and in the database
         if size > self._reusable_bytes and (free := shutil.disk_usage(self.path.parent).free) < needed:
             return f"its disk is full, with {free} bytes free and {needed} needed; free some space"
@@ -309,6 +311,12 @@ class OutboxFile:
                 self._counters[topic] = (row.epoch, row.seq)
         if problem:
             log.warning("the table 'outbox' in %s keeps events that no hub accepts, such as %s", self.path, problem)
+
+
+def _stored_event(row: Row) -> StoredEvent:
+    is_intact = row.is_intact()
+    key = orjson.loads(row.meta).get("key") if is_intact else None
+    return StoredEvent(row.position, row.topic, row.epoch, row.seq, row.frame(), is_intact, key)
 
 
 def _encode_payload(topic: str, detail: Any) -> bytes:

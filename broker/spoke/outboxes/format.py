@@ -205,5 +205,6 @@ def _already_open(path: Path) -> OutboxError:
 def _damaged(path: Path, finding: str) -> OutboxDamaged:
     return OutboxDamaged(
         f"the outbox {path} is damaged: {finding}\n"
-        f"the file is kept; to start an empty outbox, move it away, together with {path.name}-wal if that exists"
+        f"the file is kept; to start an empty outbox, move it away, together with {path.name}-wal if that exists\n"
+        "its readable events can be rescued (docs/programs/outbox.md#rescue-a-damaged-file)"
     )

@@ -43,6 +43,7 @@ class OutboxManager(Component):
         controls = {"topic.ack": self._on_ack, "topic.acks": self._on_ack_list, "topic.rewind": self._on_rewind}
         runtime.add_last(self, controls)
         runtime.repairs.consult(self._on_repair)
+        runtime.publisher.outbox_queues = lambda: [sender.queue for sender in self._senders]
 
     # In any thread.
 
@@ -109,7 +110,7 @@ class OutboxManager(Component):
         return True
 
     def _on_released(self, sender: OutboxSender) -> None:
-        sender.wake_flushes()
+        sender.on_released()
         if count := sender.file.events:
             log.warning("the outbox %s keeps %s for the next run", sender.file.path, format_count(count, "event"))
 
@@ -127,7 +128,11 @@ class OutboxManager(Component):
             sender.wake()
 
     def on_refusal(self, refusal: HubRefusal) -> None:
-        if refusal.code in REFUSAL_CODES and refusal.action in (None, "publish"):
+        if refusal.is_wait:
+            for sender in self._senders:
+                sender.queue.on_held(refusal.about, self._runtime.link.clock.monotonic())
+                sender.wake()
+        elif refusal.code in REFUSAL_CODES and refusal.action in (None, "publish"):
             for sender in self._senders:
                 sender.queue.on_denied(refusal.about, refusal.message)
                 sender.wake()
@@ -151,9 +156,10 @@ class OutboxManager(Component):
         self._apply_acks(AckListMessage.read(detail).acks)
 
     def _apply_acks(self, acks: list[AckMessage]) -> None:
+        now = self._runtime.link.clock.monotonic()
         for sender in self._senders:
             for ack in acks:
-                sender.queue.on_ack(ack.topic, ack.epoch, ack.seq)
+                sender.queue.on_ack(ack.topic, ack.epoch, ack.seq, now)
             sender.wake()
 
     def _on_rewind(self, detail: Any) -> None:

@@ -187,14 +187,14 @@ async def open_outbox(
     manager: OutboxManager, middleware: tuple[object, ...], path: StrPath, max_bytes: int, adopt: bool
 ) -> AsyncIterator[Outbox]:
     """Keep an outbox open for a block."""
-    opening = asyncio.get_running_loop().run_in_executor(None, manager.open_file, path, max_bytes, adopt)
+    opened: list[OutboxFile] = []
     try:
-        file = await asyncio.shield(opening)
+        await finish_in_thread(lambda: opened.append(manager.open_file(path, max_bytes, adopt)))
     except asyncio.CancelledError:
-        with suppress(Exception):  # the thread cannot be stopped, and would leave the file locked
-            await finish_in_thread((await opening).close)
+        if opened:  # the thread cannot be stopped, and would leave the file locked
+            await finish_in_thread(opened[0].close)
         raise
-    sender = manager.attach(file, closes_with_spoke=False)
+    sender = manager.attach(opened[0], closes_with_spoke=False)
     try:
         yield Outbox(sender, middleware)
         await sender.linger()

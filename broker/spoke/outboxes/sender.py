@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
 from copy import copy
@@ -50,9 +51,11 @@ class OutboxSender:
         self.file = file
         self.runtime = runtime
         self.closes_with_spoke = closes_with_spoke
-        self.queue = OutboxQueue()
+        self.queue = OutboxQueue(0 if runtime.link.options.metered else file.used_bytes)
         self.progress = Progress(0, {})
         self._task: asyncio.Task[None] | None = None
+        self._thread = ThreadPoolExecutor(1, "broker-outbox")
+        """Does the work on the file. The program's own jobs may occupy all threads of the loop's default executor."""
         self._changed = asyncio.Event()
         self._flushes: set[Callable[[], object]] = set()
         """The functions that wake the waiting `flush` calls."""
@@ -91,6 +94,11 @@ class OutboxSender:
             log.error("%s", error)
         self._report(Progress(0, {}))
 
+    def on_released(self) -> None:
+        """End the thread and the flushes, because the file is closed."""
+        self._thread.shutdown(wait=False)
+        self.wake_flushes()
+
     def discard_refused(self, topic: str) -> int:
         """Delete a topic's refused events. This blocks the loop, so that the refusal cannot end meanwhile."""
         if (refused := self.queue.refused.get(topic)) is None:
@@ -128,16 +136,16 @@ class OutboxSender:
             self._send()
         if queue.acknowledged:
             self._collect_acknowledged()
-            await _in_thread(partial(self.file.acknowledge, self._acknowledged))
+            await self._in_thread(partial(self.file.acknowledge, self._acknowledged))
             return
         if queue.broken_epochs:
-            await _in_thread(partial(self.file.renumber, queue.broken_epochs[0]))
+            await self._in_thread(partial(self.file.renumber, queue.broken_epochs[0]))
             del queue.broken_epochs[0]
             return
         self._report(Progress(queue.oldest_open(), dict(queue.refused)))
         if is_connected and queue.cursor < self.file.end and queue.wants_events:
             rewinds = queue.rewinds
-            events, cursor = await _in_thread(partial(self.file.read, queue.cursor, set(queue.parked)))
+            events, cursor = await self._in_thread(partial(self.file.read, queue.cursor, set(queue.refused)))
             if queue.rewinds == rewinds:
                 queue.on_read(events, cursor)
         else:
@@ -150,7 +158,7 @@ class OutboxSender:
             raise OutboxError(f"the spoke's key has changed since the outbox {self.file.path} was opened; set it first")
         if not self.runtime.publisher.hub_acknowledges:
             raise OutboxError(f"this hub acknowledges no events, so they stay in {self.file.path}; upgrade the hub")
-        queue.advance(link.clock.monotonic(), link.max_frame_bytes)
+        queue.advance(link.clock.monotonic(), link.max_frame_bytes, others_wait=self.runtime.publisher.is_congested)
         if self.runtime.publisher.is_rewinding:
             return
         if queue.frames and link.send_topics(queue.frames):
@@ -164,13 +172,21 @@ class OutboxSender:
         now = self.runtime.link.clock.monotonic()
         if self._delete_at is not None and now >= self._delete_at:
             self._delete_at = None
-            await _in_thread(partial(self.file.acknowledge, [], delete_now=True))
+            await self._in_thread(partial(self.file.acknowledge, [], delete_now=True))
         waits = [due - now for due in (self.queue.deadline, self._delete_at) if due is not None]
         if self.runtime.publisher.is_rewinding:
             waits.append(REWIND_POLL)
         with suppress(TimeoutError):
             async with asyncio.timeout(min(waits, default=None)):
                 await self._changed.wait()
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        try:
+            result = asyncio.get_running_loop().run_in_executor(self._thread, work)
+        except RuntimeError:  # the main thread has ended, and executors with it
+            await asyncio.sleep(0)
+            return work()
+        return await result
 
     def _collect_acknowledged(self) -> None:
         self._acknowledged.extend(self.queue.acknowledged)
@@ -258,12 +274,3 @@ class OutboxSender:
         advice = f"the topic waits in the outbox {self.file.path}; remove the cause, or call discard_refused(topic)"
         error.args = (f"{error.args[0]}\n{advice}",)
         return error
-
-
-async def _in_thread(work: Callable[[], T]) -> T:
-    try:
-        result = asyncio.get_running_loop().run_in_executor(None, work)
-    except RuntimeError:  # the main thread has ended, and executors with it
-        await asyncio.sleep(0)
-        return work()
-    return await result

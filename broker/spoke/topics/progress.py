@@ -3,6 +3,8 @@
 There are two measures of progress, each with its own deadline, and the later one applies: the bytes of events that the
 hub has acknowledged, and the bytes of the stream that its QUIC has. Only the second shows progress within a large
 event, and only the first exists for gossip and WebSocket.
+
+What the spoke's outboxes have sent before the wait counts too, because the published events queue behind it.
 """
 
 from __future__ import annotations
@@ -11,14 +13,17 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from broker.protocol.stall import Progress
 from broker.protocol.timeouts import ProgressDeadline, ProgressTimeout
 from broker.spoke.link.link import Link
 from broker.spoke.topics.send_buffer import SendBuffers
 
-__all__ = ["extended_by_progress", "hard_if_cancelled", "timeout_for"]
+if TYPE_CHECKING:  # only a program that opens an outbox loads it
+    from broker.protocol.topics.outbox_queue import OutboxQueue
+
+__all__ = ["OutboxQueues", "extended_by_progress", "hard_if_cancelled", "timeout_for"]
 
 POLL_INTERVAL: Final = 0.25
 """Seconds between checks for progress."""
@@ -29,7 +34,10 @@ ROUND_TRIPS: Final = 3
 """The round trips for which a stream may additionally stand still: enough to resend a lost packet twice."""
 MAX_GRACE: Final = 15.0
 """The most seconds that are allowed for those round trips."""
+SLOW_LINE_RATE: Final = 6_000
+"""The bytes of events that a line of 64 kbit/s carries in a second, at the least."""
 
+OutboxQueues = Callable[[], "list[OutboxQueue]"]
 Seconds = TypeVar("Seconds", float, float | None)
 
 _ACKED_BYTES: Final = attrgetter("acked_bytes")
@@ -52,7 +60,16 @@ def timeout_for(timeout: float | None) -> asyncio.Timeout:
 class _Backlog:
     """Follows the events that are unacknowledged now on their way to the hub."""
 
-    def __init__(self, link: Link, boxes: SendBuffers, start: float, seconds: float, *, closing: bool) -> None:
+    def __init__(
+        self,
+        link: Link,
+        boxes: SendBuffers,
+        outboxes: list[OutboxQueue],
+        start: float,
+        seconds: float,
+        *,
+        closing: bool,
+    ) -> None:
         self._link = link
         self._closing = closing
         self._boxes = list(boxes.unacked)
@@ -60,8 +77,16 @@ class _Backlog:
         """Each topic's acknowledged bytes at the last poll."""
         self._ends = [box.acked_bytes + box.counted_bytes for box in self._boxes]
         """Each topic's acknowledged bytes at the end of the backlog."""
-        self._by_acks = ProgressDeadline(start, seconds, boxes.unacked_bytes)
-        self._by_stream = ProgressDeadline(start, seconds, STREAM_FACTOR * boxes.unacked_bytes)
+        self._outboxes = outboxes
+        self._outbox_acked = sum(map(_ACKED_BYTES, outboxes))
+        """The outboxes' acknowledged bytes at the last poll."""
+        bytes_ahead = sum(outbox.bytes_on_line for outbox in outboxes)
+        self._outbox_end = self._outbox_acked + bytes_ahead
+        if link.endpoint is None:  # WebSocket shows no progress within an event, and the caller cannot know of this one
+            seconds += max((outbox.largest_on_line for outbox in outboxes), default=0) / SLOW_LINE_RATE
+        total = boxes.unacked_bytes + bytes_ahead
+        self._by_acks = ProgressDeadline(start, seconds, total)
+        self._by_stream = ProgressDeadline(start, seconds, STREAM_FACTOR * total)
         self._conn, self._offset = link.conn, (self._read_stream() or Progress()).acknowledged
 
     def poll(self, now: float) -> float:
@@ -82,6 +107,10 @@ class _Backlog:
                 if acked != before and (all_count or box.by_swarm)
             )
             self._by_acks.on_delivered(now, delivered)
+        outbox_acked = min(sum(map(_ACKED_BYTES, self._outboxes)), self._outbox_end)
+        if outbox_acked > self._outbox_acked:
+            self._by_acks.on_delivered(now, outbox_acked - self._outbox_acked)
+            self._outbox_acked = outbox_acked
         return max(self._by_acks.when, self._by_stream.when)
 
     def _read_stream(self) -> Progress | None:
@@ -92,7 +121,13 @@ class _Backlog:
 
 @contextmanager
 def extended_by_progress(
-    limit: asyncio.Timeout, timeout: float | None, link: Link, boxes: SendBuffers, *, closing: bool = False
+    limit: asyncio.Timeout,
+    timeout: float | None,
+    link: Link,
+    boxes: SendBuffers,
+    outboxes: OutboxQueues,
+    *,
+    closing: bool = False,
 ) -> Iterator[None]:
     """Postpone ``limit`` while the events in ``boxes`` advance, if it was set for a `ProgressTimeout`.
 
@@ -112,7 +147,7 @@ def extended_by_progress(
         if limit.expired():
             return
         # Most waits end before the first poll, and so never pay for a look at every topic.
-        backlog = backlog or _Backlog(link, boxes, start, seconds, closing=closing)
+        backlog = backlog or _Backlog(link, boxes, outboxes(), start, seconds, closing=closing)
         limit.reschedule(backlog.poll(loop.time()))
         timer = loop.call_later(POLL_INTERVAL, again, again, backlog)
 

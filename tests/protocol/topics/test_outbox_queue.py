@@ -12,8 +12,8 @@ from broker.protocol.topics.outbox_queue import OutboxQueue, StoredEvent
 TOPICS = "abc"
 
 
-def stored(position, topic, epoch, seq):
-    return StoredEvent(position, topic, epoch, seq, encode(topic, position, {"epoch": epoch, "seq": seq}), True)
+def stored(position, topic, epoch, seq, key=None):
+    return StoredEvent(position, topic, epoch, seq, encode(topic, position, {"epoch": epoch, "seq": seq}), True, key)
 
 
 class Model:
@@ -26,11 +26,13 @@ class Model:
             topic = rng.choice(TOPICS)
             epoch = f"{topic}{position // 20}"
             seq = 1 + sum(event.epoch == epoch for event in self.file.values())
-            self.file[position] = stored(position, topic, epoch, seq)
+            self.file[position] = stored(position, topic, epoch, seq, rng.choice([None] * 9 + ["k", "l"]))
         self.added = dict(self.file)
         self.to_hub = deque()
         self.to_spoke = deque()
         self.denied = set()
+        self.full = set()
+        self.held = []
         self.newest = {}
         self.log = []
 
@@ -43,13 +45,13 @@ class Model:
         while self.queue.broken_epochs:
             epoch = self.queue.broken_epochs.pop()
             for seq, event in enumerate([event for event in self.file.values() if event.epoch == epoch], 1):
-                self.file[event.position] = stored(event.position, event.topic, epoch + "'", seq)
+                self.file[event.position] = stored(event.position, event.topic, epoch + "'", seq, event.key)
         for event in self.file.values():
             assert event.position >= self.queue.oldest_open() or event.topic in self.queue.refused
         if self.queue.wants_events:
             positions = range(self.queue.cursor, self.queue.cursor + 8)
             events = [self.file[position] for position in positions if position in self.file]
-            self.queue.on_read([event for event in events if event.topic not in self.queue.parked], positions.stop)
+            self.queue.on_read([event for event in events if event.topic not in self.queue.refused], positions.stop)
 
     def hub_reads(self):
         if not self.to_hub:
@@ -62,11 +64,35 @@ class Model:
         if topic in self.denied:
             self.to_spoke.append((self.queue.on_denied, topic, "denied"))
             return
-        if numbers["seq"] > self.newest.get(epoch, 0):
-            assert not is_head, "an event was announced before it was acknowledged"
-            self.newest[epoch] = numbers["seq"]
-            self.log.append(message.detail)
-        self.to_spoke.append((self.queue.on_ack, topic, epoch, self.newest.get(epoch, 0)))
+        if is_head:
+            assert numbers["seq"] <= self.newest.get(epoch, 0), "an event was announced before it was acknowledged"
+            self.acknowledge(topic, epoch)
+        else:
+            self.admit(self.added[message.detail]._replace(epoch=epoch, seq=numbers["seq"]))
+
+    def admit(self, event):
+        """Store an event, or hold it as a hub does: behind a held one with its topic or its key."""
+        is_behind = any(one.topic == event.topic or (event.key and one.key == event.key) for one in self.held)
+        if event.topic in self.full or is_behind:
+            self.held.append(event)
+            self.to_spoke.append((self.queue.on_held, event.topic, self.now))
+            return
+        if event.seq > self.newest.get(event.epoch, 0):
+            self.newest[event.epoch] = event.seq
+            self.log.append(event.position)
+        self.acknowledge(event.topic, event.epoch)
+
+    def acknowledge(self, topic, epoch):
+        self.to_spoke.append((self.queue.on_ack, topic, epoch, self.newest.get(epoch, 0), self.now))
+
+    def change_room(self):
+        self.full ^= {self.rng.choice(TOPICS)}
+        self.release()
+
+    def release(self):
+        held, self.held = self.held, []
+        for event in held:
+            self.admit(event)
 
     def spoke_reads(self):
         if self.to_spoke:
@@ -76,6 +102,7 @@ class Model:
     def reconnect(self):
         self.to_hub.clear()
         self.to_spoke.clear()
+        self.held.clear()
         self.queue.reset()
 
     def repair(self):
@@ -94,14 +121,18 @@ class Model:
         for step in self.rng.choices([*steps * 8, *faults], k=300):
             step()
         self.denied.clear()
+        self.full.clear()
+        self.release()
+        self.settle()
+        assert not self.file
+
+    def settle(self):
         for _ in range(100):
             self.send()
             while self.to_hub or self.to_spoke:
                 self.hub_reads()
                 self.spoke_reads()
-            if self.queue.parked:
-                self.wait()
-        assert not self.file
+            self.wait()
 
 
 @pytest.fixture
@@ -111,17 +142,33 @@ def models(monkeypatch):
     return (Model(Random(seed)) for seed in range(20))
 
 
-def test_reconnects_and_resends_keep_the_order_of_the_file(models):
+def test_silence_reconnects_and_resends_keep_the_order_of_the_file(models):
     for model in models:
-        model.run(model.reconnect, model.repair, model.queue.on_rewind)
+        model.run(model.wait, model.reconnect, model.repair, model.queue.on_rewind)
         assert model.log == list(model.added)
 
 
-def test_stalls_keep_the_order_of_each_topic(models):
+def test_waiting_topics_keep_the_order_of_each_topic_and_of_each_key(models):
     for model in models:
-        model.run(model.wait, model.reconnect, model.repair, model.queue.on_rewind)
-        topics = {position: event.topic for position, event in model.added.items()}
-        assert sorted(model.log, key=topics.get) == sorted(model.added, key=topics.get)
+        model.run(model.change_room, model.wait, model.wait, model.reconnect)
+        for name in *TOPICS, "k", "l":
+            related = [event.position for event in model.added.values() if name in (event.topic, event.key)]
+            assert [position for position in model.log if position in related] == related
+
+
+@pytest.mark.parametrize("full", ["a", "ab"])
+def test_all_that_need_not_follow_a_waiting_topic_passes_it(models, full):
+    for model in models:
+        model.full = set(full)
+        model.settle()
+        waiting = set(full)
+        passing = []
+        for event in model.added.values():
+            if event.topic in waiting or event.key in waiting:
+                waiting |= {event.topic, event.key} - {None}
+            else:
+                passing.append(event.position)
+        assert model.log == passing
 
 
 def test_a_permission_that_comes_and_goes_loses_nothing(models):

@@ -3,7 +3,9 @@
 import asyncio
 import shutil
 import sqlite3
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing
 
 import pytest
@@ -205,6 +207,44 @@ async def test_a_topic_that_a_full_store_holds_back_is_passed_and_loses_nothing(
         async with office.subscribe("jobs", group="workers", since="start", in_order=True) as jobs:
             assert [event.detail[0] for event in await take(jobs, 60)] == list(range(60))
         await outbox.flush()
+
+
+@pytest.mark.slow
+async def test_many_waiting_topics_are_passed_but_not_by_an_event_with_one_of_their_keys(tmp_path, path, monkeypatch):
+    monkeypatch.setattr(outbox_queue, "STALL_TIMEOUT", 0.2)
+    async with offline(path) as outbox:
+        for job in range(90):
+            outbox.add(f"jobs.{job % 3}", [job, "x" * 3_000], key=f"basket-{job}")
+        outbox.add("sales.a", "follows", key="basket-89")
+        outbox.add("sales.b", "passes", key="another basket")
+    rules = {"retention": {"jobs.*": {"until_acked": True, "events": 2}}}
+    async with (
+        a_hub(data=tmp_path / "hub", topics=rules) as hub,
+        connect(hub.ticket) as office,
+        online(hub.ticket, path) as (_, outbox),
+    ):
+        async with office.subscribe("sales.b", since="start") as sales:
+            await take(sales, 1)
+        assert details(await logged(hub.ticket)) == ["passes"]
+        async with office.subscribe("jobs.*", group="workers", since="start") as jobs:
+            await take(jobs, 90)
+        await outbox.flush()
+        assert details(await logged(hub.ticket)) == ["passes", "follows"]
+
+
+async def test_an_outbox_works_while_the_programs_jobs_occupy_the_default_executor(hub, path):
+    loop = asyncio.get_running_loop()
+    async with connect(hub.ticket, secret=KEY) as spoke, asyncio.timeout(TIMEOUT):
+        loop.set_default_executor(ThreadPoolExecutor(1))
+        ended = threading.Event()
+        job = loop.run_in_executor(None, ended.wait, 2 * TIMEOUT)
+        try:
+            async with spoke.outbox(path) as outbox:
+                outbox.add("sales.a", 0)
+                await outbox.flush()
+        finally:
+            ended.set()
+            await job
 
 
 async def test_a_sequence_continues_at_a_hub_that_has_never_seen_it(hub, path):

@@ -112,8 +112,7 @@ async def test_a_group_that_starts_after_another_restart_gets_resent_events_as_r
         assert all(got.values())
 
 
-async def test_a_refused_topic_does_not_hold_up_the_others(tmp_path, monkeypatch):
-    monkeypatch.setattr("broker.spoke.topics.stream.HEAD_TIMEOUT", 10 * TIMEOUT)
+async def test_a_refused_topic_does_not_hold_up_the_others(tmp_path):
     async with a_hub(data=tmp_path, access=ACCESS) as hub:
         spoke = Spoke("pub", options=FAST)
         await spoke.publish("no.a")
@@ -125,21 +124,24 @@ async def test_a_refused_topic_does_not_hold_up_the_others(tmp_path, monkeypatch
 
 
 @pytest.mark.slow
-async def test_a_topic_that_the_hub_never_answers_for_holds_up_the_others_only_until_a_deadline(monkeypatch, caplog):
+async def test_no_topic_passes_one_for_which_the_hub_is_silent(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("broker.spoke.topics.stream.HEAD_TIMEOUT", 0.2)
-    async with a_hub() as hub:
+    async with a_hub(data=tmp_path) as hub:
         topics, spoke = hub.router.topics, Spoke("pub", options=FAST)
         answer = topics.on_publisher_head
-        monkeypatch.setattr(topics, "on_publisher_head", lambda *args: args[2].topic == "mute" or answer(*args))
-        await spoke.publish("mute")
-        await spoke.publish("a")
-        spoke.start(hub.ticket)
-        await spoke.publish("a", confirm=True)
-        assert "'mute'" in caplog.text
+        late = []
+        monkeypatch.setattr(
+            topics,
+            "on_publisher_head",
+            lambda *args: late.append(args) if args[2].topic == TOPICS[0] else answer(*args),
+        )
+        await publish(spoke, range(9))
+        async with spoke.running(hub.ticket):
+            await until(lambda: repr(TOPICS[0]) in caplog.text)
+            answer(*late.pop())
+            await spoke.flush()
         monkeypatch.undo()
-        cut(hub, "pub")
-        await spoke.flush()
-        await spoke.close()
+        assert await numbers(hub) == list(range(9))
 
 
 async def test_keyed_events_keep_their_order_on_topics_that_use_gossip(tmp_path):

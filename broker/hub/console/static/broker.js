@@ -26,7 +26,6 @@ const MIN_SILENCE = 40e3, MAX_SILENCE = 640e3;
 const LOGIN_TIMEOUT = 30e3; // milliseconds for a WebSocket to open, and again for its login, which a busy hub queues
 const EXPLAIN_TIMEOUT = 3e3; // milliseconds in which the hub must say why it refused a WebSocket
 const UNEXPLAINED_ATTEMPTS = 4; // how often a first connection may fail although the hub says that it would accept it
-const HEAD_TIMEOUT = 10e3; // milliseconds for which events wait for the hub to say where each topic continues
 const MOVE_ATTEMPTS = 5; // how often the URL is dialled in the hope that a load balancer picks another hub
 const MOVE_TIMEOUT = 4e3; // milliseconds for such a dial, and again for the login; doubled after each timeout
 const OFFERED_PING = 0; // the number of the ping whose answer shows that the new hub has the page's operations
@@ -623,7 +622,8 @@ class Hub extends EventTarget {
   state = "connecting";
   #calls = new Map(); #runningHandlers = new Map(); #operations = new Map(); #outboxes = new Map(); #listeners = new Map();
   #published = 0; #unsent = []; // the events of all topics, in publish order
-  #resuming = new Set(); #resumeDeadline = 0; // the topics whose topic.head the hub has not answered
+  #resuming = new Set(); // the topics whose topic.head the hub has not answered
+  #waiting = new Set(); // those of them that the hub says it makes wait, which alone the others may pass
   #subscriptions = new Set(); #logSubscriptions = new Set(); #lifetime = new AbortController();
   #conditions = new Set(); // a check for each wait of link.until
   #onOffered; // starts the handover at the hub that was left last, unless that has begun
@@ -772,7 +772,7 @@ class Hub extends EventTarget {
   }
   // An event within its topic's credit takes all earlier ones along, so it neither overtakes them nor waits for them.
   #sendEvents() {
-    if (this.state !== "open" || (this.#resuming.size && Date.now() < this.#resumeDeadline)) return;
+    if (this.state !== "open" || [...this.#resuming].some(topic => !this.#waiting.has(topic))) return;
     const unsent = this.#unsent.sort((a, b) => a.order - b.order);
     const count = unsent.findLastIndex(({ box, seq }) => seq <= box.acked + CREDIT) + 1;
     for (const { text } of unsent.splice(0, count)) this.#write(text);
@@ -1005,7 +1005,7 @@ class Hub extends EventTarget {
     [this.#capabilities, this.#syncDeadline] = [capabilities, 0];
     [this.state, this.error, this.#maxFrameBytes, this.#failedAttempts] = ["open", null, maxFrameBytes, 0];
     if (this.#operations.size) this.#send("hub.register", this.#registration());
-    [this.#unsent, this.#resuming, this.#resumeDeadline] = [[], new Set(this.#outboxes.keys()), Date.now() + HEAD_TIMEOUT];
+    [this.#unsent, this.#resuming, this.#waiting] = [[], new Set(this.#outboxes.keys()), new Set()];
     for (const one of [...this.#subscriptions, ...this.#logSubscriptions]) one._onConnect();
     this.#link.pause();
     for (const [topic, box] of this.#outboxes) {
@@ -1050,6 +1050,10 @@ class Hub extends EventTarget {
       case "hub.error": {
         const { about, code, action = "subscribe" } = detail;
         if (action === "publish" && code !== "LIMIT") this.#rejectOutbox(about, error());
+        if (action === "publish" && this.#resuming.has(about)) {
+          this.#waiting.add(about);
+          this.#sendEvents();
+        }
         if (action === "subscribe") for (const one of all) if (one.patterns.includes(about)) one._onRefused(error());
         this.#link.reportError(error());
       }
