@@ -21,6 +21,7 @@ from broker.events import Event
 from broker.hub.access.admission import Admission
 from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster_queries import Row
+from broker.hub.file_space import FileSpace, SizeSearch
 from broker.hub.history.losses import Losses
 from broker.hub.store import StoredRun, StoreReader
 from broker.hub.store.retention import KeptSearch
@@ -31,7 +32,7 @@ from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.state import TopicState
 from broker.protocol.codec import decode
 from broker.protocol.files import MAX_READS, FileList, Found, Newest, Piece, Searched, Send, Transfer, find_transfers
-from broker.protocol.messages import Name, Schema, Seq
+from broker.protocol.messages import Name, Number, Schema, Seq
 from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.topics.positions import Origin
@@ -68,6 +69,8 @@ class _FilesQuery(Schema):
     after: tuple[Name, Name, Seq] | None = None
     restored: bool = False
     """Whether the caller heeds `FileList.is_restored`. Other callers are made to wait for such a file."""
+    size: Number | None = None
+    """The size of a file that the caller is about to send, for `FileList.warning`."""
 
 
 class _Span(NamedTuple):
@@ -116,6 +119,7 @@ class FileSearch:
         self._started_at = clock.monotonic()
         self._pending = 0
         """The number of answers that wait for the store."""
+        self._space = FileSpace(store, self._find_size)
         store.retention.find_file = self._find_kept  # so that retention can spare a topic's newest file
         operations.add(FileList.TYPE, "Find the newest file that was sent to a topic", self._answer)
 
@@ -132,7 +136,15 @@ class FileSearch:
         if not (permissions.may("subscribe", query.topic) or permissions.may("publish", query.topic)):
             raise AccessDenied(f"the files of {query.topic!r} are only for NodeIds that may publish or subscribe to it")
         is_receiver = self._on_query(caller, query.topic) or not permissions.may("publish", query.topic)
-        return self._when_stored(query.topic, partial(self._search, query, is_receiver))
+
+        def search(answer: Future[Row], was_behind: bool) -> None:
+            then = partial(self._search, query, is_receiver, answer, was_behind)
+            if query.size is not None and permissions.may("publish", query.topic):
+                self._space.check(query.topic, query.size, then)
+            else:
+                then(None)
+
+        return self._when_stored(query.topic, search)
 
     def _is_restored(self, transfers: list[Transfer]) -> bool:
         finished = (one.at for one in transfers if one.state == "finished")
@@ -177,7 +189,9 @@ class FileSearch:
     def _on_answered(self, _answer: Future[Row]) -> None:
         self._pending -= 1
 
-    def _search(self, query: _FilesQuery, is_receiver: bool, answer: Future[Row], was_behind: bool) -> None:
+    def _search(
+        self, query: _FilesQuery, is_receiver: bool, answer: Future[Row], was_behind: bool, warning: str | None
+    ) -> None:
         state = self._topics.get(query.topic)
         if query.after and not (state and _has_reached(state, Origin(*query.after))):
             answer.set_exception(ExecutionFailed(f"the hub does not have that event of {query.topic}", retryable=True))
@@ -206,7 +220,7 @@ class FileSearch:
             files = FileList(
                 tuple(transfers), is_cut, max_bytes, max_events, text, positions, is_behind, is_restored, lost_at
             )
-            answer.set_result(files.to_json())
+            answer.set_result(replace(files, warning=warning).to_json())
 
         self._find(state, finish, expects_files=True)
 
@@ -426,6 +440,20 @@ class FileSearch:
             starts = (read(one.origin(one.first)) for one in transfers if one.state != "stalled" and fits(one))
             has_cut_file = any(one.first < one.oldest for one in transfers)  # of which nothing is worth keeping
             return min((start.topic_index for start in starts if start), default=stored if has_cut_file else None)
+
+        return search
+
+    def _find_size(self, topic: str) -> SizeSearch | None:
+        """Return the read that finds the size of a topic's newest whole file, if it may have one."""
+        state = self._topics.get(topic)
+        if state is None or not _may_have_files(state):
+            return None
+        heads, read_from = self._prepare(state)
+
+        def search(store: StoreReader) -> int:
+            read = partial(read_from, store)
+            transfers = find_transfers(heads, read)[0] if _ends_with_piece(heads, read) else []
+            return next((one.size for one in transfers if one.state == "finished" and one.oldest <= one.first), 0)
 
         return search
 

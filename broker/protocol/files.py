@@ -215,6 +215,8 @@ class FileList(Schema):
     """Whether the newest file is from before a loss of the store that nobody has accepted."""
     lost_at: float = 0.0
     """The Unix time of the store's last loss, accepted or not."""
+    warning: str | None = None
+    """Why a full store could not keep all newest files, if the caller has given the size of one that it will send."""
 
     def with_state(self, state: str) -> list[Transfer]:
         return [transfer for transfer in self.transfers if transfer.state == state]

@@ -1043,7 +1043,8 @@ class Spoke:
     ) -> SentFile:
         """Publish a file as a series of events, and wait until the hub has acknowledged them.
 
-        To learn who has it, call ``receipts(topic, sent.first, sent.last)`` with the result.
+        To learn who has it, call ``receipts(topic, sent.first, sent.last)`` with the result. The method logs a warning
+        if a full store could not keep this file and the newest files of all other topics.
 
         Args:
             topic: Topic name. Publish nothing else to it.

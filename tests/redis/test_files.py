@@ -6,7 +6,8 @@ from tests.hub.store.test_newest_file import (  # noqa: F401 - a fixture, and te
     content,
     is_whole,
     start_hub,
-    test_a_full_store_takes_the_file_after_ordinary_events_and_before_awaited_ones,
+    test_a_full_store_takes_ordinary_and_awaited_events_before_the_file,
+    test_a_sender_is_warned_if_the_newest_files_exceed_their_half,
     test_abandoned_transfers_do_not_push_the_file_out_of_its_rule,
     test_replaced_files_go_before_any_other_topics_events,
 )

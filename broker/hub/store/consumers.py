@@ -9,11 +9,12 @@ from __future__ import annotations
 import heapq
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 from broker.hub.store.stored_topic import StoredTopic
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 
-__all__ = ["Consumption", "FirstUnfinished", "SizeIndex"]
+__all__ = ["Consumption", "FirstUnfinished", "SizeIndex", "Tier"]
 
 FirstUnfinished = Callable[[str], int | None]
 """Returns the lowest index of a topic that some consumer group has not finished, or None if no group consumes it."""
@@ -70,6 +71,32 @@ class SizeIndex:
         return list(found.items())
 
 
+class Tier(NamedTuple):
+    """Unprotected topics, by what their oldest stored row is. Each is in ``history`` until retention finds out more."""
+
+    history: SizeIndex
+    replaced: SizeIndex
+    """The topics that begin with a replaced file, or with the rest of one that has been cut."""
+    files: SizeIndex
+    """The topics that begin with their newest file."""
+    last: SizeIndex
+    """The topics that were too large for a full store, and have only the row with their last value left."""
+
+    @classmethod
+    def empty(cls) -> Tier:
+        return cls(SizeIndex(), SizeIndex(), SizeIndex(), SizeIndex())
+
+    def has(self, name: str) -> bool:
+        return any(name in index for index in self)
+
+    def hand_over(self, topic: StoredTopic, other: Tier) -> None:
+        """Move a topic, if it is here, to the same index of another tier."""
+        for source, target in zip(self, other, strict=True):
+            if topic.name in source.sizes:
+                source.discard(topic.name)
+                target.put(topic.name, topic.size)
+
+
 class Consumption:
     """The consumer groups' progress through the stored ``topics``, as retention and eviction need it."""
 
@@ -83,17 +110,13 @@ class Consumption:
         self.protected: dict[str, int] = {}
         """The size of each protected topic that has had events, including those that wait for a commit."""
         self.protected_bytes = 0
-        self.spare = SizeIndex()
+        self.spare = Tier.empty()
         """The unprotected topics whose oldest stored row may be one that no group waits for."""
         self.spare_protected = SizeIndex()
         """The protected topics whose oldest stored row may be one that no group waits for."""
-        self.awaited = SizeIndex()
+        self.awaited = Tier.empty()
         """The unprotected topics whose oldest stored row a group waits for."""
-        self.files = SizeIndex()
-        """The unprotected topics that begin with their newest file, unless a group is known to wait for it."""
-        self.replaced = SizeIndex()
-        """Likewise, those that begin with a replaced file, or with the rest of one that has been cut."""
-        self._unprotected = self.spare, self.awaited, self.files, self.replaced
+        self._unprotected = (*self.spare, *self.awaited)
         self._pinned: set[str] = set()
         """The protected topics whose oldest stored row a group waits for."""
         self._advanced: tuple[OrderedDict[str, None], ...] = OrderedDict(), OrderedDict()
@@ -134,8 +157,12 @@ class Consumption:
                 if name in index.sizes:
                     break
             else:
-                index = self.spare
-            index.put(name, topic.size)
+                index = self.spare.history
+            is_last = index is self.spare.last or index is self.awaited.last
+            if is_last and topic.size != index.sizes[name]:  # a newer row has turned the last one into history
+                self._move(topic, self._tier_of(name).history)
+            else:
+                index.put(name, topic.size)
             return
         size = topic.size + topic.tail.bytes_from(topic.stored) + arriving
         self.protected_bytes += size - self.protected.get(name, 0)
@@ -149,16 +176,28 @@ class Consumption:
             self.spare_protected.discard(topic.name)
             self._pinned.add(topic.name)
         else:
-            self._move(topic, self.awaited)
+            self.spare.hand_over(topic, self.awaited)
+
+    def on_only_last(self, topic: StoredTopic) -> None:
+        """Take note that an unprotected topic can give up no more space without losing its last value."""
+        self._move(topic, self._tier_of(topic.name).last)
 
     def on_searched(self, topic: StoredTopic, *, has_files: bool, begins_with_file: bool) -> None:
         """Take note whether a topic has files, and whether its oldest event is the first piece of the newest."""
-        if topic.policy.until_acked or topic.name in self.awaited:
+        if topic.policy.until_acked:
             return
+        tier = self._tier_of(topic.name)
         if has_files:
-            self._move(topic, self.files if begins_with_file else self.replaced)
-        else:
-            self._move(topic, self.spare)
+            self._move(topic, tier.files if begins_with_file else tier.replaced)
+        elif topic.name not in tier.last:
+            self._move(topic, tier.history)
+
+    def begins_with_file(self, name: str) -> bool:
+        """Return whether a topic began with its newest file when it was last searched."""
+        return name in self.spare.files or name in self.awaited.files
+
+    def _tier_of(self, name: str) -> Tier:
+        return self.awaited if self.awaited.has(name) else self.spare
 
     def _move(self, topic: StoredTopic, target: SizeIndex) -> None:
         if topic.name not in target:
@@ -173,9 +212,11 @@ class Consumption:
     def on_advanced(self, topic: StoredTopic) -> None:
         """Take note that fewer of a topic's events may be needed."""
         self._advanced[topic.policy.until_acked][topic.name] = None
-        if topic.name in self._pinned or self.awaited.discard(topic.name):
+        if topic.name in self._pinned:
             self._pinned.discard(topic.name)
             self.on_resized(topic)
+        else:
+            self.awaited.hand_over(topic, self.spare)
 
     def forget(self, name: str) -> None:
         """Drop all knowledge of a deleted topic."""

@@ -7,8 +7,9 @@ topic) gives up a needed event only when its own ttl has passed; topics/holding.
 The default age *spares* a topic's newest event, its last value, for subscribers. Consumer groups lose it as if it were
 deleted.
 
-A topic's newest file is not deleted for the size of the unfinished transfers behind it, and goes for space only after
-ordinary events (docs/decisions/0053-the-newest-file.md).
+A topic's newest file is not deleted for the size of the unfinished transfers behind it
+(docs/decisions/0053-the-newest-file.md). A cut for space stops at that file, or else at the row with the topic's last
+value, and so moves the topic to a later rank.
 
 An event that clears a last value has expired from the start. While it is the topic's newest, it is still kept for
 the policy's age, for the subscribers that are away.
@@ -125,8 +126,8 @@ class _Step:
     largest: list[str] = field(default_factory=list)
     """The topics that give up space, each down to ``level`` bytes at most."""
     level: float = 0.0
-    has_all_ordinary: bool = False
-    """Whether these are all the topics with ordinary events."""
+    has_whole_rank: bool = False
+    """Whether these are all the topics of the shortage's rank."""
     unread: dict[str, StoredTopic] = field(default_factory=dict)
     leaves_work: bool = False
     """Whether more topics were due than fit into the step."""
@@ -198,8 +199,8 @@ class Retention:
         self._is_behind = False
         """Whether the last step left work that was due at its start."""
         self._behind_since = 0.0
-        self._is_drained = False
-        """Whether the last step deleted for space all ordinary events that the store had at its start."""
+        self._served: list[SizeIndex] | None = None
+        """The rank that last lost history, if that step cut each of its topics."""
         self.is_active = True
         """Whether this hub deletes events. Of the hubs on a shared log, only one does."""
         self.removed = Counter[str]()
@@ -378,7 +379,7 @@ class Retention:
         for name in due | for_space:
             topic = topics[name]
             rows = max(due.get(name, 0), for_space.get(name, 0))
-            is_for_size = name in for_space or name in self.consumption.files or _is_too_large(topic)
+            is_for_size = name in for_space or self.consumption.begins_with_file(name) or _is_too_large(topic)
             search = self.find_file(topic) if is_for_size else None
             step.checks[name] = _Check(topic, topic.first, topic.stored, rows, is_for_size, search)
         step.unread = {name: topics[name] for name in islice(self._unread, MAX_FIRST_ROWS_PER_STEP)}
@@ -390,18 +391,22 @@ class Retention:
     def _plan_for_space(self, step: _Step, shortage: Shortage) -> dict[str, int]:
         """Choose the topics that a step cuts. Return them and those to search, each with the number of rows to read."""
         searched = dict.fromkeys(self._take_unsearched(), 1)
-        if shortage.takes_files and self._unsearched:  # a replaced file may yet be found
+        is_costly = shortage.takes_newest or shortage.takes_awaited
+        if is_costly and self._unsearched:  # a replaced file may yet be found
             return searched
         names, step.level = self._select_largest(shortage)
         selected = self._budget.select(names)
         step.largest = list(selected)
-        step.has_all_ordinary = self.consumption.spare in shortage.rank and len(selected) == shortage.count_topics()
+        step.has_whole_rank = len(selected) == shortage.count_topics()
         return searched | selected
 
     def _apply_step(self, step: _Step, first_rows: Mapping[str, StoredRun | None], free: _Space) -> None:
         store = self._store
         size = store.size
-        self._reading = self._is_drained = False
+        self._reading = False
+        # Each cut of history finds more last values. Going back to it after these would never reach the later ranks.
+        if not (step.shortage and step.shortage.takes_newest):
+            self._served = None
         for name, run in first_rows.items():
             if store.topics.get(name) is step.unread[name]:
                 self._on_first_row(step.unread[name], run)
@@ -409,9 +414,7 @@ class Retention:
             self._trim(check)
         if step.shortage:
             self._free_space(step, step.shortage, freed=size - store.size)
-        for name, check in step.checks.items():
-            if store.topics.get(name) is check.topic:
-                self._budget.on_checked(name, sum(run.end <= check.topic.first for run in check.runs))
+        self._adapt_budget(step)
         self._adopt_free_space(free)
 
         # What has arrived during the step waits for the next regular one, or each event would cause its own.
@@ -420,6 +423,15 @@ class Retention:
         has_more = any(name in self._soon for name in [*step.checks, *step.unread])
         self._set_behind(step.leaves_work or is_short or has_more)
         self._finish_step(is_short=is_short)
+
+    def _adapt_budget(self, step: _Step) -> None:
+        cut = set(step.largest)
+        for name, check in step.checks.items():
+            deleted = sum(run.end <= check.topic.first for run in check.runs)
+            # A topic that has only waited for its rank's turn has more to lose by then, not less.
+            has_waited = step.shortage is not None and name not in cut and not deleted
+            if self._store.topics.get(name) is check.topic and not has_waited:
+                self._budget.on_checked(name, deleted)
 
     def _set_behind(self, is_behind: bool) -> None:
         if not self._is_behind:
@@ -442,7 +454,7 @@ class Retention:
             size=size,
             capacity=self.capacity,
             protected_excess=self._protected_excess(),
-            is_drained=self._is_drained,
+            served=self._served,
         )
 
     def _take_unsearched(self) -> list[str]:
@@ -451,7 +463,7 @@ class Retention:
         count = self._budget.max_topics
         while self._unsearched and len(names) < count:
             name, _ = self._unsearched.popitem(last=False)
-            if name in self.consumption.files or self.find_file(self._store.topics[name]):
+            if self.consumption.begins_with_file(name) or self.find_file(self._store.topics[name]):
                 names.append(name)
         return names
 
@@ -470,18 +482,25 @@ class Retention:
     def _free_space(self, step: _Step, shortage: Shortage, *, freed: int) -> None:
         """Cut a step's largest topics until enough is ``freed``, unless it has found a replaced file to go first."""
         latest = self._find_shortage(self._store.size)
-        if latest is None or (latest.rank != shortage.rank and self.consumption.replaced in latest.rank):
+        if latest is None or self._has_found_replaced(shortage, latest):
             return
-        self._is_drained = step.has_all_ordinary
+        # A group's progress moves a topic to an earlier rank, again and again if the group is only slow.
+        takes_moved = shortage.takes_awaited and not shortage.takes_newest
+        freed = max(0, freed - shortage.further)  # what the topics' own limits have freed spares the later ranks first
         for name in step.largest:
             check = step.checks[name]
             size = check.topic.size
             # The search may have moved the topic to a later rank.
-            if freed < shortage.bytes and (shortage.has(name) or shortage.takes_awaited):
+            if freed < shortage.bytes and (shortage.has(name) or takes_moved):
                 self._trim(check, shortage, max(step.level, size - (shortage.bytes - freed)))
                 freed += size - check.topic.size
-            if shortage.has(name) and check.topic.first < check.stored:
-                self._is_drained = False
+        if step.has_whole_rank and not shortage.takes_newest:
+            self._served = shortage.rank
+
+    def _has_found_replaced(self, planned: Shortage, latest: Shortage) -> bool:
+        """Return whether a replaced file has come to rank before the topics that a step has planned to cut."""
+        replaced = [self.consumption.spare.replaced], [self.consumption.awaited.replaced]
+        return latest.rank != planned.rank and latest.rank in replaced
 
     def _on_first_row(self, topic: StoredTopic, run: StoredRun | None) -> None:
         """Schedule a topic's next check from its oldest stored row."""
@@ -568,7 +587,8 @@ class Retention:
         now = self._store.now()
         needed = self.consumption.first_needed(topic)
         takes_awaited = shortage is not None and shortage.takes_awaited
-        takes_files = shortage is not None and shortage.takes_files
+        takes_newest = shortage is not None and shortage.takes_newest
+        keeps_last = not (takes_newest or policy.until_acked) and check.file is None
         kept_from = check.file if check.is_for_size else first
         oldest = first
         self._cancel_check(topic.name)
@@ -578,9 +598,10 @@ class Retention:
             if is_cleared := run.end == topic.stored and bool(run.frames) and is_clear(run.frames[-1]):
                 run = run._replace(expires=run.at + (policy.age or math.inf))
             is_short = topic.size > level
-            for_space = is_short and (run.end <= needed or takes_awaited)
+            stops_at_last = is_short and keeps_last and run.end == topic.stored
+            for_space = is_short and not stops_at_last and (run.end <= needed or takes_awaited)
             reason, end = _verdict(topic, run, now, for_space=for_space, spares_last=self._spares_last(topic, run))
-            if kept_from is not None and reason in ("size", "room") and not (for_space and takes_files):
+            if kept_from is not None and reason in ("size", "room") and not (for_space and takes_newest):
                 end = min(end, kept_from)
             is_kept = policy.until_acked and end > needed and reason != "expired"
             if is_kept:
@@ -591,6 +612,8 @@ class Retention:
             if end < run.end:
                 if is_kept or (is_short and run.end > needed):
                     self.consumption.on_awaited(topic)
+                if stops_at_last:
+                    self.consumption.on_only_last(topic)
                 if is_cleared:
                     self._cleared.add(topic.name)
                 self._schedule_check(topic, run)

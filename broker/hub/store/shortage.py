@@ -2,10 +2,14 @@
 
 Topics are ranked by what their oldest events are worth. Within the first rank that has any, the largest are cut down to
 a common size, the *level*. So equal topics lose equally much, and a smaller one nothing while there are larger ones.
+
+History has no bound, and a device that boots needs only its last values and newest files. So these outlast all history,
+also that for which a consumer group waits, as long as they keep to their share of the store.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -16,23 +20,37 @@ __all__ = ["FILES_SHARE", "Shortage", "find_shortage"]
 
 OTHER_SHARE: Final = 0.01
 """The share of the store that the unprotected topics keep even if it has shrunk below what the protected ones hold."""
-SPARED_SHARE: Final = 0.1
-"""The share of a full store beyond which spared last values are deleted before any newer event."""
+LAST_SHARE: Final = 0.1
+"""The share of a full store up to which last values are deleted only after all history."""
 FILES_SHARE: Final = 0.5
-"""The share of a full store up to which the topics' newest files are deleted only after ordinary events."""
+"""The share of a full store up to which the topics' newest files are deleted only after all history."""
+EVERYTHING: Final = sys.maxsize
+"""The bytes that a rank may lose if it has no share to keep."""
 
 
 class Shortage(NamedTuple):
     """The ``bytes`` that retention must free, and the ``rank`` of topics that gives them up.
 
-    Events that a consumer group waits for are deleted only with ``takes_awaited``, and a topic's newest file only with
-    ``takes_files``.
+    Events that a consumer group waits for are deleted only with ``takes_awaited``, and a topic's newest file or last
+    value only with `takes_newest`.
     """
 
     bytes: int
     rank: list[SizeIndex]
-    takes_files: bool = False
     takes_awaited: bool = False
+    takes_files: bool = False
+    takes_last: bool = False
+    further: int = 0
+    """The bytes that the store must free beyond these, from later ranks."""
+
+    @property
+    def takes_newest(self) -> bool:
+        return self.takes_files or self.takes_last
+
+    @property
+    def available(self) -> int:
+        """How many of the ``bytes`` the rank has."""
+        return max(0, min(self.bytes, sum(index.total for index in self.rank)))
 
     def has(self, topic: str) -> bool:
         return any(topic in index for index in self.rank)
@@ -44,46 +62,78 @@ class Shortage(NamedTuple):
         """Return up to ``count`` topics to cut, largest first, and the level to which they may be cut."""
         largest = [pair for index in self.rank for pair in index.largest(count)]
         largest = sorted(largest, key=lambda pair: -pair[1])[:count]
-        if self.takes_files and not self.takes_awaited:  # a file is of no use once it is cut, so one gives all
+        if self.takes_files:  # a file is of no use once it is cut, so one gives all
             return [largest[0][0]], 0
         level = _find_level([size for _, size in largest], self.count_topics(), self.bytes)
         return [name for name, size in largest if size > level], level
 
 
 def find_shortage(
-    consumption: Consumption, spared: SizeIndex, *, size: int, capacity: int, protected_excess: int, is_drained: bool
+    consumption: Consumption,
+    spared: SizeIndex,
+    *,
+    size: int,
+    capacity: int,
+    protected_excess: int,
+    served: list[SizeIndex] | None,
 ) -> Shortage | None:
     """Return what a store of ``size`` bytes must free next, or None if it need not or cannot free anything.
 
     Args:
         spared: The topics that have only a spared last value.
         protected_excess: The bytes by which the protected topics exceed their share of the ``capacity``.
-        is_drained: Whether the last step deleted all ordinary events. Those that have arrived since must not keep
+        served: The rank whose topics have all just been cut, if any. The events that keep arriving there must not keep
             the later ranks from giving up what they must in any case.
     """
+    if protected_excess > 0 and consumption.spare_protected:
+        return Shortage(protected_excess, [consumption.spare_protected])
     excess = size - max(capacity, consumption.protected_bytes + int(capacity * OTHER_SHARE))
-    if excess <= 0 and protected_excess <= 0:
+    if excess <= 0:
         return None
-    spared_excess = spared.total + TOPIC_OVERHEAD * len(spared) - int(capacity * SPARED_SHARE)
-    files_excess = consumption.files.total - int(capacity * FILES_SHARE)
-    ordinary = [consumption.spare, consumption.spare_protected]
-    unavoidable = excess - sum(index.total for index in ordinary) if is_drained else 0
-    in_order = (
-        Shortage(protected_excess, [consumption.spare_protected]),
-        Shortage(excess, [consumption.replaced]),
-        Shortage(min(excess, spared_excess), [spared], takes_files=True, takes_awaited=True),
-        Shortage(min(excess, files_excess), [consumption.files], takes_files=True),
-        _last_resort(consumption, unavoidable),
-        Shortage(excess, ordinary),
-        _last_resort(consumption, excess),
-    )
-    return next((one for one in in_order if one.bytes > 0 and any(one.rank)), None)
+    order = _list_ranks(consumption, spared, capacity)
+    ranks = [one.rank for one in order]
+    if served in ranks:
+        after = ranks.index(served) + 1
+        unavoidable = excess - sum(one.available for one in order[:after])
+        if shortage := _take_first(order[after:], unavoidable):
+            return shortage
+    return _take_first(order, excess)
 
 
-def _last_resort(consumption: Consumption, wanted: int) -> Shortage:
-    if consumption.files:
-        return Shortage(wanted, [consumption.files], takes_files=True)
-    return Shortage(wanted, [consumption.awaited], takes_files=True, takes_awaited=True)
+def _list_ranks(consumption: Consumption, spared: SizeIndex, capacity: int) -> list[Shortage]:
+    """Return the ranks in the order in which they lose events, each with the most bytes that it may lose."""
+    spare = consumption.spare
+    awaited = consumption.awaited
+    all_last = [spare.last, awaited.last]
+    all_files = [spare.files, awaited.files]
+    # Topics that were used once pile up, and cost Redis far more than their events.
+    spared_excess = spared.total + TOPIC_OVERHEAD * len(spared) - int(capacity * LAST_SHARE)
+    last_excess = spare.last.total - int(capacity * LAST_SHARE)
+    files_excess = spare.files.total - int(capacity * FILES_SHARE)
+    return [
+        Shortage(EVERYTHING, [spare.replaced]),
+        Shortage(spared_excess, [spared], takes_awaited=True, takes_last=True),
+        Shortage(last_excess, [spare.last], takes_last=True),
+        Shortage(files_excess, [spare.files], takes_files=True),
+        Shortage(EVERYTHING, [spare.history, consumption.spare_protected]),
+        # The same order for what groups wait for, which has no tenth or half of its own.
+        Shortage(EVERYTHING, [awaited.replaced], takes_awaited=True),
+        Shortage(last_excess + awaited.last.total, all_last, takes_awaited=True, takes_last=True),
+        Shortage(files_excess + awaited.files.total, all_files, takes_awaited=True, takes_files=True),
+        Shortage(EVERYTHING, [awaited.history], takes_awaited=True),
+        # Only the protected topics can leave so little room.
+        Shortage(EVERYTHING, all_files, takes_awaited=True, takes_files=True),
+        Shortage(EVERYTHING, all_last, takes_awaited=True, takes_last=True),
+    ]
+
+
+def _take_first(order: Sequence[Shortage], wanted: int) -> Shortage | None:
+    """Return the first rank that can give up anything, for no more than ``wanted`` bytes."""
+    one = next((one for one in order if one.available), None)
+    if one is None or wanted <= 0:
+        return None
+    taken = min(one.bytes, wanted)
+    return one._replace(bytes=taken, further=wanted - taken)
 
 
 def _find_level(largest: Sequence[int], topics: int, wanted: int) -> float:

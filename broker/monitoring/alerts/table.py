@@ -796,7 +796,8 @@ _STORAGE_RULES: Final = (
             acknowledged them.
 
             `broker ls TICKET groups --json` shows the topics and the reasons. Add members to the group, or raise
-            `topics.retention`.
+            `topics.retention`. For the reason `room`, the store is full: raise `store.bytes`, or delete a group that
+            nobody uses with `broker group TICKET NAME --forget --key DATA/admin.key`.
             """,
         console=Console(
             "They were removed or expired before a member acknowledged them. Add members, or raise topics.retention.",

@@ -70,9 +70,11 @@ class Sender:
             status = os.fstat(file.fileno())
             self._size = status.st_size
             self._modified = status.st_mtime_ns
-            files = await list_files(self._runtime, self._topic, TIMEOUT)
+            files = await list_files(self._runtime, self._topic, TIMEOUT, size=self._size)
             self._step = min(STEP, self._runtime.link.max_frame_bytes // 2)  # leaves room for a middleware's headers
             self._check_fits(files)
+            if files.warning:
+                log.warning("%s: sending %s, but %s", self._topic, self._path, files.warning)
             sha256 = await self._hash_now(file)
             sending = asyncio.create_task(self._send_pieces(file, sha256))
             try:

@@ -38,7 +38,7 @@ async def is_whole(rig, topic=TOPIC):
     return any(one["state"] == "finished" and one["oldest"] <= one["first"] for one in transfers)
 
 
-async def test_a_full_store_takes_the_file_after_ordinary_events_and_before_awaited_ones(start_hub):
+async def test_a_full_store_takes_ordinary_and_awaited_events_before_the_file(start_hub):
     async with start_hub() as rig:
         for seed in range(3):
             await rig.send(content(seed, 1_000_000))
@@ -50,8 +50,8 @@ async def test_a_full_store_takes_the_file_after_ordinary_events_and_before_awai
         async with rig.device.subscribe("jobs.*", group="workers") as jobs:
             await jobs.settle()
         await fill(rig, "jobs", 3_500_000)
-        assert not await is_whole(rig)
-        assert not any(rig.hub.router.store.topics[f"jobs.{number}"].first for number in range(20))
+        assert await is_whole(rig)
+        assert rig.hub.router.groups.rows()["workers"]["lost"]
 
 
 async def test_files_keep_half_of_a_full_store(start_hub, tmp_path):
@@ -67,6 +67,36 @@ async def send_to(rig, topic, seed, size):
     (path := rig.path.with_name("file")).write_bytes(content(seed, size))
     await rig.sender.send_file(topic, path)
     await until(lambda: rig.hub.router.store.size <= CAPACITY)
+
+
+async def test_a_sender_is_warned_if_the_newest_files_exceed_their_half(start_hub, caplog):
+    def warnings():
+        return [
+            one.getMessage().split(":")[0] for one in caplog.records if "the newest files of all" in one.getMessage()
+        ]
+
+    async with start_hub() as rig:
+        await fill(rig)
+        await send_to(rig, "files.canary", 1, 800_000)
+        await send_to(rig, "files.small", 2, 100_000)
+        await send_to(rig, "files.small", 3, 100_000)
+        assert not warnings()
+        await send_to(rig, "files.stable", 4, 700_000)
+        assert warnings() == ["files.stable"]
+        await fill(rig, size=500_000)
+        assert [await is_whole(rig, f"files.{name}") for name in ("canary", "stable")] == [False, True]
+        await send_to(rig, "files.other", 5, 300_000)  # the deleted file no longer counts
+        assert warnings() == ["files.stable"]
+
+
+async def test_a_sender_is_warned_before_the_store_is_full(start_hub, caplog):
+    async with start_hub() as rig:
+        await send_to(rig, "files.canary", 1, 800_000)
+        await send_to(rig, "files.stable", 2, 500_000)
+        assert "the newest files" not in caplog.text
+        await send_to(rig, "files.stable", 3, 500_000)  # the earlier one stays until this one is whole
+        assert "a full store keeps 2000000 bytes of them (store.bytes)" in caplog.text
+        assert await is_whole(rig, "files.canary")
 
 
 async def test_replaced_files_go_before_any_other_topics_events(start_hub):

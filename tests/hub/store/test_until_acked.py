@@ -62,7 +62,7 @@ async def test_a_full_store_deletes_unread_logs_before_waiting_jobs_and_logs_tho
         assert (retained(hub, "jobs"), row(hub)["lost"]) == (40, 0)
         await publish_apart(admin, padded(range(20)), "jobs")
         await until(lambda: "consumer groups had not acknowledged" in caplog.text and row(hub)["lost"])
-        assert not any(retained(hub, f"log.{log}") for log in range(4))
+        assert [retained(hub, f"log.{log}") for log in range(4)] == [1] * 4  # their last values
 
 
 async def test_finished_topics_are_evicted_first_and_ruled_or_awaited_ones_last(tmp_path):

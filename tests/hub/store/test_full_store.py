@@ -1,0 +1,162 @@
+"""A full store deletes history before last values and newest files. tests/redis runs some of this again."""
+
+import pytest
+
+from broker.hub.console.health import Health
+from broker.hub.store import retention
+from broker.hub.store.memory import MemoryStore
+from tests.hub.stepped import event
+from tests.hub.store.test_durable_topics import read
+from tests.hub.store.test_old_store import READING_BYTES, a_fleet, limited, overload
+from tests.rig import TIMEOUT, MetricValues, a_hub, spokes, until
+from tests.spoke.test_files import content
+
+CAPACITY = 1_100_000
+
+
+@pytest.fixture
+def config(tmp_path, monkeypatch):
+    monkeypatch.setattr(retention, "CHECK_INTERVAL", 0.01)
+    return {"data": tmp_path / "data", "store": {"bytes": CAPACITY}}
+
+
+async def forget_a_group(spoke, pattern):
+    async with spoke.subscribe(pattern, group="forgotten") as events:
+        await events.settle(TIMEOUT)
+
+
+async def send_readings(spoke, hub, rounds):
+    """Publish a tenth of the store in each round, and wait until ``hub`` has made room."""
+    for _ in range(rounds):
+        for number in range(20):
+            await spoke.publish(f"sales.{number}", "x" * (CAPACITY // 200))
+        await spoke.flush()
+    await until(lambda: hub.router.store.size <= CAPACITY)
+
+
+async def roll_out(office, directory, version):
+    (directory / "firmware").write_bytes(content(version, 100_000))
+    await office.publish("fleet.config", {"version": version}, confirm=True)
+    await office.send_file("firmware.stable", directory / "firmware")
+
+
+async def check_new_kiosk(ticket, directory, version):
+    async with spokes(ticket, "kiosk") as (kiosk,), kiosk.subscribe("fleet.config", since="last") as events:
+        assert await events.settle(TIMEOUT) == "complete"
+        assert (await anext(events)).detail == {"version": version}
+        (directory / "received").unlink(missing_ok=True)
+        await kiosk.receive_file("firmware.stable", directory / "received", timeout=TIMEOUT)
+    assert (directory / "received").read_bytes() == content(version, 100_000)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pattern", ["sales.*", ">"])
+async def test_a_full_store_with_a_forgotten_group_serves_a_new_kiosk(config, tmp_path, pattern):
+    async with a_hub(**config) as hub, spokes(hub.ticket, "office") as (office,):
+        await forget_a_group(office, pattern)
+        await until(lambda: "forgotten" in hub.router.groups.rows())
+        health = Health(hub.router.metrics.registry.collect, lambda: None)
+        health.evaluate(0, 0)
+        for version in 1, 2:
+            await roll_out(office, tmp_path, version)
+            await send_readings(office, hub, 15)
+        await check_new_kiosk(hub.ticket, tmp_path, 2)
+        prefix = "" if pattern == ">" else "sales."
+        deleted = sum(topic.first for name, topic in hub.router.store.topics.items() if name.startswith(prefix))
+        await until(lambda: MetricValues(hub)("name_lost_total") == deleted > 0)
+        (alert,) = (one for one in health.evaluate(10, 10)["alerts"] if one["name"] == "NameLoses")
+        assert "forgotten" in str(alert)
+    async with a_hub(**config) as hub, spokes(hub.ticket, "office") as (office,):
+        await send_readings(office, hub, 15)
+        await check_new_kiosk(hub.ticket, tmp_path, 2)
+
+
+@pytest.mark.slow
+async def test_a_last_value_may_be_larger_than_each_devices_history(config):
+    prices = "p" * (CAPACITY // 12)
+    async with a_hub(**config) as hub, spokes(hub.ticket, "office") as (office,):
+        await office.publish("prices", prices + "1", confirm=True)
+        await send_readings(office, hub, 20)
+        await office.publish("prices", "the same row")
+        await office.publish("prices", prices + "2", confirm=True)
+        await send_readings(office, hub, 5)
+        assert await read(hub, "prices", "last") == ([prices + "2"], "complete")
+        assert hub.router.store.topics["prices"].first >= 1
+
+
+def publish_once(fleet, topic, size):
+    conn = fleet.hub.connect()
+    fleet.hub.send(conn, event(conn, 1, "x" * size, topic))
+    fleet.hub.advance(1)
+
+
+def has_value(fleet, topic):
+    return fleet.store.topics[topic].size > 0
+
+
+@pytest.mark.parametrize("is_awaited", [False, True])
+def test_the_largest_last_values_go_while_they_exceed_a_tenth(is_awaited):
+    with a_fleet(MemoryStore(persistent=True), 20, **limited("store", 20, 20)) as fleet:
+        fleet.store.retention.set_consumers(lambda topic: 0 if is_awaited and topic != "config" else None)
+        publish_once(fleet, "config", 100)
+        publish_once(fleet, "large", 30 * READING_BYTES)
+        publish_once(fleet, "smaller", 25 * READING_BYTES)
+        fleet.fill(25)
+        assert [has_value(fleet, topic) for topic in ("config", "smaller", "large")] == [True, True, False]
+        assert set(fleet.kept()) == {18, 19}
+
+
+def test_a_small_value_outlasts_more_awaited_last_values_than_fit():
+    with a_fleet(MemoryStore(persistent=True), 450, **limited("store", 400, 1)) as fleet:
+        fleet.store.retention.set_consumers(lambda topic: None if topic == "config" else 0)
+        publish_once(fleet, "config", 100)
+        fleet.fill(2)
+        assert has_value(fleet, "config")
+        assert sum(fleet.kept()) == 399
+
+
+def test_awaited_last_values_beyond_the_tenth_outlast_history_that_nobody_awaits():
+    with a_fleet(MemoryStore(persistent=True), 20, **limited("store", 20, 20)) as fleet:
+        fleet.store.retention.set_consumers(lambda topic: 0 if topic.startswith("job.") else None)
+        for number in range(4):
+            publish_once(fleet, f"job.{number}", 30 * READING_BYTES)
+        fleet.fill(25)
+        assert all(has_value(fleet, f"job.{number}") for number in range(4))
+
+
+@pytest.mark.slow
+def test_a_stream_of_new_topics_does_not_let_awaited_history_outgrow_the_store():
+    with a_fleet(MemoryStore(persistent=True), 20, **limited("store", 20, 20)) as fleet:
+        fleet.store.retention.set_consumers(lambda topic: 0)
+        for commit in range(100):
+            overload(fleet, 1, [*fleet.topics, *(f"job.{commit}.{number}" for number in range(3))])
+        assert max(fleet.kept()) < 40
+
+
+def test_retention_rests_while_only_last_values_are_left_to_cut(monkeypatch):
+    engine = MemoryStore(persistent=True)
+    with a_fleet(engine, 5, **limited("store", 400, 1)) as fleet:
+        fleet.store.retention.set_consumers(lambda topic: 0 if topic == "jobs" else None)
+        fleet.fill(1)
+        overload(fleet, 410, ["jobs"])
+        fleet.hub.advance(20)
+        read_topics = []
+        oldest = engine.oldest_of_each
+        monkeypatch.setattr(engine, "oldest_of_each", lambda *args: read_topics.extend(args[0]) or oldest(*args))
+        overload(fleet, 30, ["jobs"])
+        assert set(read_topics) == {"jobs"}
+        assert fleet.kept() == [1] * 5
+
+
+def test_last_values_make_way_for_protected_work_despite_a_stream_of_awaited_events():
+    config = limited("store", 500, 1) | {"topics": {"retention": {"work": {"until_acked": True}}}}
+    engine = MemoryStore(persistent=True)
+    with a_fleet(engine, 9, **config) as fleet:
+        fleet.fill(1)
+        for _ in range(4):
+            publish_once(fleet, "work", 99 * READING_BYTES)
+    with a_fleet(engine, 9, **config | limited("store", 400, 1)) as fleet:
+        fleet.store.retention.set_consumers(lambda topic: 0 if topic == "jobs" else None)
+        overload(fleet, 20, ["jobs", "logs"])
+        assert sum(fleet.kept()) <= 4
+        assert fleet.store.topics["work"].first == 0
