@@ -6,18 +6,19 @@ import pytest
 
 from broker import connect
 from broker.hub.topics import expired, replies
-from tests.hub.topics.test_age import (
+from tests.hub.topics.test_age import (  # noqa: F401 - a fixture
     THREE_EVENTS,
     reboots,
     remembered,
     resume_run,
     resume_without_watermark,
     save,
+    small_table,
     unread,
 )
 from tests.redis.test_losses import backup, short_wait_for_dead_hubs  # noqa: F401 - a fixture
 from tests.redis.test_shared_log import SECRET, place
-from tests.rig import TIMEOUT, a_hub, details, spokes, take, until
+from tests.rig import TIMEOUT, a_hub, a_peer, details, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
@@ -75,6 +76,22 @@ async def test_another_hub_knows_how_far_a_forgotten_run_went(server, monkeypatc
             for number, seq in (0, 1), (1, 2), (99, 1):
                 await resume_run(place(second), number, acked=0, seq=seq)
             assert sorted(await unread(events)) == ["1.2", "99.1"]  # runs may overtake each other
+
+
+async def test_another_hub_knows_a_run_that_an_overflowed_topic_has_forgotten(server, small_table):  # noqa: F811
+    config = {"store": {"engine": server.url}, "cluster": {"secret": SECRET}, "topics": small_table}
+    async with a_hub(**config) as first, a_hub(**config) as second:
+        await until(second.router.sessions.hubs)
+        await reboots(first, range(30), ticket=place(first))
+        runs = (first, 0, 1), (second, 1, 1), (second, 2, 2), (second, 99, 1)
+        assert [await resume_run(place(hub), number, acked=0, seq=seq) for hub, number, seq in runs] == [1, 1, 1, 0]
+        assert second.router.store.topics["t"].stored == 32
+        server.kill()
+        await until(lambda: second.router.store.failure)
+        async with a_peer(place(second)) as peer:
+            peer.send("topic.head", {"topic": "t", "epoch": "a" * 16, "seq": 2, "first": 2, "acked": 1})
+            await peer.receive("topic.ack")
+        server.start()
 
 
 async def test_a_new_run_on_an_old_topic_is_answered_while_redis_is_away(server, monkeypatch):

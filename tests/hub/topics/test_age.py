@@ -11,7 +11,7 @@ import pytest
 from broker import connect
 from broker.hub.topics import expired, replies, watermarks
 from broker.hub.topics import topics as hub_topics
-from broker.protocol.topics import ring, watermark_table
+from broker.protocol.topics import ring, sequence_table, watermark_table
 from broker.protocol.wire import STARTS_AT_LAST, CloseCode
 from broker.spoke import runtime
 from broker.transport.websocket.framing import FramedSocket
@@ -249,6 +249,33 @@ async def test_the_publishers_that_wait_for_the_store_are_limited(tmp_path, monk
             peer.send("topic.head", {"topic": "t", "epoch": epoch, "seq": 1, "first": 1, "acked": 0})
         await until(lambda: peer.ended)
         assert peer.ended[0] == CloseCode.LIMIT
+
+
+@pytest.fixture
+def small_table(monkeypatch):
+    """Return the config of topics with which 30 runs overflow a topic's table, while the store keeps them all."""
+    for name, limit in ("MAX_CURRENT_SEQUENCES", 2), ("MAX_IDLE_SEQUENCES", 4), ("EVICTION_BATCH", 1):
+        monkeypatch.setattr(sequence_table, name, limit)
+    return {"ring_events": 16}
+
+
+async def test_a_run_that_an_overflowed_topic_has_forgotten_stores_nothing_twice(tmp_path, small_table):
+    async with a_hub(data=tmp_path, topics=small_table) as hub:
+        await reboots(hub, range(30))
+        runs = (0, 1), (1, 2), (2, 0), (99, 1)  # an outbox announces none of its unacknowledged events
+        assert [await resume_run(hub.ticket, number, acked=0, seq=seq) for number, seq in runs] == [1, 1, 1, 0]
+        async with connect(hub.ticket) as spoke, spoke.subscribe("t", since="start") as events:
+            assert sorted(await unread(events), key=str) == sorted([*range(30), "1.2", "99.1"], key=str)
+
+
+async def test_an_overflowed_topic_turns_no_returning_publisher_away(tmp_path, small_table, monkeypatch):
+    monkeypatch.setattr(hub_topics, "MAX_WAITING_HEADS", 1)
+    async with a_hub(data=tmp_path, topics=small_table) as hub, a_peer(hub.ticket) as peer:
+        await reboots(hub, range(30))
+        monkeypatch.setattr(hub.router.store, "query", lambda *_: None)
+        for epoch in "a" * 16, "b" * 16:
+            peer.send("topic.head", {"topic": "t", "epoch": epoch, "seq": 1, "first": 1, "acked": 0})
+        assert (await peer.receive("topic.ack"))["epoch"] == "b" * 16
 
 
 async def save_in_backlog(hub, count):
