@@ -6,6 +6,7 @@ every stored event was handled or became exactly one dead letter, unless retenti
 """
 
 from collections import Counter
+from contextlib import nullcontext
 
 from broker.errors import Retry
 from broker.protocol.codec import decode
@@ -33,6 +34,10 @@ class GroupWorkload:
         self._newest = {}
         self._orphaned = set()
         """Running jobs whose member the hub has already removed."""
+
+    def running(self):
+        """Return a context that holds what the workload needs during the run."""
+        return nullcontext()
 
     def hub_started(self, hub):
         topics, publish = hub.router.topics, hub.router.topics.publish_own

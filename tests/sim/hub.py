@@ -25,6 +25,7 @@ from broker.config import (
 )
 from broker.hub.cluster_state import Cluster
 from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.topics.holding import Holding
 from broker.hub.topics.requests import SubscribeRequest
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.watermarks import Listed, Watermarks
@@ -69,13 +70,13 @@ def config(hub_spec: HubSpec, scopes: Mapping[str, ScopeConfig], nodes: Mapping[
     }
     assert values.keys() <= TopicsConfig.model_fields.keys(), "model_construct silently ignores unknown keys"
     topics = TopicsConfig.model_construct(**TopicsConfig().model_dump() | values)
-    waiting = hub_spec.waiting_bytes
+    store = {"waiting_bytes": hub_spec.waiting_bytes, "bytes": hub_spec.store_bytes}
     return HubConfig.model_construct(
         **{
             **dict(HubConfig()),
             "open": True,
             "topics": topics,
-            "store": StoreConfig().model_copy(update={"waiting_bytes": waiting} if waiting else {}),
+            "store": StoreConfig().model_copy(update={key: value for key, value in store.items() if value}),
             # Bypass validation: the simulator's NodeIds are plain numbers, not public keys.
             "access": AccessConfig(scopes=dict(scopes)).model_copy(update={"nodes": dict(nodes)}),
             "admission": AdmissionConfig(),
@@ -138,6 +139,7 @@ class SimHub(Process):
             checker,
             sequence_limits,
         )
+        self._config = config
         self.last_watermark: tuple[str, int] | None = None
         """The watermark that the hub saved at a clean shutdown."""
         self.disk = disk if previous is None else previous.disk
@@ -261,6 +263,30 @@ class SimHub(Process):
         self._checker.verdicts.banned_at.setdefault(node_id, self.world.now)
         self.run(self.admission.ban, node_id)
         self.run(self.router.flush_all)
+
+    def reload_access(self, access: AccessConfig) -> None:
+        rules = self.admission.check_rules(self._config.model_copy(update={"access": access}))
+        self.run(self.admission.use_rules, rules)
+        self.run(self.router.flush_all)
+
+    def watch_publishers(self, on_waiting: Callable[[str, str], None], on_refused: Callable[[str, str], None]) -> None:
+        """Report the NodeId and the topic whenever the hub makes an event wait, or refuses to let a spoke publish."""
+        holding = next(one for one in self.router.components if isinstance(one, Holding))
+        admit, deny = holding.admit, self.router.sessions.deny
+
+        def watched_admit(session: Any, event: Any) -> bool:
+            is_admitted = admit(session, event)
+            if not is_admitted:
+                on_waiting(session.node_id, event.topic)
+            return is_admitted
+
+        def watched_deny(session: Any, action: str, name: str, *args: Any, **more: Any) -> Any:
+            if action == "publish":
+                on_refused(session.node_id, name)
+            return deny(session, action, name, *args, **more)
+
+        holding.admit = watched_admit
+        self.router.sessions.deny = watched_deny
 
     def admit_hub(self, ticket: Ticket) -> dict[str, Any]:
         """Admit another hub to the cluster, and return the cluster state to send to it."""

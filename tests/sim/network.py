@@ -8,6 +8,7 @@ loss appears as delay, because QUIC retransmits. Gossip, which is unordered, is 
 
 from __future__ import annotations
 
+import math
 import random
 from collections import deque
 from dataclasses import dataclass
@@ -24,6 +25,8 @@ MAX_IN_FLIGHT = 64
 """Frames that can be in transit or unread before the sender must wait. Models QUIC's windows and the inbox."""
 IDLE_TIMEOUT = 15.0
 """Seconds after which a stalled connection breaks, like ``idle_timeout`` of `Endpoint.bind`."""
+PACKET_BYTES = 1_200
+"""On a slow line a batch ends at this size, so that calls can pass the events that are still queued."""
 
 
 class ConnectionEnd(Protocol):
@@ -62,6 +65,7 @@ class NetworkProfile:
     message_bytes: int = 4_000
     uplink_rate: float = 0.0
     """Bytes per second that all connections from hubs share, or 0 for no limit. A busy uplink counts a lost packet."""
+    idle_timeout: float = IDLE_TIMEOUT
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,10 +142,12 @@ class Pipe:
             return
         outstanding = sum(len(batch.frames) for batch in self.in_flight)
         batch: list[bytes] = []
+        room = PACKET_BYTES if connection.line_rate else math.inf
         for queue in self.lanes:
-            while queue and len(batch) < self._burst and outstanding + len(batch) < MAX_IN_FLIGHT:
+            while queue and room > 0 and len(batch) < self._burst and outstanding + len(batch) < MAX_IN_FLIGHT:
                 batch.append(queue.popleft())
-        crossing = self._uplink_delay(batch)
+                room -= len(batch[-1])
+        crossing = self._uplink_delay(batch) + self._line_delay(batch)
         if batch:
             self._last = max(self._last, connection.world.now + crossing + self._delay())
             self.in_flight.append(Batch(batch, self._last))
@@ -164,6 +170,10 @@ class Pipe:
             max(connection.net.uplink_free_at, connection.world.now) + size / connection.profile.uplink_rate
         )
         return connection.net.uplink_free_at - connection.world.now
+
+    def _line_delay(self, batch: list[bytes]) -> float:
+        rate = self.connection.line_rate
+        return sum(map(len, batch)) / rate if rate else 0.0
 
     def _delay(self) -> float:
         profile, rng = self.connection.profile, self._rng
@@ -219,7 +229,7 @@ class SimConnection:
     """A simulated connection, with the same ``id`` at both ends.
 
     ``spoke`` is the end that dialled, even if it is a hub. ``ended`` means that the connection carries no more frames,
-    whether or not its ends have noticed.
+    whether or not its ends have noticed. ``line_rate`` is its bytes per second in each direction, or 0 for no limit.
     """
 
     def __init__(self, net: Network, id: int, spoke: ConnectionEnd, hub: ConnectionEnd) -> None:
@@ -229,6 +239,7 @@ class SimConnection:
         capacity, burst = net.profile.capacity, net.profile.burst
         self.up, self.down = Pipe(self, hub, rng, capacity, burst), Pipe(self, spoke, rng, capacity, burst)
         self.ended = False
+        self.line_rate = 0.0
         self._stalled_at: float | None = None
         self._notified: list[ConnectionEnd] = []
 
@@ -251,10 +262,12 @@ class SimConnection:
         return self._stalled_at is not None
 
     def stall(self) -> None:
-        """Block all traffic until `clear` is called. The connection breaks if that takes longer than `IDLE_TIMEOUT`."""
+        """Block all traffic until `clear` is called. The connection breaks if that outlasts its idle timeout."""
         if not self.ended and not self.stalled:
             since = self._stalled_at = self.world.now
-            self.world.after(IDLE_TIMEOUT, lambda: self.cut(0.0, 0.0) if self._stalled_at == since else None)
+            self.world.after(
+                self.profile.idle_timeout, lambda: self.cut(0.0, 0.0) if self._stalled_at == since else None
+            )
 
     def clear(self) -> None:
         if self.stalled and not self.ended:
@@ -283,7 +296,7 @@ class SimConnection:
 
     def _deliver_close(self, other: ConnectionEnd, frames: list[bytes], code: int) -> None:
         if self.stalled:
-            self.world.after(IDLE_TIMEOUT, lambda: self._notify_closed(other, None))
+            self.world.after(self.profile.idle_timeout, lambda: self._notify_closed(other, None))
             return
         if other.frozen:
             wait = other.frozen_until - self.world.now

@@ -1,7 +1,8 @@
-"""Past bugs that gave a false verdict or lost events silently, each reintroduced by patching a method.
+"""Past bugs that gave a false verdict, or lost, swapped or delayed events, each reintroduced by patching a method.
 
-The simulator must find every one by itself (test_old_faults.py). Bugs in commands, the extension and shutdown timing
-are not included, because the simulator does not run those. Each function takes pytest's MonkeyPatch.
+The simulator must find every one by itself (test_old_faults.py, test_outboxes.py, test_full_stores.py). Bugs in
+commands, the extension and shutdown timing are not included, because the simulator does not run those. Each function
+takes pytest's MonkeyPatch.
 """
 
 from __future__ import annotations
@@ -12,18 +13,23 @@ from typing import Any
 import pytest
 
 from broker.hub.gossip.forwarding import HeadTimers, Key
+from broker.hub.store import shortage
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.watermarks import Watermarks
 from broker.protocol.topics.handshake import Handshake
+from broker.protocol.topics.outbox_queue import OutboxQueue
+from broker.protocol.topics.outbox_window import OutboxWindow
 from broker.protocol.topics.positions import SequenceStart
 from broker.protocol.topics.publication import Publication
 from broker.protocol.topics.sequence import Sequences
 from broker.protocol.topics.sequence_table import SequenceTable
 from broker.protocol.topics.tracker import Tracker
 from broker.protocol.topics.verdict import combined_status
+from broker.spoke.topics.publisher import Publisher
+from broker.spoke.topics.stream import StreamSender
 from broker.spoke.topics.subscription import Subscription
 
-__all__ = ["FOUND"]
+__all__ = ["FOUND", "OF_FULL_STORES", "OF_OUTBOXES"]
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 
@@ -163,3 +169,85 @@ FOUND: dict[str, Patch] = {
         heads_are_announced_for_too_few_publishers,
     )
 }
+
+
+def an_outbox_passes_a_topic_that_the_hub_has_not_answered(patch: pytest.MonkeyPatch) -> None:
+    advance = OutboxQueue.advance
+
+    def guessing(self: OutboxQueue, now: float, *args: Any, **options: Any) -> None:
+        advance(self, now, *args, **options)
+        if self._unsent and not (topic := self._topic_of(self._unsent[0])).is_answered:
+            self.on_held(topic.name, now)
+            advance(self, now, *args, **options)
+
+    patch.setattr(OutboxQueue, "advance", guessing)
+
+
+def a_publisher_passes_a_topic_that_the_hub_has_not_answered(patch: pytest.MonkeyPatch) -> None:
+    def give_up(self: StreamSender) -> None:
+        self._unanswered.clear()
+        self._on_ready()
+
+    patch.setattr(StreamSender, "_check_deadline", give_up)
+
+
+def an_outbox_fills_the_line_with_its_backlog(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(OutboxWindow, "admits", lambda *_: True)
+
+
+def an_outbox_keeps_a_full_connection_from_draining(patch: pytest.MonkeyPatch) -> None:
+    """A publisher that the connection has refused waits until that is half empty, but the outbox tops it up."""
+    patch.setattr(Publisher, "is_congested", False)
+
+
+def an_outbox_passes_a_waiting_key(patch: pytest.MonkeyPatch) -> None:
+    is_passed = OutboxQueue._is_passed
+    patch.setattr(
+        OutboxQueue, "_is_passed", lambda self, topic, event, now: is_passed(self, topic, event._replace(key=None), now)
+    )
+
+
+OF_OUTBOXES: dict[Patch, str] = {
+    an_outbox_passes_a_topic_that_the_hub_has_not_answered: "outbox order",
+    a_publisher_passes_a_topic_that_the_hub_has_not_answered: "publisher order",
+    an_outbox_fills_the_line_with_its_backlog: "late alarm",
+    an_outbox_keeps_a_full_connection_from_draining: "late alarm",
+    an_outbox_passes_a_waiting_key: "outbox order",
+}
+"""The bugs that need a scenario with outboxes, each with the check that must find it."""
+
+
+def _change_ranks(patch: pytest.MonkeyPatch, change: Callable[[Any, list[Any]], list[Any]]) -> None:
+    """Change the order in which a full store deletes. ``change`` gets the `Consumption` and the true order."""
+    list_ranks = shortage._list_ranks
+    patch.setattr(shortage, "_list_ranks", lambda *args: change(args[0], list_ranks(*args)))
+
+
+def a_last_value_is_cut_like_history(patch: pytest.MonkeyPatch) -> None:
+    def change(consumption: Any, order: list[Any]) -> list[Any]:
+        return [shortage.Shortage(shortage.EVERYTHING, [consumption.spare.last], takes_last=True), *order]
+
+    _change_ranks(patch, change)
+
+
+def a_groups_backlog_outlasts_newest_files(patch: pytest.MonkeyPatch) -> None:
+    _change_ranks(patch, lambda consumption, order: _with_backlog_after(consumption, order, "takes_files"))
+
+
+def a_groups_backlog_outlasts_last_values(patch: pytest.MonkeyPatch) -> None:
+    _change_ranks(patch, lambda consumption, order: _with_backlog_after(consumption, order, "takes_last"))
+
+
+def _with_backlog_after(consumption: Any, order: list[Any], takes: str) -> list[Any]:
+    """Return the order with the last rank that ``takes`` something just before the events that groups wait for."""
+    moved = next(one for one in reversed(order) if getattr(one, takes))
+    at = [one.rank for one in order].index([consumption.awaited.history])
+    return [*order[:at], moved, *order[at:]]
+
+
+OF_FULL_STORES: dict[Patch, str] = {
+    a_last_value_is_cut_like_history: "last value",
+    a_groups_backlog_outlasts_last_values: "last value",
+    a_groups_backlog_outlasts_newest_files: "newest file",
+}
+"""The bugs that need a scenario with a full store, each with the check that must find it."""

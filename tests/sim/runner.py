@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from itertools import pairwise, product
 from typing import Any
 
@@ -23,11 +24,14 @@ from tests.sim.hub import SimHub, config
 from tests.sim.log_workload import LogWorkload
 from tests.sim.mutations import small_limits
 from tests.sim.network import Network
+from tests.sim.outbox_workload import OutboxWorkload
 from tests.sim.resume_checker import ResumeChecker
 from tests.sim.scenario import (
     TOPICS,
+    WITH_FULL_STORES,
     WITH_GROUPS,
     WITH_LOG,
+    WITH_OUTBOXES,
     WITH_RESUMES,
     Action,
     HubSpec,
@@ -36,6 +40,7 @@ from tests.sim.scenario import (
     SubSpec,
     draw,
 )
+from tests.sim.space_workload import SpaceWorkload
 from tests.sim.spoke import SimSpoke
 from tests.sim.store import Disk, RestorableDisk
 from tests.sim.world import Failure, World
@@ -90,8 +95,11 @@ class Run:
         """NodeId of the hub to which each spoke last connected."""
         self.spokes: dict[str, SimSpoke] = {}
         self.incarnations: dict[str, int] = {}
-        self.log = LogWorkload(self) if scenario.seed >= WITH_LOG else None
-        self.groups = self.log or (GroupWorkload(self) if scenario.seed >= WITH_GROUPS else None)
+        self.log = LogWorkload(self) if WITH_LOG <= scenario.seed < WITH_OUTBOXES else None
+        self.outboxes = OutboxWorkload(self) if WITH_OUTBOXES <= scenario.seed < WITH_FULL_STORES else None
+        self.space = SpaceWorkload(self) if scenario.seed >= WITH_FULL_STORES else None
+        plain_groups = GroupWorkload(self) if WITH_GROUPS <= scenario.seed < WITH_LOG else None
+        self.groups = self.log or self.outboxes or self.space or plain_groups
 
     # -- processes
 
@@ -163,6 +171,7 @@ class Run:
                 spoke.banned = True
                 return
             connection = self.net.open(spoke, hub)
+            connection.line_rate = spoke.spec.line_rate
             hub.on_opened(connection, spoke.node_id)
             spoke.on_opened(connection)
             if self.last_hub.setdefault(spoke.name, hub.node_id) != hub.node_id:
@@ -216,6 +225,48 @@ class Run:
         """Start an ordinary subscription to all stored events."""
         if self.log and (spoke := self._running(who)) is not None:
             self.log.replay(spoke)
+
+    def do_add(self, who: str, topics: tuple[str, ...], count: int, size: int) -> None:
+        """Add ``count`` events to a spoke's outbox, at random over some topics."""
+        if (spoke := self._running(who)) is not None:
+            self.outboxes.add(spoke, topics, count, size)
+
+    def do_publish_each(self, who: str, topics: tuple[str, ...]) -> None:
+        """Publish one event on each of some topics, beside the spoke's outbox."""
+        if (spoke := self._running(who)) is not None:
+            spoke.run(self.outboxes.publish, spoke, topics)
+
+    def do_alarm(self, who: str) -> None:
+        """Publish an event beside the spoke's outbox, and wait for its acknowledgement."""
+        if (spoke := self._running(who)) is not None:
+            spoke.loop.create_task(self.outboxes.raise_alarm(spoke))
+
+    def do_refuse(self, _who: str, seconds: float) -> None:
+        self.outboxes.refuse(seconds)
+
+    def do_outage(self, who: str, seconds: float) -> None:
+        """Silence a spoke's line. Its connection survives that for the profile's ``idle_timeout``."""
+        survives = seconds < self.scenario.profile.idle_timeout
+        if (connection := self.spokes[who].link.connection) is not None and not connection.ended:
+            self.checker.count("outages that a connection survives" if survives else "outages that end a connection")
+        self.net.partition({who: 1}, seconds)
+
+    def do_outage_at_connect(self, who: str, delay: float, seconds: float) -> None:
+        self.outboxes.silence_at_connect(who, delay, seconds)
+
+    def do_readings(self, who: str, sensors: int, count: int, size: int) -> None:
+        """Publish ``count`` events on the topic of each of so many sensors."""
+        for sensor in range(sensors):
+            self.do_publish(who, f"readings.{sensor}", count, size)
+
+    def do_send_file(self, who: str, topic: str, size: int) -> None:
+        if (spoke := self._running(who)) is not None:
+            self.space.send_file(spoke, topic, size)
+
+    def do_boot_kiosk(self, who: str) -> None:
+        """Subscribe to the fleet's last values."""
+        if (spoke := self._running(who)) is not None:
+            self.space.boot_kiosk(spoke)
 
     def do_back_up(self, who: str) -> None:
         if self.log and self.log.has_groups:
@@ -400,7 +451,8 @@ class Run:
     # -- running
 
     def run(self) -> None:
-        with unlogged(), small_limits(self.scenario.hub_spec.age_limits):
+        workload = self.groups.running() if self.groups else nullcontext()
+        with unlogged(), small_limits(self.scenario.hub_spec.age_limits), workload:
             self._start_hub("h1")
             for spec in self.scenario.spokes:
                 self._start_spoke(spec)

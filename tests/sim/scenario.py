@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
+from broker.protocol.timeouts import OUTAGE_TIMEOUT
 from broker.protocol.topics.patterns import Policy
 from broker.protocol.topics.publication import ACK_LISTS
 from broker.protocol.wire import REWIND
@@ -41,6 +42,14 @@ WITH_GROUPS = 2_000_000
 """First seed with consumer groups. These runs have a single hub with a persistent store."""
 WITH_LOG = 3_000_000
 """First seed in which keyed events on many topics meet retention and restores (log_workload.py)."""
+WITH_OUTBOXES = 4_000_000
+"""First seed in which devices with outboxes meet slow lines, outages and kills (outbox_workload.py)."""
+WITH_FULL_STORES = 5_000_000
+"""First seed in which readings fill a store that also has last values and files (space_workload.py)."""
+KBIT = 125
+"""Bytes per second of a line with 1 kbit/s."""
+FULL_STORE_BYTES = 1024 * 1024
+"""The lowest value of ``store.bytes``."""
 BURSTS = ((60, 2_000), (100, 2_000), (20, 10_000))
 """The possible bursts, as number of events and bytes per event."""
 OLDER_SHARES = (0.0, 0.0, 0.0, 0.3, 0.3, 1.0)
@@ -62,6 +71,8 @@ KINDS = (
     WITH_LATE_HUBS,
     WITH_GROUPS,
     WITH_LOG,
+    WITH_OUTBOXES,
+    WITH_FULL_STORES,
 )
 """The first seed of each kind of scenario."""
 LAST_VALUE_SEEDS = tuple(WITH_LAST_VALUES + one for one in (3, 5, 8, 25, 29, 31, 36, 43, 55, 74, 104, 262))
@@ -119,6 +130,11 @@ class SpokeSpec:
     """The hubs in the spoke's ticket."""
     capabilities: tuple[str, ...] = ()
     """Capabilities that the spoke announces besides those of every simulated spoke."""
+    line_rate: float = 0.0
+    """Bytes per second of the spoke's line in each direction, or 0 for no limit."""
+    has_outbox: bool = False
+    tries_group: tuple[str, ...] = ()
+    """The patterns of a consumer group that only the spoke's first process joins."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,6 +176,8 @@ class HubSpec:
     topics: int = 100_000
     waiting_bytes: int | None = None
     """The config key ``store.waiting_bytes``, if it is set."""
+    store_bytes: int | None = None
+    """The config key ``store.bytes``, if it is set."""
     sequence_limits: tuple[int, int, int] = (1_024, 4_096, 64)
     """The arguments for `SequenceTableLimits`."""
     age_limits: tuple[tuple[str, float], ...] = ()
@@ -204,7 +222,8 @@ class Scenario:
 
     def fault_kinds(self) -> set[str]:
         """Return the kinds of actions in this scenario that can disrupt a connection to a hub."""
-        return {one.kind for one in self.actions} & {"cut", "freeze", "crash", "restart", "restore", "partition", "ban"}
+        disruptive = {"cut", "freeze", "crash", "restart", "restore", "partition", "outage", "outage_at_connect", "ban"}
+        return {one.kind for one in self.actions} & disruptive
 
 
 def draw(seed: int) -> Scenario:
@@ -233,6 +252,10 @@ def _with_fleet(rng: random.Random, one: Scenario) -> Scenario:
 
 
 def _draw_kind(seed: int) -> Scenario:
+    if seed >= WITH_FULL_STORES:
+        return _draw_full_store(seed)
+    if seed >= WITH_OUTBOXES:
+        return _draw_outboxes(seed)
     if seed >= WITH_LOG:
         return _draw_log(seed)
     if WITH_LAST_VALUES <= seed < WITH_DISKS:
@@ -731,6 +754,158 @@ def _draw_log(seed: int) -> Scenario:
         spokes=(*spokes, SpokeSpec(name="s10")),
         actions=tuple(sorted((*bursts, *actions), key=lambda one: one.at)),
         length=end + 0.5,
+    )
+
+
+def _draw_outboxes(seed: int) -> Scenario:
+    """Generate a scenario for outbox_workload.py, in which s1 works on jobs, and s5 and perhaps s6 are devices."""
+    rng = random.Random(f"outboxes/{seed}")
+    devices = [
+        SpokeSpec(
+            name=name,
+            has_outbox=True,
+            line_rate=rng.choice((64, 64, 128, 256, 256)) * KBIT,
+            rate=rng.choice((1.0, 0.99, 1.01)),
+            capabilities=("topic.ack", "topic.repair", ACK_LISTS, REWIND),
+        )
+        for name in ("s5", "s6")[: rng.choice((1, 1, 2))]
+    ]
+    holds_back = rng.random() < 0.4
+    topics = ("sales", "shifts", "readings", *(("jobs", "audit") if holds_back else ()))
+    at, actions = 1.0, list[Action]()
+    for _ in range(rng.randint(3, 6)):
+        device = rng.choice(devices)
+        seconds = rng.uniform(10.0, 60.0) if rng.random() < 0.5 else rng.uniform(10.0, OUTAGE_TIMEOUT)
+        episode = _draw_device_work(rng, device, topics, seconds) + _draw_device_fault(rng, device.name, seconds)
+        if holds_back and rng.random() < 0.7:
+            away = rng.uniform(5.0, 60.0)
+            cause = rng.choice((("refuse", "h1", (away,)), ("crash", "s1", (away, 0.1, False))))
+            begins = rng.uniform(0.0, 10.0)
+            episode.append(Action(begins, *cause))
+            for _ in range(4):
+                episode.append(Action(begins + rng.uniform(0.0, away), "add", device.name, (topics, 15, 0)))
+        actions += [replace(one, at=at + one.at) for one in episode]
+        at += seconds + rng.choice((3.0, 15.0, 40.0))
+    retention = (("jobs", {"events": rng.choice((2, 20)), "until_acked": True}),)
+    return Scenario(
+        seed=seed,
+        lossless=False,
+        profile=NetworkProfile(
+            latency=rng.choice((0.002, 0.05, 0.3)),
+            jitter=rng.choice((0.0, 0.05)),
+            loss=rng.choice((0.0, 0.0, 0.02)),
+            capacity=rng.choice((50, 5_000, 5_000)),
+            idle_timeout=OUTAGE_TIMEOUT,
+        ),
+        hub_spec=HubSpec(
+            disk=DiskSpec(
+                seconds=rng.choice((0.001, 0.02)), fails=rng.choice((0.0, 0.0, 0.0, 0.05)), retention=retention
+            ),
+            waiting_bytes=rng.choice((None, 40_000)) if holds_back else None,
+        ),
+        spokes=(SpokeSpec(name="s1"), *devices),
+        actions=tuple(sorted(actions, key=lambda one: one.at)),
+        length=at,
+    )
+
+
+def _draw_device_work(rng: random.Random, device: SpokeSpec, topics: tuple[str, ...], seconds: float) -> list[Action]:
+    """Generate what a device adds and publishes around a fault that begins at 2 s and lasts for ``seconds``."""
+    who, actions = device.name, list[Action]()
+
+    def moment() -> float:
+        return rng.choice((rng.uniform(0.0, 4.0), rng.uniform(0.0, seconds + 10.0)))
+
+    if rng.random() < 0.5:  # a backlog that takes the line up to half a minute, with a rare topic in its middle
+        at, size = moment(), rng.choice((1_000, 4_000, 4_000))
+        count = min(200, int(rng.uniform(4.0, 15.0) * device.line_rate / size))
+        busy = tuple(rng.sample(topics, rng.randint(1, 3)))
+        actions += [
+            Action(at, "add", who, (busy, count, size)),
+            Action(at, "add", who, ((rng.choice(topics),), 1, 0)),
+            Action(at, "add", who, (busy, count, size)),
+        ]
+        actions += [Action(start + rng.uniform(0.0, 5.0), "alarm", who) for start in (at, seconds + 4.0)]
+    for _ in range(rng.randint(2, 5)):
+        actions.append(Action(moment(), "add", who, (topics, rng.choice((1, 3, 8)), rng.choice((0, 200)))))
+    # A topic that is new on a connection need not wait for the hub to say where it continues.
+    published = [*(one for one in topics if one != "audit"), *(f"status.{number}" for number in range(20))]
+    for _ in range(rng.randint(2, 5)):
+        actions.append(Action(moment(), "publish_each", who, (tuple(rng.choices(published, k=rng.choice((1, 4)))),)))
+    return actions
+
+
+def _draw_device_fault(rng: random.Random, who: str, seconds: float) -> list[Action]:
+    """Generate a fault that begins at 2 s and lasts for up to about ``seconds``."""
+    outage = Action(2.0, "outage", who, (seconds,))
+    reconnect = [Action(2.0, "outage", who, (2.0,)), Action(2.0, "cut", who, (0.0, rng.choice((0.1, 4.0))))]
+    silence = Action(2.0, "outage_at_connect", who, (rng.choice((0.0, 0.0, rng.uniform(0.0, 0.7))), seconds))
+    down = rng.choice((0.1, 5.0))
+    kill = Action(rng.uniform(2.0, seconds), "crash", who, (down, rng.choice((0.1, OUTAGE_TIMEOUT)), False))
+    hub_fault = rng.choice((("crash", "h1", (down, rng.choice((0.1, 12.0)), False)), ("restart", "h1", (down,))))
+    faults = (
+        [],
+        [outage],
+        [outage],
+        [outage, kill],
+        [kill],
+        [kill, silence],
+        [*reconnect, silence],
+        [*reconnect, silence],
+        [Action(rng.uniform(2.0, seconds), *hub_fault)],
+    )
+    return rng.choice(faults)
+
+
+def _draw_full_store(seed: int) -> Scenario:
+    """Generate a scenario for space_workload.py.
+
+    s1 may try a group, s5 publishes the sensors' readings, s6 is the office, and s10 is a kiosk that boots at the end.
+    """
+    rng = random.Random(f"full store/{seed}")
+    sensors = rng.choice((4, 24, 24))
+    reading = FULL_STORE_BYTES // 30 // sensors  # the sensors' last values take a third of their share
+    length = 40.0
+
+    def some(*counts: int) -> list[float]:
+        return [rng.uniform(2.0, length) for _ in range(rng.choice(counts))]
+
+    def share(*shares: float) -> int:
+        return int(FULL_STORE_BYTES * rng.choice(shares))
+
+    # The store is full after a third of the run. Readings that are published together are stored as one row.
+    at, actions = 2.0, [Action(1.5, "crash", "s1", (0.1, 0.0, False))]
+    most = rng.choice((1, 1, 4))
+    actions += [Action(2.0 + step / 10, "readings", "s5", (sensors, 1, 5 * reading)) for step in range(5)]
+    at += 0.5
+    while at < length:
+        count = rng.randint(1, most)
+        actions.append(Action(at, "readings", "s5", (sensors, count, reading)))
+        at += count * rng.uniform(1.0, 2.0)
+    actions += [Action(at, "publish", "s6", ("fleet.config", rng.choice((1, 1, 3)), 200)) for at in some(1, 3)]
+    actions += [Action(at, "publish", "s6", ("fleet.prices", 1, share(0.01, 0.055, 0.055))) for at in some(1, 2)]
+    actions += [Action(at, "publish", "s6", ("fleet.catalogue", 1, share(0.15))) for at in some(0, 0, 0, 0, 1)]
+    for topic in ("firmware.stable", "firmware.canary")[: rng.choice((0, 1, 1, 2, 2))]:
+        actions += [Action(at, "send_file", "s6", (topic, share(0.03, 0.1, 0.2, 0.3))) for at in some(1, 1, 3)]
+    actions += [Action(at, "publish", "s6", ("jobs", 10, share(0.02, 0.075))) for at in some(0, 0, 1)]
+    actions += [Action(at, "restart", "h1", (0.1,)) for at in some(0, 0, 1)]
+    actions += [Action(at, "crash", "h1", (0.1, 0.1, False)) for at in some(0, 0, 1)]
+    actions += [Action(at, "depart", "s6") for at in some(0, 2)]
+    actions.append(Action(length + 5.0, "boot_kiosk", "s10"))
+    group = rng.choice(((), (), ("readings.*",), ("readings.*",), ("readings.*", "fleet.*", "firmware.*")))
+    retention = (("jobs", {"until_acked": True}), *rng.choice(((), (("firmware.*", {"age": 0}),))))
+    return Scenario(
+        seed=seed,
+        lossless=False,
+        profile=NetworkProfile(latency=rng.choice((0.0003, 0.05)), capacity=500, burst=rng.choice((7, 64))),
+        hub_spec=HubSpec(
+            events=rng.choice((3, 10_000)),
+            disk=DiskSpec(seconds=rng.choice((0.001, 0.02)), fails=0.0, retention=retention),
+            store_bytes=FULL_STORE_BYTES,
+        ),
+        spokes=(SpokeSpec(name="s1", tries_group=group), *(SpokeSpec(name=name) for name in ("s5", "s6", "s10"))),
+        actions=tuple(sorted(actions, key=lambda one: one.at)),
+        length=length + 6.0,
     )
 
 

@@ -1,6 +1,6 @@
 """A simulated spoke: the real subscription manager, publisher, swarms and repair responder on a simulated link.
 
-The parts that need asyncio tasks are mirrored instead. `SimLink` and the connection handling of `SimSpoke` follow
+Most parts that need asyncio tasks are mirrored instead. `SimLink` and the connection handling of `SimSpoke` follow
 broker/spoke/link/link.py, and `SimSpoke` notifies its components as broker/spoke/runtime.py does. Calls are in
 calls.py. An older spoke is the current code with the newer capabilities removed from both registrations. Being
 dialled, invites and the 8 MiB backlog of calls are not simulated.
@@ -9,7 +9,7 @@ dialled, invites and the 8 MiB backlog of calls are not simulated.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -36,7 +36,7 @@ from broker.protocol.wire import (
     SYNC,
     CloseCode,
 )
-from broker.spoke.component import ConnectedHub, HubRefusal, merge_controls
+from broker.spoke.component import ConnectedHub, Control, HubRefusal, add_controls, merge_controls
 from broker.spoke.gossip.repairs import RepairResponder
 from broker.spoke.gossip.swarms import SpokeSwarms
 from broker.spoke.link.hubs import KnownHubs
@@ -50,6 +50,7 @@ from tests.sim.calls import OPERATIONS, SimCallee, SimCaller
 from tests.sim.checker import Checker, Event, Key, SubscriptionRecord
 from tests.sim.endpoint import SimEndpoint, Stats
 from tests.sim.gossip import Gossip, open_batch
+from tests.sim.loop import SimLoop
 from tests.sim.network import CALLS, TOPICS, SimConnection
 from tests.sim.recorders import RecordedPublication, RecordedSequences, recorders
 from tests.sim.scenario import SpokeSpec, SubSpec
@@ -76,6 +77,8 @@ class SimLink:
     def __init__(self, process: Process, endpoint: SimEndpoint, options: SpokeOptions) -> None:
         self.clock, self.rng, self.options = process.clock, process.rng, options
         self.node_id, self.max_frame_bytes = endpoint.node_id, options.max_frame_bytes
+        self.future_node_id = self.node_id
+        self.hub_capabilities: tuple[str, ...] = ()
         self._process, self.endpoint = process, endpoint
         self.connection: SimConnection | None = None
         self.up = False
@@ -97,6 +100,9 @@ class SimLink:
             and self.connection is not None
             and self.connection.out(cast(Any, self._process)).send([frame], CALLS)
         )
+
+    def failure_summary(self) -> str | None:
+        return None if self.up else "not connected"
 
     def stats(self) -> Stats | None:
         return None if self.connection is None else self.endpoint.stats(self.connection.id)
@@ -132,6 +138,8 @@ class SimSpoke(Process):
         self._dial, self._known_at_hub, self._max_in_transit = dial, known_at_hub, max_in_transit
         self.endpoint = SimEndpoint(self, node_id, gossip, reads_chunks=spec.protocol > 1, route=spec.route)
         self.link = SimLink(self, self.endpoint, SpokeOptions(gossip=spec.gossips))
+        self.loop: SimLoop | None = None
+        """The event loop of a spoke that runs tasks, as an outbox does."""
         self.banned = False
         self.breaks = 0
         """Number of established hub connections that the spoke has lost."""
@@ -164,6 +172,7 @@ class SimSpoke(Process):
         self.publisher = Publisher(link, self.swarms, publication=publication)
         self.repairs = RepairResponder(link, self.swarms, self.publisher, open_batch=open_batch)
         self._components = (self.subscriptions, self.publisher, self.swarms, self.repairs)
+        self._writers = (self.publisher,)
         self.calls = SimCaller(self, self.node_id, call_checker, self.link.send, control)
         self.callee = SimCallee(self, call_checker, self.calls, self.link.send, control)
         self.endpoint.swarm_handler = self.swarms
@@ -177,16 +186,23 @@ class SimSpoke(Process):
             **{type: self._bind_type(self.callee.receive, type) for type in REQUEST_TYPES},
         }
 
+    def run(self, action: Callable[..., Any], *args: Any, **more: Any) -> Any:
+        if self.loop is None:
+            return super().run(action, *args, **more)
+        with self.loop.running():
+            return super().run(action, *args, **more)
+
     @staticmethod
     def _bind_type(receive: Callable[[str, Any], None], type: str) -> Callable[[Any], None]:
         return lambda detail: receive(type, detail)
 
     # -- the application
 
-    def add_component(self, component: Any) -> None:
+    def add_component(self, component: Any, controls: Mapping[str, Control] | None = None) -> None:
         """Attach a further component of a real spoke, before the first connection."""
         self._components += (component,)
-        self._receivers |= component.controls
+        self._writers += (component,)
+        add_controls(self._receivers, controls or component.controls)
 
     def subscribe(self, spec: SubSpec, before: Subscription | None = None) -> None:
         """Start a subscription, resuming from the positions of ``before`` if given."""
@@ -354,7 +370,8 @@ class SimSpoke(Process):
 
     def on_writable(self, connection: SimConnection) -> None:
         if connection is self.link.connection:
-            self.run(self.publisher.on_hub_writable)
+            for component in self._writers:
+                self.run(component.on_hub_writable)
 
     def on_closed(self, connection: SimConnection, code: int | None) -> None:
         if connection is not self.link.connection:
@@ -375,6 +392,7 @@ class SimSpoke(Process):
             self.link.up = True
             registration = parse(detail, from_hub=True)
             registration = replace(registration, capabilities=self._supported(registration.capabilities))
+            self.link.hub_capabilities = registration.capabilities
             hub = ConnectedHub(self._hub_id(), registration, self.link.max_frame_bytes)
             for component in self._components:
                 component.on_hub_connected(hub)
@@ -390,8 +408,11 @@ class SimSpoke(Process):
         self.callee.on_connection_lost()
 
     def _on_refusal(self, detail: Any) -> None:
-        for component in self._components if isinstance(detail.get("about"), str) else ():
-            component.on_refusal(HubRefusal(detail["code"], detail["message"], detail["about"], detail.get("action")))
+        if not isinstance(detail.get("about"), str):
+            return
+        for about in (*detail.get("also", ()), detail["about"]):
+            for component in self._components:
+                component.on_refusal(HubRefusal(detail["code"], detail["message"], about, detail.get("action")))
 
     # -- checks
 

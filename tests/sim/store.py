@@ -23,14 +23,24 @@ class Disk(MemoryStore):
         self._running = self._read_steps = 0
         self.ever = {}
         """The ``(key, seq)`` of every event that was ever committed, in order within each topic."""
+        self.on_commit = None
+        """Called after each write, with the rows that are new."""
 
     def opened_by(self, process):
         self._process, self._free_at = process, 0.0
         self._waiting, self._results, self._steps = [], [], []
         return OpenedStore(self, self, self.load())
 
+    def firsts(self):
+        """Return the index from which each topic is retained."""
+        return {topic: row.first for topic, row in self._state.topics.items()}
+
     def write(self, batch):
+        rows = self._state.topics  # a batch is written again after a failure
+        new = [run for run in batch.runs if run.topic not in rows or run.start >= rows[run.topic].next]
         super().write(batch)
+        if self.on_commit is not None:
+            self.on_commit(new)
         for *key, seq in (
             name.split() for (kind, name), value in batch.records.items() if kind == EARLY_RECORDS and value
         ):
