@@ -1,5 +1,6 @@
 """What a hub remembers and sends does not grow with a fleet's age, and subscribers still get exactly what is due."""
 
+import asyncio
 import gc
 import json
 import time
@@ -8,8 +9,8 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from broker import connect
-from broker.hub.topics import expired, replies, watermarks
+from broker import Spoke, connect
+from broker.hub.topics import expired, replies, waiting_heads, watermarks
 from broker.hub.topics import topics as hub_topics
 from broker.protocol.topics import ring, sequence_table, watermark_table
 from broker.protocol.wire import STARTS_AT_LAST, CloseCode
@@ -249,6 +250,26 @@ async def test_the_publishers_that_wait_for_the_store_are_limited(tmp_path, monk
             peer.send("topic.head", {"topic": "t", "epoch": epoch, "seq": 1, "first": 1, "acked": 0})
         await until(lambda: peer.ended)
         assert peer.ended[0] == CloseCode.LIMIT
+
+
+@pytest.mark.slow
+async def test_a_publishers_other_topics_pass_one_that_waits_for_a_failing_store_only(tmp_path, monkeypatch):
+    monkeypatch.setattr(waiting_heads, "PATIENCE", 0.0)
+    monkeypatch.setattr(waiting_heads, "CHECK_INTERVAL", 0.01)
+    async with a_hub(data=tmp_path, topics=THREE_EVENTS) as hub:
+        await age(hub)
+        query, asked = hub.router.store.query, []
+        monkeypatch.setattr(hub.router.store, "query", lambda *arguments: asked.append(arguments))
+        spoke = Spoke()
+        await spoke.publish("t", "waits")
+        async with spoke.running(hub.ticket):
+            await until(lambda: asked)
+            other = asyncio.create_task(spoke.publish("other", confirm=True))
+            assert not (await asyncio.wait([other], timeout=0.3))[0], "a busy store is no reason to pass"
+            hub.router.store.errors += 1
+            await asyncio.wait_for(other, TIMEOUT)
+            query(*asked[0])
+            await spoke.flush(TIMEOUT)
 
 
 @pytest.fixture

@@ -120,7 +120,7 @@ async def test_subscribe_raises_a_refusal_that_arrives_after_the_hubs_reply(monk
 @pytest.mark.parametrize("ending", ["answer", "disconnect"])
 async def test_subscribe_waits_for_a_slow_hub_while_that_is_connected(monkeypatch, ending):
     monkeypatch.setattr("broker.spoke.blocking.methods.REGISTER_TIMEOUT", 0.01)
-    async with a_hub() as hub, a_client(hub.ticket) as client:
+    async with AsyncExitStack() as stack, a_client((hub := await stack.enter_async_context(a_hub())).ticket) as client:
         subscribe, delayed = hub.router.topics.subscribe, []
         monkeypatch.setattr(hub.router.topics, "subscribe", lambda *args, **named: delayed.append((args, named)) or [])
         subscribing = asyncio.create_task(to_thread(client.subscribe, "a"))
@@ -133,7 +133,7 @@ async def test_subscribe_waits_for_a_slow_hub_while_that_is_connected(monkeypatc
             with await subscribing as events:
                 assert (await to_thread(events.get, TIMEOUT)).detail == 1
         else:
-            hub.close()
+            await stack.aclose()
             with pytest.raises(CallTimeout, match="before its connection ended"):
                 await subscribing
 

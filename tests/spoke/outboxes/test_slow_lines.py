@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 DEVICE = replace(FAST, bind="127.0.0.1:0")
 
 
-class Measured(Exception):  # noqa: N818
+class Measured(Exception):
     """Leaves an outbox's block without waiting for the rest of its backlog."""
 
 
