@@ -12,6 +12,7 @@ import pytest
 from playwright.async_api import Error
 
 from broker.errors import CallError
+from broker.protocol.wire import CloseCode
 from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
 from tests.docs.blocks import parse
 from tests.hub.cluster.rig import hold_greetings, send_away
@@ -313,6 +314,29 @@ async def test_events_keep_their_order_across_topics_and_a_restart_of_the_hub(pa
     async with hub_for(site, data=tmp_path, http=hub.http_address) as hub:
         await run(page, "await Promise.all(sent);")
         assert await numbers(hub) == list(range(600))
+
+
+@pytest.mark.parametrize(("hub_says_it_waits", "order"), [(False, [0, 1, 2, 3, 4]), (True, [0, 1, 3, 4, 2])])
+async def test_only_the_hubs_word_lets_a_topic_pass_an_unanswered_one(page, site, tmp_path, hub_says_it_waits, order):
+    send = "window.sent = given.map(n => hub.publish(n % 2 ? 't.b' : 't.a', [n]));"
+    async with joined(page, site, data=tmp_path) as (hub, _):
+        await run(page, send + "await Promise.all(sent);", [0, 1])
+        topics, late = hub.router.topics, []
+        answer = topics.on_publisher_head
+        topics.on_publisher_head = lambda *args: late.append(args) if args[2].topic == "t.a" else answer(*args)
+        for session in list(hub.router.sessions.values()):
+            hub.router.sessions.close(session.peer, CloseCode.INTERNAL, "cut by a test")
+        await until(lambda: late)
+        await run(page, send, [2, 3])
+        await run(page, "const now = Date.now; Date.now = () => now() + 11e3; sent.push(hub.publish('t.b', [4]));")
+        if hub_says_it_waits:
+            hub.router.sessions.tell_waiting(hub.router.sessions[late[0][0]], "the store fails", "t.a")
+            topics.schedule_flush()
+            await run(page, "await sent[2];")
+        answer(*late[0])
+        topics.schedule_flush()
+        await run(page, "await Promise.all(sent);")
+        assert await numbers(hub) == order
 
 
 async def test_the_back_button(page, site):
