@@ -11,11 +11,11 @@ from typing import Final
 
 from broker.hub.store import StoredRun, StoreReader
 from broker.hub.store.consumers import SizeIndex
-from broker.hub.store.shortage import FILES_SHARE
+from broker.hub.store.shortage import FILES_SHARE, SENDS_SHARE
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import StoreListener, TopicStore
 
-__all__ = ["FileSpace", "SizeSearch"]
+__all__ = ["STORED_RATIO", "FileSpace", "SizeSearch"]
 
 SizeSearch = Callable[[StoreReader], int]
 """Finds the size of a topic's newest file, or 0 if it has no whole one."""
@@ -110,9 +110,8 @@ class FileSpace(StoreListener):
         else:
             room = max(0, min(self._share(), unprotected))
             total = others + needed
-            # The earlier file stays until this one is whole. It goes first only if its topic is the largest by then.
-            largest_other = max((size for name, size in self._files.largest(2) if name != topic), default=0)
-            if largest_other > max(earlier, room - others):
+            if total <= room:  # the earlier file stays until this one is whole, and the two have a larger share
+                room = max(0, min(int(retention.capacity * SENDS_SHARE), unprotected))
                 total += earlier
         if total <= room:
             return None

@@ -21,10 +21,10 @@ from broker.events import Event
 from broker.hub.access.admission import Admission
 from broker.hub.calls.operations import HubOperations
 from broker.hub.cluster_queries import Row
-from broker.hub.file_space import FileSpace, SizeSearch
+from broker.hub.file_space import STORED_RATIO, FileSpace, SizeSearch
 from broker.hub.history.losses import Losses
 from broker.hub.store import StoredRun, StoreReader
-from broker.hub.store.retention import KeptSearch
+from broker.hub.store.retention import KeptFiles, KeptSearch
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.shortage import FILES_SHARE
 from broker.hub.store.stored_topic import StoredTopic
@@ -432,14 +432,15 @@ class FileSearch:
         def fits(one: Transfer) -> bool:
             return not (0 < policy.bytes < one.size * 4 // 3 or 0 < policy.events <= one.last - one.first)
 
-        def search(store: StoreReader, newest: bytes | None = None) -> int | None:
+        def search(store: StoreReader, newest: bytes | None = None) -> KeptFiles | None:
             read = partial(read_from, store)
             is_ordinary = (newest is not None and PIECE_MARK not in newest) or not _ends_with_piece(heads, read)
             searched.ordinary_end = end if is_ordinary else -1  # a shared log repeats a read that was not valid
             transfers = [] if is_ordinary else find_transfers(heads, read)[0]
             starts = (read(one.origin(one.first)) for one in transfers if one.state != "stalled" and fits(one))
             has_cut_file = any(one.first < one.oldest for one in transfers)  # of which nothing is worth keeping
-            return min((start.topic_index for start in starts if start), default=stored if has_cut_file else None)
+            kept_from = min((start.topic_index for start in starts if start), default=stored if has_cut_file else None)
+            return None if kept_from is None else KeptFiles(kept_from, int(_whole_size(transfers) * STORED_RATIO))
 
         return search
 
@@ -453,7 +454,7 @@ class FileSearch:
         def search(store: StoreReader) -> int:
             read = partial(read_from, store)
             transfers = find_transfers(heads, read)[0] if _ends_with_piece(heads, read) else []
-            return next((one.size for one in transfers if one.state == "finished" and one.oldest <= one.first), 0)
+            return _whole_size(transfers)
 
         return search
 
@@ -540,6 +541,11 @@ def _read_contents(read: _Read, transfer: Transfer, indexes: Sequence[int]) -> l
             return None
         contents.append(content)
     return contents
+
+
+def _whole_size(transfers: list[Transfer]) -> int:
+    """Return the size of the newest file that has all its pieces, or 0."""
+    return next((one.size for one in transfers if one.state == "finished" and one.oldest <= one.first), 0)
 
 
 def _may_have_files(state: TopicState) -> bool:

@@ -123,4 +123,4 @@ async def test_retention_reads_an_ordinary_topic_at_most_once_until_it_changes(t
         await find_file()
         assert await find_file() == "no read"
         await publish(rig.sender, pieces(content(1, 2_000)))
-        assert [await find_file(), await find_file()] == [1, 1]
+        assert [(await find_file()).start, (await find_file()).start] == [1, 1]

@@ -116,6 +116,8 @@ class Consumption:
         """The protected topics whose oldest stored row may be one that no group waits for."""
         self.awaited = Tier.empty()
         """The unprotected topics whose oldest stored row a group waits for."""
+        self.whole_files = SizeIndex()
+        """The stored bytes of the newest whole file, for each topic in the ``files`` of either tier."""
         self._unprotected = (*self.spare, *self.awaited)
         self._pinned: set[str] = set()
         """The protected topics whose oldest stored row a group waits for."""
@@ -163,6 +165,8 @@ class Consumption:
                 self._move(topic, self._tier_of(name).history)
             else:
                 index.put(name, topic.size)
+            if topic.size < self.whole_files.sizes.get(name, 0):  # the file has been cut
+                self.whole_files.discard(name)
             return
         size = topic.size + topic.tail.bytes_from(topic.stored) + arriving
         self.protected_bytes += size - self.protected.get(name, 0)
@@ -182,7 +186,7 @@ class Consumption:
         """Take note that an unprotected topic can give up no more space without losing its last value."""
         self._move(topic, self._tier_of(topic.name).last)
 
-    def on_searched(self, topic: StoredTopic, *, has_files: bool, begins_with_file: bool) -> None:
+    def on_searched(self, topic: StoredTopic, *, has_files: bool, begins_with_file: bool, whole_bytes: int) -> None:
         """Take note whether a topic has files, and whether its oldest event is the first piece of the newest."""
         if topic.policy.until_acked:
             return
@@ -191,6 +195,7 @@ class Consumption:
             self._move(topic, tier.files if begins_with_file else tier.replaced)
         elif topic.name not in tier.last:
             self._move(topic, tier.history)
+        self.whole_files.put(topic.name, min(whole_bytes, topic.size) if begins_with_file else 0)
 
     def begins_with_file(self, name: str) -> bool:
         """Return whether a topic began with its newest file when it was last searched."""
@@ -201,7 +206,7 @@ class Consumption:
 
     def _move(self, topic: StoredTopic, target: SizeIndex) -> None:
         if topic.name not in target:
-            for index in self._unprotected:
+            for index in (*self._unprotected, self.whole_files):
                 index.discard(topic.name)
             target.put(topic.name, topic.size)
 
@@ -221,7 +226,7 @@ class Consumption:
     def forget(self, name: str) -> None:
         """Drop all knowledge of a deleted topic."""
         self.protected_bytes -= self.protected.pop(name, 0)
-        for index in (*self._unprotected, self.spare_protected, self._pinned):
+        for index in (*self._unprotected, self.whole_files, self.spare_protected, self._pinned):
             index.discard(name)
         for names in self._advanced:
             names.pop(name, None)

@@ -24,7 +24,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Final, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeVar
 
 from broker.hub.store import StoredRun, StoreReader, TopicRow
 from broker.hub.store.consumers import Consumption, FirstUnfinished, SizeIndex
@@ -38,14 +38,23 @@ from broker.protocol.topics.retention import RetentionPolicy
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 from broker.runtime.clock import Alarm, Clock
 
-__all__ = ["KeptSearch", "Retention"]
+__all__ = ["KeptFiles", "KeptSearch", "Retention"]
 
 log = logging.getLogger("broker.hub")
 
 T = TypeVar("T")
 _Space = int | RedisMemory | None
-KeptSearch = Callable[[StoreReader, bytes | None], int | None]
-"""Finds the index from which a topic's files are kept. It gets the newest stored event, if that has been read."""
+
+
+class KeptFiles(NamedTuple):
+    """The index from which a topic's files are kept, and the stored bytes of its newest whole file."""
+
+    start: int
+    whole_bytes: int
+
+
+KeptSearch = Callable[[StoreReader, bytes | None], KeptFiles | None]
+"""Finds a topic's files, if it has any. It gets the newest stored event, if that has been read."""
 
 CHECK_INTERVAL: Final = 1.0
 """Seconds between retention checks, and so the time for which a topic may exceed its limits."""
@@ -113,7 +122,8 @@ class _Check:
     runs: list[StoredRun] = field(default_factory=list)
     """The headers of the oldest rows. The topic's newest row has its frames if it may clear the last value."""
     file: int | None = None
-    """The result of ``search``."""
+    whole_bytes: int = 0
+    """These two are the result of ``search``."""
 
 
 @dataclass(slots=True)
@@ -627,7 +637,12 @@ class Retention:
                 topic.removed_offset = topic.last_offset
         if check.is_for_size:
             begins_with_file = check.file is not None and topic.first <= check.file <= max(oldest, topic.first)
-            self.consumption.on_searched(topic, has_files=check.file is not None, begins_with_file=begins_with_file)
+            self.consumption.on_searched(
+                topic,
+                has_files=check.file is not None,
+                begins_with_file=begins_with_file,
+                whole_bytes=check.whole_bytes,
+            )
         else:
             self._check_size(topic)  # it may have grown during the step
         if (topic.first, topic.size) != (first, size):
@@ -686,7 +701,7 @@ def _read_checks(store: StoreReader, checks: Mapping[str, _Check]) -> None:
         if check.search:
             row = newest_rows.get(name)
             newest = row.frames[-1] if row and row.frames and row.end == check.stored else None
-            check.file = check.search(store, newest)
+            check.file, check.whole_bytes = check.search(store, newest) or (None, 0)
         by_rows.setdefault(check.rows, {})[name] = check.first
     for rows, firsts in by_rows.items():
         for name, runs in store.oldest_of_each(firsts, rows).items():

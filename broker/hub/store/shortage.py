@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from broker.hub.store.consumers import Consumption, SizeIndex
 from broker.hub.store.redis_memory import TOPIC_OVERHEAD
 
-__all__ = ["FILES_SHARE", "Shortage", "find_shortage"]
+__all__ = ["FILES_SHARE", "SENDS_SHARE", "Shortage", "find_shortage"]
 
 OTHER_SHARE: Final = 0.01
 """The share of the store that the unprotected topics keep even if it has shrunk below what the protected ones hold."""
@@ -24,6 +24,9 @@ LAST_SHARE: Final = 0.1
 """The share of a full store up to which last values are deleted only after all history."""
 FILES_SHARE: Final = 0.5
 """The share of a full store up to which the topics' newest files are deleted only after all history."""
+SENDS_SHARE: Final = 0.8
+"""That share for them together with the unfinished sends behind them. A send must not cost a file that would fit once
+it has ended, but sends that break off can pile up."""
 EVERYTHING: Final = sys.maxsize
 """The bytes that a rank may lose if it has no share to keep."""
 
@@ -109,17 +112,23 @@ def _list_ranks(consumption: Consumption, spared: SizeIndex, capacity: int) -> l
     # Topics that were used once pile up, and cost Redis far more than their events.
     spared_excess = spared.total + TOPIC_OVERHEAD * len(spared) - int(capacity * LAST_SHARE)
     last_excess = spare.last.total - int(capacity * LAST_SHARE)
-    files_excess = spare.files.total - int(capacity * FILES_SHARE)
+
+    def files_excess(size: int) -> int:
+        whole = min(size, consumption.whole_files.total)
+        return max(whole - int(capacity * FILES_SHARE), size - int(capacity * SENDS_SHARE))
+
     return [
         Shortage(EVERYTHING, [spare.replaced]),
         Shortage(spared_excess, [spared], takes_awaited=True, takes_last=True),
         Shortage(last_excess, [spare.last], takes_last=True),
-        Shortage(files_excess, [spare.files], takes_files=True),
+        Shortage(files_excess(spare.files.total), [spare.files], takes_files=True),
         Shortage(EVERYTHING, [spare.history, consumption.spare_protected]),
         # The same order for what groups wait for, which has no tenth or half of its own.
         Shortage(EVERYTHING, [awaited.replaced], takes_awaited=True),
         Shortage(last_excess + awaited.last.total, all_last, takes_awaited=True, takes_last=True),
-        Shortage(files_excess + awaited.files.total, all_files, takes_awaited=True, takes_files=True),
+        Shortage(
+            files_excess(spare.files.total + awaited.files.total), all_files, takes_awaited=True, takes_files=True
+        ),
         Shortage(EVERYTHING, [awaited.history], takes_awaited=True),
         # Only the protected topics can leave so little room.
         Shortage(EVERYTHING, all_files, takes_awaited=True, takes_files=True),

@@ -72,6 +72,26 @@ async def test_a_full_store_with_a_forgotten_group_serves_a_new_kiosk(config, tm
 
 
 @pytest.mark.slow
+async def test_a_send_that_breaks_off_costs_no_file_that_fits_into_the_half(config, tmp_path):
+    size = CAPACITY // 6
+    async with a_hub(**config) as hub, spokes(hub.ticket, "office") as (office,):
+        for version, topic in enumerate(["firmware.stable", "firmware.canary"]):
+            (tmp_path / "firmware").write_bytes(content(version, size))
+            await office.send_file(topic, tmp_path / "firmware")
+        pieces, _ = await read(hub, "firmware.canary", "start")
+        for piece in pieces[:-1]:
+            await office.publish("firmware.canary", piece)
+        await send_readings(office, hub, 15)
+        assert [hub.router.store.topics[f"firmware.{stage}"].first for stage in ("stable", "canary")] == [0, 0]
+        for _ in range(4):  # such sends have a limit too
+            for piece in pieces[:-1]:
+                await office.publish("firmware.canary", piece)
+        await send_readings(office, hub, 5)
+        assert hub.router.store.topics["firmware.canary"].size < CAPACITY * 0.8 - size
+        assert hub.router.store.topics["firmware.stable"].first == 0
+
+
+@pytest.mark.slow
 async def test_a_last_value_may_be_larger_than_each_devices_history(config):
     prices = "p" * (CAPACITY // 12)
     async with a_hub(**config) as hub, spokes(hub.ticket, "office") as (office,):

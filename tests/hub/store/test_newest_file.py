@@ -93,10 +93,20 @@ async def test_a_sender_is_warned_before_the_store_is_full(start_hub, caplog):
     async with start_hub() as rig:
         await send_to(rig, "files.canary", 1, 800_000)
         await send_to(rig, "files.stable", 2, 500_000)
+        await send_to(rig, "files.stable", 3, 500_000)  # the earlier one does not count towards the half
         assert "the newest files" not in caplog.text
-        await send_to(rig, "files.stable", 3, 500_000)  # the earlier one stays until this one is whole
+        await send_to(rig, "files.stable", 4, 700_000)
         assert "a full store keeps 2000000 bytes of them (store.bytes)" in caplog.text
         assert await is_whole(rig, "files.canary")
+
+
+async def test_a_sender_is_warned_if_the_earlier_file_cannot_stay_until_its_own_is_whole(start_hub, caplog):
+    async with start_hub() as rig:
+        await send_to(rig, TOPIC, 1, 1_300_000)
+        assert "the newest files" not in caplog.text
+        await send_to(rig, TOPIC, 2, 1_300_000)
+        assert "a full store keeps 3200000 bytes of them (store.bytes)" in caplog.text
+        assert await is_whole(rig)
 
 
 async def test_replaced_files_go_before_any_other_topics_events(start_hub):
