@@ -15,7 +15,7 @@ class Device:
 
     is_ending = False
 
-    def __init__(self, spoke, path):
+    def __init__(self, spoke, path, epochs):
         self.spoke = spoke
         self.link = spoke.link
         self.publisher = spoke.publisher
@@ -25,6 +25,7 @@ class Device:
         manager = OutboxManager(self)
         self._file = manager.open_file(path, OUTBOX_BYTES, False)
         self._file._database.execute("pragma synchronous = off")  # a kill loses no write, so a flush only costs time
+        self._file.new_epoch = lambda: epochs.randbytes(8).hex()
         self._record_renumbering()
         self._sender = manager.attach(self._file, closes_with_spoke=False)
         self.outbox = Outbox(self._sender, ())

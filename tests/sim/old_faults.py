@@ -177,7 +177,7 @@ def an_outbox_passes_a_topic_that_the_hub_has_not_answered(patch: pytest.MonkeyP
     def guessing(self: OutboxQueue, now: float, *args: Any, **options: Any) -> None:
         advance(self, now, *args, **options)
         if self._unsent and not (topic := self._topic_of(self._unsent[0])).is_answered:
-            self.on_held(topic.name, now)
+            self.on_held(topic.name, "silence", now)
             advance(self, now, *args, **options)
 
     patch.setattr(OutboxQueue, "advance", guessing)

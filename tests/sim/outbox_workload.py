@@ -6,10 +6,8 @@ hold for their order. An alarm must be acknowledged within `ALARM_TIMEOUT`, unle
 """
 
 import tempfile
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
-from unittest import mock
 
 from broker.config import AccessConfig, ScopeConfig
 from broker.errors import CallTimeout
@@ -52,12 +50,9 @@ class OutboxWorkload(GroupWorkload):
     @contextmanager
     def running(self):
         """Provide a directory for the outboxes, and seeded epochs."""
-        epochs = self._run.world.rng("epochs")
-        secrets = SimpleNamespace(token_hex=lambda size: epochs.randbytes(size).hex())
-        with ExitStack() as stack:
-            directory = tempfile.TemporaryDirectory(dir=RAM_DISK if RAM_DISK.is_dir() else None)
-            self._directory = Path(stack.enter_context(directory))
-            stack.enter_context(mock.patch("broker.spoke.outboxes.file.secrets", secrets))
+        self._epochs = self._run.world.rng("epochs")
+        with tempfile.TemporaryDirectory(dir=RAM_DISK if RAM_DISK.is_dir() else None) as directory:
+            self._directory = Path(directory)
             try:
                 yield
             finally:
@@ -106,7 +101,7 @@ class OutboxWorkload(GroupWorkload):
             return
         if (before := self._devices.get(spoke.host)) is not None:
             before.kill()
-        device = self._devices[spoke.host] = Device(spoke, self._directory / spoke.host)
+        device = self._devices[spoke.host] = Device(spoke, self._directory / spoke.host, self._epochs)
         self._count("restarts with a backlog", device.outbox.backlog().events > 0)
         watcher = Component()
         watcher.on_hub_connected = lambda _hub: self._on_connected(spoke)

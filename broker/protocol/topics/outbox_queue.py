@@ -138,6 +138,7 @@ class OutboxQueue:
         self._window = OutboxWindow(backlog_bytes)
         self._waiting_keys: set[str] = set()
         """The ordering keys of the events that were passed while their topics wait."""
+        self._wait_reason = ""
         self._stalls_at: float | None = None
         self._retry_at: float | None = None
 
@@ -162,6 +163,12 @@ class OutboxQueue:
     def is_blocked(self) -> bool:
         """Whether the next event waits for an answer from the hub."""
         return bool(self._unsent)
+
+    @property
+    def wait_notice(self) -> str | None:
+        """The hub's latest reason for making a topic wait, while one does."""
+        is_any_held = any(topic.held_since is not None for topic in self._topics.values())
+        return f"the hub makes publishers wait: {self._wait_reason}" if is_any_held else None
 
     @property
     def acked_bytes(self) -> int:
@@ -256,11 +263,12 @@ class OutboxQueue:
             topic.held_since = None
             self._resume_passed()
 
-    def on_held(self, name: str, now: float) -> None:
+    def on_held(self, name: str, reason: str, now: float) -> None:
         """Handle the hub's notice that a topic waits, which may concern another publisher on this connection."""
         topic = self._topics.get(name)
         if topic is not None and topic.awaits_hub and topic.held_since is None and name not in self.refused:
             topic.held_since = now
+            self._wait_reason = reason
 
     def on_denied(self, name: str, reason: str) -> None:
         """Handle the hub's refusal of a topic, which follows the acknowledgement of all that it has accepted."""

@@ -15,10 +15,13 @@ from typing import Final, NamedTuple
 __all__ = ["Departure", "OutboxWindow"]
 
 QUEUE_SECONDS: Final = 2.0
-"""The time in which the hub should acknowledge a whole window."""
+"""The time for which a whole window should queue on the line, beyond the round trip."""
+MAX_ROUND_TRIP: Final = 3.0
+"""The most seconds that count as the round trip. A longer time is that of one large event on a slow line."""
 FIRST_BYTES: Final = 32 * 1024
 """The window until the first acknowledgement. It takes about 4 s at 64 kbit/s."""
-MIN_BYTES: Final = 16 * 1024
+MIN_BYTES: Final = 4 * 1024
+"""This is low because several devices may share a slow line, and its queue drops what they send beyond that."""
 MAX_BYTES: Final = 4 * 1024 * 1024
 MIN_PROBED_BACKLOG: Final = 8 * FIRST_BYTES
 """A probe is as large as the first window. For a smaller backlog, it would cost too many bytes."""
@@ -46,6 +49,8 @@ class OutboxWindow:
         self.acked_bytes = 0
         """The total on all connections."""
         self._size = FIRST_BYTES
+        self._round_trip = MAX_ROUND_TRIP
+        """The shortest time to an acknowledgement on this connection."""
         self._is_full = False
         self._wants_probe = backlog_bytes >= MIN_PROBED_BACKLOG
         self._probe: tuple[int, float] | None = None
@@ -54,6 +59,7 @@ class OutboxWindow:
     def reset(self) -> None:
         """Forget the rate, because the next connection may use another line."""
         self._size = FIRST_BYTES
+        self._round_trip = MAX_ROUND_TRIP
         self._probe = None
 
     def take_probe(self, now: float, max_frame_bytes: int) -> str:
@@ -70,7 +76,7 @@ class OutboxWindow:
         if self._probe is not None:
             size, sent_at = self._probe
             self._probe = None
-            self._resize(size, now - sent_at)
+            self._resize(size, now - sent_at, QUEUE_SECONDS)
 
     def admits(self, bytes_on_line: int) -> bool:
         """Return whether one more event may be sent, whatever its size."""
@@ -84,8 +90,10 @@ class OutboxWindow:
     def on_acked(self, size: int, newest: Departure, now: float) -> None:
         """Handle an acknowledgement of ``size`` bytes, whose last event left at ``newest``."""
         self.acked_bytes += size
-        self._resize(self.acked_bytes - newest.acked_bytes, now - newest.at)
+        seconds = now - newest.at
+        self._round_trip = min(self._round_trip, seconds)
+        self._resize(self.acked_bytes - newest.acked_bytes, seconds, self._round_trip + QUEUE_SECONDS)
 
-    def _resize(self, carried_bytes: int, seconds: float) -> None:
+    def _resize(self, carried_bytes: int, seconds: float, window_seconds: float) -> None:
         rate = carried_bytes / max(seconds, MIN_SAMPLE_SECONDS)
-        self._size = int(min(max(rate * QUEUE_SECONDS, MIN_BYTES), MAX_BYTES))
+        self._size = int(min(max(rate * window_seconds, MIN_BYTES), MAX_BYTES))

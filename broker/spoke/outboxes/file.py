@@ -57,6 +57,10 @@ MAX_COUNTERS: Final = 10_000
 EPOCH_BYTES: Final = 8
 
 
+def _random_epoch() -> str:
+    return secrets.token_hex(EPOCH_BYTES)
+
+
 class OutboxFile:
     """An open outbox. Its methods wait for the disk, and raise `OutboxError`. Its attributes can be read at any time.
 
@@ -66,6 +70,7 @@ class OutboxFile:
         foreign_events: The number of events of other NodeIds.
         used_bytes: The size of the file without its free pages.
         end: The position of the next event.
+        new_epoch: Names a new sequence; the simulator replaces it.
     """
 
     def __init__(self, path: Path, author: str, max_bytes: int, *, adopt: bool, now_ms: int) -> None:
@@ -76,6 +81,7 @@ class OutboxFile:
         self.foreign_events = 0
         self.used_bytes = 0
         self.end = 0
+        self.new_epoch = _random_epoch
         self.is_closed = False
         self.is_inherited = False
         self._reusable_bytes = 0
@@ -223,7 +229,7 @@ class OutboxFile:
         return None
 
     def _next_row(self, topic: str, payload: bytes, meta: dict[str, Any]) -> Row:
-        epoch, newest = self._counters.get(topic) or (secrets.token_hex(EPOCH_BYTES), 0)
+        epoch, newest = self._counters.get(topic) or (self.new_epoch(), 0)
         return Row(self.end, self.author, topic, epoch, newest + 1, payload, dumps(meta)).sealed()
 
     @contextmanager

@@ -130,7 +130,7 @@ class OutboxManager(Component):
     def on_refusal(self, refusal: HubRefusal) -> None:
         if refusal.is_wait:
             for sender in self._senders:
-                sender.queue.on_held(refusal.about, self._runtime.link.clock.monotonic())
+                sender.queue.on_held(refusal.about, refusal.message, self._runtime.link.clock.monotonic())
                 sender.wake()
         elif refusal.code in REFUSAL_CODES and refusal.action in (None, "publish"):
             for sender in self._senders:

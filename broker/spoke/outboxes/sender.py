@@ -34,6 +34,7 @@ FAILURE_PAUSE: Final = 5.0
 """Seconds between attempts to use a file that has failed."""
 REWIND_POLL: Final = 0.05
 """Seconds between checks whether the spoke's publisher has answered a ``topic.rewind``."""
+SLOW_CAUSES: Final = "the link is slow, or the hub makes publishers wait, as for its rate limit"
 
 
 class Progress(NamedTuple):
@@ -42,6 +43,8 @@ class Progress(NamedTuple):
     oldest_open: int
     refused: Mapping[str, RefusedEvents]
     failure: BrokerError | None = None
+    wait_notice: str | None = None
+    """What the hub has said of a topic that it still makes wait."""
 
 
 class OutboxSender:
@@ -142,7 +145,7 @@ class OutboxSender:
             await self._in_thread(partial(self.file.renumber, queue.broken_epochs[0]))
             del queue.broken_epochs[0]
             return
-        self._report(Progress(queue.oldest_open(), dict(queue.refused)))
+        self._report(Progress(queue.oldest_open(), dict(queue.refused), wait_notice=queue.wait_notice))
         if is_connected and queue.cursor < self.file.end and queue.wants_events:
             rewinds = queue.rewinds
             events, cursor = await self._in_thread(partial(self.file.read, queue.cursor, set(queue.refused)))
@@ -234,9 +237,7 @@ class OutboxSender:
                         reached = self.progress.oldest_open
                         limit.reschedule(loop.time() + timeout)
         except TimeoutError:
-            cause = (
-                self.runtime.not_ready() or "the link is slow, or the hub makes publishers wait, as for its rate limit"
-            )
+            cause = self.runtime.not_ready() or self.progress.wait_notice or SLOW_CAUSES
             raise CallTimeout(
                 f"the hub has not acknowledged {format_count(self.file.events, 'event')} within {timeout} s: {cause}\n"
                 f"the outbox {self.file.path} keeps them, and goes on sending",

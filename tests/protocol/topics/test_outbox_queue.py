@@ -75,7 +75,7 @@ class Model:
         is_behind = any(one.topic == event.topic or (event.key and one.key == event.key) for one in self.held)
         if event.topic in self.full or is_behind:
             self.held.append(event)
-            self.to_spoke.append((self.queue.on_held, event.topic, self.now))
+            self.to_spoke.append((self.queue.on_held, event.topic, "full", self.now))
             return
         if event.seq > self.newest.get(event.epoch, 0):
             self.newest[event.epoch] = event.seq

@@ -11,7 +11,7 @@ ROUND_TRIP = 0.1
 EVENT_BYTES = 370
 
 
-def drain(count, rate, *, may_probe=True):
+def drain(count, rate, *, may_probe=True, round_trip=ROUND_TRIP):
     """Return the seconds for the backlog, the longest that a new event would have queued, and the bytes sent."""
     queue = OutboxQueue(count * EVENT_BYTES if may_probe else 0)
     events = []
@@ -29,7 +29,7 @@ def drain(count, rate, *, may_probe=True):
             free_at = max(free_at, now) + len(frame) / rate
             message = decode(frame)
             numbers = message.meta or message.detail
-            acks.append((numbers.get("topic", message.type), "epoch", numbers["seq"], free_at + ROUND_TRIP))
+            acks.append((numbers.get("topic", message.type), "epoch", numbers["seq"], free_at + round_trip))
         queue.frames.clear()
         longest = max(longest, free_at - now)
         *_, now = ack = acks.popleft()
@@ -50,6 +50,10 @@ def test_a_backlog_fills_a_slow_line_and_delays_new_events_by_seconds(kbit, most
 def test_a_probe_saves_a_round_trip_on_a_fast_line():
     assert drain(1_440, 1e9)[0] == pytest.approx(2 * ROUND_TRIP, abs=0.01)
     assert drain(1_440, 1e9, may_probe=False)[0] == pytest.approx(3 * ROUND_TRIP, abs=0.01)
+
+
+def test_a_long_round_trip_does_not_close_the_window():
+    assert drain(3_000, 1e9, round_trip=2.5)[0] < 10 * 2.5
 
 
 def test_a_small_backlog_sends_no_padding():

@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry
 
 from broker import Client, HubConfig, Spoke, SpokeOptions, connect
 from broker.errors import AccessDenied, CallTimeout, Closed, EventTooLarge, OutboxError
-from broker.protocol.topics import outbox_queue
+from broker.protocol.topics import outbox_queue, outbox_window
 from broker.protocol.topics.verdict import Repair
 from broker.runtime.clock import SystemClock
 from broker.spoke.outboxes.format import Row
@@ -212,6 +212,7 @@ async def test_a_topic_that_a_full_store_holds_back_is_passed_and_loses_nothing(
 @pytest.mark.slow
 async def test_many_waiting_topics_are_passed_but_not_by_an_event_with_one_of_their_keys(tmp_path, path, monkeypatch):
     monkeypatch.setattr(outbox_queue, "STALL_TIMEOUT", 0.2)
+    monkeypatch.setattr(outbox_window, "MAX_BYTES", 32 * 1024)  # as on a slow line: most jobs stay in the file
     async with offline(path) as outbox:
         for job in range(90):
             outbox.add(f"jobs.{job % 3}", [job, "x" * 3_000], key=f"basket-{job}")
@@ -226,6 +227,8 @@ async def test_many_waiting_topics_are_passed_but_not_by_an_event_with_one_of_th
         async with office.subscribe("sales.b", since="start") as sales:
             await take(sales, 1)
         assert details(await logged(hub.ticket)) == ["passes"]
+        with pytest.raises(CallTimeout, match="until_acked"):
+            await outbox.flush(0.01)
         async with office.subscribe("jobs.*", group="workers", since="start") as jobs:
             await take(jobs, 90)
         await outbox.flush()
