@@ -456,6 +456,6 @@ class SpokeRuntime:
             log.warning("the hub reports %s: %s", error.code, error.message)
         if error.about is None:
             return
-        for about in (*error.also, error.about):
+        for about in (*(error.also or ()), error.about):
             for component in self.components:
                 component.on_refusal(HubRefusal(error.code, error.message, about, error.action))

@@ -117,8 +117,8 @@ async def test_no_piece_is_sent_before_a_dialling_hub_has_read_the_registration(
         hub.dial(ticket)
         await registered(sender)
 
-        async def list_and_reconnect(*arguments):
-            files = await list_files(*arguments)
+        async def list_and_reconnect(*arguments, **options):
+            files = await list_files(*arguments, **options)
             monkeypatch.setattr(Link, "send_control_frame", lambda link, frame: held.append((link, frame)))
             cut(hub, "dialled")
             await until(lambda: sender.connected and any(b"hub.register" in frame for _, frame in held))

@@ -381,10 +381,11 @@ async def test_the_metrics_show_the_backlog(hub, path):
 async def test_a_hub_of_an_earlier_release_stores_each_event_once(release, start, tmp_path, path):  # noqa: F811
     flags = "--open", "--http", "off", "--data", "data", "--json"
     ticket = start("hub", *flags, cwd=tmp_path, **releases.environment(release)).row()["ticket"]
-    await fill(path, [0, 1])
+    large = "x" * outbox_window.MIN_PROBED_BACKLOG  # so that the first topic.head has padding
+    await fill(path, [0, large])
     backup = path.read_bytes()
     await drain(ticket, path)
     path.write_bytes(backup)
     await fill(path, [2])
     await drain(ticket, path)
-    assert details(await logged(ticket)) == [0, 1, 2]
+    assert details(await logged(ticket)) == [0, large, 2]
