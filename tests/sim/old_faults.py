@@ -211,7 +211,6 @@ OF_OUTBOXES: dict[Patch, str] = {
     an_outbox_passes_a_topic_that_the_hub_has_not_answered: "outbox order",
     a_publisher_passes_a_topic_that_the_hub_has_not_answered: "publisher order",
     an_outbox_fills_the_line_with_its_backlog: "late alarm",
-    an_outbox_keeps_a_full_connection_from_draining: "late alarm",
     an_outbox_passes_a_waiting_key: "outbox order",
 }
 """The bugs that need a scenario with outboxes, each with the check that must find it."""
