@@ -36,7 +36,9 @@ def test_a_spare_sends_nothing_until_the_parent_is_gone():
         link(nodes, swarms, [None, None, None], spares=(1, 2))
         link(nodes, swarms, [None, 0, 0], spares=(1, 2))
         send(nodes, swarms, 1, 1, 2)
-        assert [node.endpoint.counters()["gossip_data_out"] for node in nodes] == [2, 0, 0]
+        by_parent, *by_spares = (node.endpoint.counters()["gossip_data_out"] for node in nodes)
+        assert by_spares == [0, 0]
+        assert 2 <= by_parent <= 4  # a new child's list of what it has can cross the event, which is then sent again
         nodes[0].endpoint.admit_peers([], [nodes[2].node_id])
         send(nodes, swarms, 2, 1, 2)
 
@@ -50,9 +52,10 @@ def test_a_new_parent_sends_what_its_child_has_missed_since_it_joined():
         send(nodes, swarms, 2, 1, 2)
         link(nodes, swarms, [None, 0, None])
         send(nodes, swarms, 3, 1)
+        before = nodes[2].endpoint.counters()["gossip_data_in"]
         link(nodes, swarms, [None, 0, 1])
         assert list(receive_events(nodes[2], swarms[2], 1)) == [3]
-        assert nodes[2].endpoint.counters()["gossip_data_in"] == 2
+        assert nodes[2].endpoint.counters()["gossip_data_in"] == before + 1
 
 
 def test_a_late_child_gets_what_its_parent_has_had_since_it_was_assigned():
