@@ -122,8 +122,9 @@ class _Check:
     runs: list[StoredRun] = field(default_factory=list)
     """The headers of the oldest rows. The topic's newest row has its frames if it may clear the last value."""
     file: int | None = None
+    """The index from which ``search`` says that the topic's files are kept."""
     whole_bytes: int = 0
-    """These two are the result of ``search``."""
+    """The stored bytes of the newest whole file that ``search`` has found."""
 
 
 @dataclass(slots=True)

@@ -21,7 +21,7 @@ PATIENCE: Final = 10.0
 CHECK_INTERVAL: Final = 1.0
 
 Cause = Literal["expired", "overflowed"]
-"""Why a topic has forgotten sequences: their events have expired, or its table had no room for them."""
+"""Why the hub has evicted sequences of a topic from memory: their events have expired, or the table was full."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -44,7 +44,7 @@ class Progress(NamedTuple):
     refused: Mapping[str, RefusedEvents]
     failure: BrokerError | None = None
     wait_notice: str | None = None
-    """What the hub has said of a topic that it still makes wait."""
+    """The hub's reason for making one of the outbox's topics wait, while one does."""
 
 
 class OutboxSender:
