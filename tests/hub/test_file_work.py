@@ -15,7 +15,8 @@ from broker.protocol.files import MAX_READS
 from broker.runtime.clock import SystemClock
 from broker.runtime.tasks import in_background
 from tests.rig import TIMEOUT
-from tests.spoke.test_files import TOPIC, a_rig, content, pieces, publish
+from tests.spoke.files_rig import content
+from tests.spoke.test_files import TOPIC, a_rig, pieces, publish
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,8 @@ from broker import _gossip_ext as ext
 from broker.hub.exchange import makers, resemblance
 from broker.protocol.exchange.segments import MAGIC, Segment
 from broker.protocol.files import Transfer
-from tests.spoke.test_files import STEP, content
+from tests.spoke.files_rig import content
+from tests.spoke.test_files import STEP
 
 SIZE = 1_000_000
 SEGMENT = 32 * STEP

@@ -13,8 +13,9 @@ from broker.hub.exchange import followers, sources, spool
 from broker.hub.files import FileSearch
 from broker.runtime.tasks import cancel_and_wait
 from tests.rig import FAST, MetricValues, until
+from tests.spoke.files_rig import content
 from tests.spoke.test_exchange import COUNT, DATA, a_fleet
-from tests.spoke.test_files import STEP, TOPIC, content
+from tests.spoke.test_files import STEP, TOPIC
 
 ALONE = replace(FAST, gossip=False)
 

@@ -1,9 +1,11 @@
 """Access to hub internals for the Redis tests."""
 
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from unittest.mock import patch
 
+from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
 
 
@@ -32,3 +34,11 @@ def partitioned(*hubs):
 def stop_forwarding(hub):
     """Keep a hub from sending its new events over its links, so that the others get them only from the log."""
     hub.router.topics._fan_out._listeners.pop()
+
+
+SECRET = "5e" * 32
+
+
+def place(hub):
+    """Return a ticket that leads to this hub, and not to any hub of its cluster."""
+    return replace(Ticket.decode(hub.ticket), others=(), cluster=None).encode()

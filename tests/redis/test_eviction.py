@@ -10,8 +10,9 @@ from broker.hub.store.redis_scripts import LEASE_KEY
 from broker.hub.store.shared_log import LogChange
 from tests.hub.store.contract import ANN
 from tests.redis.logs import NO_HUB, appending, commit_elsewhere, event
+from tests.redis.rig import place
 from tests.redis.test_hubs import handle
-from tests.redis.test_shared_log import admin_at, hub_on, interchangeable, place  # noqa: F401 - fixtures
+from tests.redis.test_shared_log import admin_at, hub_on, interchangeable  # noqa: F401 - fixtures
 from tests.rig import TIMEOUT, details, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]

@@ -8,8 +8,7 @@ import pytest
 from broker import connect
 from broker.hub.store import shared_store
 from broker.protocol.gossip import mode as modes
-from tests.redis.rig import partitioned
-from tests.redis.test_shared_log import SECRET, place
+from tests.redis.rig import SECRET, partitioned, place
 from tests.rig import FAST, TIMEOUT, a_hub, details, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]

@@ -12,7 +12,8 @@ from broker.admin import Admin
 from broker.errors import CallTimeout
 from broker.hub.store.redis_memory import RedisMemory
 from broker.hub.store.redis_scripts import LEASE_KEY
-from tests.redis.test_shared_log import admin_at, interchangeable, place  # noqa: F401 - a fixture
+from tests.redis.rig import place
+from tests.redis.test_shared_log import admin_at, interchangeable  # noqa: F401 - a fixture
 from tests.rig import TIMEOUT, MetricValues, a_hub, details, take, until
 
 QUEUE = {"retention": {"jobs.>": {"until_acked": True}}}

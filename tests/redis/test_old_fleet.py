@@ -16,8 +16,8 @@ from tests.hub.topics.test_age import (  # noqa: F401 - a fixture
     small_table,
     unread,
 )
+from tests.redis.rig import SECRET, place
 from tests.redis.test_losses import backup, short_wait_for_dead_hubs  # noqa: F401 - a fixture
-from tests.redis.test_shared_log import SECRET, place
 from tests.rig import TIMEOUT, a_hub, a_peer, details, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]

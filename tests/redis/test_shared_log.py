@@ -3,7 +3,6 @@
 import asyncio
 import random
 from contextlib import AsyncExitStack
-from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -15,18 +14,16 @@ from broker.hub.groups.coordinator_proxy import WINDOW_BYTES
 from broker.hub.store import redis as engine
 from broker.hub.store import shared_store
 from broker.hub.store.redis_scripts import LEASE_KEY
-from broker.protocol.ticket import Ticket
 from broker.protocol.topics.sequence_table import EVICTION_BATCH, MAX_CURRENT_SEQUENCES, MAX_IDLE_SEQUENCES
 from broker.protocol.wire import CloseCode
 from broker.redis import lease
 from tests.hub.store.contract import ANN, BOB, EPOCH
 from tests.redis.logs import appending, commit_elsewhere, event
-from tests.redis.rig import stop_forwarding, unsent_proxy_bytes
+from tests.redis.rig import SECRET, place, stop_forwarding, unsent_proxy_bytes
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, details, not_reading, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
-SECRET = "5e" * 32
 EXACT = ("complete", "repaired")
 
 
@@ -34,11 +31,6 @@ EXACT = ("complete", "repaired")
 def interchangeable(server):
     """Return a function that runs a hub without a disk. All are of one cluster."""
     return partial(a_hub, store={"engine": server.url}, cluster={"secret": SECRET})
-
-
-def place(hub):
-    """Return a ticket that leads to this hub, and not to any hub of its cluster."""
-    return replace(Ticket.decode(hub.ticket), others=(), cluster=None).encode()
 
 
 def admin_at(hub):

@@ -4,7 +4,6 @@ import asyncio
 import errno
 import hashlib
 import os
-import random
 import shutil
 from base64 import b64encode
 from contextlib import asynccontextmanager
@@ -20,14 +19,11 @@ from broker.protocol import files
 from broker.spoke.files import fetcher, follower
 from broker.testing import in_memory
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, not_reading, spokes, until
+from tests.spoke.files_rig import content
 
 TOPIC = "fleet.firmware"
 OLD = b"the old file"
 STEP = 1_000
-
-
-def content(seed, size=100_000):
-    return random.Random(seed).randbytes(size)
 
 
 def pieces(data):

@@ -23,7 +23,8 @@ from tests.hub.cluster.test_cluster import cluster_invite
 from tests.hub.reports.rig import counts, devices, series  # noqa: F401
 from tests.releases import environment, peers
 from tests.rig import FAST, TIMEOUT, a_hub, until
-from tests.spoke.test_files import TOPIC, a_rig, content, pieces, publish, use_events
+from tests.spoke.files_rig import content
+from tests.spoke.test_files import TOPIC, a_rig, pieces, publish, use_events
 from tests.spoke.test_follow_file import KEY, booted, restored
 
 pytestmark = pytest.mark.usefixtures("devices")

@@ -13,7 +13,8 @@ from broker.errors import CallTimeout
 from broker.hub.store import StoreError, TopicRow, WriteBatch
 from broker.hub.store.sqlite import SqliteStore
 from tests.hub.store.contract import ALL, ANN, EPOCH, batch_of, run
-from tests.hub.store.test_durable_topics import publish_all, read
+from tests.hub.store.rig import read
+from tests.hub.store.test_durable_topics import publish_all
 from tests.rig import TIMEOUT, MetricValues, a_hub, details, spokes, take, until
 
 PAGE = 4_096

@@ -14,6 +14,7 @@ from broker.protocol.codec import encode
 from broker.protocol.topics import sequence_table
 from broker.protocol.wire import GROUPS_CAPABILITY, CloseCode
 from tests.hub.store.contract import EPOCH
+from tests.hub.store.rig import read
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, details, not_reading, spokes, take, until
 
 SMALL = {"ring_events": 16}
@@ -34,16 +35,6 @@ async def publish_all(hub, topic, values, *, apart=False, **options):
                 await pub.flush(TIMEOUT)
         await pub.flush(TIMEOUT)
         return {"topic": topic, "author": pub.node_id, "epoch": published.epoch}
-
-
-async def read(hub, pattern, since="start", positions=None):
-    async with spokes(hub.ticket, "late") as (late,), late.subscribe(pattern, since=since) as events:
-        await until(lambda: events.verdict != "pending" and not any(one.missing for one in events.verdicts))
-        got = details(await take(events, events.queued))
-        if positions is not None:
-            await events.settle(TIMEOUT)
-            positions.update(events.positions())
-        return got, events.verdict
 
 
 async def repair(hub, sequence, first, last):

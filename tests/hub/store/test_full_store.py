@@ -6,47 +6,16 @@ from broker.hub.console.health import Health
 from broker.hub.store import retention
 from broker.hub.store.memory import MemoryStore
 from tests.hub.stepped import event
-from tests.hub.store.test_durable_topics import read
-from tests.hub.store.test_old_store import READING_BYTES, a_fleet, limited, overload
-from tests.rig import TIMEOUT, MetricValues, a_hub, spokes, until
-from tests.spoke.test_files import content
-
-CAPACITY = 1_100_000
+from tests.hub.store.full_store_rig import CAPACITY, check_new_kiosk, forget_a_group, roll_out, send_readings
+from tests.hub.store.rig import READING_BYTES, a_fleet, limited, overload, read
+from tests.rig import MetricValues, a_hub, spokes, until
+from tests.spoke.files_rig import content
 
 
 @pytest.fixture
 def config(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "CHECK_INTERVAL", 0.01)
     return {"data": tmp_path / "data", "store": {"bytes": CAPACITY}}
-
-
-async def forget_a_group(spoke, pattern):
-    async with spoke.subscribe(pattern, group="forgotten") as events:
-        await events.settle(TIMEOUT)
-
-
-async def send_readings(spoke, hub, rounds):
-    """Publish a tenth of the store in each round, and wait until ``hub`` has made room."""
-    for _ in range(rounds):
-        for number in range(20):
-            await spoke.publish(f"sales.{number}", "x" * (CAPACITY // 200))
-        await spoke.flush()
-    await until(lambda: hub.router.store.size <= CAPACITY)
-
-
-async def roll_out(office, directory, version):
-    (directory / "firmware").write_bytes(content(version, 100_000))
-    await office.publish("fleet.config", {"version": version}, confirm=True)
-    await office.send_file("firmware.stable", directory / "firmware")
-
-
-async def check_new_kiosk(ticket, directory, version):
-    async with spokes(ticket, "kiosk") as (kiosk,), kiosk.subscribe("fleet.config", since="last") as events:
-        assert await events.settle(TIMEOUT) == "complete"
-        assert (await anext(events)).detail == {"version": version}
-        (directory / "received").unlink(missing_ok=True)
-        await kiosk.receive_file("firmware.stable", directory / "received", timeout=TIMEOUT)
-    assert (directory / "received").read_bytes() == content(version, 100_000)
 
 
 @pytest.mark.slow

@@ -8,7 +8,8 @@ import pytest
 from broker.hub.store import retention
 from broker.runtime.clock import SystemClock
 from tests.groups.test_consumer_groups import stage
-from tests.hub.store.test_durable_topics import publish_all, read
+from tests.hub.store.rig import read
+from tests.hub.store.test_durable_topics import publish_all
 from tests.hub.store.test_no_silent_deletion import DAY, prompt_retention, retention_has_run, set_clock, start_hub
 from tests.hub.store.test_until_acked import retained
 from tests.rig import TIMEOUT, MetricValues, a_hub, details, spokes, take, until

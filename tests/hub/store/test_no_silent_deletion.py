@@ -13,7 +13,8 @@ from broker.cli.app import main
 from broker.errors import CallTimeout
 from broker.hub.store import retention, sqlite, timeline
 from broker.runtime.clock import SystemClock
-from tests.hub.store.test_durable_topics import publish_all, read
+from tests.hub.store.rig import read
+from tests.hub.store.test_durable_topics import publish_all
 from tests.redis.servers import RedisServer
 from tests.rig import TIMEOUT, MetricValues, a_hub, details, spokes, take, until
 

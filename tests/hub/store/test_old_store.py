@@ -2,7 +2,6 @@
 
 import random
 from collections import Counter
-from contextlib import closing, contextmanager
 from contextvars import copy_context
 from pathlib import Path
 
@@ -15,58 +14,8 @@ from broker.hub.store.consumers import SizeIndex
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.shortage import Shortage
 from broker.protocol.codec import encode
-from tests.hub.stepped import SteppedHub, event
+from tests.hub.store.rig import READING_BYTES, a_fleet, limited, overload
 from tests.hub.store.test_engines import count_sqlite_steps
-
-READING_BYTES = len(event(1, 1_000, "x" * 2_600, "sales.000"))
-
-
-class Fleet:
-    """Devices that each publish readings of `READING_BYTES` to a topic of their own."""
-
-    def __init__(self, hub, devices):
-        self.hub = hub
-        self.store = hub.router.store
-        self.topics = [f"sales.{number:03}" for number in range(devices)]
-        self.reboot()
-
-    def reboot(self):
-        self._conn = self.hub.connect()
-        self._seqs = Counter()
-
-    def publish(self, *topics):
-        self._seqs.update(topics)
-        seqs = self._seqs
-        frames = [event(self._conn, seqs[one], "x" * (2_604 - len(str(seqs[one]))), one) for one in topics]
-        self.hub.send(self._conn, *frames)
-        self.hub.endpoint.sent.clear()
-
-    def fill(self, depth):
-        """Have all devices publish once a second."""
-        for _ in range(depth):
-            self.publish(*self.topics)
-            self.hub.advance(0)
-            self.hub.advance(1)
-
-    def kept(self):
-        return [self.store.topics[one].stored - self.store.topics[one].first for one in self.topics]
-
-
-@contextmanager
-def a_fleet(engine, devices, **config):
-    with closing(engine):
-        hub = SteppedHub(engine, config)
-        try:
-            yield Fleet(hub, devices)
-        finally:
-            hub.router.stop()
-
-
-def limited(limit, devices, depth):
-    """Return the config with which each device keeps ``depth`` readings."""
-    if limit == "store":
-        return {"store": {"bytes": devices * depth * READING_BYTES}}
-    return {"topics": {"retention": {"sales.*": {limit: depth}}}}
 
 
 @pytest.fixture
@@ -151,14 +100,6 @@ def test_no_topic_is_cut_further_than_if_all_were_cut_at_once(seed):
             names, level = Shortage(wanted, [index]).choose(rng.randint(1, 25))
             assert [sizes[one] for one in names] == sorted(sizes.values(), reverse=True)[: len(names)] != []
             assert 0 < sum(max(0, size - level) for size in sizes.values()) < wanted + 0.001
-
-
-def overload(fleet, commits, topics):
-    """Publish without a pause, so that a commit comes between any two steps of retention."""
-    for _ in range(commits):
-        fleet.publish(*topics)
-        fleet.hub.clock.advance(0.1)
-        fleet.hub.clock.advance()
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from broker.hub.store.sqlite import SqliteStore
 from broker.protocol.codec import encode
 from broker.protocol.wire import CloseCode
 from tests.groups.test_consumer_groups import handle, publish, row, stage, working
-from tests.hub.store.test_durable_topics import read
+from tests.hub.store.rig import read
 from tests.hub.store.test_no_silent_deletion import DAY, prompt_retention, retention_has_run, set_clock
 from tests.rig import TIMEOUT, MetricValues, a_peer, conn_of, details, spokes, take, until
 
