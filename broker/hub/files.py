@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from itertools import islice
+from itertools import groupby, islice
 from typing import Any, Final, NamedTuple, TypeVar
 
 from broker import _gossip_ext as ext
@@ -38,7 +38,7 @@ from broker.protocol.topics.patterns import check_topic
 from broker.protocol.topics.positions import Origin
 from broker.runtime.clock import Clock
 
-__all__ = ["FileSearch"]
+__all__ = ["PIECE_MARK", "FileSearch", "decode_contents"]
 
 MAX_PENDING: Final = 256
 """The most calls of ``hub.files`` that wait for the store. Further callers try again."""
@@ -335,7 +335,8 @@ class FileSearch:
         """Pass ``then`` some pieces, converted in the store's thread, or None if one is gone or wrong."""
 
         def job(read: _Read) -> T | None:
-            contents = _read_contents(read, transfer, indexes)
+            events = (read(transfer.origin(transfer.first + index)) for index in indexes)
+            contents = decode_contents(transfer, indexes, [found.detail if found else None for found in events])
             return None if contents is None else convert(contents)
 
         if state := self._topics.get(topic):
@@ -525,21 +526,23 @@ class FileSearch:
         return int(min(policy.bytes or math.inf, room)), policy.events, text
 
 
-def _read_contents(read: _Read, transfer: Transfer, indexes: Sequence[int]) -> list[bytes] | None:
+def decode_contents(transfer: Transfer, indexes: Sequence[int], details: Sequence[Any]) -> list[bytes] | None:
+    """Return the bytes of a transfer's pieces from their events' payloads, or None if one is not the right piece."""
     pieces = []
-    for index in indexes:
-        found = read(transfer.origin(transfer.first + index))
-        piece = Piece.of(found.detail) if found else None
+    for index, detail in zip(indexes, details, strict=True):
+        piece = Piece.of(detail)
         right = transfer.sha256, transfer.size, transfer.step, index * transfer.step
         if piece is None or (piece.sha256, piece.size, piece.step, piece.offset) != right:
             return None
         pieces.append(piece)
+    # The zeros of an image are many equal pieces in a row, of which only the first is decoded.
+    groups = [list(equal) for _, equal in groupby(pieces, lambda one: one.data)]
     contents = []
-    for piece, decoded in zip(pieces, ext.decode_pieces([one.data for one in pieces]), strict=True):
-        content = piece.decode() if decoded is None else decoded  # Python also accepts line breaks
-        if content is None or len(content) != piece.length:
+    for group, decoded in zip(groups, ext.decode_pieces([group[0].data for group in groups]), strict=True):
+        content = group[0].decode() if decoded is None else decoded  # Python also accepts line breaks
+        if content is None or any(len(content) != piece.length for piece in group):
             return None
-        contents.append(content)
+        contents += [content] * len(group)
     return contents
 
 

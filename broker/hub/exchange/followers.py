@@ -17,6 +17,7 @@ from broker.hub.access.admission import Admission
 from broker.hub.access.limits import NodeLimits
 from broker.hub.component import AccessChange, Component, Scheduler
 from broker.hub.exchange.distribution import Context, Distribution, Member
+from broker.hub.exchange.file_spools import FileSpools
 from broker.hub.exchange.patches import Patch, Patcher
 from broker.hub.exchange.sources import PieceCache, Source, Storage, StoredFile
 from broker.hub.exchange.spool import Spools
@@ -48,7 +49,7 @@ __all__ = ["Followers"]
 MAX_JOINED: Final = 64
 """The most exchanges of one connection. It gets further files as events."""
 MAX_IDLE: Final = 16
-"""The most files and patches without members whose hashes and spools the hub keeps."""
+"""The most files and patches without members whose hashes the hub keeps, and with them the spool of a patch."""
 SPOOLS_SHARE: Final = 0.5
 """The most that the spools on the disk hold, as a share of ``store.bytes``."""
 MEMORY_SPOOLS_BYTES: Final = 64 * MIB
@@ -94,7 +95,9 @@ class Followers(Component, StoreListener, Collector):
         disk = None
         if config.data is not None:
             disk = Spools(config.data, int(SPOOLS_SHARE * config.store.bytes), config.store.free_bytes, context.clock)
-        self._storage = Storage(self._files, PieceCache(), disk, Spools(None, MEMORY_SPOOLS_BYTES, 0, context.clock))
+        self._disk = disk
+        memory = Spools(None, MEMORY_SPOOLS_BYTES, 0, context.clock)
+        self._storage = Storage(self._files, PieceCache(), FileSpools(disk, self._files, store), memory)
         store.retention.cached_bytes = self._count_spooled
         self._found: dict[str, object] = {}
         """By followed topic, what its last search has found."""
@@ -201,6 +204,7 @@ class Followers(Component, StoreListener, Collector):
             self._scheduler.schedule_flush(self)
 
     def on_found(self, topic: str, transfers: list[Transfer]) -> None:
+        self._storage.spools.watch_uploads()  # a sender asks for the topic's files before its first piece
         listed = {one.sha256 for one in transfers}
         for older in [key for key in self._idle if key.topic == topic and key.transfer.sha256 not in listed]:
             self._forget(older)
@@ -287,11 +291,11 @@ class Followers(Component, StoreListener, Collector):
     def stop(self) -> None:
         for distribution in self._distributions.values():
             distribution.source.close()
-        if self._storage.disk:
-            self._storage.disk.close()
+        if self._disk:
+            self._disk.close()
 
     def _count_spooled(self) -> int:
-        return self._storage.disk.size if self._storage.disk else 0
+        return self._disk.size if self._disk else 0
 
     def flush(self, now: float) -> float | None:
         return self._due if self._active or self._changed else None

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from broker import _gossip_ext as ext
 from broker.config.values import MIB
 from broker.hub.exchange.makers import Maker, Read, Turn, choose_maker
-from broker.hub.exchange.sources import MIN_SPOOLED_BYTES, PIECES_PER_READ, OnRead, Source, Storage
+from broker.hub.exchange.sources import PIECES_PER_READ, OnRead, Source, Storage
 from broker.hub.exchange.spool import Spool
 from broker.hub.store.worker import ThreadWorker
 from broker.protocol.files import Transfer
@@ -132,6 +132,11 @@ class Patch(Source):
         self._turn = None
         self._patcher.cancel(self._begin_turn)
 
+    def _drop_copies(self) -> None:
+        if self._spool:
+            self._spool.close()
+        super()._drop_copies()
+
     def _read_unspooled(self, run: range, then: OnRead) -> None:
         self._has_result = False
         self.close()
@@ -179,7 +184,7 @@ class Patch(Source):
                 self._give_up()
 
         if batch:
-            self.storage.files.read_pieces(self.topic, file, [index for index, _ in batch], join, on_read)
+            self.storage.spools.read_pieces(self.topic, file, [index for index, _ in batch], join, on_read)
         else:
             with buffer:
                 self._compute(buffer.getvalue())
@@ -191,13 +196,13 @@ class Patch(Source):
             return
         self._spool = self._spool or self._open_spool()
         if self._spool:
-            self._spool.append_later(pieces.packed, self._on_kept)
+            self._spool.append_later(len(pieces.packed), lambda: pieces.packed, self._on_kept)
         else:
             self._on_kept(False)
 
     def _open_spool(self) -> Spool | None:
-        on_disk = self.storage.open_disk_spool(self.topic) if self.transfer.size >= MIN_SPOOLED_BYTES else None
-        return on_disk or self.storage.memory.open()
+        on_disk = self.storage.spools.open_unlisted(self.topic, self.transfer, is_patch=True)
+        return on_disk or self.storage.memory.open(is_patch=True)
 
     def _on_kept(self, is_kept: bool | None) -> None:
         if self._maker and not is_kept:

@@ -12,6 +12,7 @@ from typing import Final, Literal, NamedTuple
 
 from broker import _gossip_ext as ext
 from broker.config.values import MIB
+from broker.hub.exchange.file_spools import FileSpools
 from broker.hub.exchange.spool import Spool, Spools
 from broker.hub.files import FileSearch
 from broker.protocol.exchange.messages import MAX_RUN
@@ -23,8 +24,6 @@ PIECES_PER_READ: Final = 64
 CACHE_BYTES: Final = 32 * MIB
 CACHE_ENTRY_BYTES: Final = 256
 """The memory of a cached piece beside its content."""
-MIN_SPOOLED_BYTES: Final = 4 * MIB
-"""The size below which the cache in memory suffices for a file."""
 WEIGHT_STEPS: Final = 16
 """A piece's weight is a multiple of one in this many, so that sums of weights are exact."""
 
@@ -63,16 +62,12 @@ class PieceCache:
 
 
 class Storage(NamedTuple):
-    """Where sources find and keep pieces. A hub without a data directory has no spools on ``disk``."""
+    """Where sources find and keep pieces. Only patches use the spools in ``memory``."""
 
     files: FileSearch
     cache: PieceCache
-    disk: Spools | None
+    spools: FileSpools
     memory: Spools
-
-    def open_disk_spool(self, topic: str) -> Spool | None:
-        """Return a new spool on the disk, unless there can be none or the topic is kept only in memory."""
-        return self.disk.open() if self.disk and self.files.is_stored(topic) else None
 
 
 class Source(ABC):
@@ -134,9 +129,7 @@ class Source(ABC):
 
     def _drop_copies(self) -> None:
         self.storage.cache.forget(self)
-        if self._spool:
-            self._spool.close()
-            self._spool = None
+        self._spool = None
 
     def _add_pieces(self, hashes: bytes, packed_sizes: Iterable[int]) -> None:
         self.hashes += hashes
@@ -150,7 +143,7 @@ class Source(ABC):
 
 
 class StoredFile(Source):
-    """A transfer's file. The hub reads it once from its start to hash the pieces, and spools them meanwhile."""
+    """A transfer's file. Its pieces are hashed once, from its spool or else from the store. It borrows that spool."""
 
     def __init__(self, storage: Storage, topic: str, transfer: Transfer, on_change: Callable[[], None]) -> None:
         super().__init__(storage, topic, transfer, on_change)
@@ -167,19 +160,30 @@ class StoredFile(Source):
         if self._is_hashing or self.state != "ready":
             return
         files = self.storage.files
-        if new := range(self.count, files.count_arrived(self.topic, self.transfer))[:PIECES_PER_READ]:
+        spool = self._spool = self.storage.spools.find(self.topic, self.transfer)
+        if spool and (new := range(self.count, spool.count)[:PIECES_PER_READ]):
             self._is_hashing = True
-            files.read_pieces(self.topic, self.transfer, new, partial(_hash_and_pack, new.start), self._on_hashed)
+            on_hashed = partial(self._on_spool_hashed, spool, new)
+            spool.unpack(new, self.transfer.step, partial(ext.hash_pieces, new.start), on_hashed)
+        elif new := range(self.count, files.count_arrived(self.topic, self.transfer))[:PIECES_PER_READ]:
+            self._is_hashing = True
+            files.read_pieces(self.topic, self.transfer, new, partial(_hash_and_pack, new.start), self._on_store_hashed)
 
-    def _on_hashed(self, result: tuple[bytes, list[bytes]] | None) -> None:
+    def _on_spool_hashed(self, spool: Spool, run: range, hashes: bytes | None) -> None:
+        if hashes is not None:  # otherwise the spool has closed or ends earlier, so the next `advance` reads the store
+            self._add_pieces(hashes, spool.sizes(run))
+        self._is_hashing = False
+        self._on_change()
+
+    def _on_store_hashed(self, result: tuple[bytes, list[bytes]] | None) -> None:
         if result is None or self.state != "ready":
             self._refuse()
             return
         hashes, packed = result
-        if self.count == 0 and self.size >= MIN_SPOOLED_BYTES and not self.is_cut:
-            self._spool = self.storage.open_disk_spool(self.topic)
-        if self._spool:
-            self._spool.append_later(packed, partial(self._publish, hashes, packed))
+        if self.count == 0 and not self.storage.files.is_cut(self.topic, self.transfer):
+            self._spool = self.storage.spools.open(self.topic, self.transfer)
+        if self._spool and self._spool.count == self.count:
+            self._spool.append_later(len(packed), lambda: packed, partial(self._publish, hashes, packed))
         else:
             self._publish(hashes, packed, False)
 
