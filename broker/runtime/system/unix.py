@@ -167,8 +167,8 @@ class DirectoryLock:
             raise
 
     def is_own(self) -> bool:
-        """Return whether the directory belongs to this user."""
-        return os.fstat(self._fd).st_uid == os.geteuid()
+        """Return whether the directory belongs to this user, or to its parent's owner, who can replace it anyway."""
+        return os.fstat(self._fd).st_uid in (os.geteuid(), os.stat("..", dir_fd=self._fd).st_uid)
 
     def is_in_place(self) -> bool:
         """Return whether the path still names the locked directory. Raises FileNotFoundError if it names nothing."""

@@ -52,7 +52,7 @@ class EventFetcher(Fetcher):
         await self._target.run(self.refresh)
         return files
 
-    async def want(self, transfers: list[Transfer], files: FileList) -> None:
+    async def _request(self, transfers: list[Transfer], files: FileList) -> None:
         lacking = [one for one in transfers if one.sha256 != self._target.sha256]
         if all(one.sha256 in self.coming for one in lacking):
             return

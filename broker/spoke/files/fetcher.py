@@ -112,9 +112,21 @@ class Fetcher(ABC):
     async def ask(self) -> FileList | None:
         """Return the hub's files, and look at the path again. Return None if `wait` might miss a later change."""
 
-    @abstractmethod
     async def want(self, transfers: list[Transfer], files: FileList) -> None:
         """Fetch the missing pieces of some of the hub's files unless they are on their way, or raise `Unavailable`."""
+        if new := [one for one in transfers if not (self._target.has(one) or one.sha256 in self.coming)]:
+            await self._target.run(self._check_room, new)
+        await self._request(transfers, files)
+
+    def _check_room(self, transfers: list[Transfer]) -> None:
+        """Fail before the download, since a device with a full disk may try again every minute. This blocks."""
+        self._open(to_write=True)
+        for one in transfers:
+            self._target.check_room(one)
+
+    @abstractmethod
+    async def _request(self, transfers: list[Transfer], files: FileList) -> None:
+        """Do the work of `want`, for files that fit on the disk."""
 
     @abstractmethod
     async def wait(self, progress: Progress | None, *, expects_pieces: bool, patience: float | None = None) -> None:
@@ -179,7 +191,7 @@ class ExchangeFetcher(Fetcher):
         self.coming = self._follower.coming
         return files
 
-    async def want(self, transfers: list[Transfer], files: FileList) -> None:
+    async def _request(self, transfers: list[Transfer], files: FileList) -> None:
         if self._context.stalled.sha256:
             await self._target.run(self._context.stalled.give_way, transfers)
         goal = self._context.goal()

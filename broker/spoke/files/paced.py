@@ -55,7 +55,7 @@ class PacedFetcher(Fetcher):
         self._standby.check()
         return None if self._standby.has_ended else files
 
-    async def want(self, transfers: list[Transfer], files: FileList) -> None:
+    async def _request(self, transfers: list[Transfer], files: FileList) -> None:
         assert self._standby is not None
         transfer = self._choose(transfers)
         if transfer is None or self._target.has(transfer):

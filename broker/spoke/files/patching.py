@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import os
 import threading
@@ -79,9 +78,8 @@ class Patching:
     def _rewind(self) -> None:
         self._patch_offset = len(MAGIC)
         self._done = 0
-        self._digest = hashlib.sha256()
         self._has_reused = False
-        """Whether the digest covers bytes that were in the part before."""
+        """Whether the result has bytes that were in the part before."""
 
     def step(self) -> bool | None:
         """Apply one segment. This blocks, so call it through `Target.run`.
@@ -140,11 +138,9 @@ class Patching:
             raise ValueError("the part was deleted")
         if reused:
             self._has_reused = True
-            self._digest.update(self._read(self._file.sha256, [Extent(self._done, reused)]))
         data = self._decompress(segment)[reused:] if reused < segment.size else b""
-        self._digest.update(data)
         self._done += segment.size
-        if self._done == self._file.size and self._digest.hexdigest() != self._file.sha256:
+        if self._done == self._file.size and not self._target.is_right(self._file.sha256, data):
             raise ValueError("the hash differs")
         return data
 

@@ -12,11 +12,12 @@ import errno
 import hashlib
 import os
 import shutil
+import tempfile
 import threading
 from collections.abc import Callable, Container
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, BinaryIO, Final, TypeVar
+from typing import Any, BinaryIO, Final, NamedTuple, TypeVar
 
 from broker.errors import FileError, UsageError
 from broker.protocol.files import MAX_SENDING, Transfer
@@ -39,6 +40,13 @@ class PathHeld(FileError):
     """Another program has the path open, which on Windows keeps it from being replaced. A later attempt may work."""
 
 
+class _Hashed(NamedTuple):
+    """The hash of all that a part had when it had this stamp."""
+
+    digest: hashlib._Hash
+    stamp: tuple[int, ...]
+
+
 class Target:
     """Assembles files, and replaces a path with them. A symbolic link is followed."""
 
@@ -48,8 +56,8 @@ class Target:
         self._shown = path
         self._thread_lock = threading.Lock()
         self._lock: system.DirectoryLock | None = None
-        self._verified: tuple[str, tuple[int, ...]] | None = None
-        """The name and stamp of a part that matches its hash, while it waits for a path that is held."""
+        self._hashed: dict[str, _Hashed] = {}
+        """The parts that need not be read for their hash, unless something else has changed them."""
         self._stamp: tuple[int, ...] | None = None
         self.sha256 = ""
         """The hash of the file at the path, as of the last `refresh` or `replace`; empty if there is none."""
@@ -121,6 +129,7 @@ class Target:
                 self._directory.rmdir()
             self._lock.close()
         self._lock = None
+        self._hashed = {}
         self.parts = {}
 
     def refresh(self) -> None:
@@ -133,6 +142,14 @@ class Target:
             self._stamp = None
             self.sha256 = ""
 
+    def check_room(self, file: Transfer) -> None:
+        """Raise OSError if no part can be written, or if a file would not fit even in place of all parts."""
+        tempfile.TemporaryFile(dir=self._directory).close()
+        free = shutil.disk_usage(self._directory).free
+        if file.size > free + sum(self.parts.values()):
+            self.discard(file.sha256)
+            raise _no_room(file.size, free)
+
     def append(self, sha256: str, size: int, data: bytes, spare: str) -> None:
         """Add data to the part of a file of ``size`` bytes. If the disk cannot hold that file, delete the part.
 
@@ -144,14 +161,41 @@ class Target:
                 newest = dict.fromkeys(map(_file_of, [sha256, *reversed(self.parts)]))
                 self.keep([spare, *list(newest)[:MAX_PARTS]])
                 if size > (free := shutil.disk_usage(self._directory).free):
-                    raise OSError(errno.ENOSPC, f"the new file has {size} bytes, and the disk has {free} free")
-            with (self._directory / sha256).open("ab") as part:
-                part.write(data)
+                    raise _no_room(size, free)
+            self._write_and_hash(sha256, data)
         except OSError:
             self.discard(sha256)
             raise
         # In one step, since the event loop reads it.
         self.parts = {name: one for name, one in self.parts.items() if name != sha256} | {sha256: have + len(data)}
+
+    def _write_and_hash(self, name: str, data: bytes) -> None:
+        with (self._directory / name).open("ab") as part:
+            digest = self._take_digest(name, os.fstat(part.fileno()))
+            part.write(data)
+        # Some file systems set the time of a change only when the file is closed.
+        if digest is not None:
+            digest.update(data)
+            self._hashed[name] = _Hashed(digest, _stamp((self._directory / name).stat()))
+
+    def _take_digest(self, name: str, status: os.stat_result) -> hashlib._Hash | None:
+        """Remove and return the hash of a part's bytes, or None if it is not known without reading them."""
+        known = self._hashed.pop(name, None)
+        if status.st_size == 0:
+            return hashlib.sha256()
+        return known.digest if known and known.stamp == _stamp(status) else None
+
+    def is_right(self, sha256: str, rest: bytes = b"") -> bool:
+        """Return whether a part, followed by ``rest``, has its hash. It is read if an earlier run wrote some of it."""
+        whole = hashlib.sha256()
+        if sha256 in self.parts:
+            with system.open_reader(self._directory / sha256) as part:
+                status = os.fstat(part.fileno())
+                digest = self._take_digest(sha256, status) or hashlib.file_digest(part, "sha256")
+            self._hashed[sha256] = _Hashed(digest, _stamp(status))
+            whole = digest.copy()
+        whole.update(rest)
+        return whole.hexdigest() == sha256
 
     def write_at(self, name: str, blocks: dict[int, bytes]) -> None:
         """Write blocks at their offsets into a file that belongs to a part. If that fails, delete both."""
@@ -182,7 +226,7 @@ class Target:
         """Replace the path with a finished part and return True, or delete the part if it does not match its hash."""
         self._remove_all(f"{sha256}.")
         try:
-            if not self._verify(sha256):
+            if not self.is_right(sha256):
                 self.remove(sha256)
                 return False
             status = system.move_into_place(self._directory / sha256, self._path)
@@ -193,26 +237,17 @@ class Target:
                 raise OSError(errno.EBUSY, "it is a mount point; mount its directory instead") from None
             self.remove(sha256)
             raise
-        self._verified = None
+        self._hashed.pop(sha256, None)
         self._stamp = _stamp(status)
         self.sha256 = sha256
         del self.parts[sha256]
         system.sync_directory(self._path.parent)
         return True
 
-    def _verify(self, sha256: str) -> bool:
-        with system.open_reader(self._directory / sha256) as file:
-            part = sha256, _stamp(os.fstat(file.fileno()))
-            if part != self._verified and hashlib.file_digest(file, "sha256").hexdigest() != sha256:
-                return False
-        self._verified = part
-        return True
-
     def keep(self, hashes: Container[str]) -> None:
         """Delete all other parts."""
         for name in [one for one in self.parts if _file_of(one) not in hashes]:
-            del self.parts[name]
-            (self._directory / name).unlink(missing_ok=True)
+            self.remove(name)
 
     def discard(self, name: str) -> None:
         """Delete a part and those that belong to it."""
@@ -226,7 +261,12 @@ class Target:
     def remove(self, name: str) -> None:
         """Delete one part, and none of those that belong to it."""
         self.parts.pop(name, None)
+        self._hashed.pop(name, None)
         (self._directory / name).unlink(missing_ok=True)
+
+
+def _no_room(size: int, free: int) -> OSError:
+    return OSError(errno.ENOSPC, f"the new file has {size} bytes, and the disk has {free} free")
 
 
 def _file_of(name: str) -> str:
