@@ -23,7 +23,7 @@
     │   └── OutboxFull, OutboxDamaged
     ├── SlowConsumer          a subscription with the policy ``disconnect`` fell behind
     ├── Retry                 raised by a consumer group's handler to have its event redelivered
-    │   └── Postpone            the same, without using up an attempt
+    │   └── Postpone            the same, without using up an attempt; or by an installer, to be run again later
     ├── Reject                raised by a consumer group's handler to make its event a dead letter
     ├── EndpointFailed        the network endpoint of a running hub or relay has failed
     ├── StoreError            a hub's store cannot be used
@@ -374,8 +374,11 @@ class Postpone(Retry):
 
     Later events with the same ordering key wait for it. It is not logged.
 
+    Raise it in a file's installer to be called again later, if that file is then still the topic's newest.
+
     Args:
-        after: Seconds until the event is delivered again, capped at a week.
+        after: Seconds until the event is delivered again or the installer is called again, capped at a week.
+        why: The reason, which a file's receipts show to administrators.
     Raises:
         ValueError: ``after`` is negative.
         TypeError: ``after`` is not a number.
@@ -383,10 +386,11 @@ class Postpone(Retry):
 
     code = "POSTPONE"
 
-    def __init__(self, after: float):
+    def __init__(self, after: float, why: str | None = None):
         if after is None:
             raise TypeError("after must be a number of seconds; got None")
-        super().__init__("the handler postponed the event", after=after)
+        super().__init__(why or "the handler postponed the event", after=after)
+        self.why = why
 
 
 class Reject(BrokerError):

@@ -6,6 +6,7 @@ Spokes and the hub's HTTP routes share these result types, and the polling of ``
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final, Literal
@@ -21,6 +22,8 @@ __all__ = ["QUERY_TIMEOUT", "Receipt", "Receipts", "Status", "poll_receipts", "r
 
 FIRST_POLL, SLOWEST_POLL = 0.02, 0.5
 """The first and the longest interval between queries while waiting for receipts, in seconds."""
+SEARCHED_PER_SECOND: Final = 1_000
+"""The subscribers among which a wait looks for a failed one in a second. So that costs a hub the same in any fleet."""
 QUERY_TIMEOUT: Final = 10.0
 """Seconds that the hub has to answer one query about which subscribers have received an event."""
 
@@ -45,9 +48,10 @@ class Receipt:
     offline_for: float | None
     """Seconds since the subscription ended or the hub found the subscriber silent; otherwise None."""
     step: Step | None = field(default=None, compare=False)
-    """How far a receiver is with this file: ``waiting``, ``downloading``, ``installing``, ``rebooting``, ``installed``,
-    ``failed``, ``copied`` to a path that lacks its installer, ``kept`` (its own file may be newer) or ``unavailable``
-    (the hub has deleted the file). Like the next fields, it is None if unknown."""
+    """How far a receiver is with this file: ``waiting``, ``downloading``, ``postponed`` by its installer,
+    ``installing``, ``rebooting``, ``installed``, ``failed``, ``copied`` to a path that lacks its installer, ``kept``
+    (its own file may be newer) or ``unavailable`` (the hub has deleted the file). Like the next fields, it is None if
+    unknown."""
     downloaded: float | None = field(default=None, compare=False)
     """The share of this file that has arrived, from 0 to 1."""
     installed: FileVersion | None = field(default=None, compare=False)
@@ -100,15 +104,30 @@ class Receipts:
         return self.complete
 
 
-async def poll_receipts(ask: Ask, query: dict[str, Any], timeout: float) -> Receipts:
+async def poll_receipts(ask: Ask, query: dict[str, Any], timeout: float, *, fail_fast: bool = False) -> Receipts:
     """Poll the hub for receipts, until the answer is final or ``timeout`` seconds pass.
 
-    A query without ``seq`` is completed with the topic's newest file or event at the start.
+    A query without ``seq`` is completed with the topic's newest file or event at the start. With ``fail_fast``, a
+    receiver that has failed also makes the answer final.
     """
     now = asyncio.get_running_loop().time
     deadline = now() + timeout
     pause = FIRST_POLL
     newest = None
+    search_at = now() if fail_fast else math.inf
+
+    async def may_be_final() -> bool:
+        nonlocal search_at
+        summary = await ask({**query, "summary": True})
+        if _is_final(summary):
+            return True
+        if now() < search_at:
+            return False
+        # Only the rows have steps. Reading them here also works with hubs of 0.6.0.
+        missing, _ = await _all_pages(ask, query | {"missing": True})
+        search_at = now() + sum(summary["counts"].values()) / SEARCHED_PER_SECOND
+        return _has_failure(missing)
+
     while True:
         expired = now() >= deadline
         try:
@@ -119,10 +138,10 @@ async def poll_receipts(ask: Ask, query: dict[str, Any], timeout: float) -> Rece
                     continue
                 if expired:
                     return Receipts((), partial)
-            elif expired or _is_final(await ask({**query, "summary": True})):
+            elif expired or await may_be_final():
                 receipts, may_answer = await _all_pages(ask, query)
                 waits = may_answer or any(receipt.status in ("behind", "offline") for receipt in receipts.subscribers)
-                if expired or not waits:
+                if expired or not waits or (fail_fast and _has_failure(receipts)):
                     return replace(receipts, newest=newest)
         except CallTimeout:  # a hub that is busy with this very broadcast
             if now() >= deadline:
@@ -147,6 +166,10 @@ def _is_final(summary: Mapping[str, Any]) -> bool:
     statuses = summary["counts"].keys() - {"late"}
     waits = summary["partial"] == "restarted" or _hub_may_answer_later(summary)
     return bool(statuses) and statuses.isdisjoint(("behind", "offline")) and not waits
+
+
+def _has_failure(receipts: Receipts) -> bool:
+    return any(receipt.step == "failed" for receipt in receipts.missing)
 
 
 def _hub_may_answer_later(output: Mapping[str, Any]) -> bool:

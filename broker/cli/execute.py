@@ -19,12 +19,14 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import orjson
 
 from broker import Call, Spoke
 from broker.errors import ExecutionFailed, UsageError
+from broker.protocol.groups.policy import MAX_DELAY
+from broker.protocol.units import parse_duration
 from broker.protocol.values import loads
 from broker.runtime.tasks import cancel_and_wait
 from broker.spoke.files.failure import CommandFailed
@@ -32,7 +34,7 @@ from broker.spoke.files.failure import CommandFailed
 if sys.platform == "linux":
     import fcntl
 
-__all__ = ["Command", "offer_commands"]
+__all__ = ["Command", "ExitStatuses", "offer_commands"]
 
 MAX_OUTPUT_BYTES: Final = 1_000_000
 """Maximum size of the output of an external command that serves an operation, in bytes. It leaves space for the
@@ -177,6 +179,30 @@ class Command:
             raise ExecutionFailed(
                 f"{self.operation}: {self.program} did not print JSON ({error}); it begins {start!r}"
             ) from None
+
+
+class ExitStatuses(NamedTuple):
+    """The exit statuses by which an ``--exec`` command rejects or postpones its work. Any other but 0 fails it."""
+
+    reject: int | None
+    postpone: int | None
+    postpone_after: float
+
+    @classmethod
+    def parse(cls, reject: int | None, postpone: int | None, after: str | None, default_after: float) -> ExitStatuses:
+        """Check ``--reject-status``, ``--postpone-status`` and ``--postpone-after``. Raise UsageError if invalid."""
+        if reject is not None and reject == postpone:
+            raise UsageError(f"--reject-status and --postpone-status must differ; both are {reject}")
+        if after is None:
+            return cls(reject, postpone, default_after)
+        if postpone is None:
+            raise UsageError("--postpone-after needs --postpone-status N")
+        try:
+            if not 0 <= (seconds := parse_duration(after)) <= MAX_DELAY:
+                raise ValueError("must be from 0 to a week")
+        except ValueError as error:
+            raise UsageError(f"--postpone-after {after[:60]}: {error}") from None
+        return cls(reject, postpone, seconds)
 
 
 def offer_commands(spoke: Spoke, once: list[str], streams: list[str]) -> None:

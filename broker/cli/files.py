@@ -5,29 +5,33 @@ from __future__ import annotations
 import logging
 import time
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
-from broker.cli.execute import Command
+from broker.cli.execute import Command, ExitStatuses
 from broker.cli.ndjson import ProgressBar
 from broker.cli.options import ClientOptions, TicketArgument, client_command
 from broker.cli.output import LineWriter
 from broker.cli.parsing import duration_option, readable_path
-from broker.cli.pub_receipts import MaxOffline, ReceiptWait
+from broker.cli.pub_receipts import FailFast, MaxOffline, ReceiptWait
 from broker.cli.running import INTERRUPTED, run, until_stopped
 from broker.cli.scraping import device_command
 from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
-from broker.errors import UsageError
+from broker.errors import Postpone, UsageError
 from broker.protocol.files import check_label
 from broker.protocol.topics.patterns import check_topic
 from broker.spoke import ReceivedFile, Spoke
+from broker.spoke.files.failure import REBOOT_STATUS, CommandFailed
 from broker.spoke.files.limit_rate import read_limit_rate
 from broker.spoke.files.receiving import receiving
 
 __all__ = ["receive", "send"]
 
 log = logging.getLogger("broker.cli")
+
+POSTPONE_AFTER: Final = 60.0
+"""The default of ``--postpone-after``, in seconds."""
 
 Topic = Annotated[str, typer.Argument(metavar="TOPIC", help="The topic of the file.")]
 
@@ -49,12 +53,13 @@ def send(
     label: Annotated[
         str | None, typer.Option(metavar="TEXT", help="A name for this version, such as 2.4.1, which receipts show.")
     ] = None,
+    fail_fast: FailFast = False,
     *,
     common: ClientOptions,
 ) -> int:
     """Send a file to everybody who runs `broker receive` on a topic, now or later."""
     check_label(label)
-    wait = ReceiptWait.from_options(topic, receipts, max_offline)
+    wait = ReceiptWait.from_options(topic, receipts, max_offline, fail_fast=fail_fast)
 
     async def main() -> int:
         writer = LineWriter()
@@ -98,6 +103,24 @@ def receive(
             "Status 75 announces a reboot.",
         ),
     ] = None,
+    postpone_status: Annotated[
+        int | None,
+        typer.Option(
+            "--postpone-status",
+            metavar="N",
+            min=1,
+            max=255,
+            help="With --exec: the exit status that has COMMAND run again later, if the file is still the newest.",
+        ),
+    ] = None,
+    postpone_after: Annotated[
+        str | None,
+        typer.Option(
+            "--postpone-after",
+            metavar="DURATION",
+            help="With --postpone-status: the delay before COMMAND runs again. \\[default: 60s]",
+        ),
+    ] = None,
     limit_rate: Annotated[
         str | None,
         typer.Option(metavar="RATE", help="Use at most RATE bytes a second in each direction, such as 500kB or 4Mbit."),
@@ -109,6 +132,11 @@ def receive(
     """Replace PATH with the newest file of a topic, or wait for the first. A later run resumes an interrupted one."""
     if follow and timeout is not None:
         raise UsageError("--follow runs until it is stopped, so it takes no --timeout")
+    if exec is None and postpone_status is not None:
+        raise UsageError("--postpone-status needs a command: add --exec COMMAND")
+    if postpone_status == REBOOT_STATUS:
+        raise UsageError(f"--postpone-status {REBOOT_STATUS}: that status announces a reboot; choose another one")
+    statuses = ExitStatuses.parse(None, postpone_status, postpone_after, POSTPONE_AFTER)
     check_topic(topic)
     rate = read_limit_rate(limit_rate, "--limit-rate")
     address = http_address(http)
@@ -121,7 +149,12 @@ def receive(
 
     async def install(file: ReceivedFile) -> None:
         assert command is not None
-        await command.install(file._asdict(), variables | {"BROKER_FILE_SHA256": file.sha256})
+        try:
+            await command.install(file._asdict(), variables | {"BROKER_FILE_SHA256": file.sha256})
+        except CommandFailed as error:
+            if error.returncode == statuses.postpone:
+                raise Postpone(statuses.postpone_after, error.last_line) from None
+            raise
 
     async def main() -> int:
         connection = common.connect(ticket, "broker receive", insist=follow)
@@ -132,7 +165,10 @@ def receive(
     async def receive_files(spoke: Spoke) -> None:
         nonlocal status
         installer = install if command else None
-        async with receiving(spoke._runtime, topic, target, installer, rate, follows=follow) as receiver:
+        may_postpone = statuses.postpone is not None
+        async with receiving(
+            spoke._runtime, topic, target, installer, rate, follows=follow, may_postpone=may_postpone
+        ) as receiver:
             while True:
                 bar = ProgressBar.on_terminal("-", quiet=common.json or command is not None)
                 with bar.shown():

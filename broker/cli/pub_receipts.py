@@ -21,7 +21,7 @@ from broker.protocol.topics.patterns import check_topic
 from broker.receipts import receipt_to_json
 from broker.spoke import Receipts
 
-__all__ = ["MaxOffline", "ReceiptWait", "receipts"]
+__all__ = ["FailFast", "MaxOffline", "ReceiptWait", "receipts"]
 
 MaxOffline = Annotated[
     float | None,
@@ -30,6 +30,11 @@ MaxOffline = Annotated[
         help="With --receipts: ignore subscribers offline for S seconds or longer; 24 hours by default.",
     ),
 ]
+FailFast = Annotated[
+    bool, typer.Option("--fail-fast", help="End the wait, with status 1, as soon as a receiver of the file has failed.")
+]
+MAX_NAMED: Final = 5
+"""The most failed devices that the line of ``--fail-fast`` names. The table has all."""
 PARTIAL: Final = {
     "cluster": "not every hub of the cluster has listed its subscribers",
     "restarted": "the hub has just restarted without a complete list, so subscribers may still be reconnecting",
@@ -55,15 +60,18 @@ def receipts(
     max_offline: Annotated[
         float | None, duration_option(min=0.0, help="Ignore subscribers offline for S seconds or longer.")
     ] = None,
+    fail_fast: FailFast = False,
     *,
     common: ClientOptions,
 ) -> int:
     """Show who lacks a topic's newest file or event. Status 1 if any subscriber does, or if none has it."""
+    if fail_fast and not wait:
+        raise UsageError("--fail-fast needs --wait")
     check_topic(topic)
 
     async def main() -> int:
         async with common.connect(ticket, "broker receipts") as spoke:
-            found = await spoke.receipts(topic, timeout=wait, max_offline=max_offline)
+            found = await spoke.receipts(topic, timeout=wait, max_offline=max_offline, fail_fast=fail_fast)
         is_file = bool(found.newest and found.newest.sha256) or any(one.step for one in found.subscribers)
         if common.plain(writer := LineWriter()):
             received = [receipt_to_json(one, is_file=is_file) for one in found.received]
@@ -77,7 +85,7 @@ def receipts(
             label = f", label {one.label}" if one.label else ""
             deleted = " (deleted at the hub)" if one.is_deleted else ""
             await writer.text(f"{topic}: {what}, from {one.author[:10]}{sent}{label}{deleted}")
-            await _print_receipts(writer, found, plain=False, is_file=is_file)
+            await _print_receipts(writer, found, plain=False, is_file=is_file, fail_fast=fail_fast)
         return 0 if found.complete else 1
 
     return run(main())
@@ -91,14 +99,19 @@ class ReceiptWait:
     topic: str
     timeout: float
     max_offline: float | None
+    fail_fast: bool
 
     @classmethod
-    def from_options(cls, topic: str, receipts: float | None, max_offline: float | None) -> ReceiptWait | None:
+    def from_options(
+        cls, topic: str, receipts: float | None, max_offline: float | None, *, fail_fast: bool = False
+    ) -> ReceiptWait | None:
+        if receipts is None and fail_fast:
+            raise UsageError("--fail-fast needs --receipts")
         if receipts is None and max_offline is not None:
             raise UsageError("--max-offline needs --receipts")
         if math.isnan(receipts or 0) or math.isnan(max_offline or 0):
             raise UsageError("--receipts and --max-offline need a number of seconds, not nan")
-        return None if receipts is None else cls(topic, receipts, max_offline)
+        return None if receipts is None else cls(topic, receipts, max_offline, fail_fast)
 
     async def check(self, spoke: Spoke) -> None:
         """Check, before anything is published, that the hub supports and allows delivery receipts for the topic. Raise
@@ -110,14 +123,16 @@ class ReceiptWait:
         self, common: ClientOptions, spoke: Spoke, first: Published, last: Published, *, is_file: bool = False
     ) -> int:
         """Wait until the subscribers confirm these events, print their receipts, and return the exit status."""
-        receipts = await spoke.receipts(self.topic, first, last, timeout=self.timeout, max_offline=self.max_offline)
+        receipts = await spoke.receipts(
+            self.topic, first, last, timeout=self.timeout, max_offline=self.max_offline, fail_fast=self.fail_fast
+        )
         writer = LineWriter()
-        await _print_receipts(writer, receipts, plain=common.plain(writer), is_file=is_file)
+        await _print_receipts(writer, receipts, plain=common.plain(writer), is_file=is_file, fail_fast=self.fail_fast)
         return 0 if receipts.complete else 1
 
 
 async def _print_receipts(
-    writer: LineWriter, receipts: Receipts, *, plain: bool, is_file: bool, **fields: object
+    writer: LineWriter, receipts: Receipts, *, plain: bool, is_file: bool, fail_fast: bool = False, **fields: object
 ) -> None:
     """Print how many subscribers confirmed the published events, and which did not: as one JSON line if ``plain``, else
     as text and a table."""
@@ -147,7 +162,11 @@ async def _print_receipts(
         if is_file:
             columns = {**columns, "step": _format_step, "installed": _format_installed}
         await writer.table("Missing", columns, missing)
-    if errors := [row for row in missing if row.get("error") not in (None, *ADVICE.values())]:
+    explained = [row for row in missing if row.get("error") not in (None, *ADVICE.values())]
+    if reasons := Counter(row["error"] for row in explained if row["step"] == "postponed"):
+        rows = [{"devices": count, "reason": reason} for reason, count in reasons.most_common()]
+        await writer.table("Postponed", {"devices": "devices", "reason": "reason"}, rows)
+    if errors := [row for row in explained if row["step"] != "postponed"]:
         await writer.table("Errors", {"name": "name", "error": "error"}, errors)
     steps = {one.step for one in receipts.missing}
     if is_file and receipts.newest and receipts.newest.is_deleted:  # a new device could not get it either
@@ -155,8 +174,14 @@ async def _print_receipts(
     for step, advice in ADVICE.items():  # once, and not for each device of a fleet
         if step in steps:
             await writer.text(f"{step}: {advice}")
-    if any(one.step == "failed" and one.error is None for one in receipts.missing):
-        await writer.text("only administrators see why a device has failed: give an administrator's --key")
+    hidden = {one.step for one in receipts.missing if one.error is None}
+    if verbs := [step for step in ("failed", "postponed") if step in hidden]:
+        await writer.text(
+            f"only administrators see why a device has {' or '.join(verbs)}: give an administrator's --key"
+        )
+    if fail_fast and (failed := [one.name for one in receipts.missing if one.step == "failed"]):
+        more = f" and {len(failed) - MAX_NAMED:,} more" if len(failed) > MAX_NAMED else ""
+        await writer.text(f"the wait has ended at the failure of {', '.join(failed[:MAX_NAMED])}{more}")
 
 
 def _format_step(row: dict[str, Any]) -> str:

@@ -15,13 +15,13 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from datetime import datetime, timedelta
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal
 
 import typer
 from rich.text import Text
 
 from broker import Event, Verdict
-from broker.cli.execute import Command
+from broker.cli.execute import Command, ExitStatuses
 from broker.cli.options import (
     ClientOptions,
     TicketArgument,
@@ -32,7 +32,7 @@ from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.cli.scraping import device_command
 from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import ExecutionFailed, Postpone, Reject, Retry, UsageError
-from broker.protocol.groups.policy import MAX_DELAY, GroupPolicy
+from broker.protocol.groups.policy import GroupPolicy
 from broker.protocol.text import format_count
 from broker.protocol.topics.times import parse_start_time
 from broker.protocol.units import parse_duration
@@ -235,7 +235,7 @@ def sub(
         raise UsageError("--max-attempts, --backoff and --handler-timeout need a consumer group: add --group NAME")
     if exec is None and (reject_status or postpone_status):
         raise UsageError("--reject-status and --postpone-status need a command: add --exec COMMAND")
-    statuses = ExitStatuses.parse(reject_status, postpone_status, postpone_after)
+    statuses = ExitStatuses.parse(reject_status, postpone_status, postpone_after, POSTPONE_AFTER)
     command = None if exec is None else Command.from_command_line(str(group), exec, "--exec")
 
     async def main() -> int:
@@ -463,30 +463,6 @@ def _verdict_table(rows: list[dict[str, Any]]) -> Any:
         "verdict": "verdict",
     }
     return table("Verdicts", columns, rows)
-
-
-class ExitStatuses(NamedTuple):
-    """The exit statuses by which an ``--exec`` command rejects or postpones its event. Any other but 0 fails it."""
-
-    reject: int | None
-    postpone: int | None
-    postpone_after: float
-
-    @classmethod
-    def parse(cls, reject: int | None, postpone: int | None, after: str | None) -> ExitStatuses:
-        """Check ``--reject-status``, ``--postpone-status`` and ``--postpone-after``. Raise UsageError if invalid."""
-        if reject is not None and reject == postpone:
-            raise UsageError(f"--reject-status and --postpone-status must differ; both are {reject}")
-        if after is None:
-            return cls(reject, postpone, POSTPONE_AFTER)
-        if postpone is None:
-            raise UsageError("--postpone-after needs --postpone-status N")
-        try:
-            if not 0 <= (seconds := parse_duration(after)) <= MAX_DELAY:
-                raise ValueError("must be from 0 to a week")
-        except ValueError as error:
-            raise UsageError(f"--postpone-after {after[:60]}: {error}") from None
-        return cls(reject, postpone, seconds)
 
 
 def _parse_policy(max_attempts: str | None, backoff: str | None, timeout: str | None) -> dict[str, Any]:

@@ -853,6 +853,7 @@ class Spoke:
         *,
         timeout: float = 0.0,
         max_offline: float | None = None,
+        fail_fast: bool = False,
     ) -> Receipts:
         """Ask the hub which subscribers have received an event or a file.
 
@@ -866,6 +867,7 @@ class Spoke:
                 With 0 the current state is returned.
             max_offline: Leave out subscribers that have been offline for this many seconds or longer.
                 None is 24 hours with ``event``, and no limit without.
+            fail_fast: End the wait as soon as a receiver of this file has the step ``failed``.
         Returns:
             The state of each subscriber, also after the timeout. Check ``complete``.
         Raises:
@@ -875,14 +877,23 @@ class Spoke:
             ValueError: The event is a datagram, or ``last`` does not follow it.
         """
         if self._owner.is_foreign():
-            ask = partial(self.receipts, topic, event, last, timeout=timeout, max_offline=max_offline)
+            ask = partial(
+                self.receipts, topic, event, last, timeout=timeout, max_offline=max_offline, fail_fast=fail_fast
+            )
             return await self._owner.run(ask)
         self._check_open()
         for argument, value in (("event", event), ("last", last or event)) if (event, last) != (None, None) else ():
             if not hasattr(value, "seq"):
                 raise WrongTypeError(f"{argument} must be the Published that publish() returned; got {value!r:.80}")
         return await fetch_receipts(
-            self._calls, self._runtime.reporter, topic, event, last or event, timeout=timeout, max_offline=max_offline
+            self._calls,
+            self._runtime.reporter,
+            topic,
+            event,
+            last or event,
+            timeout=timeout,
+            max_offline=max_offline,
+            fail_fast=fail_fast,
         )
 
     @overload
@@ -1119,6 +1130,7 @@ class Spoke:
         *,
         progress: Progress | None = None,
         limit_rate: float | str | None = None,
+        may_postpone: bool = False,
     ) -> None:
         """Keep a path at the newest file of a topic, and install each, until this is cancelled or the spoke closes.
 
@@ -1126,10 +1138,13 @@ class Spoke:
             topic: Topic name.
             path: The file to create or replace. It is not replaced while ``install`` runs.
             install: Called with a `ReceivedFile` at the start and after each send, so it must be safe to repeat. The
-                receipt waits until it returns. An exception is logged, and withdraws the receipt. A ``def`` function
-                runs in a thread, and an ``async def`` function on the spoke's event loop.
+                receipt waits until it returns. An exception is logged, and withdraws the receipt. After `Postpone` it
+                is called again, if the file is still the newest. A ``def`` function runs in a thread, and an
+                ``async def`` function on the spoke's event loop.
             progress: Called on the spoke's event loop with the bytes that have arrived and the file's size.
             limit_rate: The most bytes a second in each direction, as a number or a text such as ``"500kB"``.
+            may_postpone: Never call ``install`` for a file that has a successor, even one that is still being sent.
+                Without this, that holds only from its first `Postpone` on.
         Raises:
             FileError: The path cannot be written or another receiver has it.
             UsageError: The topic or ``limit_rate`` is invalid, or the path is not a regular file.
@@ -1144,7 +1159,8 @@ class Spoke:
         if not (install is None or callable(install)):
             raise TypeError(f"install must be a function, not {install!r:.60}")
         rate = read_limit_rate(limit_rate)
-        await self._owner.run(partial(follow, self._runtime, topic, Path(path), install, progress, rate))
+        run = partial(follow, self._runtime, topic, Path(path), install, progress, rate, may_postpone=may_postpone)
+        await self._owner.run(run)
 
     # Use from threads.
 

@@ -39,7 +39,16 @@ REBOOT_SECONDS: Final = 600.0
 """Seconds after which a device has failed if it has not begun an announced reboot, or returned from a guessed one."""
 
 Step = Literal[
-    "waiting", "downloading", "installing", "rebooting", "installed", "failed", "copied", "kept", "unavailable"
+    "waiting",
+    "downloading",
+    "postponed",
+    "installing",
+    "rebooting",
+    "installed",
+    "failed",
+    "copied",
+    "kept",
+    "unavailable",
 ]
 STEPS: Final[tuple[Step, ...]] = get_args(Step)
 
@@ -119,7 +128,7 @@ class FileReceipt(_Statement):
     """The Unix time of its arrival, which the hub sets."""
     is_installing: bool = False
     step: Annotated[Step | None, LENIENT] = None
-    """None from a receiver of 0.5.0."""
+    """None from a receiver of 0.5.0, and for a step that this release does not know."""
     is_downloaded: Flag = False
     error: Annotated[Annotated[str, AfterValidator(error_line)] | None, LENIENT] = None
     installed: Annotated[Installed | None, LENIENT] = None

@@ -42,8 +42,9 @@ class FileDetails(NamedTuple):
     installed_at: float = 0.0
 
     @property
-    def needs_download(self) -> bool:
-        return self.step is not None and self.downloaded != 1
+    def needs_hub(self) -> bool:
+        """Whether the device can only go on while the hub has the file. A postponed installer waits for its word."""
+        return self.step == "postponed" or (self.step is not None and self.downloaded != 1)
 
     def to_row(self) -> dict[str, Any]:
         error = self.error or ADVICE.get(self.step)
@@ -78,8 +79,9 @@ class FileState:
         is_copied = self.copy is not None and self.copy.is_installed and self.copy.is_about(send)
         if is_copied and work.step in ("waiting", "downloading", None):
             work = FileDetails("copied", 1.0)
-        if is_deleted and work.needs_download:
-            work = work._replace(step="unavailable")
+        if is_deleted and work.needs_hub:
+            # The reason for postponing would hide the advice, and suggest that the installer runs again.
+            work = work._replace(step="unavailable", error=None if work.step == "postponed" else work.error)
         error = work.error if with_errors else None
         return FileDetails(work.step, work.downloaded, error, installed.version, installed.at)
 

@@ -202,6 +202,7 @@ class Blocking(ABC):
         *,
         timeout: float = 0.0,
         max_offline: float | None = None,
+        fail_fast: bool = False,
     ) -> Receipts:
         """Ask the hub which subscribers have received an event or a file.
 
@@ -211,6 +212,7 @@ class Blocking(ABC):
             last: A later event on the topic. A subscriber then needs all events from ``event`` to ``last``.
             timeout: Seconds to wait for subscribers, once there is a connection. With 0 the current state is returned.
             max_offline: Leave out subscribers that have been offline for this long, as for `Spoke.receipts`.
+            fail_fast: End the wait as soon as a receiver of this file has the step ``failed``.
         Returns:
             The state of each subscriber, also after the timeout. Check ``complete``.
         Raises:
@@ -219,7 +221,10 @@ class Blocking(ABC):
             Closed: The client or spoke is closed.
         """
         return self._run(
-            lambda spoke, _: spoke.receipts(topic, event, last, timeout=timeout, max_offline=max_offline), None
+            lambda spoke, _: spoke.receipts(
+                topic, event, last, timeout=timeout, max_offline=max_offline, fail_fast=fail_fast
+            ),
+            None,
         )
 
     @overload
@@ -483,6 +488,7 @@ class Blocking(ABC):
         *,
         progress: Progress | None = None,
         limit_rate: float | str | None = None,
+        may_postpone: bool = False,
     ) -> None:
         """Keep a path at the newest file of a topic, and install each, until the client or spoke closes.
 
@@ -494,6 +500,7 @@ class Blocking(ABC):
             install: Installs the file, as for `Spoke.follow_file`. It runs in another thread, and may use this client.
             progress: Called in the spoke's thread with the bytes that have arrived and the file's size.
             limit_rate: The most bytes a second in each direction, as a number or a text such as ``"500kB"``.
+            may_postpone: Declares that ``install`` may raise `Postpone`, as for `Spoke.follow_file`.
         Raises:
             BrokerError: The path or the topic cannot be used, as for `Spoke.follow_file`.
         """
@@ -502,7 +509,8 @@ class Blocking(ABC):
         with suppress(Refused):  # the spoke keeps trying
             self.wait_connected(math.inf)
         with suppress(Closed):  # the event loop may end before the receiver has finished its work on the disk
-            self._loop().block(partial(spoke.follow_file, topic, path, install, progress=progress, limit_rate=rate))
+            follow = partial(spoke.follow_file, topic, path, install)
+            self._loop().block(partial(follow, progress=progress, limit_rate=rate, may_postpone=may_postpone))
 
     def ack(self, event: Event, timeout: float | None = 30.0) -> None:
         """Acknowledge a consumer group's event and wait until the hub has stored that; the blocking `Event.ack`.

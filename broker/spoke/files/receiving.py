@@ -7,6 +7,17 @@ reach them. A goal whose pieces are on their way is finished first, or a slow de
 
 A fetcher (fetcher.py) brings the pieces: from an exchange or, where that is not possible or has failed, as events.
 
+An installer can postpone a file, and is then run again. Its operator relies on being able to withdraw that file
+meanwhile. So a receiver whose installer *may postpone* is stricter, and runs it only straight after an answer of the
+hub by which the goal is the newest file and beyond doubt:
+
+- It finishes no older goal first, and asks again after it has replaced the path, which can take minutes.
+- It waits while another file is being sent, which may be a rollback.
+- It does not trust a restored hub or one that has only an older file, even if the path has that very file.
+- It takes a file whose start the hub has deleted for withdrawn.
+
+Other receivers do without these rules, under which a stream of files might never be installed.
+
 A receiver *follows* a topic if it goes on to each later file, as with ``--follow``. `Follower` is something else: the
 side of an exchange that every receiver has, also for a single download.
 """
@@ -24,12 +35,12 @@ from pathlib import Path
 from subprocess import CalledProcessError
 from typing import Final
 
-from broker.errors import BrokerError, CallError, CallTimeout, FileError, UsageError
+from broker.errors import BrokerError, CallError, CallTimeout, FileError, Postpone, UsageError
 from broker.protocol.files import FileList, Transfer
 from broker.protocol.topics.positions import Origin
 from broker.runtime.tasks import in_background
 from broker.spoke.files.events import EventFetcher
-from broker.spoke.files.failure import CommandFailed, Failure
+from broker.spoke.files.failure import CommandFailed, Failure, Postponement
 from broker.spoke.files.fetcher import Context, ExchangeFetcher, Fetcher, Unavailable
 from broker.spoke.files.follower import Follower
 from broker.spoke.files.paced import PacedFetcher
@@ -50,6 +61,10 @@ RESTORED_INTERVAL: Final = 30.0
 """Seconds after which a hub is asked again whether an operator has accepted its loss of events."""
 HELD_INTERVAL: Final = 5.0
 """Seconds between a following receiver's attempts at a path that another program holds open."""
+QUICK_RETRY: Final = 1.0
+"""Seconds within which an installer that postpones again costs the hub no further query."""
+TIMER_SLACK: Final = 0.01
+"""Seconds that are added to the wait for a retry, because a timer may fire a little early."""
 MAX_PAST_GOALS: Final = 64
 LAST_QUERY_TIMEOUT: Final = 5.0
 """Seconds for which a failing receiver waits to learn from the hub which send it has failed to get."""
@@ -64,9 +79,10 @@ async def receiving(
     rate: float = math.inf,
     *,
     follows: bool = False,
+    may_postpone: bool = False,
 ) -> AsyncIterator[Receiver]:
     """Open a path for receiving a topic's files, with at most ``rate`` bytes a second in each direction."""
-    receiver = Receiver(runtime, topic, path, install, rate)
+    receiver = Receiver(runtime, topic, path, install, rate, may_postpone=may_postpone)
     try:
         await receiver.start(follows=follows)
         yield receiver
@@ -75,11 +91,18 @@ async def receiving(
 
 
 async def follow(
-    runtime: SpokeRuntime, topic: str, path: Path, install: Installer | None, progress: Progress | None, rate: float
+    runtime: SpokeRuntime,
+    topic: str,
+    path: Path,
+    install: Installer | None,
+    progress: Progress | None,
+    rate: float,
+    *,
+    may_postpone: bool,
 ) -> None:
     """Receive a topic's files until the spoke closes."""
     try:
-        async with receiving(runtime, topic, path, install, rate, follows=True) as receiver:
+        async with receiving(runtime, topic, path, install, rate, follows=True, may_postpone=may_postpone) as receiver:
             while True:
                 await receiver.receive(until_changed=True, timeout=None, progress=progress)
     except BrokerError:
@@ -90,11 +113,22 @@ async def follow(
 class Receiver:
     """Receives one topic's files at one path. Create it with `receiving`."""
 
-    def __init__(self, runtime: SpokeRuntime, topic: str, path: Path, install: Installer | None, rate: float) -> None:
+    def __init__(
+        self,
+        runtime: SpokeRuntime,
+        topic: str,
+        path: Path,
+        install: Installer | None,
+        rate: float,
+        *,
+        may_postpone: bool,
+    ) -> None:
         self._runtime = runtime
         self._topic = topic
         self._path = path
         self._installer = install
+        self._may_postpone = may_postpone and install is not None
+        """Whether the installer was declared as one that may postpone, or has done so."""
         self._target = Target(path)
         self._stalled = StalledPart(self._target)
         self._follower = Follower(runtime, topic, self._target, rate)
@@ -115,17 +149,23 @@ class Receiver:
         """The one of those two that is in use."""
         self._files: FileList | None = None
         """The hub's last answer."""
+        self._asked_at = 0.0
+        """A monotonic time before the hub gave that answer."""
         self._is_following = False
         self._goal: Transfer | None = None
         self._past_goals = deque[Origin](maxlen=MAX_PAST_GOALS)
         """The goals so far, with the latest last. A hub that names an earlier one has only an older file."""
         self._last_goal_at = 0.0
         self._attempted: Origin | None = None
-        """The transfer for which the installer has run last."""
+        """The transfer for which the installer has run last, unless it has postponed that or the path has changed."""
         self._failure: Failure | None = None
         """How that run has failed, if it has."""
+        self._postponed: dict[Origin, Postponement] = {}
+        """The transfer that the installer's last run has postponed, if it has."""
         self._replaced: ReceivedFile | None = None
         """The file with which the current call of `receive` has replaced the path."""
+        self._is_path_new = False
+        """Whether the path has been replaced since the installer has last run without postponing."""
         self._logged = ""
 
     @property
@@ -176,7 +216,9 @@ class Receiver:
             kept = "; what has arrived is kept for the next attempt" if self._target.parts else ""
             message = f"no file of {self._topic} was installed at {self._path} in {timeout:g} s{kept}"
             self._status.on_unavailable(message)
-            if self._installer and self._goal and self._attempted != _origin(self._goal):
+            if self._goal and self._status.is_postponed(self._goal):  # a later start may install it, as from cron
+                message += f"; the installer has postponed it: {self._status.receipt.error}"
+            elif self._goal and self._awaits_installer(self._goal):
                 self._status.on_failed(self._goal, message)
             raise CallTimeout(message) from None
 
@@ -201,6 +243,7 @@ class Receiver:
         # A transfer that ran beside the newest file will replace it. One that began later need not be waited for.
         awaited = set[str]()
         while True:
+            self._asked_at = self._now()
             files = self._files = await self._ask()
             if files.is_behind:
                 await self._wait_for_hub(files, progress)
@@ -218,8 +261,11 @@ class Receiver:
                 continue
             wanted = self._wanted(files)
             awaits_overlapping = bool(awaited & sending)
-            is_final = not (until_changed or self._lacking() or awaits_overlapping)
+            held = self._held()
+            is_final = not (until_changed or self._lacking() or awaits_overlapping or held)
             try:
+                if held and _is_cut(held) and not wanted:
+                    raise self._context.not_retained(files)
                 if not wanted:
                     self._check_stalled(files, set() if self._replaced else awaited)
                 if is_final and files.newest is not None:
@@ -233,10 +279,15 @@ class Receiver:
                 self._report_unavailable(error)
                 wanted = []
                 awaited.clear()
-            if not wanted and not until_changed:
+            if not (wanted or until_changed or held):
                 self._log_once(logging.INFO, f"{self._topic} has no file yet; waiting for one")
-            patience = RESTORED_INTERVAL if is_kept else None
-            await self._fetcher.wait(progress, expects_pieces=bool(wanted), patience=patience)
+            patience = RESTORED_INTERVAL if is_kept else self._until_retry(files)
+            # Nothing announces that a send has stalled, which ends the installer's wait for it.
+            expects_pieces = bool(wanted or (held and sending))
+            await self._fetcher.wait(progress, expects_pieces=expects_pieces, patience=patience)
+
+    def _now(self) -> float:
+        return self._runtime.link.clock.monotonic()
 
     async def _ask(self) -> FileList:
         """Choose the fetcher, and return the hub's files."""
@@ -298,7 +349,9 @@ class Receiver:
         """Return whether the device's file may be newer than the hub's, and log why."""
         newest = files.newest
         has_own_file = self._target.sha256 or self._attempted
-        if newest is None or not has_own_file or self._has(newest):
+        if newest is None or not has_own_file:
+            return False
+        if self._has(newest) and not (self._may_postpone and self._awaits_installer(newest)):
             return False
         if files.is_restored or self._last_goal_at < files.lost_at:
             self._past_goals.clear()  # an operator decides, or has decided
@@ -326,13 +379,15 @@ class Receiver:
             return False
         self._fetcher.coming.discard(goal.sha256)
         file = ReceivedFile(goal.size, goal.sha256, goal.author, not self._has(goal))
-        if file.changed and not await self._replace(file, progress):
-            return True
-        must_install = self._installer is not None and self._attempted != _origin(goal)
-        if must_install:
-            await self._install(goal, file)
-        self._status.on_finished(goal, self._failure)
-        return must_install or goal is not newest
+        if file.changed:
+            is_replaced = await self._replace(file, progress)
+            if self._may_postpone or not is_replaced:
+                return True
+        must_ask = goal is not newest
+        if self._awaits_installer(goal) and self._may_install(goal, files):
+            must_ask |= await self._install(goal, file._replace(changed=self._is_path_new))
+        self._report_outcome(goal)
+        return must_ask
 
     async def _drop_unlisted(self, files: FileList) -> None:
         """Give up the files that are neither the goal, the newest nor being sent."""
@@ -348,7 +403,7 @@ class Receiver:
     def _choose_goal(self, newest: Transfer) -> Transfer:
         """Make the newest file the goal, unless it is incomplete and the present goal is on its way."""
         goal = self._goal
-        if goal is None or self._has(goal) or self._is_whole(newest) or not self._is_coming(goal):
+        if goal is None or self._may_postpone or self._has(goal) or self._is_whole(newest) or not self._is_coming(goal):
             self._goal = goal = newest
         if _origin(goal) not in self._past_goals:
             self._past_goals.append(_origin(goal))
@@ -365,30 +420,79 @@ class Receiver:
             self._follower.use_events()
             return False
         self._replaced = file
+        self._is_path_new = True
+        self._attempted = None
         self._follower.prefers_events = False
         self._fetcher.on_replaced(progress)
         return True
 
-    async def _install(self, goal: Transfer, file: ReceivedFile) -> None:
-        """Run the installer. Meanwhile the next file goes into its part."""
-        self._status.on_installing(goal, is_repeat=not (file.changed or self._attempted))
-        async with in_background(self._call_installer(file)) as installing:
-            await self._fetcher.fetch_during(installing, self._wanted_during_install)
-            self._failure = installing.result()
-        self._attempted = _origin(goal)
+    def _awaits_installer(self, transfer: Transfer) -> bool:
+        return self._installer is not None and self._attempted != _origin(transfer)
 
-    async def _call_installer(self, file: ReceivedFile) -> Failure | None:
+    def _held(self) -> Transfer | None:
+        """Return the goal if the path has it, and its installer has yet to run or to run again."""
+        goal = self._goal
+        return goal if goal and self._has(goal) and self._awaits_installer(goal) else None
+
+    def _may_install(self, goal: Transfer, files: FileList) -> bool:
+        """Return whether the hub's answer lets the installer run now."""
+        if self._may_postpone and _is_in_doubt(goal, files):
+            return False
+        postponement = self._postponed.get(_origin(goal))
+        return postponement is None or postponement.retry_at <= self._asked_at
+
+    def _until_retry(self, files: FileList) -> float | None:
+        """Return the seconds until the hub must be asked for a postponed installer, if that waits only for its time."""
+        held = self._held()
+        if held is None or _is_in_doubt(held, files) or (postponement := self._postponed.get(_origin(held))) is None:
+            return None
+        return max(postponement.retry_at - self._now(), 0.0) + TIMER_SLACK
+
+    async def _install(self, goal: Transfer, file: ReceivedFile) -> bool:
+        """Run the installer. Meanwhile the next file goes into its part. Return whether the hub must be asked again."""
+        if last := self._postponed.get(_origin(goal)):
+            self._status.on_retrying(goal, last)
+        else:
+            self._status.on_installing(goal, is_repeat=not (file.changed or self._attempted or self._postponed))
+        async with in_background(self._call_installer(file)) as installing:
+            if last:  # the fetcher keeps any news for its next `wait`
+                await asyncio.wait([installing], timeout=QUICK_RETRY)
+            if is_slow := not installing.done():
+                await self._fetcher.fetch_during(installing, self._wanted_during_install)
+            outcome = installing.result()
+        if isinstance(outcome, Postponement):
+            self._may_postpone = True
+            self._postponed = {_origin(goal): outcome}
+            self._attempted = self._failure = None
+            return is_slow
+        self._postponed = {}
+        self._attempted = _origin(goal)
+        self._failure = outcome
+        self._is_path_new = False
+        return True
+
+    async def _call_installer(self, file: ReceivedFile) -> Failure | Postponement | None:
         assert self._installer is not None
+        began_at = self._now()
         try:
             if inspect.isawaitable(result := await asyncio.to_thread(self._installer, file)):
                 await result
+        except Postpone as error:
+            return Postponement.of(error, began_at, self._now(), self._runtime.link.rng)
         except (Exception, SystemExit) as error:
-            failure = Failure.of(error, self._runtime.link.clock.monotonic(), is_following=self._is_following)
+            failure = Failure.of(error, self._now(), is_following=self._is_following)
             self._log_failure(error, failure)
             return failure
         return None
 
     # Reporting.
+
+    def _report_outcome(self, goal: Transfer) -> None:
+        """Report that the path has the goal, unless its installer has yet to run for the first time."""
+        if not self._awaits_installer(goal):
+            self._status.on_finished(goal, self._failure)
+        elif (postponement := self._postponed.get(_origin(goal))) and self._status.on_postponed(goal, postponement.why):
+            log.info("%s is not installed yet: %s", self._path, self._status.receipt.error)
 
     def _subscribed(self) -> AbstractContextManager[None]:
         return self._fetcher.subscribed()
@@ -439,3 +543,13 @@ class Receiver:
 
 def _origin(transfer: Transfer) -> Origin:
     return Origin(transfer.author, transfer.epoch, transfer.first)
+
+
+def _is_cut(transfer: Transfer) -> bool:
+    """Return whether the hub has deleted the start of a file."""
+    return transfer.first < transfer.oldest
+
+
+def _is_in_doubt(newest: Transfer, files: FileList) -> bool:
+    """Return whether the newest file may have been withdrawn, or may be about to be replaced."""
+    return _is_cut(newest) or bool(files.with_state("sending"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -12,7 +13,7 @@ from weakref import WeakValueDictionary
 from broker.protocol.files import FileVersion, Transfer
 from broker.protocol.reports.files import FILE_PROGRESS, FileProgress, FileReceipt, Installed, Step, error_line
 from broker.runtime.clock import Alarm
-from broker.spoke.files.failure import Failure
+from broker.spoke.files.failure import Failure, Postponement
 from broker.spoke.files.target import Target
 from broker.spoke.runtime import SpokeRuntime
 
@@ -24,6 +25,11 @@ PROGRESS_PERCENT: Final = 5
 """The gain that is reported at the next look."""
 SLOW_PROGRESS_INTERVAL: Final = 30.0
 """Seconds after which a gain of one percent is enough."""
+REASON_INTERVAL: Final = 600.0
+"""The least seconds between two changes of the reason for postponing one file. A reason may hold the time of day."""
+MIN_QUIET_RETRY: Final = 5.0
+MAX_QUIET_RETRY: Final = 60.0
+"""With `MIN_QUIET_RETRY`, the bounds of the seconds for which a postponed installer runs again without a report."""
 
 _groups = WeakValueDictionary[tuple[SpokeRuntime, str, bool], set["StatusReporter"]]()
 """A spoke's open receivers of a topic, with an installer or without. They share the spoke's one receipt."""
@@ -60,6 +66,10 @@ class StatusReporter:
         self._alarm = Alarm(self._clock, self._on_due)
         self._undecided: tuple[Transfer, Failure] | None = None
         """An installer's failure that may yet turn out to be a reboot."""
+        self._retry: Transfer | None = None
+        """The file for which a postponed installer runs again, until that is reported."""
+        self._retry_alarm = Alarm(self._clock, self._on_long_retry)
+        self._reason_changed_at = -math.inf
         self._download: Transfer | None = None
         self._progress: FileProgress | None = None
         self._progress_at = 0.0
@@ -74,7 +84,8 @@ class StatusReporter:
                 self._report(transfer, "rebooting", failure.text, is_downloaded=True, is_guess=True)
         finally:
             self._alarm.cancel()
-            del self._alarm  # it refers back to this object
+            self._retry_alarm.cancel()
+            del self._alarm, self._retry_alarm  # they refer back to this object
             self._group.discard(self)
         for other in self._group:
             if other._is_held_back and not self._runtime.is_ending:
@@ -102,6 +113,39 @@ class StatusReporter:
             self._report_progress(transfer, 100, is_installing=True)
         else:
             self._report(transfer, "installing", is_downloaded=True)
+
+    def on_retrying(self, transfer: Transfer, last: Postponement) -> None:
+        """Report that a postponed installer runs again, but only once it takes much longer than it took to postpone.
+
+        Most such runs postpone again, and the hub saves each receipt.
+        """
+        self._retry = transfer
+        quiet = min(max(2 * last.seconds, MIN_QUIET_RETRY), MAX_QUIET_RETRY)
+        self._retry_alarm.set(self._clock.monotonic() + quiet)
+
+    def _on_long_retry(self) -> None:
+        if self._retry is not None:
+            self._report(self._retry, "installing", is_downloaded=True)
+
+    def on_postponed(self, transfer: Transfer, why: str) -> bool:
+        """Report that the installer has postponed a file. Return whether that has changed the receipt."""
+        self._end_retry()
+        now = self._clock.monotonic()
+        if not self.is_postponed(transfer):
+            self._reason_changed_at = -math.inf
+        elif error_line(why) == self.receipt.error or now - self._reason_changed_at < REASON_INTERVAL:
+            return False
+        else:
+            self._reason_changed_at = now
+        self._report(transfer, "postponed", why, is_downloaded=True)
+        return True
+
+    def is_postponed(self, transfer: Transfer) -> bool:
+        return self.receipt.step == "postponed" and self.receipt.send == transfer.send
+
+    def _end_retry(self) -> None:
+        self._retry = None
+        self._retry_alarm.cancel()
 
     def on_finished(self, transfer: Transfer, failure: Failure | None) -> None:
         """Report that the path has a file, and how any installer has ended."""
@@ -150,6 +194,7 @@ class StatusReporter:
             installed=Installed(transfer.version, transfer.send) if step == "installed" else self._installed(),
         )
         self._undecided = None
+        self._end_retry()
         if self.receipt != before:
             self._download = self._progress = None
             self.send()

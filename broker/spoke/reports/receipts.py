@@ -24,6 +24,7 @@ async def fetch_receipts(
     *,
     timeout: float,
     max_offline: float | None,
+    fail_fast: bool,
 ) -> Receipts:
     """Poll the receipts of the events ``first`` to ``last`` or, without those, of the topic's newest file or event."""
     if not timeout >= 0:
@@ -43,4 +44,4 @@ async def fetch_receipts(
             raise OperationNotFound(f"this hub does not support receipts ({RECEIPTS}): upgrade the hub")
         return await calls.call(RECEIPTS, input, timeout=QUERY_TIMEOUT, parent=None)
 
-    return await poll_receipts(ask, query, timeout)
+    return await poll_receipts(ask, query, timeout, fail_fast=fail_fast)
