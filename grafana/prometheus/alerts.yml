@@ -347,6 +347,13 @@ groups:
         annotations:
           summary: "the newest event of topic {{ $labels.topic }} has not reached {{ printf \"%.0f\" $value }} subscriber{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }}"
           runbook: docs/runbook.md#broadcastincomplete
+      - alert: InstallPostponed
+        expr: |-
+          (broker_coverage_postponed_seconds{broker_scrape=""} / 86400) > 3
+        labels: {severity: warn, product: broker}
+        annotations:
+          summary: "a device at hub {{ $labels.instance }} still postpones the file of topic {{ $labels.topic }} after {{ printf \"%.0f\" $value }} day{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }}"
+          runbook: docs/runbook.md#installpostponed
       - alert: VerdictPending
         expr: |-
           sum without (verdict) (broker_observer_sequences{broker_scrape="",verdict="pending"}) > 0

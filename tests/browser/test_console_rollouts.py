@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 from playwright.async_api import expect
 
-from broker import connect, keys
+from broker import Postpone, connect, keys
 from broker.admin import Admin
 from broker.hub.console.watch import MAX_ROWS
 from broker.protocol.codec import encode
@@ -47,6 +47,10 @@ def fail():
     raise OSError(f"secret {HTML} {'w' * 200}")
 
 
+def postpone():
+    raise Postpone(600, why=f"not before {HTML}")
+
+
 async def send(hub, folder, content, label, topic=TOPIC):
     (folder / "release").write_text(content)
     async with spokes(hub.ticket, "office") as (office,):
@@ -64,12 +68,13 @@ async def test_each_device_of_a_cluster_has_its_step_version_and_error(page, bro
         kiosk(east, tmp_path, "lima"),
         kiosk(west, tmp_path, "oslo", fail),
         kiosk(east, tmp_path, "pune", lambda: sys.exit(75)),
+        kiosk(west, tmp_path, "baku", postpone),
     ):
         await go(page, "rollouts")
         await shows(page, "No file has been sent")
         async with kiosk(west, tmp_path, "rome"):
             first = await send(east, tmp_path, "1", "1.0")
-            await shows(page, "firmware: 4 of 4 have it")
+            await shows(page, "firmware: 5 of 5 have it")
         second = await send(east, tmp_path, "2", HTML)
         old = re.escape(f"1.0 ({first.sha256[:10]})") + TIME
         new = re.escape(f"{HTML} ({second.sha256[:10]})") + TIME
@@ -78,10 +83,11 @@ async def test_each_device_of_a_cluster_has_its_step_version_and_error(page, bro
             "Devices",
             f"oslo.*behindfailed100 %{old}OSError: secret {re.escape(HTML)} w+",
             f"rome.*offlinewaiting.*{old}",
+            f"baku.*behindpostponed100 %{old}not before {re.escape(HTML)}",
             f"pune.*behindrebooting100 %{old}",
             f"lima.*receivedinstalled100 %{new}",
         )
-        await lists(page, "Versions", f"{new}1", f"{old}3")
+        await lists(page, "Versions", f"{new}1", f"{old}4")
         await shows(page, f"Newest file: {HTML}")
         await page.set_viewport_size({"width": 340, "height": 800})
         assert await page.locator("i, img[src=x]").count() == 0
@@ -96,10 +102,12 @@ async def test_each_device_of_a_cluster_has_its_step_version_and_error(page, bro
             await shows(guest, "have it, 1 failed")
             await rows(guest, "Missing devices").get_by_role("link", name="failed").click()
             await expect(rows(guest, "Devices").first).to_contain_text("Only administrators see the error")
+            await shows(guest, "Only administrators see the reason")
             assert "OSError" not in str(frames)
+            assert "not before" not in str(frames)
 
         await send(east, tmp_path, "3", None)
-        await shows(page, "firmware: 3 of 4 have it")
+        await shows(page, "firmware: 4 of 5 have it")
         assert "OSError" not in await page.content()  # nor in a tooltip
 
         for hub, name in (east, "east"), (west, "west"):

@@ -103,3 +103,49 @@ async def test_an_installer_has_not_ended_before_its_background_job(tmp_path, mo
     script = "(while kill -0 $$; do sleep 0.05; done; sleep 0.2; touch finished) &"
     await execute.Command("model", ("sh", "-c", script)).install({}, {})
     assert (tmp_path / "finished").exists()
+
+
+def test_a_command_postpones_until_its_window_and_a_failure_ends_the_wait(hub, start, tmp_path):
+    def receive(script, *flags):
+        return "receive", hub.ticket, "model", "copy", "--key", "key", "--spoke-name", "lima", "--exec", script, *flags
+
+    script = "sh -c 'test -e night || { echo looking >&2; echo not before 2:00 >&2; exit 9; }'"
+    postponing = receive(script, "--postpone-status", 9)
+    cli("key", "new", tmp_path / "key")
+    cli("send", hub.ticket, "model", __file__)
+    done = cli(*postponing, "--timeout", 2, cwd=tmp_path)
+    assert (done.returncode, "has postponed it: not before 2:00" in " ".join(done.stderr.split())) == (3, True)
+    (receipt,) = rows(cli("receipts", hub.ticket, "model").stdout)[0]["missing"]
+    assert receipt["step"] == "postponed"
+
+    waiting = start(*postponing, "--postpone-after", 0, cwd=tmp_path)
+    eventually(lambda: "2:00" in waiting.errors)
+    (tmp_path / "night").touch()
+    assert waiting.end() == 0
+
+    (tmp_path / "night").unlink()
+    assert cli(*receive(script), cwd=tmp_path).returncode == 1  # without the option, that status is a failure
+    status, shown = on_terminal("receipts", hub.ticket, "model", "--wait", 1_000, "--fail-fast", env=environment())
+    assert (status, "ended at the failure of lima" in shown) == (1, True)
+    sending = start("send", hub.ticket, "model", __file__, "--receipts", 1_000, "--fail-fast")
+    sending.row()
+    cli(*receive("false"), cwd=tmp_path)
+    assert [(one["name"], one["step"]) for one in sending.row()["missing"]] == [("lima", "failed")]
+    assert sending.end() == 1
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("receive T model copy --postpone-status 9", "needs a command"),
+        ("receive T model copy --exec true --postpone-status 0", "from 1 to 255"),
+        ("receive T model copy --exec true --postpone-status 75", "announces a reboot"),
+        ("receive T model copy --exec true --postpone-after 5", "needs --postpone-status"),
+        ("receive T model copy --exec true --postpone-status 9 --postpone-after 8d", "from 0 to a week"),
+        ("send T model FILE --fail-fast", "needs --receipts"),
+        ("receipts T model --fail-fast", "needs --wait"),
+    ],
+)
+def test_options_that_cannot_work_are_refused(line, error):
+    done = cli(*(__file__ if word == "FILE" else word for word in line.split()))
+    assert (done.returncode, error in done.stderr) == (2, True), done.stderr

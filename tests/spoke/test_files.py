@@ -6,7 +6,6 @@ import hashlib
 import os
 import shutil
 from base64 import b64encode
-from contextlib import asynccontextmanager
 from pathlib import Path
 from unittest.mock import Mock, patch
 
@@ -16,75 +15,10 @@ from broker import Client, Spoke, connect
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, CallTimeout, FileError, UsageError, ValidationFailed
 from broker.protocol import files
-from broker.spoke.files import fetcher, follower
+from broker.spoke.files import fetcher
 from broker.testing import in_memory
-from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, not_reading, spokes, until
-from tests.spoke.files_rig import content
-
-TOPIC = "fleet.firmware"
-OLD = b"the old file"
-STEP = 1_000
-
-
-def pieces(data):
-    """Return the payloads of a file as docs/reference/protocol.md describes them."""
-    file = {"sha256": hashlib.sha256(data).hexdigest(), "size": len(data), "step": STEP}
-    return [file | {"offset": at, "data": b64encode(data[at : at + STEP]).decode()} for at in range(0, len(data), STEP)]
-
-
-async def publish(spoke, details):
-    for detail in details:
-        await spoke.publish(TOPIC, detail)
-    await spoke.flush()
-
-
-class Rig:
-    def __init__(self, hub, directory, sender, other, device):
-        self.hub, self.directory, self.sender, self.other, self.device = hub, directory, sender, other, device
-        (directory / "device").mkdir(exist_ok=True)
-        self.path = directory / "device" / "firmware"
-        self.path.write_bytes(OLD)
-        self.progress = []
-
-    async def send(self, data, spoke=None, **options):
-        source = self.directory / hashlib.sha256(data).hexdigest()
-        source.write_bytes(data)
-        return await (spoke or self.sender).send_file(TOPIC, source, **options)
-
-    def receive(self, **options):
-        options = {"timeout": TIMEOUT, "progress": lambda done, _: self.progress.append(done)} | options
-        return asyncio.create_task(self.device.receive_file(TOPIC, self.path, **options))
-
-    async def start_receiving(self, **options):
-        """Start a receiver, and wait until it has asked the hub."""
-        before = MetricValues(self.hub)("calls_total")
-        task = self.receive(**options)
-        await until(lambda: MetricValues(self.hub)("calls_total") > before or task.done())
-        return task
-
-    async def until_received(self, size):
-        await until(lambda: size in self.progress)
-
-    async def until_begun(self, data):
-        """Wait until the receiver has a part of a file. Until then, it would skip that file for one being sent."""
-        await until((self.path.with_name(".firmware.parts") / hashlib.sha256(data).hexdigest()).exists)
-
-    def part_bytes(self):
-        return sum(one.stat().st_size for one in self.leftovers() if one.is_file())
-
-    def leftovers(self):
-        return [one for one in self.path.parent.rglob("*") if one != self.path]
-
-
-@asynccontextmanager
-async def a_rig(directory, **config):
-    async with a_hub(**config) as hub, spokes(hub.ticket, "sender", "other", "device") as connected:
-        yield Rig(hub, directory, *connected)
-
-
-def use_events(monkeypatch):
-    """Have receivers take the hub for one without exchanges."""
-    monkeypatch.setattr(follower, "EXCHANGE", "absent")
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, not_reading, until
+from tests.spoke.files_rig import OLD, STEP, TOPIC, Rig, a_rig, content, pieces, publish, use_events
 
 
 @pytest.fixture(params=["stored", "not stored", "by events"])

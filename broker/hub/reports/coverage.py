@@ -113,13 +113,16 @@ class Coverage(Component, Collector):
         topics = self.topics()
         listings = self._table.listings
         heard = self._table.heard
+        postponed = set[str]().union(*map(self._table.waiting_by_choice, topics))
 
         def newest(by_topic: dict[str, dict[str, float]], state: str = "") -> Iterator[list[Named]]:
             merged = dict[str, float]()
             for times in by_topic.values():
                 merged |= times
             # A new event does not make a device that died long ago a new failure.
-            ranks = ((min(since, heard[one]), one) for one, since in reversed(merged.items()) if one in heard)
+            # A fleet that waits for its window must not displace the few devices that have a fault.
+            known = ((one, since) for one, since in reversed(merged.items()) if one in heard)
+            ranks = ((0.0 if one in postponed else min(since, heard[one]), one) for one, since in known)
             for _, one in nlargest(MAX_NAMED, ranks):  # which is fastest if the newest come first
                 name = listings[one][-1].name
                 found = sorted((times[one], topic) for topic, times in by_topic.items() if one in times)
@@ -191,7 +194,7 @@ class Coverage(Component, Collector):
         for topic, broadcast in table.topics.items():
             held_back = state.held_back if (state := self._topics.by_name.get(topic)) else ()
             waiting = (sessions[peer].node_id for peer in held_back if peer in sessions)
-            advancing = chain(table.confirmed.get(topic, ()), waiting)
+            advancing = chain(table.confirmed.get(topic, ()), waiting, table.waiting_by_choice(topic))
             broadcast.note_progress(advancing, self._clock.time(), partial(table.patience, topic))
         table.confirmed = {}
         table.unconfirmed = {}
@@ -242,8 +245,8 @@ class Coverage(Component, Collector):
         yield GaugeTable(
             "broker_coverage_states",
             "Subscribers of a broadcast topic that are gone (not missing, but lost or in a crash loop), stalled "
-            f"(behind, not installing, no progress for {STALL_SECONDS:g} s) or shut_down (closed normally, and have a "
-            "key).",
+            f"(behind, not installing or postponed, no progress for {STALL_SECONDS:g} s) or shut_down (closed "
+            "normally, and have a key).",
             ("topic", "state"),
             [((topic, state), count) for topic, one in topics.items() for state, count in one.states.items()],
         )
@@ -258,6 +261,12 @@ class Coverage(Component, Collector):
             "The longest time for which a subscriber of a broadcast topic has been behind, offline or missed, or 0.",
             ("topic",),
             lambda: [((topic,), int(now - min([now, *one.missing.values()]))) for topic, one in topics.items()],
+        )
+        yield GaugeTable(
+            "broker_coverage_postponed_seconds",
+            "The longest time for which a connected receiver with the step postponed has lacked a file, or 0.",
+            ("topic",),
+            lambda: [((topic,), _longest_postponement(one, now)) for topic, one in topics.items() if one.file],
         )
         named = cache(self.named)
 
@@ -304,6 +313,11 @@ class Coverage(Component, Collector):
 
 def _durations(subscribers: list[Named], now: float) -> Rows:
     return [(one[:4], int(max(now - one.since, 0))) for one in subscribers]
+
+
+def _longest_postponement(broadcast: Broadcast, now: float) -> int:
+    """Return seconds that a further send does not reset, so that daily releases hide no device that never installs."""
+    return int(now - min([now, *(broadcast.missing[one] for one in broadcast.postponed)]))
 
 
 def _expiry(state: TopicState | None, broadcast: Broadcast) -> float:

@@ -387,6 +387,8 @@ _PROCESS_RULES: Final = (
 
 # The alerts about events and calls.
 
+MAX_POSTPONED_DAYS: Final = 3
+"""Enough for a release on Friday to wait for the early hours of Monday."""
 MAX_FAILURES = 5
 """The failed or slow calls, or failed handlers, that never raise an alert, so that a mistyped command is ignored."""
 FAILURE_WINDOW = 600
@@ -457,7 +459,7 @@ _TRAFFIC_RULES: Final = (
         runbook=f"""
             More than {fleet.MAX_FAILED_SHARE:.0%} of the [fleet](uses/alerts.md#alerts-for-a-fleet), and more than
             {fleet.MAX_FAILED} devices, have lost their connection or lack a topic's newest event. Devices that have
-            shut down cleanly or are catching up do not count.
+            shut down cleanly or are catching up do not count, nor do connected ones that have postponed a file.
 
             The Overview dashboard and the console's Now page name the devices, newest failure first. In Prometheus,
             query `broker_coverage_absent_subscriber_seconds` for those that are `gone`, and
@@ -497,6 +499,20 @@ _TRAFFIC_RULES: Final = (
             PeerHubUnreachable. If the devices of a topic are often off, silence this alert for that `topic`, and rely
             on FleetOutage.
             """,
+    ),
+    Rule(
+        name="InstallPostponed",
+        condition=Metric("broker_coverage_postponed_seconds") / 86_400 > MAX_POSTPONED_DAYS,
+        summary="a device at {hub} still postpones the file of topic {topic} after {value:day}",
+        runbook=f"""
+            A connected device has lacked the file of a topic for more than {MAX_POSTPONED_DAYS} days, and its installer
+            [postpones](uses/files.md#install-later) it. Until then, such a device raises no alert.
+
+            `broker receipts TICKET TOPIC --key DATA/admin.key` and the console's Rollouts page list these devices and
+            their reasons. Check that the device is switched on during its maintenance window, and that its clock is
+            right. If your windows are further apart, silence this alert for that `topic`.
+            """,
+        console=Console("Its installer keeps postponing the file. The Rollouts page has its reason.", "rollouts"),
     ),
     Rule(
         name="VerdictPending",

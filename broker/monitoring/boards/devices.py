@@ -145,7 +145,7 @@ ROLLOUTS: Final = [
         labels={"topic": "Topic"},
         sort_by="Failed",
         text="The receivers of each topic's newest file, scraped or not. An offline one keeps its last step. The web"
-        " console and `broker receipts` have each device's version and error.",
+        " console and `broker receipts` have each device's version, and its error or reason for postponing.",
         empty=NO_FILE,
     ),
     Panel(

@@ -57,6 +57,7 @@ def _of_hub(expression: str) -> str:
 
 
 MISSING: Final = _covered("behind|offline|missed")
+POSTPONED: Final = 'sum by (topic) (broker_coverage_steps{topic=~"$topic",step="postponed"})'
 NAMED: Final = f"max by (topic, spoke, node_id, status) (broker_coverage_missing_subscriber_seconds{TOPIC})"
 GONE: Final = _absent("gone", "topic, spoke, node_id, status")
 HOLDERS_DOWN: Final = (
@@ -72,6 +73,7 @@ BROADCASTS: Final = [
         column("Missing", f"{MISSING} > 0 or ({MISSING} unless {HOLDERS_DOWN})", warn=1),
         column("For", f"max by (topic) (broker_coverage_missing_seconds{TOPIC})", "s"),
         column("Not named", f"{MISSING} - count by (topic) ({NAMED}) or {MISSING}"),
+        column("Postponed", f"{POSTPONED} or 0 * {MISSING}"),
         column("Gone", _in_state("gone"), warn=1),
         column("Shut down", _in_state("shut_down")),
         column("Late or unreported", _covered("late|unreported")),
@@ -81,6 +83,7 @@ BROADCASTS: Final = [
         labels={"topic": "Topic"},
         sort_by="Missing",
         text="Missing: behind, offline or missed. Not named: missing, and left out of the list of missing subscribers."
+        " Postponed: missing, because their installer waits for a better time."
         " Gone: not missing, but lost without a clean shutdown. Hubs down: their subscribers may be left out.",
         empty=NO_BROADCAST,
     ),

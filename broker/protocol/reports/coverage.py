@@ -8,7 +8,8 @@ is the newest file. Four terms describe a subscriber:
 - Its *status* is the result, as in its receipt for the target: ``received``, ``behind`` and so on.
 - A `Standing` is the saved form of a status, with the history that the next judgement needs.
 - A *state* adds what a status does not tell. A subscriber is *gone* if it is not missing but has lost its connection,
-  *stalled* if it is behind and receives nothing, and *shut down* if it has closed normally and so has no status.
+  *stalled* if it is behind and neither receives anything nor has postponed a file, and *shut down* if it has closed
+  normally and so has no status.
 
 One that keeps losing its connection, as in a crash loop, is *flapping*. It stays gone during its returns, because it
 would otherwise look healthy at most scrapes.
@@ -140,6 +141,13 @@ class Broadcast:
     def file(self) -> FileVersion | None:
         """The version of the target, if that is a file."""
         return self.target.events.version if self.target else None
+
+    @property
+    def postponed(self) -> list[str]:
+        """The connected members whose installer has postponed the target."""
+        if not self.step_counts["postponed"]:
+            return []
+        return [one for one, step in self.steps.items() if step == "postponed" and self.statuses[one] == "behind"]
 
     def set_step(self, node_id: str, step: str | None) -> None:
         """Count a receiver by its step or, with None, stop counting it."""
@@ -275,8 +283,12 @@ class CoverageTable:
 
     def patience(self, topic: str, node_id: str) -> float:
         """Return the seconds without progress after which a subscriber is stalled."""
-        file = self._positions.file(node_id, topic)
+        file = self._positions.file_state(node_id, topic)
         return INSTALL_SECONDS if file and file.is_installing and node_id not in self._flapping else STALL_SECONDS
+
+    def waiting_by_choice(self, topic: str) -> set[str]:
+        """Return the subscribers that do not stall, because they have postponed a file. A crash loop is no choice."""
+        return set(self.topics[topic].postponed) - self._flapping
 
     def set_listings(self, node_id: str, listings: list[Listing]) -> None:
         """Replace what a subscriber is counted for."""

@@ -60,6 +60,16 @@ class FileState:
     copy: FileReceipt | None = None
     """A later receipt that does not count, because its path has no installer."""
 
+    @property
+    def is_installing(self) -> bool:
+        """Whether the installer runs. A run at a receiver's start is only progress, even if it ends a postponement."""
+        if self.receipt.step == "postponed":
+            return self.progress is not None and self.progress.is_installing
+        return self.receipt.is_installing
+
+    def has_postponed(self, send: Send) -> bool:
+        return self.receipt.step == "postponed" and self.receipt.send == send and not self.is_installing
+
     def describe(
         self,
         send: Send,

@@ -68,7 +68,7 @@ class StatusReporter:
         """An installer's failure that may yet turn out to be a reboot."""
         self._retry: Transfer | None = None
         """The file for which a postponed installer runs again, until that is reported."""
-        self._retry_alarm = Alarm(self._clock, self._on_long_retry)
+        self._retry_alarm = Alarm(self._clock, self._report_retry)
         self._reason_changed_at = -math.inf
         self._download: Transfer | None = None
         self._progress: FileProgress | None = None
@@ -82,6 +82,7 @@ class StatusReporter:
             if self._undecided is not None and self.receipt.step != "rebooting":
                 transfer, failure = self._undecided
                 self._report(transfer, "rebooting", failure.text, is_downloaded=True, is_guess=True)
+            self._report_retry()  # it may have begun a reboot, and no alert would miss a postponed device
         finally:
             self._alarm.cancel()
             self._retry_alarm.cancel()
@@ -123,7 +124,7 @@ class StatusReporter:
         quiet = min(max(2 * last.seconds, MIN_QUIET_RETRY), MAX_QUIET_RETRY)
         self._retry_alarm.set(self._clock.monotonic() + quiet)
 
-    def _on_long_retry(self) -> None:
+    def _report_retry(self) -> None:
         if self._retry is not None:
             self._report(self._retry, "installing", is_downloaded=True)
 

@@ -6,7 +6,6 @@ import shutil
 import subprocess
 import sys
 import time
-from contextlib import asynccontextmanager
 
 import pytest
 
@@ -23,14 +22,22 @@ from tests.hub.cluster.test_cluster import cluster_invite
 from tests.hub.reports.rig import counts, devices, series  # noqa: F401
 from tests.releases import environment, peers
 from tests.rig import FAST, TIMEOUT, a_hub, until
-from tests.spoke.files_rig import content
-from tests.spoke.test_files import TOPIC, a_rig, pieces, publish, use_events
+from tests.spoke.files_rig import (
+    ADMIN,
+    ADMINS,
+    TOPIC,
+    a_rig,
+    administered,
+    content,
+    pieces,
+    publish,
+    reaches,
+    use_events,
+)
 from tests.spoke.test_follow_file import KEY, booted, restored
 
 pytestmark = pytest.mark.usefixtures("devices")
 
-ADMIN = ext.generate_secret()
-ADMINS = {"admission": {"admins": [ext.node_id(ADMIN)]}}
 NO_LUCK = "ExecutionFailed: no luck"
 
 
@@ -38,24 +45,6 @@ NO_LUCK = "ExecutionFailed: no luck"
 def quick_reports(monkeypatch):
     monkeypatch.setattr(failure, "SHUTDOWN_SECONDS", 0.02)
     monkeypatch.setattr(status, "PROGRESS_INTERVAL", 0.02)
-
-
-@asynccontextmanager
-async def administered(directory, **config):
-    async with a_rig(directory, **ADMINS, **config) as rig, connect(rig.hub.ticket, secret=ADMIN) as rig.admin:
-        yield rig
-
-
-async def reaches(spoke, step, name="lima", where=lambda _: True):
-    """Return a device's receipt once it has this step."""
-    deadline = time.monotonic() + 3 * TIMEOUT
-    while True:
-        receipts = await spoke.receipts(TOPIC)
-        for one in receipts.subscribers:
-            if (one.name, one.step) == (name, step) and where(one):
-                return one
-        assert time.monotonic() < deadline, receipts
-        await asyncio.sleep(0.01)
 
 
 async def boot(hub, path, asker, *, succeeds):

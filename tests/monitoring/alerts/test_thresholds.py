@@ -69,6 +69,7 @@ ROWS = [
     ("ConnectionChurn", {BROKEN: grows(21, 5), SPOKES: Either(11, 10)}),
     ("ConnectionChurn", {"spoke_connects_total": grows(99), "spoke_reconnects_total": rate(9.9, 10.1, 5)}),
     ("ConnectionChurn", {"spoke_connects_total": rate(9.9, 10.1, 5)}),
+    ("InstallPostponed", {"coverage_postponed_seconds topic=t": Either(3 * DAY, 3 * DAY + 60)}),
     ("RelayDown", RELAY | {"up": FAILS}),
     ("HubNotReachableByRelay", {"relay_reachable relay=a": 0, "relay_reachable relay=b": Either(1, 0)}),
     ("SpokesStayOnRelay", {SPOKES: 50, "spokes_connected path=relay": Either(50, 51)}),

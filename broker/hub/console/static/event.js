@@ -15,6 +15,7 @@ export const STEPS = { // of a device that receives a file, in the order of the 
   kept: ["warn", "keeps its own file, because the hub's may be older"],
   copied: ["warn", "has the file, but its installer has not confirmed it"],
   waiting: ["dim", "has reported nothing of this file"],
+  postponed: ["accent", "has the file, and its installer waits for a better time"],
   downloading: ["accent", "has begun to download the file"],
   installing: ["accent", "has begun to install the file"],
   rebooting: ["accent", "has begun to reboot"],

@@ -8,6 +8,7 @@ const MIN_PAUSE = 2e3; // milliseconds between two readings of the receipts
 const MAX_PAUSE = 60e3;
 const IDLE_FACTOR = 10; // a pause is this many times as long as a reading, which spares the hub of a large fleet
 const STEP_ORDER = Object.keys(STEPS);
+const HIDDEN = { failed: "Only administrators see the error.", postponed: "Only administrators see the reason." };
 const DELETED = "The hub no longer has this file, because of a purge or retention. Send it again, or another one.";
 
 const versionName = ({ label, sha256 }) => (label ? `${label} (${short(sha256)})` : short(sha256));
@@ -58,7 +59,7 @@ function rollout({ hub, signal, listing }, topic, search) {
     steps,
     { title: "Downloaded", value: row => row.downloaded, text: percent, kind: "number", width: 1.1 },
     ...versionColumns,
-    { title: "Error", value: errorOf, tone: row => (row.error ? "" : "dim"), kind: "wrapped", width: 3.4 },
+    { title: "Error or reason", value: errorOf, tone: row => (row.error ? "" : "dim"), kind: "wrapped", width: 3.4 },
   ], { search, empty: "No device receives this topic.", rank: row => -STEP_ORDER.indexOf(stepOf(row)) });
   const details = h(".stack", { hidden: true }, versions, devices);
 
@@ -113,6 +114,6 @@ function rollout({ hub, signal, listing }, topic, search) {
 }
 
 const percent = share => `${share < 1 ? Math.min(99, Math.round(share * 100)) : 100} %`;
-const errorOf = row => row.error ?? (row.step === "failed" ? "Only administrators see the error." : null);
+const errorOf = row => row.error ?? HIDDEN[row.step] ?? null;
 /** Return the step by which a row is sorted. An ordinary subscriber reports none. */
 const stepOf = row => row.step ?? (row.status === "received" ? "installed" : "waiting");
