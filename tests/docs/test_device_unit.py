@@ -1,4 +1,4 @@
-"""Runs the unit of docs/uses/fleet.md under systemd, in a container whose restart is the device's reboot."""
+"""Runs the unit of docs/uses/firmware.md under systemd, in a container whose restart is the device's reboot."""
 
 import subprocess
 import sys
@@ -10,8 +10,8 @@ import pytest
 
 from tests.cli.conftest import start  # noqa: F401 - a fixture
 from tests.cli.processes import ROOT, eventually
-from tests.docs.device import Device
-from tests.docs.test_installer import FELL_BACK, Office
+from tests.docs.device import DAY, NIGHT, Device
+from tests.docs.rig import FAILED, FELL_BACK, OUTSIDE, Office, program
 
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(300)]
 
@@ -56,17 +56,16 @@ def test_systemd_restarts_the_updater_and_no_reboot_is_a_failure(tmp_path, start
         docker("start", name)
 
     name = f"kiosk-{uuid.uuid4().hex[:12]}"
-    device = Device(tmp_path / "device")
-    (device.bin / "reboot").write_text("#!/bin/sh\n/usr/bin/systemctl --no-block start test-power-off")
-    (device.state / "kiosk.env").write_text(f"PATH={device.bin}\nPYTHONPATH={ROOT}\n")
     with ExitStack() as cleanup:
-        docker("import", write_root(device, tmp_path / "root"), name)
-        cleanup.callback(docker, "rmi", name)
         docker("network", "create", "--internal", name)
         cleanup.callback(docker, "network", "rm", name)
         gateway = docker("network", "inspect", "--format", "{{(index .IPAM.Config 0).Gateway}}", name)
         office = Office(tmp_path, start, "--bind", f"{gateway}:0")
-        (device.image / "fleet.invite").write_text(office.invite)
+        device = Device(tmp_path / "device", office.image)
+        (device.bin / "reboot").write_text("#!/bin/sh\n/usr/bin/systemctl --no-block start test-power-off")
+        (device.state / "kiosk.env").write_text(f"PATH={device.bin}\nPYTHONPATH={ROOT}\n")
+        docker("import", write_root(device, tmp_path / "root"), name)
+        cleanup.callback(docker, "rmi", name)
 
         options = [f"--volume={path}:{path}:ro" for path in {"/usr", sys.base_prefix, sys.prefix, ROOT}]
         options += [f"--volume={tmp_path}/device:{tmp_path}/device", "--tmpfs=/run", "--tty"]
@@ -79,11 +78,21 @@ def test_systemd_restarts_the_updater_and_no_reboot_is_a_failure(tmp_path, start
 
         office.release("bad")
         reboot()
-        office.wait_for("failed", FELL_BACK)
+        office.wait_for("failed", FAILED + FELL_BACK)
 
         docker("exec", name, "systemctl", "kill", "--signal=KILL", "kiosk")
         eventually(lambda: docker("exec", name, "systemctl", "show", "--property=NRestarts", "kiosk") == "NRestarts=1")
+        device.set_clock(DAY)
         office.release("good 2")
+        office.wait_for("postponed", OUTSIDE)
+        device.set_clock(NIGHT)
         reboot()
         office.wait_for("installed")
-    assert (device.firmware, device.flashes) == ("good 2", 2)
+
+        with (device.state / "kiosk.env").open("a") as file:
+            file.write(program("/var/lib/kiosk/kiosk.env"))
+        docker("exec", name, "systemctl", "restart", "kiosk")
+        device.set_clock(DAY)
+        office.send(office.sign("good 3", "canary"), topic="firmware.canary")
+        docker("wait", name)
+    assert (device.firmware, device.flashes) == ("good 2", 3)

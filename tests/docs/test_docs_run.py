@@ -12,8 +12,8 @@ from tests.docs.runner import run
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
-TESTED_ELSEWHERE = {"growing.md", "cluster-backup.md"}
-"""test_growing_guide.py and test_cluster_backup.py run these pages, with clients beside them."""
+TESTED_ELSEWHERE = {"growing.md", "cluster-backup.md", "firmware.md"}
+"""test_growing_guide.py, test_cluster_backup.py and test_updater.py run these pages, with clients beside them."""
 DOCUMENTS = [
     path.relative_to(ROOT).as_posix()
     for path in [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]

@@ -2,8 +2,6 @@
 
 import asyncio
 import json
-import re
-import shlex
 import shutil
 import signal
 from pathlib import Path
@@ -15,21 +13,11 @@ from broker.errors import AccessDenied
 from tests.cli.conftest import start  # noqa: F401 - a fixture
 from tests.cli.processes import ROOT, broker, eventually, rows
 from tests.docs.blocks import parse
+from tests.docs.rig import HUB_CONFIG, PATIENCE, command, program
 from tests.docs.runner import run
 from tests.rig import details, take
 
-GUIDE = (ROOT / "docs/uses/fleet.md").read_text()
 NAMES = [f"kiosk-{number}" for number in range(1, 31)]
-PATIENCE = 120
-
-
-def command(beginning):
-    """Return the arguments of the guide's first command that begins like this."""
-    return shlex.split(re.search(rf"broker ({re.escape(beginning)}[^>&)\n]*)", GUIDE)[1])
-
-
-def program(name):
-    return next(block.text for block in parse("fleet.md", GUIDE) if block.text.startswith(f"# {name}\n"))
 
 
 class Fleet:
@@ -103,8 +91,7 @@ async def send_outbox(fleet, name):
 @pytest.mark.timeout(900)
 @pytest.mark.extended
 def test_thirty_kiosks_enrol_and_end_on_the_last_configuration(start, tmp_path):  # noqa: F811
-    config = re.search(r"<<'END'\n(.*?\n)END", GUIDE, re.DOTALL)[1]
-    (tmp_path / "hub.toml").write_text(config)
+    (tmp_path / "hub.toml").write_text(HUB_CONFIG)
     (fleet := Fleet(tmp_path, start)).start_hub()
     (tmp_path / "image").mkdir()
     (tmp_path / "image/kiosk.py").write_text(program("kiosk.py"))

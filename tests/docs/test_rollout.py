@@ -1,8 +1,7 @@
-"""Follows the rollout of docs/uses/fleet.md with real processes and a real Prometheus."""
+"""Follows the rollout of docs/uses/firmware.md with real processes and a real Prometheus."""
 
 import asyncio
 import hashlib
-import re
 import shutil
 import signal
 import sys
@@ -14,7 +13,7 @@ import pytest
 
 from tests.cli.conftest import start  # noqa: F401
 from tests.cli.processes import Running, cli, eventually, rows
-from tests.docs.test_fleet_guide import GUIDE, command, program
+from tests.docs.rig import HUB_CONFIG, Pipeline, command
 from tests.monitoring.alerts.test_broadcast import first_result, start_prometheus
 from tests.ports import free_port
 
@@ -68,13 +67,10 @@ def test_receipts_and_prometheus_agree_with_what_is_installed(tmp_path, start, r
         assert [one["name"] for one in receipts["missing"]] == others == list(lacking)
         assert (receipts["counts"]["received"], done.returncode) == (count, bool(lacking))
 
-    http, kiosks, image = f"127.0.0.1:{free_port()}", {}, tmp_path / "image"
-    (tmp_path / "hub.toml").write_text(re.search(r"cat > hub.toml <<'END'\n(.*?)^END", GUIDE, re.S | re.M)[1])
+    http, kiosks, image = f"127.0.0.1:{free_port()}", {}, Pipeline(tmp_path).image
+    (tmp_path / "hub.toml").write_text(HUB_CONFIG)
     hub = start_hub()
-    image.mkdir()
     (image / "fleet.invite").write_text(administer(*command("invite @")).stdout)
-    for name in "kiosk.py", "updater.py":
-        (image / name).write_text(program(name))
     (image / "install.sh").write_text(INSTALLER)
     for name in STAGES:
         shutil.copytree(image, tmp_path / name)

@@ -1,0 +1,102 @@
+"""The text of docs/uses/fleet.md and firmware.md, and the build pipeline and the administrator that follow them."""
+
+import re
+import shlex
+import subprocess
+import time
+
+from tests.cli.processes import ROOT, cli, rows
+from tests.docs.blocks import parse
+
+FLEET = (ROOT / "docs/uses/fleet.md").read_text()
+FIRMWARE = (ROOT / "docs/uses/firmware.md").read_text()
+HUB_CONFIG = re.search(r"hub.toml <<'END'\n(.*?)^END", FLEET, re.S | re.M)[1]
+PATIENCE = 120
+FAILED = "install.sh ended with status 1: "
+"""The beginning of a receipt's error when the installer has refused a file."""
+FELL_BACK = "the image did not boot, and the device fell back"
+OUTSIDE = "outside the maintenance window 0200-0400"
+UNSIGNED = "the file has no valid signature"
+ALTERED = "the image is not the one that was signed"
+REPLAYED = "this device has accepted a later bundle; sign 2.0 again"
+PROMOTED = "2.0 is signed for canary, not for stable"
+
+
+def command(beginning):
+    """Return the arguments of the fleet guide's first command that begins like this."""
+    return shlex.split(re.search(rf"broker ({re.escape(beginning)}[^>&)\n]*)", FLEET)[1])
+
+
+def block(beginning):
+    """Return the block of either guide that begins like this."""
+    return next(one.text for one in parse("the guides", FLEET + FIRMWARE) if one.text.startswith(beginning))
+
+
+def program(name):
+    return block(f"# {name}\n")
+
+
+def task(name):
+    """Return the command in a row of the firmware guide's table of tasks."""
+    return re.search(rf"\| {name}[^|]*\| `(.*?)`", FIRMWARE)[1]
+
+
+class Pipeline:
+    """A folder in which the firmware guide's shell blocks have made the keys, the scripts and ``image``."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.image = folder / "image"
+        self.image.mkdir(parents=True)
+        self.shell("\n".join(one.text for one in parse("firmware.md", FIRMWARE) if one.tag == "bash"))
+        for name in "kiosk.py", "updater.py":
+            (self.image / name).write_text(program(name))
+
+    def shell(self, text):
+        subprocess.run(["sh", "-ec", text], cwd=self.folder, check=True)
+
+    def sign(self, firmware, stage="stable"):
+        """Return the bundle of an image with this text, as version 2.0."""
+        (self.folder / "signed.img").write_text(firmware)
+        self.shell(f"sh sign.sh {stage} 2.0 signed.img")
+        return (self.folder / f"{stage}-2.0.bundle").read_bytes()
+
+
+class Office(Pipeline):
+    """A pipeline with the fleet guide's hub, and an administrator who types the guides' commands."""
+
+    def __init__(self, folder, start, *options):
+        super().__init__(folder)
+        (folder / "hub.toml").write_text(HUB_CONFIG)
+        self.hub = start(*command("hub "), *options, "--json", cwd=folder).row()
+        """The hub's ready line."""
+        (self.image / "fleet.invite").write_text(cli(*command("invite @"), cwd=folder).stdout)
+
+    def run(self, text):
+        """Run lines of commands until a ``broker`` command fails, and return the last of those."""
+        done = None
+        for line in re.split(r"\n| && ", text):
+            if not line.startswith("broker "):
+                self.shell(line)
+            elif (done := cli(*shlex.split(line)[1:], cwd=self.folder, BROKER_KEY="hub-data/admin.key")).returncode:
+                break
+        return done
+
+    def send(self, content, options="", topic="firmware.stable"):
+        (self.folder / "sent").write_bytes(content)
+        return self.run(f"broker send @hub.ticket {topic} sent {options}")
+
+    def release(self, firmware):
+        assert self.send(self.sign(firmware)).returncode == 0
+
+    def steps(self, stage="stable"):
+        """Return the step and the error of each device."""
+        done = self.run(task("See who lacks it").replace("stable", stage))
+        (receipts,) = rows(done.stdout)
+        installed = [("installed", None)] * receipts["counts"].get("received", 0)
+        return installed + [(one["step"], one["error"]) for one in receipts["missing"]]
+
+    def wait_for(self, step, error=None, *, devices=1, stage="stable"):
+        deadline = time.monotonic() + PATIENCE
+        while (found := self.steps(stage)) != [(step, error)] * devices:  # each turn waits for a command
+            assert time.monotonic() < deadline, found

@@ -1,0 +1,254 @@
+"""Follows docs/uses/firmware.md with a real hub, and devices that run the command of its systemd unit."""
+
+import random
+import signal
+import sys
+import urllib.request
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.cli.conftest import start  # noqa: F401 - a fixture
+from tests.cli.processes import Running, eventually, rows
+from tests.docs.device import DAY, NIGHT, Device
+from tests.docs.rig import (
+    ALTERED,
+    FAILED,
+    FELL_BACK,
+    OUTSIDE,
+    PROMOTED,
+    REPLAYED,
+    UNSIGNED,
+    Office,
+    block,
+    program,
+    task,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+class Fleet:
+    """Devices, and the updaters of those that are on."""
+
+    def __init__(self, office, stack):
+        self._office = office
+        self._stack = stack
+        self.updaters = {}
+
+    def make(self, name, time, firmware="good 1", *, is_canary=False):
+        device = Device(self._office.folder / name, self._office.image, firmware)
+        device.set_clock(time)
+        if is_canary:
+            (device.state / "kiosk.env").write_text(program("/var/lib/kiosk/kiosk.env"))
+        return device
+
+    def boot(self, device):
+        self.updaters[device] = self._stack.enter_context(device.boot())
+        return device
+
+    def shut_down(self, device):
+        assert self.updaters.pop(device).end(signal.SIGTERM) == int(device.service["SuccessExitStatus"])
+
+    def reboot(self, device):
+        """Wait until the installer asks for a reboot, and do it."""
+        eventually(lambda: device.is_rebooting)
+        self.shut_down(device)
+        self.boot(device)
+
+    def freeze(self, device):
+        """Stop the updater while its installer finds the window closed, so that no answer of the hub is on its way."""
+        device.freeze_at_next_glance(self.updaters[device].process.pid)
+
+    def release(self, firmware):
+        """Start the guide's pipeline."""
+        folder = self._office.folder
+        (folder / "v2.img").write_text(firmware)
+        variables = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin", "BROKER_KEY": "hub-data/admin.key"}
+        line = ["sh", "-c", program("release.sh")]
+        return self._stack.enter_context(Running(command=line, cwd=folder, errors=folder / "log", **variables))
+
+
+@pytest.fixture
+def office(tmp_path, start):  # noqa: F811
+    (tmp_path / "v1.img").write_text("good 1")
+    return Office(tmp_path, start)
+
+
+@pytest.fixture
+def fleet(office):
+    with ExitStack() as stack:
+        yield Fleet(office, stack)
+
+
+def send_factory_version(office, stage):
+    """Sign and send ``v1.img``, and return what the factory puts into ``accepted``."""
+    assert office.run(block("sh sign.sh stable 1.0").replace("stable", stage)).returncode == 0
+    return (office.folder / "accepted").read_bytes()
+
+
+def wait_for_retries(device):
+    glances = device.glances
+    eventually(lambda: device.glances >= glances + 2)
+
+
+def test_an_image_goes_to_a_canary_and_then_to_a_fleet_that_installs_only_in_its_window(office, fleet):
+    canary = fleet.make("kiosk-1", DAY, is_canary=True)
+    kiosk = fleet.make("kiosk-2", DAY)
+    for device, stage in (canary, "canary"), (kiosk, "stable"):
+        (device.state / "accepted").write_bytes(send_factory_version(office, stage))
+        fleet.boot(device)
+    office.wait_for("installed", stage="canary")
+    office.wait_for("installed")
+
+    pipeline = fleet.release("good 2")
+    fleet.reboot(canary)
+    assert pipeline.end() == 0, pipeline.errors
+    office.wait_for("postponed", OUTSIDE)
+    hashings = kiosk.hashings
+    wait_for_retries(kiosk)
+    assert (canary.firmware, kiosk.flashes, kiosk.hashings) == ("good 2", 0, hashings)
+    assert office.run(task("See who lacks it")).returncode == 1
+
+    kiosk.set_clock(NIGHT)
+    eventually(lambda: kiosk.is_rebooting)
+    kiosk.set_clock(DAY)
+    fleet.reboot(kiosk)
+    assert office.run(task("Wait a day")).returncode == 0
+    kiosk.reset()
+    assert (kiosk.firmware, kiosk.flashes) == ("good 2", 1)
+
+
+@pytest.mark.extended
+def test_a_canary_that_falls_back_stops_the_pipeline_at_once(office, fleet):
+    send_factory_version(office, "canary")
+    send_factory_version(office, "stable")
+    canary = fleet.boot(fleet.make("kiosk-1", DAY, is_canary=True))
+    office.wait_for("installed", stage="canary")
+    pipeline = fleet.release("bad")
+    fleet.reboot(canary)
+    assert pipeline.end() == 1
+    assert office.steps("canary") == [("failed", FAILED + FELL_BACK)]
+    assert rows(office.run(task("See who lacks it")).stdout)[0]["newest"]["label"] == "1.0"
+
+
+@pytest.mark.parametrize("purges", [False, pytest.param(True, marks=pytest.mark.extended)])
+def test_a_build_that_is_withdrawn_before_the_window_is_never_flashed(office, fleet, purges):
+    devices = online, frozen, off = [fleet.boot(fleet.make(f"kiosk-{number}", DAY)) for number in (1, 2, 3)]
+    office.release("good 2")
+    office.wait_for("postponed", OUTSIDE, devices=3)
+    fleet.freeze(frozen)
+    fleet.shut_down(off)
+
+    assert office.run(task("Stop a build" if purges else "Roll a stage back")).returncode == 0
+    eventually(lambda: office.steps().count(("postponed", OUTSIDE)) <= 2)
+    for device in devices:
+        device.set_clock(NIGHT)
+    fleet.updaters[frozen].process.send_signal(signal.SIGCONT)
+    fleet.boot(off)
+    if purges:
+        eventually(lambda: all("firmware.stable" in fleet.updaters[one].errors for one in devices))
+        office.run(task("Roll a stage back"))
+    office.wait_for("installed", devices=3)
+    assert (online.flashes, frozen.flashes, off.flashes) == (0, 0, 0)
+
+
+@pytest.mark.extended
+def test_the_receipts_say_at_once_why_a_file_was_refused(office, fleet):
+    device = fleet.boot(fleet.make("kiosk-2", DAY))
+    older = office.sign("good 0")
+    office.release("good 1")
+    office.wait_for("installed")
+    for file, reason in [
+        (office.sign("good 2").replace(b"good 2", b"good 3"), ALTERED),
+        (b"good 2", UNSIGNED),
+        (older, REPLAYED),
+        (office.sign("good 2", "canary"), PROMOTED),
+    ]:
+        assert office.send(file, "--receipts 600 --fail-fast").returncode == 1
+        assert office.steps() == [("failed", FAILED + reason)]
+    assert device.flashes == 0
+
+
+@pytest.mark.extended
+def test_an_image_that_changes_on_the_disk_before_the_window_is_not_flashed(office, fleet):
+    device = fleet.boot(fleet.make("kiosk-2", DAY))
+    office.release("good 2")
+    office.wait_for("postponed", OUTSIDE)
+    with (device.state / "firmware.bin").open("r+b") as file:
+        file.seek(-1, 2)
+        file.write(b"3")
+    device.set_clock(NIGHT)
+    # The receiver may notice the change first, and fetch the bundle again.
+    eventually(lambda: device.is_rebooting or office.steps() == [("failed", FAILED + ALTERED)])
+    device.reset()
+    assert (device.firmware, device.flashes) in [("good 1", 0), ("good 2", 1)]
+
+
+@pytest.mark.extended
+def test_a_fallback_is_reported_and_the_image_is_tried_again_when_asked(office, fleet):
+    device = fleet.boot(fleet.make("kiosk-2", NIGHT))
+    office.send(bundle := office.sign("good 2"))
+    office.wait_for("rebooting")
+    fleet.shut_down(device)
+    device.reset()  # the power fails during this boot
+    fleet.boot(device)
+    office.wait_for("failed", FAILED + FELL_BACK)
+    assert office.run(task("Try an image again")).returncode == 0
+    office.send(bundle)
+    fleet.reboot(device)
+    office.wait_for("installed")
+    assert (device.firmware, device.flashes) == ("good 2", 2)
+
+
+def bytes_sent(office):
+    with urllib.request.urlopen(f"http://{office.hub['http']}/metrics") as answer:
+        families = text_string_to_metric_families(answer.read().decode())
+    (family,) = (one for one in families if one.name == "broker_transport_bytes")
+    return sum(one.value for one in family.samples if one.labels["direction"] == "out")
+
+
+@pytest.mark.extended
+def test_a_new_device_does_not_download_its_own_image_and_its_first_update_is_a_patch(office, fleet):
+    def first_boot(device):
+        """Return the bytes that the hub sends until a new device's installer runs."""
+        before = bytes_sent(office)
+        fleet.boot(device)
+        eventually((device.run / "manifest").exists)
+        sent = bytes_sent(office) - before
+        assert (device.state / "firmware.bin").read_bytes() == newest.read_bytes()
+        fleet.shut_down(device)
+        return sent
+
+    content = random.Random(1).randbytes(4_000_000).hex()
+    (office.folder / "v1.img").write_text(first := f"good 1 {content}")
+    accepted = send_factory_version(office, "stable")
+    early, late, unprepared = (fleet.make(f"kiosk-{number}", DAY, first) for number in (1, 2, 3))
+    for device in early, late:
+        (device.state / "accepted").write_bytes(accepted)
+    newest = office.folder / "stable-1.0.bundle"
+    costs = [first_boot(early)]
+    office.release(f"good 2, which is longer {content}")
+    newest = office.folder / "stable-2.0.bundle"
+    costs += first_boot(late), first_boot(unprepared)
+    print(costs)  # noqa: T201
+    assert max(costs[:2]) < 100_000
+    assert costs[2] > 4_000_000
+
+
+@pytest.mark.extended
+def test_a_device_moves_to_a_new_key_through_a_new_topic(office, fleet):
+    device = fleet.boot(fleet.make("kiosk-2", NIGHT))
+    old = office.sign("good 2")
+    office.shell("openssl genpkey -algorithm ed25519 -out firmware.key")
+    office.send(office.sign("good 2"), topic="firmware.stable-signed")
+    office.send(old)
+    eventually(lambda: device.is_rebooting)
+    office.shell(f"openssl pkey -in firmware.key -pubout -out {device.image}/firmware.pub")
+    device.edit("updater.py", "firmware.{stage}", "firmware.{stage}-signed")
+    fleet.reboot(device)
+    office.wait_for("installed", stage="stable-signed")
+    device.reset()
+    assert (device.firmware, device.flashes) == ("good 2", 1)
