@@ -3,7 +3,11 @@
 * From its first file on, a path always has a whole file that was sent. It keeps that file while the installer runs.
 * A receiver is ``received`` only if its path has had the file since the send began, and any installer has succeeded
   since then. While that file is the newest, the path still has it.
-* When the faults pause, all receivers get the newest file and their receipts. No acknowledged file is newer.
+* A receiver is ``postponed`` only if its installer has postponed that file since the send began.
+* An installer that has postponed, or is declared to, runs only for a file that was still the newest when the hub could
+  first have been asked: after the receiver's start, the last run, and that run's delay if it was for the same send.
+* When the faults pause, all receivers get the newest file and their receipts, except that one whose installer has just
+  postponed is ``postponed``, and only while the window is closed. No acknowledged file is newer.
 * A send fails only if another overtakes it. No process exits, logs a traceback, or meets damaged data.
 
 In the rows (records.py), ``paths`` has the hash at each receiver's path, read after any answer of the hub in that row.
@@ -11,9 +15,10 @@ In the rows (records.py), ``paths`` has the hash at each receiver's path, read a
 
 * sender.py writes ``sending {sha256}``, ``sent {transfer}``, ``unsent {kind, error}`` and
   ``receipts {transfer, sha256, received, paths}``.
-* observer.py writes ``seen {paths}``, and ``newest`` and ``settled`` with the fields of ``receipts``.
-* receiver.py writes ``seen``, ``pieces {counts}``, ``missing base {receiver}``, and ``installing``, ``installed`` and
-  ``not installed`` with ``{sha256, paths}``.
+* observer.py writes ``seen {paths}``, ``purged``, and ``newest`` and ``settled`` with the fields of
+  ``receipts`` and ``{postponed, postponing, is_open}``. The hub says who is ``postponed``, the disks who is postponing.
+* receiver.py writes ``following``, ``seen``, ``pieces {counts}``, ``missing base {receiver}``, and ``installing``,
+  ``installed``, ``not installed`` and ``postponed {after}`` with ``{sha256, paths}``.
 * runner.py writes ``storm {receivers, uninstallable}``, ``round {changes, size}``, ``interrupted {fault, process}``,
   ``downloads {bytes}`` and ``log {process, text}``.
 """
@@ -38,6 +43,7 @@ REQUIRED = (
     *("cut in a transfer", "freeze in a transfer"),
     *("pieces received", "pieces sent", "patches", "installed", "not installed"),
     *("receipts", "receipts of the newest file", "settled rounds"),
+    *("postponed", "postponed receipts", "postponed files run again", "postponed files replaced"),
 )
 """The counts that must be above zero for a run to have tested what it is meant to."""
 WRONG_PATCH = "does not give the right file"
@@ -72,6 +78,13 @@ def lagging(storm: Row, newest: Row) -> list[str]:
         fails = receiver.get("installs") and newest["sha256"] in storm["uninstallable"]
         if newest["paths"].get(name) != newest["sha256"]:
             found.append(f"{name} lacks the newest file")
+        elif name in newest.get("postponing", ()):
+            if name in newest["received"]:
+                found.append(f"{name} is `received` although it has postponed")
+            elif newest["is_open"]:
+                found.append(f"{name} has not run its postponed installer again")
+            elif name not in newest["postponed"]:
+                found.append(f"{name} is not listed as `postponed`")
         elif name not in newest["received"] and not fails:
             found.append(f"{name} has no receipt for the newest file")
     return found
@@ -82,6 +95,7 @@ class _Checker:
         self._rows = sorted(rows, key=lambda row: row["at"])
         (self._storm,) = self._of("storm")
         self._sends = self._find_sends()
+        self._purges = self._find_purges()
         self._faults: dict[str, float] = {}
         """The time at which each violation was first seen."""
         self._counts = Counter[str]()
@@ -89,6 +103,8 @@ class _Checker:
     def run(self) -> Findings:
         self._check_paths()
         self._check_installs()
+        self._check_postponed_runs()
+        self._check_postponed_receipts()
         self._check_receipts()
         self._check_newest_receipts()
         self._check_settled()
@@ -118,6 +134,11 @@ class _Checker:
                 latest[row["by"]].outcome = row
         return sends
 
+    def _find_purges(self) -> list[Row]:
+        """Return the rows ``purged``, each with the number of the round that it follows."""
+        rounds = self._of("round")
+        return [row | {"round": sum(one["at"] < row["at"] for one in rounds)} for row in self._of("purged")]
+
     def _sends_of(self, receipts: Row) -> list[_Send]:
         """Return the send that receipts are for or, if its sender never learned the transfer, those it can be."""
         alike = [one for one in self._sends if one.sha256 == receipts["sha256"] and one.began < receipts["at"]]
@@ -139,11 +160,58 @@ class _Checker:
                     self._fault(row, f"{name} no longer has a file")
 
     def _check_installs(self) -> None:
-        for row in self._of("installing", "installed", "not installed"):
+        for row in self._of("installing", "installed", "not installed", "postponed"):
             self._counts[row["what"]] += 1
             ((name, sha256),) = row["paths"].items()
             if sha256 != row["sha256"]:
                 self._fault(row, f"{name} has another file while it installs {row['sha256']:.8}")
+
+    def _superseded_at(self, send: _Send) -> float:
+        """Return a time from which the hub certainly had a later file than this one, or had purged it."""
+        later = [one.outcome["at"] for one in self._sends if one.transfer and one.round > send.round]
+        purges = [row["at"] for row in self._purges if row["round"] >= send.round]
+        return min(later + purges, default=math.inf)
+
+    def _check_postponed_runs(self) -> None:
+        last: dict[str, Row] = {}  # by incarnation, its start or the end of its last run
+        has_postponed = set[str]()
+        possible: dict[str, list[_Send]] = {}  # the sends for which that run can have been
+        for row in self._of("following", "installing", "installed", "not installed", "postponed"):
+            process = row["by"]
+            if row["what"] == "postponed":
+                has_postponed.add(process)
+            if row["what"] != "installing":
+                last[process] = row
+                continue
+            (name,) = row["paths"]
+            before = last[process]
+            alike = [one for one in self._sends if one.sha256 == row["sha256"] and one.began < row["at"]]
+            sends = [one for one in alike if self._superseded_at(one) > before["at"]]
+            if before["what"] == "postponed":
+                is_same_file = before["sha256"] == row["sha256"]
+                self._counts["postponed files run again" if is_same_file else "postponed files replaced"] += 1
+                if len(sends) == 1 and sends == possible[process]:
+                    due = before["at"] + before["after"]
+                    if row["at"] < due:
+                        self._fault(row, f"{name} ran {row['sha256']:.8} again before its delay was over")
+                    sends = [one for one in sends if self._superseded_at(one) > due]
+            is_declared = self._storm["receivers"][name].get("keywords", {}).get("may_postpone")
+            is_strict = is_declared or process in has_postponed
+            if is_strict and not sends:
+                self._fault(row, f"{name} ran its installer for {row['sha256']:.8}, which was replaced or purged")
+            possible[process] = sends if is_strict else alike
+
+    def _check_postponed_receipts(self) -> None:
+        postponed_at: dict[tuple[str, str], float] = {}
+        for row in self._of("postponed", "newest"):
+            if row["what"] == "postponed":
+                postponed_at |= dict.fromkeys(row["paths"].items(), row["at"])
+                continue
+            began = min((one.began for one in self._sends_of(row)), default=math.inf)
+            for name in row.get("postponed", ()):
+                self._counts["postponed receipts"] += 1
+                if postponed_at.get((name, row["sha256"]), -math.inf) < began:
+                    self._fault(row, f"{name} is `postponed` for {row['sha256']:.8} without having postponed it")
 
     def _check_receipts(self) -> None:
         confirmed: dict[tuple[str, str], float] = {}  # when a receiver last had or installed a file
@@ -202,6 +270,7 @@ class _Checker:
 
     def _count_plan(self) -> None:
         self._counts.update(f"send {change}" for row in self._of("round") for change in row["changes"])
+        self._counts["purges"] = len(self._purges)
         self._counts["faults"] = len(self._of("fault"))
         for row in self._of("interrupted"):
             role = "receiver" if row["process"] in self._storm["receivers"] else row["process"].rstrip("0123456789")

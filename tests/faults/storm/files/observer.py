@@ -1,6 +1,7 @@
 """The process of a file storm that watches all paths and the receipts of the newest file. It suffers no fault.
 
-At each command it waits until all receivers have the newest file and their receipts, and records how far they got.
+At the command ``settle`` it waits until all receivers have the newest file and their receipts, and records how far they
+got. At ``purge`` it purges the topic.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from broker import Spoke
+from broker.admin import Admin
 from broker.errors import BrokerError
 from tests.faults.storm.client import TIMEOUT, commands, run_client
 from tests.faults.storm.files.checker import lagging
@@ -52,7 +54,10 @@ class Observer:
                 "transfer": (newest.author, newest.epoch, newest.first),
                 "sha256": newest.sha256,
                 "received": [one.name for one in receipts.received],
+                "postponed": [one.name for one in receipts.missing if one.step == "postponed"],
                 "paths": self._paths.hashes(),
+                "postponing": [name for name, file in self._paths.postponed.items() if file.exists()],
+                "is_open": self._paths.window.exists(),
             }
             self._record("newest", **self._newest)
             self._answered.set()
@@ -66,6 +71,10 @@ class Observer:
                     await self._next_answer()
         self._record("settled", **self._newest)
 
+    async def purge(self) -> None:
+        await Admin(self._spoke).purge(TOPIC)
+        self._record("purged")
+
     async def _next_answer(self) -> None:
         self._answered.clear()
         await self._answered.wait()
@@ -76,8 +85,8 @@ async def main(file: Path, arguments: dict[str, Any]) -> None:
         observer = Observer(spoke, file, arguments)
         watching = group.create_task(observer.watch_paths())
         polling = group.create_task(observer.poll_receipts())
-        async for _ in commands():
-            await observer.settle()
+        async for command in commands():
+            await (observer.purge() if command == "purge" else observer.settle())
         watching.cancel()
         polling.cancel()
 

@@ -1,4 +1,4 @@
-"""Reads what the receivers of a file storm have on their disks."""
+"""Reads what the receivers of a file storm have on their disks, and whether their window is open."""
 
 from __future__ import annotations
 
@@ -15,6 +15,10 @@ class Paths:
 
     def __init__(self, folder: Path, receivers: Iterable[str]) -> None:
         self.by_name = {name: folder / f"{name}.bin" for name in receivers}
+        self.window = folder / "window"
+        """Exists while the installers that postpone may install."""
+        self.postponed = {name: path.with_suffix(".postponed") for name, path in self.by_name.items()}
+        """By receiver, a file that exists if its installer's last run has postponed."""
         self._hashes: dict[tuple[int, ...], str] = {}
 
     def hashes(self) -> dict[str, str | None]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Final, Literal
 
@@ -24,10 +24,11 @@ RECEIVERS: Final[dict[str, dict[str, Any]]] = {
     "plain": {},
     "limited": {"keywords": {"limit_rate": 1_500_000}},
     "installer": {"installs": True},
+    "night": {"installs": True, "postpones": True, "keywords": {"may_postpone": True}},
     "metered": {"metered": True},
-    "websocket": {"websocket": True},
+    "websocket": {"websocket": True, "installs": True, "postpones": True},
 }
-"""The first three exchange pieces with each other."""
+"""The first four exchange pieces with each other. One that ``postpones`` does so while the window is closed."""
 MAX_FILE_BYTES: Final = 11_000_000
 SMALL: Final = range(1_500_000, 3_000_000)
 LARGE: Final = range(9_000_000, MAX_FILE_BYTES)
@@ -35,6 +36,7 @@ LARGE: Final = range(9_000_000, MAX_FILE_BYTES)
 EDITS: Final = 3
 """The places at which an edit changes a file."""
 EDIT_BYTES: Final = 80_000
+ROUNDS_PER_PURGE: Final = 6
 BRIEF: Final = 0.3
 LONG: Final = 1.5 * IDLE_TIMEOUT
 """The length of a freeze or cut that ends the connection."""
@@ -45,6 +47,8 @@ FAULTS: Final[tuple[tuple[FaultKind, float], ...]] = (
 )
 
 Change = Literal["new", "edit", "repeat", "rollback"]
+Window = Literal["closed", "open", "opens"]
+"""The window during a round. One that ``opens`` does so when the round has settled, which it then does again."""
 
 
 @dataclass(frozen=True)
@@ -74,7 +78,10 @@ class Round:
     """The sends, which overlap if there are two."""
     strikes: list[Strike]
     settles: bool = True
-    """Whether the next round waits until all receivers have the newest file. The last round always does."""
+    """Whether the next round waits until all receivers have the newest file."""
+    window: Window = "closed"
+    purge: Fault | None = None
+    """If the topic is purged before the sends, a fault that lasts beyond the purge."""
 
 
 @dataclass(frozen=True)
@@ -92,7 +99,14 @@ class Plan:
 def draw(seed: int, random_rounds: int, commits: Sequence[str] = ()) -> Plan:
     receivers = RECEIVERS | {f"{commit}-release": {"release": commit} for commit in commits}
     planner = _Planner(random.Random(seed), list(receivers))
-    rounds = planner.certain_rounds() + [planner.random_round() for _ in range(random_rounds)]
+    rounds = planner.certain_rounds()
+    for number in range(random_rounds):
+        if number % ROUNDS_PER_PURGE == 0:
+            rounds[-1] = replace(rounds[-1], settles=True, window="closed")
+            rounds.append(planner.purge_round())
+        else:
+            rounds.append(planner.random_round())
+    rounds[-1] = replace(rounds[-1], settles=True, window="opens")
     edits = [send.sha256 for one in rounds for send in one.sends if send.change == "edit"]
     command = f".venv/bin/python -m tests.faults.storm.files --seed {seed} --rounds {random_rounds}"
     if commits:
@@ -110,7 +124,7 @@ class _Planner:
         """Plan each kind of send and of fault, and a kill of each kind of process."""
         faults: list[tuple[Change, list[tuple[FaultKind, str, float]]]] = [
             ("new", [("kill", "sender1", BRIEF), ("kill", "hub", BRIEF), ("kill", "installer", BRIEF)]),
-            ("edit", [("kill", "metered", BRIEF), ("cut", "plain", LONG), ("freeze", "websocket", LONG)]),
+            ("edit", [("kill", "metered", BRIEF), ("cut", "night", LONG), ("freeze", "websocket", LONG)]),
             ("rollback", [("freeze", "hub", BRIEF), ("kill", "limited", BRIEF)]),
             ("repeat", [("cut", "sender1", BRIEF)]),
             ("new", [("cut", "installer", BRIEF)]),  # the first one's kills leave neighbours little to exchange
@@ -135,7 +149,16 @@ class _Planner:
         for target in targets:
             what, seconds = rng.choice(FAULTS)
             strikes.append(self._strike(sends[0], what, target, seconds * rng.uniform(0.5, 1.5), latest=1.1))
-        return Round(sends, strikes, settles=rng.random() < 0.5)
+        return Round(sends, strikes, rng.random() < 0.5, rng.choice(("closed", "closed", "open", "opens")))
+
+    def purge_round(self) -> Round:
+        """Plan a purge of a postponed file while one of its receivers is away, and the next send."""
+        rng = self._rng
+        target = rng.choice([name for name, one in RECEIVERS.items() if one.get("postpones")])
+        what, _ = rng.choice(FAULTS)
+        change: Change = rng.choice(("new", "rollback", "repeat"))
+        send = Send("sender1", change, self._content(change, SMALL))
+        return Round([send], [], window=rng.choice(("closed", "open")), purge=Fault(0, what, target, LONG))
 
     def _strike(self, send: Send, what: FaultKind, target: str, seconds: float, *, latest: float) -> Strike:
         """Plan a fault within the share ``latest`` of the bytes that its target is expected to transfer."""

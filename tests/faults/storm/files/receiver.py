@@ -10,6 +10,7 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry
 
+import broker
 from broker import Spoke
 from broker.errors import CallError
 from broker.spoke import ReceivedFile
@@ -19,6 +20,7 @@ from tests.faults.storm.files.spokes import TOPIC, connect_host
 from tests.faults.storm.records import Record
 
 INSTALL_SECONDS = 0.4
+POSTPONE_SECONDS = 1.0
 METRICS_INTERVAL = 0.5
 
 
@@ -48,10 +50,16 @@ def record_missing_bases(paths: Paths, record: Record) -> None:
     sys.addaudithook(on_audit)
 
 
-async def install(paths: Paths, record: Record, uninstallable: list[str], file: ReceivedFile) -> None:
+async def install(paths: Paths, record: Record, arguments: dict[str, Any], file: ReceivedFile) -> None:
     record("installing", sha256=file.sha256, paths=paths.hashes())
+    postponed = paths.postponed[arguments["name"]]
+    if arguments.get("postpones") and not paths.window.exists():
+        postponed.touch()
+        record("postponed", sha256=file.sha256, paths=paths.hashes(), after=POSTPONE_SECONDS)
+        raise broker.Postpone(POSTPONE_SECONDS, why="the window is closed")
+    postponed.unlink(missing_ok=True)
     await asyncio.sleep(INSTALL_SECONDS)
-    if file.sha256 in uninstallable:
+    if file.sha256 in arguments["uninstallable"]:
         record("not installed", sha256=file.sha256, paths=paths.hashes())
         raise CallError("the plan lets this install fail")
     record("installed", sha256=file.sha256, paths=paths.hashes())
@@ -61,7 +69,8 @@ async def follow(spoke: Spoke, paths: Paths, record: Record, arguments: dict[str
     (path,) = paths.by_name.values()
     while not hasattr(spoke, "follow_file"):  # 0.4.0
         await spoke.receive_file(TOPIC, path, until_changed=True)
-    installer = partial(install, paths, record, arguments["uninstallable"]) if arguments.get("installs") else None
+    installer = partial(install, paths, record, arguments) if arguments.get("installs") else None
+    record("following")
     await spoke.follow_file(TOPIC, path, installer, **arguments.get("keywords", {}))
 
 

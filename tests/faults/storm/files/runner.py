@@ -17,7 +17,7 @@ from tests.faults.storm.files.hosts import ClientHost, Host, HubHost
 from tests.faults.storm.files.paths import Paths
 from tests.faults.storm.files.plan import MAX_FILE_BYTES, SENDERS, Plan, Round, Send, Strike
 from tests.faults.storm.files.spokes import TOPIC
-from tests.faults.storm.plan import IDLE_TIMEOUT, Program
+from tests.faults.storm.plan import IDLE_TIMEOUT, Fault, Program
 from tests.faults.storm.records import Record, Row, read
 from tests.faults.storm.runner import files, inject
 
@@ -30,6 +30,8 @@ SPOKE_MBIT = 30
 POLL_INTERVAL = 0.01
 STRIKE_PATIENCE = 10.0
 """Seconds after a round's sends at which a fault stops waiting for a transfer."""
+AFTER_PURGE = 2.5
+"""Seconds for which a purged topic stays empty after the fault, so that postponed installers are due."""
 
 
 class Storm:
@@ -47,7 +49,7 @@ class Storm:
         self._hub = self._make_hub()
         self._clients = {name: self._make_client(name, "receiver", one) for name, one in plan.receivers.items()}
         self._clients |= {name: self._make_client(name, "sender", {}) for name in SENDERS}
-        self._clients["observer"] = self._make_client("observer", "observer", {})
+        self._clients["observer"] = self._make_client("observer", "observer", {"key": f"{self._folder}/hub/admin.key"})
         self._hosts: dict[str, Host] = {**self._clients, "hub": self._hub}
         self._traffic = wan.meter()
         """Gives a host's traffic in the current round."""
@@ -87,9 +89,12 @@ class Storm:
         await asyncio.gather(*(one.start() for one in self._clients.values()))
         for one in self._plan.rounds:
             await self._play(one)
-            must_settle = one.settles or one is self._plan.rounds[-1]
-            if must_settle and not await self._settle():
+            if one.settles and not await self._settle():
                 break
+            if one.settles and one.window == "opens":
+                self._paths.window.touch()
+                if not await self._settle():
+                    break
         await asyncio.gather(*(one.end() for one in self._clients.values()))
         self._hub.check()
         for name in self._hosts:
@@ -97,6 +102,12 @@ class Storm:
 
     async def _play(self, plan: Round) -> None:
         """Send a round's files, and apply and undo its faults."""
+        if plan.purge:
+            await self._purge(plan.purge)
+        if plan.window == "open":
+            self._paths.window.touch()
+        else:
+            self._paths.window.unlink(missing_ok=True)
         changes = [send.change for send in plan.sends]
         self._record("round", changes=changes, size=len(plan.sends[0].content))
         self._traffic = self._wan.meter()
@@ -105,8 +116,14 @@ class Storm:
                 (self._folder / send.sha256).write_bytes(send.content)
                 self._start_send(send, group)
             arrival = group.create_task(self._wait_for_arrival(plan))
-            await asyncio.wait([group.create_task(self._strike(one, plan, arrival, group)) for one in plan.strikes])
+            await asyncio.gather(*(group.create_task(self._strike(one, plan, arrival, group)) for one in plan.strikes))
             arrival.cancel()
+
+    async def _purge(self, fault: Fault) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(inject(fault, self._hosts[fault.target], self._record))
+            await self._clients["observer"].command("purge")
+        await asyncio.sleep(AFTER_PURGE)
 
     def _start_send(self, send: Send, group: asyncio.TaskGroup) -> None:
         self._sending[send.sender] = group.create_task(self._clients[send.sender].command(send.sha256))

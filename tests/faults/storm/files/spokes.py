@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final
 
-from broker import Spoke, connect
+from broker import Spoke, connect, keys
 from tests.faults.storm.client import OPTIONS, TIMEOUT
 
 __all__ = ["TOPIC", "connect_host"]
@@ -24,4 +25,5 @@ def connect_host(arguments: dict[str, Any]) -> AbstractAsyncContextManager[Spoke
     else:
         ticket = arguments["ticket"]
         options = replace(OPTIONS, bind=arguments["bind"], metered=is_metered, gossip=not is_metered)
-    return connect(ticket, name=name, secret=name.encode().ljust(32), timeout=TIMEOUT, options=options)
+    secret = keys.load(Path(arguments["key"])) if "key" in arguments else name.encode().ljust(32)
+    return connect(ticket, name=name, secret=secret, timeout=TIMEOUT, options=options)
