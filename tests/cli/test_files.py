@@ -115,8 +115,8 @@ def test_a_command_postpones_until_its_window_and_a_failure_ends_the_wait(hub, s
     cli("send", hub.ticket, "model", __file__)
     done = cli(*postponing, "--timeout", 2, cwd=tmp_path)
     assert (done.returncode, "has postponed it: not before 2:00" in " ".join(done.stderr.split())) == (3, True)
-    (receipt,) = rows(cli("receipts", hub.ticket, "model").stdout)[0]["missing"]
-    assert receipt["step"] == "postponed"
+    status, shown = on_terminal("receipts", hub.ticket, "model", env=environment())
+    assert (status, "only administrators see why a device has postponed" in shown) == (1, True)
 
     waiting = start(*postponing, "--postpone-after", 0, cwd=tmp_path)
     eventually(lambda: "2:00" in waiting.errors)

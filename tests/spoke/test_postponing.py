@@ -171,6 +171,7 @@ async def test_the_installer_waits_for_a_rollback_that_is_being_sent(tmp_path, r
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.usefixtures("either_way")
 async def test_a_send_that_has_stalled_holds_the_installer_no_longer(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "STALL_TIMEOUT", 0.5)
@@ -196,18 +197,21 @@ async def test_a_rollback_that_cannot_be_stored_does_not_release_the_withdrawn_f
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.usefixtures("either_way")
 async def test_a_slow_device_installs_no_file_that_was_replaced_during_its_download(tmp_path, monkeypatch):
-    """The rollback is so large that the device could finish the withdrawn file meanwhile."""
     monkeypatch.setattr("broker.spoke.files.paced.POLL_INTERVAL", 0.05)
-    withdrawn, rollback = content(5, 300_000), content(6, 300_000)
-    async with administered(tmp_path) as rig, postponed(rig, limit_rate="300kB") as window:
+    withdrawn = content(5, 500_000)
+    shares = []
+    options = {"limit_rate": "100kB", "progress": lambda *share: shares.append(share)}
+    async with administered(tmp_path) as rig, postponed(rig, **options) as window:
         await rig.send(withdrawn)
         await rig.until_begun(withdrawn)
-        await rig.send(rollback)
+        await rig.send(NEXT)
         window.is_open = True
         await reaches(rig.admin, "installed", "device")
-        assert window.flashed == [GOOD, rollback]
+        assert window.flashed == [GOOD, NEXT]
+        assert (len(withdrawn), len(withdrawn)) not in shares  # nor does it finish that download
 
 
 async def test_the_hub_is_asked_again_after_the_path_was_replaced(tmp_path, monkeypatch):
@@ -368,19 +372,20 @@ async def test_a_postponed_device_is_not_stalled_and_may_shut_down(tmp_path, mon
     monkeypatch.setattr("broker.hub.reports.coverage.MAX_NAMED", 1)
     async with administered(tmp_path) as rig, AsyncExitStack() as running:
         await running.enter_async_context(in_background(rig.other.follow_file(TOPIC, rig.path, lambda _: 1 / 0)))
+        await running.enter_async_context(in_background(rig.device.follow_file(TOPIC, tmp_path / "copy")))
         await rig.send(BAD)
-        await reaches(rig.admin, "failed", "other")
+        await until(lambda: values("steps", "step") == {"installed": 1, "failed": 1})
         async with AsyncExitStack() as postponing:
             for name, secret in ("lima", KEY), ("keyless", None):
                 window = Window(tmp_path / name, after=600)
                 spoke = await postponing.enter_async_context(connect(rig.hub.ticket, name=name, secret=secret))
                 await postponing.enter_async_context(in_background(spoke.follow_file(TOPIC, window.path, window)))
-            await until(lambda: values("steps", "step") == {"postponed": 2, "failed": 1})
+            await until(lambda: values("steps", "step") == {"installed": 1, "postponed": 2, "failed": 1})
             await until(lambda: values("postponed_seconds", "topic"))
             assert values("states", "state") == {"stalled": 1}
             assert list(missing(rig.hub)) == ["other"]
         await until(lambda: values("states", "state") == {"stalled": 1, "shut_down": 1})
-        await until(lambda: counts(rig.hub, topic=TOPIC) == {"behind": 1, "offline": 1})
+        await until(lambda: counts(rig.hub, topic=TOPIC) == {"received": 1, "behind": 1, "offline": 1})
         assert not values("postponed_seconds", "topic")
         assert {one.name for one in (await rig.sender.receipts(TOPIC)).missing} == {"other", "lima", "keyless"}
 
