@@ -73,7 +73,7 @@ BROADCASTS: Final = [
         column("Missing", f"{MISSING} > 0 or ({MISSING} unless {HOLDERS_DOWN})", warn=1),
         column("For", f"max by (topic) (broker_coverage_missing_seconds{TOPIC})", "s"),
         column("Not named", f"{MISSING} - count by (topic) ({NAMED}) or {MISSING}"),
-        column("Postponed", f"{POSTPONED} or 0 * {MISSING}"),
+        column("Postponed", POSTPONED),
         column("Gone", _in_state("gone"), warn=1),
         column("Shut down", _in_state("shut_down")),
         column("Late or unreported", _covered("late|unreported")),
