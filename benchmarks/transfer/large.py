@@ -59,7 +59,7 @@ async def measure(plan: Plan, directory: Path, emit: Callable[[Figure], None], l
         for name in plan.rows
         if (row := LARGE_ROWS.get(name))
         for count in plan.subscribers or [row.receivers]
-        for system in ([*plan.systems, "rsync"] if row.is_image else plan.systems)
+        for system in _systems_of(row, plan.systems)
     }
 
     async def run(case: Case, seed: int) -> None:
@@ -76,21 +76,26 @@ async def measure(plan: Plan, directory: Path, emit: Callable[[Figure], None], l
                 emit(_summarise(case, turns))
 
 
+def _systems_of(row: LargeRow, chosen: Sequence[str]) -> list[str]:
+    able = [one for one in chosen if not (row.is_followed and one == "libtorrent")]
+    return [*able, "rsync"] if row.is_image else able
+
+
 async def _run(lab: DeploymentRig, case: Case, scale: float, rng: random.Random) -> Figure:
     row = LARGE_ROWS[case.row]
     network = _connect(lab.wan, row.mbit, case.subscribers + row.has_further)
     hosts = list(network.addresses)
-    size = _write_files(lab.directory, hosts, row, scale, rng)
+    original = _write_files(lab.directory, hosts, row, scale, rng)
     server = _make_server(lab, network, case)
     await server.send()
-    result = await _download(lab, server, hosts[: case.subscribers], size)
+    result = await _download(lab, server, hosts[: case.subscribers], row, original)
     if row.has_further:
-        further = await _download(lab, server, hosts[case.subscribers :], size)
+        further = await _download(lab, server, hosts[case.subscribers :], row, original)
         result["missing"] += further.pop("missing")
         result |= {f"further_{name}": value for name, value in further.items()}
     if server.uploaded_bytes is not None:
         result["sender_mb"] = server.uploaded_bytes / MB
-    return {"size": size, **result, "overruns": lab.wan.overruns()}
+    return {"size": original.stat().st_size, **result, "overruns": lab.wan.overruns()}
 
 
 def _connect(wan: Wan, mbit: float, receivers: int) -> Network:
@@ -100,22 +105,23 @@ def _connect(wan: Wan, mbit: float, receivers: int) -> Network:
     return network
 
 
-def _write_files(directory: Path, hosts: Sequence[int], row: LargeRow, scale: float, rng: random.Random) -> int:
-    """Write the files that the hosts have at the start, and return the size of the one to send."""
-    for host in (HUB, *hosts):
+def _write_files(directory: Path, hosts: Sequence[int], row: LargeRow, scale: float, rng: random.Random) -> Path:
+    """Write the files that the hosts have at the start, and return the one to send."""
+    for host in (HUB, PUBLISHER, *hosts):
         (directory / path_of(host)).parent.mkdir()
-    original = directory / path_of(HUB)
+    origin = PUBLISHER if row.is_followed else HUB
+    original = directory / path_of(origin)
     if row.is_image:
-        holders = [HUB, *hosts] if row.is_update else [HUB]
+        holders = {origin, HUB, *hosts} if row.is_update else {origin}
         for host in holders:
-            image = images.image_of(images.NEW if host == HUB else images.OLD)
+            image = images.image_of(images.NEW if host == origin else images.OLD)
             with image.open("rb") as source:
                 (directory / path_of(host)).write_bytes(source.read(round(scale * image.stat().st_size)))
     else:
         size = round(scale * LARGE_BYTES)
         with original.open("wb") as file:
             file.writelines(rng.randbytes(min(MB, size - start)) for start in range(0, size, MB))
-    return original.stat().st_size
+    return original
 
 
 def _make_server(lab: DeploymentRig, network: Network, case: Case) -> Server:
@@ -126,13 +132,16 @@ def _make_server(lab: DeploymentRig, network: Network, case: Case) -> Server:
     return HubServer(lab, network, LARGE_ROWS[case.row], fleet.environment(case.system))
 
 
-async def _download(lab: DeploymentRig, server: Server, hosts: Sequence[int], size: int) -> Figure:
+async def _download(lab: DeploymentRig, server: Server, hosts: Sequence[int], row: LargeRow, original: Path) -> Figure:
     """Measure how new receivers get the file, and then end them."""
+    size = (await asyncio.to_thread(original.stat)).st_size
     await server.add_receivers(hosts)
+    if row.is_followed:
+        await server.start_following(hosts)
     await asyncio.sleep(SETTLE_SECONDS)
     traffic = lab.wan.meter()
     usage = _meter_processes(lab.wan, server, len(hosts))
-    began = await server.request(hosts)
+    began = await (server.release(hosts) if row.is_followed else server.request(hosts))
     installed = await server.wait(hosts, began + DEADLINE_SECONDS * max(1, size / LARGE_BYTES))
     result = usage() | {
         "down_mb": mean(traffic(host).received_bytes for host in hosts) / MB,
@@ -141,7 +150,6 @@ async def _download(lab: DeploymentRig, server: Server, hosts: Sequence[int], si
     }
     async with asyncio.timeout(START_SECONDS):
         result |= await server.remove_receivers()
-    original = lab.directory / path_of(HUB)
     right = [
         at for host, at in installed.items() if filecmp.cmp(original, lab.directory / path_of(host), shallow=False)
     ]

@@ -25,7 +25,7 @@ LARGE_CELLS = {
     "Copies from the hub": "{hub_copies:.2f}",
 }
 LARGE_COLUMNS = (
-    *("Row", "Receivers", "System", "Last, s", "× libtorrent", "× the other checkout"),
+    *("Row", "Receivers", "System", "Last, s", "× libtorrent", "× rsync", "× the other checkout"),
     *LARGE_CELLS,
     *("Travelled by", "Limited by processors", "Delivery"),
 )
@@ -47,10 +47,10 @@ def _case(figure: Figure) -> tuple[str, str]:
     return figure["row"], str(figure["subscribers"])
 
 
-def _ratios(figure: Figure, results: Sequence[Figure]) -> list[str]:
+def _ratios(figure: Figure, results: Sequence[Figure], systems: Sequence[str]) -> list[str]:
     seconds = figure["seconds"]
     others = {one["system"]: one["seconds"] for one in results if _case(one) == _case(figure)}
-    return [format_ratio(seconds, others.get(system) or 0) if seconds else "" for system in ("libtorrent", "before")]
+    return [format_ratio(seconds, others.get(system) or 0) if seconds else "" for system in systems]
 
 
 def _large_row(figure: Figure, results: Sequence[Figure]) -> tuple[str, ...]:
@@ -60,7 +60,7 @@ def _large_row(figure: Figure, results: Sequence[Figure]) -> tuple[str, ...]:
         *_case(figure),
         NAMES[figure["system"]],
         format_seconds(figure),
-        *_ratios(figure, results),
+        *_ratios(figure, results, ("libtorrent", "rsync", "before")),
         *(format_cell(template, known) for template in LARGE_CELLS.values()),
         figure["travelled_by"],
         ", ".join(busy) or "no",
@@ -74,7 +74,7 @@ def _row(figure: Figure, results: Sequence[Figure]) -> tuple[str, ...]:
         NAMES[figure["system"]],
         format_seconds(figure, "p50"),
         format_seconds(figure),
-        *_ratios(figure, results),
+        *_ratios(figure, results, ("libtorrent", "before")),
         "; ".join(f"{figure[name]:.1f}" for name in ("hub_copies", "most_copies_up", "copies_down")),
         format_seconds(figure, "event_p95", 2),
         describe_delivery(figure),

@@ -68,7 +68,7 @@ ROWS = {
 
 
 class LargeRow(NamedTuple):
-    """A row in which receivers ask for a large file that the server has already."""
+    """A row with a large file. Unless it `is_followed`, receivers ask for a file that the server has already."""
 
     mbit: float
     """The rate of every line in each direction, including the hub's."""
@@ -83,6 +83,8 @@ class LargeRow(NamedTuple):
     """Whether the file is a disk image instead of random bytes. Such a row also runs rsync."""
     is_update: bool = False
     """Whether the receivers have the image's previous version."""
+    is_followed: bool = False
+    """Whether the receivers run already, and the time begins with the upload. libtorrent has no upload."""
 
 
 LARGE_ROWS = {
@@ -90,6 +92,7 @@ LARGE_ROWS = {
     "eight": LargeRow(100, piece_bytes=16 << 10, requests=12, receivers=8),
     "whole-image": LargeRow(1_000, piece_bytes=1 << 20, requests=1_500, is_image=True),
     "image": LargeRow(1_000, piece_bytes=16 << 10, requests=1_500, is_image=True, is_update=True),
+    "release": LargeRow(1_000, piece_bytes=0, requests=0, is_image=True, is_update=True, is_followed=True),
 }
 
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import sys
 import time
 from collections.abc import Collection, Mapping, Sequence
 
 from benchmarks.deployment import DeploymentRig
 from benchmarks.fleet import Figure
+from benchmarks.transfer import send_command
 from benchmarks.transfer.rows import LargeRow
 from benchmarks.transfer.spoke_worker import TOPIC, path_of
 from benchmarks.transfer.systems import FIRST_PORT, POLL_SECONDS, TORRENT_WORKER, Spokes, System
@@ -21,7 +23,10 @@ __all__ = ["HubServer", "RsyncServer", "Server", "TorrentServer"]
 
 RETAINED_COPIES = 6
 RSYNC_PORT = 873
+RSYNC_URL = f"rsync://{address(HUB)}/files/{path_of(HUB).name}"
 DIAL_POLL_SECONDS = 0.005
+UPLOAD_SECONDS = 300
+SEND_COMMAND = (sys.executable, "-P", send_command.__file__)
 
 
 class Server(System):
@@ -39,6 +44,23 @@ class Server(System):
         """Have these receivers ask for the file, and return the time from which their download counts."""
         began = time.monotonic()
         await self.follow(hosts)
+        return began
+
+    async def start_following(self, hosts: Sequence[int]) -> None:
+        """Have these receivers wait for the next file, if the system has followers."""
+
+    async def release(self, hosts: Sequence[int]) -> float:
+        """Upload the publisher's file for these receivers, and return the time at which that began."""
+        raise NotImplementedError
+
+    async def _upload(self, command: Sequence[str], env: Mapping[str, str]) -> float:
+        """Run the publisher's command to its end, and return the time at which it began."""
+        meter = self._lab.wan.meter()
+        began = time.monotonic()
+        process = self._lab.wan.namespace.start(command, log="upload", env=env)
+        if status := await asyncio.to_thread(process.wait, UPLOAD_SECONDS):
+            raise FleetError(f"the upload ended with status {status}:\n{self._lab.read_log('upload')}")
+        self.uploaded_bytes = meter(PUBLISHER).sent_bytes
         return began
 
     async def remove_receivers(self) -> Figure:
@@ -60,7 +82,7 @@ class HubServer(Spokes, Server):
         await self._lab.start_hub("--data", "data", config=config, env=self._env)
         self.pid = self._lab.hub.pid
         await self.start_sender(self._env)
-        if self._row.is_update:
+        if self._row.is_update and not self._row.is_followed:
             await super().send(min(self._network.addresses))
         meter = self._lab.wan.meter()
         await super().send(host)
@@ -68,6 +90,15 @@ class HubServer(Spokes, Server):
 
     async def add_receivers(self, hosts: Sequence[int]) -> None:
         await self.start_receivers(hosts, self._env)
+
+    async def start_following(self, hosts: Sequence[int]) -> None:
+        await self.follow(hosts)
+        async with asyncio.timeout(START_SECONDS):
+            await self._sender._call("wait_for_receipts", count=len(hosts))
+
+    async def release(self, hosts: Sequence[int]) -> float:
+        command = [*SEND_COMMAND, address(PUBLISHER), self._lab.ticket, TOPIC, str(path_of(PUBLISHER))]
+        return await self._upload(command, self._env)
 
     async def remove_receivers(self) -> Figure:
         counts = [one for fleet in self.fleets for one in (await fleet._call_by_host("leave")).values()]
@@ -119,16 +150,19 @@ class TorrentServer(Server):
 class RsyncServer(Server):
     async def send(self) -> None:
         folder = self._lab.directory / path_of(HUB).parent
-        (self._lab.directory / "rsyncd.conf").write_text(f"reverse lookup = no\n[files]\npath = {folder}\nuid = 0\n")
+        config = f"reverse lookup = no\n[files]\npath = {folder}\nuid = 0\nread only = no\n"
+        (self._lab.directory / "rsyncd.conf").write_text(config)
         command = ["rsync", "--daemon", "--no-detach", "--config=rsyncd.conf", "--log-file=rsync.log"]
         await self._lab.start_server([*command, f"--address={address(HUB)}"], HUB, RSYNC_PORT, log="rsync")
 
     async def follow(self, hosts: Sequence[int]) -> None:
-        command = ["rsync", "-z", "--ignore-times", f"rsync://{address(HUB)}/files/{path_of(HUB).name}"]
         start = self._lab.wan.namespace.start
-        self._clients = {
-            host: start([*command, str(path_of(host)), f"--address={address(host)}"], log="rsync") for host in hosts
-        }
+        self._clients = {host: start(_rsync(host, RSYNC_URL, str(path_of(host))), log="rsync") for host in hosts}
+
+    async def release(self, hosts: Sequence[int]) -> float:
+        began = await self._upload(_rsync(PUBLISHER, str(path_of(PUBLISHER)), RSYNC_URL), {})
+        await self.follow(hosts)
+        return began
 
     async def wait(self, hosts: Collection[int], until: float) -> dict[int, float]:
         times: dict[int, float] = {}
@@ -140,3 +174,7 @@ class RsyncServer(Server):
                 if status == 0:
                     times.setdefault(host, time.monotonic())
         return times
+
+
+def _rsync(host: int, source: str, target: str) -> list[str]:
+    return ["rsync", "-z", "--ignore-times", source, target, f"--address={address(host)}"]

@@ -33,6 +33,12 @@ class TransferWorker(SpokeWorker):
         (spoke,) = self._spokes.values()
         await spoke.send_file(TOPIC, path)
 
+    async def wait_for_receipts(self, count: int) -> None:
+        """Wait until this many receivers have the newest file."""
+        (spoke,) = self._spokes.values()
+        while len((await spoke.receipts(TOPIC, timeout=0)).received) < count:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+
     async def follow(self, hosts: list[int]) -> None:
         """Start to receive as ``broker receive --follow`` does, on those of the hosts that this process runs."""
         self._followers += [asyncio.create_task(self._follow(host)) for host in hosts if host in self._spokes]

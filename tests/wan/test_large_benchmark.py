@@ -40,7 +40,9 @@ async def test_a_further_receiver_gets_its_copy_from_the_hub(tmp_path):
     assert "| exchange | hub 95% | ok |" in table
 
 
-@pytest.mark.parametrize(("row", "least_mb", "most_mb"), [("whole-image", 1, 2), ("image", 0, 0.5)])
+@pytest.mark.parametrize(
+    ("row", "least_mb", "most_mb"), [("whole-image", 1, 2), ("image", 0, 0.5), ("release", 0, 0.5)]
+)
 async def test_an_image_is_made_from_a_wheel_and_sent_beside_rsync(tmp_path, monkeypatch, row, least_mb, most_mb):
     for version in ("1", "2"):
         with zipfile.ZipFile(tmp_path / f"sample-{version}-py3-none-any.whl", "w") as wheel:
@@ -58,6 +60,7 @@ async def test_an_image_is_made_from_a_wheel_and_sent_beside_rsync(tmp_path, mon
     figures = await measure(tmp_path, row, "ours", scale=1)
     assert [(one["system"], describe_errors(one)) for one in figures] == [("ours", ""), ("rsync", "")]
     assert all(least_mb < one["down_mb"] < most_mb for one in figures)
+    assert 1 < figures[0]["sender_mb"] < 2  # the upload has crossed the publisher's line
     assert read_from_image(images.image_of(images.NEW), "version") == b"2"
 
 
