@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from itertools import groupby, islice
+from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
 from broker import _gossip_ext as ext
@@ -31,7 +31,18 @@ from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.state import TopicState
 from broker.protocol.codec import decode
-from broker.protocol.files import MAX_READS, FileList, Found, Newest, Piece, Searched, Send, Transfer, find_transfers
+from broker.protocol.files import (
+    MAX_READS,
+    FileList,
+    Found,
+    Newest,
+    Piece,
+    Searched,
+    Send,
+    Transfer,
+    convert_once,
+    find_transfers,
+)
 from broker.protocol.messages import Name, Number, Schema, Seq
 from broker.protocol.topics.cursor import RingSequence
 from broker.protocol.topics.patterns import check_topic
@@ -535,14 +546,12 @@ def decode_contents(transfer: Transfer, indexes: Sequence[int], details: Sequenc
         if piece is None or (piece.sha256, piece.size, piece.step, piece.offset) != right:
             return None
         pieces.append(piece)
-    # The zeros of an image are many equal pieces in a row, of which only the first is decoded.
-    groups = [list(equal) for _, equal in groupby(pieces, lambda one: one.data)]
     contents = []
-    for group, decoded in zip(groups, ext.decode_pieces([group[0].data for group in groups]), strict=True):
-        content = group[0].decode() if decoded is None else decoded  # Python also accepts line breaks
-        if content is None or any(len(content) != piece.length for piece in group):
+    for piece, decoded in zip(pieces, convert_once(ext.decode_pieces, (one.data for one in pieces)), strict=True):
+        content = piece.decode() if decoded is None else decoded  # Python also accepts line breaks
+        if content is None or len(content) != piece.length:
             return None
-        contents += [content] * len(group)
+        contents.append(content)
     return contents
 
 

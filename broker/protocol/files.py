@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Annotated, Any, Final, Literal, NamedTuple
+from itertools import groupby
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
 from broker.errors import FrameError, UsageError
 from broker.protocol.messages import LENIENT, Flag, Id, Name, Number, Schema, Seq
@@ -35,8 +36,12 @@ __all__ = [
     "Send",
     "Transfer",
     "check_label",
+    "convert_once",
     "find_transfers",
 ]
+
+A = TypeVar("A")
+B = TypeVar("B")
 
 STALL_TIMEOUT: Final = 30.0
 """Seconds without a piece after which an unfinished transfer counts as stalled."""
@@ -47,6 +52,13 @@ MAX_READS: Final = 64
 MAX_LABEL_CHARS: Final = 64
 MAX_TIME: Final = 1e11
 """A Unix time in the year 5138, up to which every reader can format a date."""
+
+
+def convert_once(convert: Callable[[list[A]], Iterable[B]], pieces: Iterable[A]) -> list[B]:
+    """Convert a list of pieces, but of equal ones in a row only the first. Half of a disk image can be zeros."""
+    stretches = [list(equal) for _, equal in groupby(pieces)]
+    results = convert([stretch[0] for stretch in stretches])
+    return [result for result, stretch in zip(results, stretches, strict=True) for _ in stretch]
 
 
 def check_label(label: object) -> None:

@@ -20,7 +20,7 @@ from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import StoreListener, TopicStore
 from broker.protocol.codec import decode
 from broker.protocol.exchange.messages import MAX_PIECES, MAX_STEP
-from broker.protocol.files import Piece, Transfer
+from broker.protocol.files import Piece, Transfer, convert_once
 
 __all__ = ["FileSpools"]
 
@@ -149,4 +149,4 @@ def _pack(transfer: Transfer, first: int, frames: list[bytes]) -> list[bytes] | 
     """Return the compressed pieces in some events, or None if one is not the piece that belongs there."""
     details = [decode(frame).detail for frame in frames]
     contents = decode_contents(transfer, range(first, first + len(frames)), details)
-    return None if contents is None else ext.pack_pieces(contents)
+    return None if contents is None else convert_once(ext.pack_pieces, contents)

@@ -5,13 +5,16 @@ from __future__ import annotations
 import zlib
 from array import array
 from collections import Counter
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator
+from itertools import groupby
+from typing import Final, TypeVar
 
 from broker import _gossip_ext as ext
 from broker.protocol.exchange.segments import Extent
 
 __all__ = ["BaseIndex"]
+
+T = TypeVar("T")
 
 MIN_BLOCK_BYTES: Final = 32 * 1024
 MAX_BLOCKS: Final = 0xFFFF
@@ -45,19 +48,18 @@ class BaseIndex:
         if not self._checks:  # only now has the hub checked its memory
             self._blocks = array("H", [0]) * self._slots
             self._checks = array("H", [0]) * self._slots
-        for at in range(0, len(data), self.block_bytes):
-            block = data[at : at + self.block_bytes]
-            for slot, check in self._marks(block):
+        for marks, checksum in self._for_blocks(data, lambda block: (self._marks(block), _checksum(block))):
+            for slot, check in marks:
                 self._blocks[slot] = len(self._checksums)
                 self._checks[slot] = check
-            self._checksums.append(_checksum(block))
+            self._checksums.append(checksum)
 
     def is_unchanged(self, offset: int, data: bytes) -> bool:
         """Return whether the old file has these blocks at the same offset."""
-        return offset + len(data) <= self._size and all(
-            self._checksums[(offset + at) // self.block_bytes] == _checksum(data[at : at + self.block_bytes])
-            for at in range(0, len(data), self.block_bytes)
-        )
+        if offset + len(data) > self._size:
+            return False
+        numbered = enumerate(self._for_blocks(data, _checksum), offset // self.block_bytes)
+        return all(self._checksums[block] == checksum for block, checksum in numbered)
 
     def find(self, offset: int, data: bytes, limit: int) -> list[Extent]:
         """Return up to ``limit`` bytes of the old file that resemble the new file's ``data`` at ``offset``.
@@ -66,16 +68,23 @@ class BaseIndex:
         """
         votes = Counter[int]()
         in_place = []
-        for at in range(0, len(data), self.block_bytes):
-            marks = self._marks(data[at : at + self.block_bytes])
+        for own_block, marks in enumerate(self._for_blocks(data, self._marks), offset // self.block_bytes):
             found = [self._blocks[slot] for slot, check in marks if self._checks[slot] == check]
             votes.update(found)
             if marks and not found:  # a table can have a change in every row
-                in_place.append((offset + at) // self.block_bytes)
+                in_place.append(own_block)
         ranked = [block for block, _ in votes.most_common()] + in_place
         beside = [block + side for block in ranked for side in (-1, 1)]
         chosen = [block for block in dict.fromkeys(ranked + beside) if 0 <= block < self._count]
         return self._extents(chosen[: limit // self.block_bytes])
+
+    def _for_blocks(self, data: bytes, describe: Callable[[bytes], T]) -> Iterator[T]:
+        """Describe each block of some bytes. Equal blocks in a row, such as an image's zeros, are described once."""
+        blocks = (data[at : at + self.block_bytes] for at in range(0, len(data), self.block_bytes))
+        for block, equal in groupby(blocks):
+            description = describe(block)
+            for _ in equal:
+                yield description
 
     def _marks(self, block: bytes) -> list[tuple[int, int]]:
         """Return the slot and the check of a block's fingerprints."""

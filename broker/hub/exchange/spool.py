@@ -16,6 +16,7 @@ import threading
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from io import BytesIO
 from itertools import groupby, pairwise
 from pathlib import Path
@@ -25,6 +26,7 @@ from broker import _gossip_ext as ext
 from broker.config.values import MIB
 from broker.hub.store import StoreError
 from broker.hub.store.worker import ThreadWorker
+from broker.protocol.files import convert_once
 from broker.runtime.clock import Alarm, Clock
 
 __all__ = ["Spool", "Spools"]
@@ -196,10 +198,11 @@ class Spool:
         def job() -> bool:
             is_kept = False
             try:
-                is_kept = not (self.is_closed or self.is_full) and (packed := pack()) and self.append(packed)
-            finally:
+                if not (self.is_closed or self.is_full) and (packed := pack()):
+                    is_kept = self.append(packed)
+            finally:  # also after an error, or the next pieces would take the place of these
                 self.is_full = not is_kept
-            return bool(is_kept)
+            return is_kept
 
         self._spools._submit("writer", job, then)
 
@@ -250,12 +253,10 @@ class Spool:
             if not (self.has(run) and (found := self._read(run))):
                 return None
             packed += found
-        # The zeros of an image are many equal pieces in a row.
-        repeats = [(piece, len(list(equal))) for piece, equal in groupby(packed)]
-        unpacked = ext.unpack_pieces(b"".join(piece for piece, _ in repeats), step, len(repeats))
-        if unpacked is None or len(unpacked) != len(repeats):
+        try:
+            return convert_once(partial(_unpack_all, step), packed)
+        except ValueError:
             return None
-        return [content for (content, _), (_, count) in zip(unpacked, repeats, strict=True) for _ in range(count)]
 
     def _read(self, run: range) -> list[bytes] | None:
         offsets = self._offsets[run.start : run.stop + 1]
@@ -284,6 +285,13 @@ class Spool:
             with suppress(OSError):
                 self._file.close()
         self._spools._count(-self._offsets[-1])
+
+
+def _unpack_all(step: int, packed: list[bytes]) -> list[bytes]:
+    unpacked = ext.unpack_pieces(b"".join(packed), step, len(packed))
+    if unpacked is None:
+        raise ValueError("a piece is damaged")
+    return [content for content, _ in unpacked]
 
 
 def _runs_of(indexes: Sequence[int]) -> Iterator[range]:

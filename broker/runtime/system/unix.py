@@ -47,6 +47,7 @@ __all__ = [
     "register_at_fork",
     "replace",
     "shared_permissions",
+    "start_flush",
     "sync_directory",
     "sync_file",
     "use_utf8_output",
@@ -132,6 +133,13 @@ def sync_file(fd: int) -> None:
             fcntl.fcntl(fd, full_sync)
             return
     os.fsync(fd)
+
+
+def start_flush(fd: int, offset: int) -> None:
+    """Have the system begin to write a file from an offset on, so that a later `sync_file` waits less."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            os.posix_fadvise(fd, offset, 0, os.POSIX_FADV_DONTNEED)  # pages that are still unwritten stay cached
 
 
 def sync_directory(directory: str | os.PathLike[str]) -> None:

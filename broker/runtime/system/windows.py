@@ -58,6 +58,7 @@ __all__ = [
     "register_at_fork",
     "replace",
     "shared_permissions",
+    "start_flush",
     "sync_directory",
     "sync_file",
     "use_utf8_output",
@@ -256,6 +257,10 @@ def _set_acl(path: Path, acl: object) -> None:
 
 def sync_file(fd: int) -> None:
     os.fsync(fd)
+
+
+def start_flush(fd: int, offset: int) -> None:
+    """Do nothing, because Windows has no such call."""
 
 
 def sync_directory(directory: str | os.PathLike[str]) -> None:

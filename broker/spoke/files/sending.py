@@ -16,7 +16,7 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from broker.errors import FileError, UsageError
-from broker.protocol.files import FileList, Piece, check_label
+from broker.protocol.files import FileList, Piece, check_label, convert_once
 from broker.protocol.timeouts import ProgressTimeout
 from broker.runtime.files import describe_error
 from broker.spoke.files.results import Progress, SentFile
@@ -32,7 +32,7 @@ STEP: Final = 23_040
 """The bytes in a piece. In base64 it fills a gossip batch of the default size, which members can resend."""
 OVERHEAD: Final = 400
 """The bytes of a piece's event beside its data and its topic, at most."""
-PIECES_PER_READ: Final = 16
+PIECES_PER_READ: Final = 64
 TIMEOUT: Final = ProgressTimeout(60.0)
 PROGRESS_INTERVAL: Final = 0.1
 
@@ -109,12 +109,19 @@ class Sender:
         size = self._size
         step = self._step
         digest = hashlib.sha256()
+
+        def read(count: int) -> bytes:
+            block = file.read(count)
+            digest.update(block)
+            return block
+
         file.seek(0)
         for start in range(0, max(size, 1), step * PIECES_PER_READ):
             wanted = min(step * PIECES_PER_READ, size - start)
-            digest.update(block := await asyncio.to_thread(file.read, wanted))
-            for at in range(0, max(wanted, 1), step):
-                piece = Piece(sha256, size, step, start + at, b64encode(block[at : at + step]).decode())
+            block = await asyncio.to_thread(read, wanted)
+            offsets = range(0, max(wanted, 1), step)
+            for at, text in zip(offsets, convert_once(_encode, (block[at : at + step] for at in offsets)), strict=True):
+                piece = Piece(sha256, size, step, start + at, text)
                 if len(block) < wanted or (
                     piece.is_last and not sha256 == digest.hexdigest() == await self._hash_now(file, sha256)
                 ):
@@ -162,3 +169,7 @@ class Sender:
             if other.sha256 != sha256:
                 message = "%s: %s is sending another file, which will replace %s if it finishes"
                 log.warning(message, self._topic, other.author[:10], self._path)
+
+
+def _encode(contents: list[bytes]) -> list[str]:
+    return [b64encode(content).decode() for content in contents]

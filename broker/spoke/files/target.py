@@ -30,6 +30,8 @@ T = TypeVar("T")
 
 MAX_PARTS: Final = MAX_SENDING + 1
 MAX_NAME_BYTES: Final = 240
+FLUSH_BYTES: Final = 8 * 1024 * 1024
+"""A part goes to the disk in steps of this size, or the path would wait for all of it at the end."""
 
 
 class PathInUse(FileError):
@@ -171,8 +173,12 @@ class Target:
 
     def _write_and_hash(self, name: str, data: bytes) -> None:
         with (self._directory / name).open("ab") as part:
-            digest = self._take_digest(name, os.fstat(part.fileno()))
+            before = os.fstat(part.fileno())
+            digest = self._take_digest(name, before)
             part.write(data)
+            unflushed = before.st_size % FLUSH_BYTES
+            if unflushed + len(data) >= FLUSH_BYTES:
+                system.start_flush(part.fileno(), before.st_size - unflushed)
         # Some file systems set the time of a change only when the file is closed.
         if digest is not None:
             digest.update(data)
