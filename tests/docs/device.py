@@ -9,7 +9,7 @@ import sys
 import uuid
 from pathlib import Path
 
-from tests.cli.processes import Running, eventually
+from tests.cli.processes import Running
 from tests.docs.rig import program
 
 UNIT = program("/etc/systemd/system/kiosk.service")
@@ -33,10 +33,7 @@ STEPS = {
 }
 """The commands before which a script can be interrupted."""
 WATCHED = {
-    "date": """
-        cat "$board/clock"
-        echo >> "$board/glances"
-        if [ -s "$board/freeze" ]; then kill -STOP $(cat "$board/freeze"); rm "$board/freeze"; fi""",
+    "date": 'cat "$board/clock"; echo >> "$board/glances"',
     "sha256sum": 'echo >> "$board/hashings"; exec sha256sum',
 }
 PREAMBLE = """#!/bin/sh
@@ -72,7 +69,7 @@ class Device:
             (self.bin / name).symlink_to(shutil.which(name))
         shutil.copytree(image, self.image)
         self.edit("install.sh", "/proc/sys/kernel/random", str(self.board))
-        self.edit("updater.py", "Postpone(60,", "Postpone(0.2,")
+        self.edit("updater.py", "Postpone(60,", "Postpone(1,")
         for name, text in {"a": firmware, "default": "a", "flashes": "", "hashings": "", "glances": ""}.items():
             (self.board / name).write_text(text)
         self.set_clock(NIGHT)
@@ -119,11 +116,6 @@ class Device:
     def set_clock(self, time):
         (self.board / "clock.new").write_text(f"{time}\n")
         (self.board / "clock.new").replace(self.board / "clock")
-
-    def freeze_at_next_glance(self, pid):
-        """Stop a process when a script has next read the clock, and wait for that."""
-        (self.board / "freeze").write_text(str(pid))
-        eventually(lambda: not (self.board / "freeze").exists())
 
     def interrupt_after(self, steps):
         """Have the `script` killed after this many steps, or never if the number is negative."""

@@ -68,9 +68,17 @@ class Office(Pipeline):
     def __init__(self, folder, start, *options):
         super().__init__(folder)
         (folder / "hub.toml").write_text(HUB_CONFIG)
-        self.hub = start(*command("hub "), *options, "--json", cwd=folder).row()
-        """The hub's ready line."""
-        (self.image / "fleet.invite").write_text(cli(*command("invite @"), cwd=folder).stdout)
+        self._start = start
+        self.start_hub(*options)
+        self.invite()
+
+    def invite(self):
+        """Put an invite with the hub's present address into the image."""
+        (self.image / "fleet.invite").write_text(cli(*command("invite @"), cwd=self.folder).stdout)
+
+    def start_hub(self, *options):
+        self.hub = self._start(*command("hub "), *options, "--json", cwd=self.folder)
+        self.hub.ready = self.hub.row()
 
     def run(self, text):
         """Run lines of commands until a ``broker`` command fails, and return the last of those."""

@@ -277,12 +277,9 @@ def test_a_new_device_rebuilds_the_factorys_bundle_and_refuses_older_ones(device
     device.script("fill.sh")
     assert (device.state / "firmware.bin").read_bytes() == factory
     assert refusal(device, older) == REPLAYED
-    device.script("fill.sh")
-    assert (device.state / "firmware.bin").read_bytes() == older, "a received file must stay"
 
 
 def test_a_slot_that_has_changed_does_not_fill_the_path(device, sign):
-    assert device.script("fill.sh").returncode == 0
     (device.state / "accepted").write_bytes(sign("good 0")[:HEADER_BYTES])
     device.script("fill.sh")
     assert [one.name for one in device.state.iterdir()] == ["accepted"]

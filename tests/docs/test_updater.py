@@ -26,6 +26,7 @@ from tests.docs.rig import (
     program,
     task,
 )
+from tests.ports import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -58,10 +59,6 @@ class Fleet:
         self.shut_down(device)
         self.boot(device)
 
-    def freeze(self, device):
-        """Stop the updater while its installer finds the window closed, so that no answer of the hub is on its way."""
-        device.freeze_at_next_glance(self.updaters[device].process.pid)
-
     def release(self, firmware):
         """Start the guide's pipeline."""
         folder = self._office.folder
@@ -89,9 +86,10 @@ def send_factory_version(office, stage):
     return (office.folder / "accepted").read_bytes()
 
 
-def wait_for_retries(device):
+def wait_for_runs(device, count):
+    """Wait until an installer that postpones has run this often."""
     glances = device.glances
-    eventually(lambda: device.glances >= glances + 2)
+    eventually(lambda: device.glances >= glances + count)
 
 
 def test_an_image_goes_to_a_canary_and_then_to_a_fleet_that_installs_only_in_its_window(office, fleet):
@@ -108,7 +106,7 @@ def test_an_image_goes_to_a_canary_and_then_to_a_fleet_that_installs_only_in_its
     assert pipeline.end() == 0, pipeline.errors
     office.wait_for("postponed", OUTSIDE)
     hashings = kiosk.hashings
-    wait_for_retries(kiosk)
+    wait_for_runs(kiosk, 2)
     assert (canary.firmware, kiosk.flashes, kiosk.hashings) == ("good 2", 0, hashings)
     assert office.run(task("See who lacks it")).returncode == 1
 
@@ -134,25 +132,60 @@ def test_a_canary_that_falls_back_stops_the_pipeline_at_once(office, fleet):
     assert rows(office.run(task("See who lacks it")).stdout)[0]["newest"]["label"] == "1.0"
 
 
+def withdraw(office, purges):
+    assert office.run(task("Stop a build" if purges else "Roll a stage back")).returncode == 0
+
+
+def assert_none_flashes(office, fleet, purges):
+    """Wait until all devices have heard of the withdrawal, and have ended on the factory's version."""
+    if purges:
+        eventually(lambda: all("no longer has a whole file" in one.errors for one in fleet.updaters.values()))
+        withdraw(office, purges=False)
+    office.wait_for("installed", devices=len(fleet.updaters))
+    assert not any(device.flashes for device in fleet.updaters)
+
+
 @pytest.mark.parametrize("purges", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_a_build_that_is_withdrawn_before_the_window_is_never_flashed(office, fleet, purges):
-    devices = online, frozen, off = [fleet.boot(fleet.make(f"kiosk-{number}", DAY)) for number in (1, 2, 3)]
+    on, off = (fleet.boot(fleet.make(name, DAY)) for name in ("kiosk-1", "kiosk-2"))
     office.release("good 2")
-    office.wait_for("postponed", OUTSIDE, devices=3)
-    fleet.freeze(frozen)
+    office.wait_for("postponed", OUTSIDE, devices=2)
     fleet.shut_down(off)
-
-    assert office.run(task("Stop a build" if purges else "Roll a stage back")).returncode == 0
-    eventually(lambda: office.steps().count(("postponed", OUTSIDE)) <= 2)
-    for device in devices:
-        device.set_clock(NIGHT)
-    fleet.updaters[frozen].process.send_signal(signal.SIGCONT)
+    withdraw(office, purges)
+    eventually(lambda: any(step in ("installed", "unavailable") for step, _ in office.steps()))
+    on.set_clock(NIGHT)
+    off.set_clock(NIGHT)
     fleet.boot(off)
-    if purges:
-        eventually(lambda: all("firmware.stable" in fleet.updaters[one].errors for one in devices))
-        office.run(task("Roll a stage back"))
-    office.wait_for("installed", devices=3)
-    assert (online.flashes, frozen.flashes, off.flashes) == (0, 0, 0)
+    assert_none_flashes(office, fleet, purges)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("purges", [False, True])
+def test_a_device_whose_window_opens_while_it_is_offline_does_not_flash_a_withdrawn_build(tmp_path, start, purges):  # noqa: F811
+    def move_hub(address):
+        assert office.hub.end(signal.SIGTERM) == 0
+        office.start_hub("--bind", address)
+
+    known, unknown = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    (tmp_path / "v1.img").write_text("good 1")
+    office = Office(tmp_path, start, "--bind", known)
+    with ExitStack() as stack:
+        fleet = Fleet(office, stack)
+        device = fleet.boot(fleet.make("kiosk-1", DAY))
+        office.release("good 2")
+        office.wait_for("postponed", OUTSIDE)
+        move_hub(unknown)
+        withdraw(office, purges)
+        device.set_clock(NIGHT)
+        # A device that reaches the hub shows when the other's retries have been due.
+        office.invite()
+        witness = fleet.make("kiosk-2", DAY)
+        (witness.state / "kiosk.env").write_text("STAGE=other")
+        office.send(office.sign("good 2", "other"), topic="firmware.other")
+        wait_for_runs(fleet.boot(witness), 3)
+        fleet.shut_down(witness)
+        move_hub(known)
+        assert_none_flashes(office, fleet, purges)
 
 
 @pytest.mark.extended
@@ -204,7 +237,7 @@ def test_a_fallback_is_reported_and_the_image_is_tried_again_when_asked(office, 
 
 
 def bytes_sent(office):
-    with urllib.request.urlopen(f"http://{office.hub['http']}/metrics") as answer:
+    with urllib.request.urlopen(f"http://{office.hub.ready['http']}/metrics") as answer:
         families = text_string_to_metric_families(answer.read().decode())
     (family,) = (one for one in families if one.name == "broker_transport_bytes")
     return sum(one.value for one in family.samples if one.labels["direction"] == "out")
@@ -233,7 +266,6 @@ def test_a_new_device_does_not_download_its_own_image_and_its_first_update_is_a_
     office.release(f"good 2, which is longer {content}")
     newest = office.folder / "stable-2.0.bundle"
     costs += first_boot(late), first_boot(unprepared)
-    print(costs)  # noqa: T201
     assert max(costs[:2]) < 100_000
     assert costs[2] > 4_000_000
 

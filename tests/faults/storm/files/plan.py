@@ -82,6 +82,8 @@ class Round:
     window: Window = "closed"
     purge: Fault | None = None
     """If the topic is purged before the sends, a fault that lasts beyond the purge."""
+    absence: Fault | None = None
+    """A fault that begins before the sends, so that a receiver with a postponed file does not hear of them."""
 
 
 @dataclass(frozen=True)
@@ -124,7 +126,7 @@ class _Planner:
         """Plan each kind of send and of fault, and a kill of each kind of process."""
         faults: list[tuple[Change, list[tuple[FaultKind, str, float]]]] = [
             ("new", [("kill", "sender1", BRIEF), ("kill", "hub", BRIEF), ("kill", "installer", BRIEF)]),
-            ("edit", [("kill", "metered", BRIEF), ("cut", "night", LONG), ("freeze", "websocket", LONG)]),
+            ("edit", [("kill", "metered", BRIEF), ("cut", "plain", LONG), ("freeze", "websocket", LONG)]),
             ("rollback", [("freeze", "hub", BRIEF), ("kill", "limited", BRIEF)]),
             ("repeat", [("cut", "sender1", BRIEF)]),
             ("new", [("cut", "installer", BRIEF)]),  # the first one's kills leave neighbours little to exchange
@@ -132,7 +134,9 @@ class _Planner:
         rounds = []
         for change, chosen in faults:
             send = Send("sender1", change, self._content(change, SMALL))
-            rounds.append(Round([send], [self._strike(send, *fault, latest=0.6) for fault in chosen]))
+            strikes = [self._strike(send, *fault, latest=0.6) for fault in chosen]
+            absence = Fault(0, "cut", "night", LONG) if change == "rollback" else None
+            rounds.append(Round([send], strikes, absence=absence))
         return rounds
 
     def random_round(self) -> Round:
@@ -149,16 +153,21 @@ class _Planner:
         for target in targets:
             what, seconds = rng.choice(FAULTS)
             strikes.append(self._strike(sends[0], what, target, seconds * rng.uniform(0.5, 1.5), latest=1.1))
-        return Round(sends, strikes, rng.random() < 0.5, rng.choice(("closed", "closed", "open", "opens")))
+        window: Window = rng.choice(("closed", "closed", "open", "opens"))
+        absence = self._absence()
+        return Round(sends, strikes, rng.random() < 0.5, window, absence=None if absence.target in targets else absence)
 
     def purge_round(self) -> Round:
         """Plan a purge of a postponed file while one of its receivers is away, and the next send."""
         rng = self._rng
-        target = rng.choice([name for name, one in RECEIVERS.items() if one.get("postpones")])
-        what, _ = rng.choice(FAULTS)
         change: Change = rng.choice(("new", "rollback", "repeat"))
         send = Send("sender1", change, self._content(change, SMALL))
-        return Round([send], [], window=rng.choice(("closed", "open")), purge=Fault(0, what, target, LONG))
+        return Round([send], [], window=rng.choice(("closed", "open")), purge=self._absence())
+
+    def _absence(self) -> Fault:
+        what, _ = self._rng.choice(FAULTS)
+        target = self._rng.choice([name for name, one in RECEIVERS.items() if one.get("postpones")])
+        return Fault(0, what, target, LONG)
 
     def _strike(self, send: Send, what: FaultKind, target: str, seconds: float, *, latest: float) -> Strike:
         """Plan a fault within the share ``latest`` of the bytes that its target is expected to transfer."""

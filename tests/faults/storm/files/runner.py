@@ -112,6 +112,8 @@ class Storm:
         self._record("round", changes=changes, size=len(plan.sends[0].content))
         self._traffic = self._wan.meter()
         async with asyncio.TaskGroup() as group:
+            if plan.absence:
+                group.create_task(inject(plan.absence, self._hosts[plan.absence.target], self._record))
             for send in plan.sends:
                 (self._folder / send.sha256).write_bytes(send.content)
                 self._start_send(send, group)
