@@ -111,6 +111,18 @@ async def test_the_first_receiver_completes_a_spool_that_fell_behind(fleet, read
     assert reads == list(range(30, COUNT))
 
 
+async def test_a_spool_takes_no_pieces_after_some_that_it_could_not_write(fleet, reads, monkeypatch):
+    await upload(fleet, DATA, slice(30))
+    await until_spooled(fleet, DATA[:30_000])
+    with monkeypatch.context() as failing_disk:
+        failing_disk.setattr(spool.Spool, "append", append := Mock(return_value=False))
+        await upload(fleet, DATA, slice(30, 50))
+        await until(lambda: append.called)
+    await upload(fleet, DATA, slice(50, None))
+    await download(fleet)
+    assert min(reads) == 30
+
+
 async def test_a_wrong_piece_is_not_spooled(fleet):
     details = pieces(DATA)
     details[40]["data"] = details[40]["data"][:-8]
@@ -133,6 +145,18 @@ async def test_the_spool_that_was_used_longest_ago_makes_room(tmp_path, reads, m
         await cancel_and_wait((await download(fleet)).task)
         await until_spooled(fleet, DATA, DATA)
         assert reads == []
+
+
+async def test_a_patch_displaces_the_spools_from_which_it_is_made(fleet, monkeypatch):
+    for data in DATA, CHANGED:
+        await upload(fleet, data)
+    await until_spooled(fleet, DATA, CHANGED)
+    usage = shutil.disk_usage(fleet.directory)
+    room = fleet.hub.config.store.free_bytes + spool.DISK_MARGIN + spooled(fleet) + 5 * STEP
+    spools = fleet.hub.router.store.retention.cached_bytes
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=room - spools()))
+    await patch(fleet, DATA, CHANGED)
+    assert spooled(fleet) < 1.5 * len(DATA)
 
 
 async def test_a_patch_goes_on_from_the_store_if_a_spool_is_lost(fleet, reads, monkeypatch):

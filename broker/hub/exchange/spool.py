@@ -130,10 +130,9 @@ class Spools:
     def _claim(self, size: int, spool: Spool) -> bool:
         """Count further bytes of a spool, unless no room can be made for them. This blocks."""
         while self.size + size > self._max_bytes or self._is_disk_short(size):
-            # Only files that nobody has used since this spool began. Two in use must not displace each other.
-            idle = (one for one in self._by_value() if not (one._is_patch or one.is_closed))
-            oldest = next(idle, None)
-            if oldest is None or oldest._used >= spool._opened:
+            others = (one for one in self._by_value() if not (one is spool or one.is_closed))
+            oldest = next(others, None)
+            if oldest is None or oldest._is_patch:
                 return False
             oldest._delete()
         self._count(size)
@@ -166,7 +165,7 @@ class Spool:
         """Where each piece begins, and where the last one ends."""
         self._submitted = 0
         """The pieces that were given to the writer."""
-        self._opened = self._used = next(spools._uses)
+        self._used = next(spools._uses)
         self._is_deleted = False
         self.is_full = False
         """Whether adding pieces has failed. The spool then takes no more."""
