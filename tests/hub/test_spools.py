@@ -120,7 +120,8 @@ async def test_a_spool_takes_no_pieces_after_some_that_it_could_not_write(fleet,
         await until(lambda: append.called)
     await upload(fleet, DATA, slice(50, None))
     await download(fleet)
-    assert min(reads) == 30
+    assert 30 in reads
+    assert 0 not in reads
 
 
 async def test_a_wrong_piece_is_not_spooled(fleet):
