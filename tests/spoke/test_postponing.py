@@ -152,6 +152,27 @@ async def test_a_device_that_is_offline_during_a_rollback_never_installs_the_wit
         assert window.flashed == [GOOD, rollback]
 
 
+async def test_an_answer_that_an_outage_has_held_back_lets_no_installer_run(tmp_path, monkeypatch):
+    is_cut, is_mended = asyncio.Event(), asyncio.Event()
+
+    async def list_files(*arguments, real=fetcher.list_files, **query):
+        answer = await real(*arguments, **query)
+        is_cut.set()
+        await is_mended.wait()
+        return answer
+
+    async with administered(tmp_path) as rig, postponed(rig) as window:
+        monkeypatch.setattr(receiving, "MAX_ANSWER_AGE", 0.5)
+        monkeypatch.setattr(fetcher, "list_files", list_files)
+        await is_cut.wait()
+        await rig.send(NEXT)
+        window.is_open = True
+        await asyncio.sleep(receiving.MAX_ANSWER_AGE)
+        is_mended.set()
+        await reaches(rig.admin, "installed", "device")
+        assert window.flashed == [GOOD, NEXT]
+
+
 @pytest.mark.usefixtures("either_way")
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_the_installer_waits_for_a_rollback_that_is_being_sent(tmp_path, restarts):

@@ -12,6 +12,7 @@ meanwhile. So a receiver whose installer *may postpone* is stricter, and runs it
 hub by which the goal is the newest file and beyond doubt:
 
 - It finishes no older goal first, and asks again after it has replaced the path, which can take minutes.
+- It asks again if the answer has come late, as after an outage. The file may have been withdrawn since the hub sent it.
 - It waits while another file is being sent, which may be a rollback.
 - It does not trust a restored hub or one that has only an older file, even if the path has that very file.
 - It takes a file whose start the hub has deleted for withdrawn.
@@ -63,6 +64,8 @@ HELD_INTERVAL: Final = 5.0
 """Seconds between a following receiver's attempts at a path that another program holds open."""
 QUICK_RETRY: Final = 1.0
 """Seconds within which an installer that postpones again costs the hub no further query."""
+MAX_ANSWER_AGE: Final = 5.0
+"""Seconds after a query for which its answer lets an installer that may postpone run."""
 TIMER_SLACK: Final = 0.01
 """Seconds that are added to the wait for a retry, because a timer may fire a little early."""
 MAX_PAST_GOALS: Final = 64
@@ -385,6 +388,9 @@ class Receiver:
                 return True
         must_ask = goal is not newest
         if self._awaits_installer(goal) and self._may_install(goal, files):
+            if self._may_postpone and self._now() - self._asked_at > MAX_ANSWER_AGE:
+                self._log_once(logging.INFO, f"the hub's answer about {self._topic} came too late to install on it")
+                return True
             must_ask |= await self._install(goal, file._replace(changed=self._is_path_new))
         self._report_outcome(goal)
         return must_ask
