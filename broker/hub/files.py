@@ -391,7 +391,12 @@ class FileSearch:
             self._clock.call_soon(then, job(partial(read_from, None)))
 
     def _find(
-        self, state: TopicState | None, then: Callable[[list[Transfer], bool], None], *, expects_files: bool = False
+        self,
+        state: TopicState | None,
+        then: Callable[[list[Transfer], bool], None],
+        *,
+        expects_files: bool = False,
+        is_repeat: bool = False,
     ) -> None:
         """Search a topic, remember the result, and pass that of `find_transfers` to ``then``."""
         if state is None:
@@ -401,14 +406,19 @@ class FileSearch:
         earlier = state.file_search
         expects_files |= earlier.has_files
         heads, read = self._prepare(state)
+        bounds = _stored_bounds(state)
 
         def search(store: StoreReader | None) -> tuple[list[Transfer], bool]:
             is_plain = not (expects_files or _ends_with_piece(heads, partial(read, store)))
             return ([], False) if is_plain else find_transfers(heads, partial(read, store))
 
         def finish(found: tuple[list[Transfer], bool]) -> None:
-            if state.file_search is not earlier and state.file_search.end > end:  # a later search has ended first
-                self._find(state, then, expects_files=expects_files)
+            is_overtaken = state.file_search is not earlier and state.file_search.end > end
+            # A read of a shared log brings its news, which after an outage can be minutes old. One repeat covers
+            # all that happened before the first read; with more, a search would last as long as an upload.
+            has_news = isinstance(self._store, SharedStore) and not is_repeat and _stored_bounds(state) != bounds
+            if is_overtaken or has_news:
+                self._find(state, then, expects_files=expects_files, is_repeat=True)
                 return
             by_state = {one.state: one for one in found[0]}
             # Devices keep a file that the hub has deleted.
@@ -553,6 +563,10 @@ def decode_contents(transfer: Transfer, indexes: Sequence[int], details: Sequenc
             return None
         contents.append(content)
     return contents
+
+
+def _stored_bounds(state: TopicState) -> tuple[int, int] | None:
+    return (state.stored.first, state.stored.stored) if state.stored else None
 
 
 def _whole_size(transfers: list[Transfer]) -> int:
