@@ -33,6 +33,7 @@ RELEASED_USAGE: Final = "the input has name, and one of"
 """The start of the error message with which an older hub refuses a change of a group that it does not know."""
 PURGE_TIMEOUT: Final = 300.0
 """Seconds to wait for a purge, which takes longer the more it deletes."""
+PURGE_PAUSE: Final = 0.5
 REBALANCE_RATE: Final = 50
 """The most spokes that a rebalance moves in a second by default."""
 _BATCH_PAUSE: Final = 1.0
@@ -178,13 +179,18 @@ class Admin:
             ValueError: ``before`` is in the future.
         """
         limit = {} if before is None else {"before": _to_unix_time(before)}
-        try:
-            answer = await self._spoke.call(
-                "hub.purge", {"topic": pattern, "force": force, **limit}, timeout=PURGE_TIMEOUT
-            )
-        except OperationNotFound:
-            raise OperationNotFound("this hub is too old to purge topics: upgrade it") from None
-        return dict(answer)
+        request = {"topic": pattern, "force": force, **limit}
+        now = asyncio.get_running_loop().time
+        deadline = now() + PURGE_TIMEOUT
+        while True:
+            try:
+                return dict(await self._spoke.call("hub.purge", request, timeout=PURGE_TIMEOUT))
+            except OperationNotFound:
+                raise OperationNotFound("this hub is too old to purge topics: upgrade it") from None
+            except ExecutionFailed as error:  # a hub that cannot store declines, and sends the spoke to another
+                if not error.retryable or now() >= deadline:
+                    raise
+            await asyncio.sleep(PURGE_PAUSE)
 
     async def rebalance(
         self, *, rate: int = REBALANCE_RATE, force: bool = False, progress: Callable[[int, int], object] | None = None

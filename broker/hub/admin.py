@@ -28,7 +28,7 @@ from broker.hub.cluster_state import Cluster
 from broker.hub.history.losses import Losses
 from broker.hub.sessions import Sessions
 from broker.hub.spokes.dialling import Dialler
-from broker.hub.store.purge import PURGE_INPUT, Progress, Purge, PurgeRequest
+from broker.hub.store.purge import PURGE_INPUT, Progress, Purge, PurgeRequest, WhenStored
 from broker.hub.store.stored_topic import StoredTopic
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.topics import Topics
@@ -102,6 +102,7 @@ def add_admin_operations(
     disconnect: Callable[[str, str], int],
     forget: Callable[[str], int],
     ticket: Callable[[str | None], Ticket],
+    when_stored: WhenStored | None,
 ) -> None:
     """Register the operations that only administrators may call (invite, ban, kick, dial and others) with the hub.
 
@@ -264,7 +265,7 @@ def add_admin_operations(
         def stored() -> list[StoredTopic]:
             return [state.stored for state in topics.matching([request.topic]) if state.stored]
 
-        return Purge(store, request, stored, read_progress, losses.waive_values).result
+        return Purge(store, request, stored, read_progress, losses.waive_values, when_stored).result
 
     def add(
         id: str,

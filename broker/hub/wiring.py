@@ -414,6 +414,7 @@ class HubRouter(Router):
         add_admin_operations(
             operations, listings, sessions, admission, dialling, cluster, queries, topics, topic_store, losses,
             groups.log.read_progress, disconnect=self.kick, forget=forget, ticket=ticket,
+            when_stored=storing.when_stored if storing else None,
         )  # fmt: skip
         self.introductions = Introductions(
             transport, sessions, calls, admission, operations, metrics, scheduler, clock, rng, sign

@@ -1,6 +1,7 @@
 """Spokes leave a hub that cannot store while another can, and stay otherwise."""
 
 import asyncio
+import math
 import select
 import socket
 import socketserver
@@ -11,13 +12,14 @@ import aiohttp
 import pytest
 
 from broker import Will, connect
+from broker.admin import Admin
 from broker.hub.cluster import leaving, membership, storing
 from broker.hub.groups import presence
 from broker.protocol.ticket import Ticket
 from broker.spoke import moving
 from tests.redis.rig import partitioned
 from tests.redis.servers import DURABLE, RedisServer
-from tests.redis.test_membership import at, hubs, linked, others  # noqa: F401 - a fixture
+from tests.redis.test_membership import ADMIN, at, hubs, linked, others  # noqa: F401 - a fixture
 from tests.rig import FAST, TIMEOUT, details, take, until
 from tests.spoke.link.rig import hub_link
 
@@ -102,6 +104,40 @@ async def test_a_spoke_moves_although_connecting_takes_longer_than_its_first_att
     async with at(cut) as spoke:
         cut.route.refuse()
         await until(lambda: spoke.hub_node_id == healthy.node_id, 3 * TIMEOUT)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("fault", [Route.refuse, Route.hold])
+async def test_a_purge_goes_to_the_other_hub_and_deletes_nothing_that_follows_it(pair, fault):
+    cut, healthy = pair
+    async with at(cut, ADMIN) as admin, asyncio.timeout(3 * TIMEOUT):
+        await admin.publish("jobs.a", "before", confirm=True)
+        fault(cut.route)
+        assert (await Admin(admin).purge("jobs.a"))["events"] == 1
+        assert admin.hub_node_id == healthy.node_id
+        await admin.publish("jobs.a", "after", confirm=True)
+        await recovered(cut)
+    async with at(cut, ADMIN) as admin:
+        assert (await Admin(admin).purge("jobs.a"))["events"] == 1
+
+
+@pytest.mark.extended
+async def test_a_query_for_files_that_outlasts_an_outage_names_the_file_sent_meanwhile(pair, tmp_path, monkeypatch):
+    monkeypatch.setattr(storing, "MOVE_AFTER", math.inf)
+    cut, healthy = pair
+    async with at(cut) as device, at(healthy) as sender:
+        (tmp_path / "file").write_bytes(b"withdrawn")
+        await sender.send_file("images", tmp_path / "file")
+        await device.call("hub.files", {"topic": "images"})
+        with partitioned(cut, healthy):
+            cut.route.refuse()
+            await until(lambda: cut.router.store.failure)
+            (tmp_path / "file").write_bytes(b"rollback")
+            rollback = await sender.send_file("images", tmp_path / "file")
+            query = asyncio.create_task(device.call("hub.files", {"topic": "images"}, timeout=3 * TIMEOUT))
+            await until(lambda: cut.router.receipts.files._pending)
+            cut.route.mend()
+            assert [one["sha256"] for one in (await query)["transfers"]] == [rollback.sha256]
 
 
 @pytest.mark.parametrize("fault", [Route.refuse, Route.hold])

@@ -6,6 +6,7 @@ Even an idle hub knows, because its store makes a confirmed write every few seco
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Any, Final
 
 from broker.hub.component import Component
@@ -44,6 +45,8 @@ class StoreWatch(Component):
         self.failing_since = math.inf
         self._others: dict[str, tuple[float, float]] = {}
         """For each hub that can store, the time from which it may be sent spokes, and that of its last report."""
+        self._on_better_hub: dict[object, Callable[[], None]] = {}
+        """The alternatives of the calls of `when_stored` that still wait."""
 
     @property
     def is_failing(self) -> bool:
@@ -56,6 +59,17 @@ class StoreWatch(Component):
         oldest = self._clock.monotonic() - REPORT_LIFETIME
         return {hub for hub, (due, last) in self._others.items() if max(due, oldest) <= last}
 
+    def when_stored(self, then: Callable[[], None], otherwise: Callable[[], None]) -> None:
+        """Call ``then`` after the next commit, or ``otherwise`` as soon as there is a better hub."""
+        key = object()
+        self._on_better_hub[key] = otherwise
+
+        def on_stored() -> None:
+            if self._on_better_hub.pop(key, None):
+                then()
+
+        self._store.when_stored(on_stored)
+
     def tick(self, now: float) -> None:
         if not self.is_failing:
             self.failing_since = math.inf
@@ -63,6 +77,8 @@ class StoreWatch(Component):
             return
         self.failing_since = min(self.failing_since, now)
         self._others = {hub: times for hub, times in self._others.items() if hub in self._sessions.by_node}
+        while self._on_better_hub and self.better_hubs():
+            self._on_better_hub.popitem()[1]()
         for hub in self._sessions.hubs():
             if STORING in hub.registration.capabilities:
                 self._sessions.send(hub.peer, STORING, {"stores": False})

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
-from broker.errors import TopicError, ValidationFailed
+from broker.errors import ExecutionFailed, TopicError, ValidationFailed
 from broker.hub.store import StoredRun
 from broker.hub.store.step_budget import STEP_PAGES, TOPIC_PAGES
 from broker.hub.store.stored_topic import StoredTopic
@@ -21,7 +21,7 @@ from broker.hub.store.topic_store import TopicStore
 from broker.protocol.groups.tracks import IndexRanges
 from broker.protocol.topics.patterns import check_pattern
 
-__all__ = ["PURGE_INPUT", "Progress", "Purge", "PurgeRequest"]
+__all__ = ["PURGE_INPUT", "Progress", "Purge", "PurgeRequest", "WhenStored"]
 
 log = logging.getLogger("broker.hub")
 
@@ -42,6 +42,8 @@ PURGE_INPUT: Final = {
 
 Progress = Callable[[str], list[tuple[IndexRanges, int]]]
 """Returns, for each consumer group of a topic, the indexes that it has settled and the end of those that it gets."""
+WhenStored = Callable[[Callable[[], None], Callable[[], None]], None]
+"""Calls its first argument after the next commit, or its second if another hub should take the request."""
 
 
 class PurgeRequest(NamedTuple):
@@ -82,10 +84,11 @@ class Purge:
     Args:
         waive_values: Accepts the loss of the last values that the store's limits had deleted. Their times are gone, so
             a purge with ``before`` does not call it.
+        when_stored: Waits for the news of a shared log. None for any other store.
 
     Attributes:
         result: The totals, once the deletion is committed; or ValidationFailed if nothing was deleted because that
-            needs ``force``.
+            needs ``force``, and ExecutionFailed if only another hub can do it.
     """
 
     def __init__(
@@ -95,6 +98,7 @@ class Purge:
         topics: Callable[[], list[StoredTopic]],
         read_progress: Callable[[Callable[[Progress], object]], None],
         waive_values: Callable[[Sequence[str], list[StoredTopic]], object],
+        when_stored: WhenStored | None = None,
     ) -> None:
         self._store = store
         self._retention = store.retention
@@ -110,10 +114,15 @@ class Purge:
         self._purged: set[str] = set()
         self._events = self._bytes = self._unacknowledged = 0
         self.result: Future[dict[str, int]] = Future()
-        if store.has_other_hubs():  # the commit brings their news
-            store.when_stored(lambda: self._check(topics()))
+        if when_stored and store.has_other_hubs():  # the commit brings their news
+            when_stored(lambda: self._check(topics()), self._decline)
         else:
             self._check(topics())
+
+    def _decline(self) -> None:
+        """Fail without a deletion. After the outage, the purge would also delete what has been sent meanwhile."""
+        message = "nothing was purged: this hub cannot reach its store, but another hub can; try again"
+        self.result.set_exception(ExecutionFailed(message, retryable=True))
 
     def _exists(self, topic: StoredTopic) -> bool:
         return self._store.topics.get(topic.name) is topic
