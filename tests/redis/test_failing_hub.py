@@ -135,7 +135,7 @@ async def test_a_query_for_files_that_outlasts_an_outage_names_the_file_sent_mea
             (tmp_path / "file").write_bytes(b"rollback")
             rollback = await sender.send_file("images", tmp_path / "file")
             query = asyncio.create_task(device.call("hub.files", {"topic": "images"}, timeout=3 * TIMEOUT))
-            await until(lambda: cut.router.receipts.files._pending)
+            await asyncio.create_task(device.call("hub.spokes"))  # its answer shows that the hub has the query
             cut.route.mend()
             assert [one["sha256"] for one in (await query)["transfers"]] == [rollback.sha256]
 
