@@ -23,8 +23,10 @@ RUNS_PER_WINDOW: Final = 4
 """The fewest runs that fill the window. With fewer, the line would idle during an offer."""
 RUNS_PER_PEER: Final = 16
 """The most runs of full length that are open with a neighbour. They fit into its send queue."""
-HUB_RUNS_PER_PEER: Final = 32
-"""The most runs that the hub has open with a receiver. It reads a run only when the send queue has room."""
+HUB_RUNS_PER_PEER: Final = 48
+"""The most runs that the hub has open with a receiver. It reads a run only when the send queue has room.
+
+Only runs that compress well reach this limit. The others fill the window first."""
 
 _Queue = dict[Peer, None]
 
