@@ -294,6 +294,8 @@ def find_transfers(
             elif transfer.state == "sending" or newest is None:  # a newer file makes a stalled transfer irrelevant
                 unfinished.append(transfer)
         if first > 1:  # go on with the sequence's event before this transfer
+            if found.is_trimmed and first <= found.oldest:
+                index = 1  # that event is deleted, and so older than all that the other sequences retain
             heapq.heappush(heap, (-(index - 1), origin._replace(seq=first - 1)))
     finished = [] if newest is None else [newest]
     is_cut = newest is None and bool(heap)

@@ -123,6 +123,17 @@ async def test_a_purged_file_is_never_installed(tmp_path, caplog, is_sending):
         assert window.flashed == [GOOD, GOOD]
 
 
+async def test_a_send_by_the_author_of_a_purged_file_does_not_hide_the_newest_file(tmp_path):
+    async with administered(tmp_path, data=tmp_path / "data") as rig:
+        await publish(rig.other, pieces(BAD))
+        await Admin(rig.admin).purge(TOPIC)
+        sent = await rig.send(GOOD)
+        await publish(rig.other, pieces(NEXT)[:-1])
+        found = FileList.read(await rig.sender.call("hub.files", {"topic": TOPIC}))
+        assert [one.state for one in found.transfers] == ["finished", "sending"]
+        assert found.newest.sha256 == sent.sha256
+
+
 async def test_a_file_that_was_purged_during_its_send_is_not_installed(tmp_path, monkeypatch, caplog):
     use_events(monkeypatch)
     async with (
