@@ -18,9 +18,8 @@ from tests.hub.cluster.test_cluster import cluster_invite
 from tests.hub.reports.test_steps import reaches
 from tests.hub.test_device_scrapes import device
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, until
-from tests.spoke.files_rig import content
+from tests.spoke.files_rig import TOPIC, a_rig, content, pieces
 from tests.spoke.test_exchange import CHANGED, DATA, a_fleet, always_paced  # noqa: F401
-from tests.spoke.test_files import TOPIC, a_rig, pieces
 from tests.spoke.test_patches import segmented  # noqa: F401
 
 SINCE_0_6_0 = ("devices/2", "file.exchange/2", "file.progress/1", "scrape/1", "topic.looked", "upload.zstd/1")

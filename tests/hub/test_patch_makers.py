@@ -11,8 +11,7 @@ from broker import _gossip_ext as ext
 from broker.hub.exchange import makers, resemblance
 from broker.protocol.exchange.segments import MAGIC, Segment
 from broker.protocol.files import Transfer
-from tests.spoke.files_rig import content
-from tests.spoke.test_files import STEP
+from tests.spoke.files_rig import STEP, content
 
 SIZE = 1_000_000
 SEGMENT = 32 * STEP

@@ -27,8 +27,7 @@ from tests.hub.access.test_reload import NODE, SECRET, access, reload
 from tests.hub.cluster.test_cluster import cluster_invite
 from tests.releases import environment, peers, since
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, take, until
-from tests.spoke.files_rig import content
-from tests.spoke.test_files import STEP, TOPIC, pieces, publish
+from tests.spoke.files_rig import STEP, TOPIC, content, pieces, publish
 
 COUNT = 100
 DATA = content(1, COUNT * STEP)

@@ -29,8 +29,7 @@ from tests.hub.cluster.test_cluster import cluster_invite
 from tests.hub.reports.rig import counts, devices  # noqa: F401
 from tests.releases import environment, peers, since
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, take, until
-from tests.spoke.files_rig import content
-from tests.spoke.test_files import OLD, TOPIC, a_rig, use_events
+from tests.spoke.files_rig import OLD, TOPIC, a_rig, content, use_events
 
 KEY = ext.generate_secret()
 BACKUP = content(9)

@@ -18,8 +18,7 @@ from broker.testing import in_memory
 from tests.cli.processes import Running
 from tests.releases import environment, peers, since
 from tests.rig import TIMEOUT, a_hub, cut, spokes
-from tests.spoke.files_rig import content
-from tests.spoke.test_files import OLD, TOPIC, Rig, a_rig, pieces, publish, use_events
+from tests.spoke.files_rig import OLD, TOPIC, Rig, a_rig, content, pieces, publish, use_events
 from tests.spoke.test_follow_file import Installer, until_status
 
 pytestmark = pytest.mark.slow

@@ -10,9 +10,8 @@ from broker.hub.exchange import makers
 from broker.runtime import memory
 from broker.spoke.files import patching
 from tests.rig import TIMEOUT, until
-from tests.spoke.files_rig import content
+from tests.spoke.files_rig import STEP, TOPIC, content, pieces
 from tests.spoke.test_exchange import CHANGED, DATA, a_fleet
-from tests.spoke.test_files import STEP, TOPIC, pieces
 
 pytestmark = pytest.mark.slow
 

@@ -20,9 +20,8 @@ from tests.cli.processes import Running
 from tests.hub.test_patch_makers import scale_down
 from tests.releases import environment, peers, since
 from tests.rig import FAST, TIMEOUT, MetricValues, until
-from tests.spoke.files_rig import content
+from tests.spoke.files_rig import STEP, TOPIC, content, pieces, publish
 from tests.spoke.test_exchange import CHANGED, DATA, Fleet, a_fleet, withheld  # noqa: F401
-from tests.spoke.test_files import STEP, TOPIC, pieces, publish
 
 
 @pytest.fixture

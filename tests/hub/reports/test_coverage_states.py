@@ -18,10 +18,9 @@ from tests.hub.reports.test_coverage import CLOSED, fleet, hub, topics  # noqa: 
 from tests.hub.reports.test_coverage_hubs import publish
 from tests.ports import free_port
 from tests.rig import MetricValues, a_hub, serving, until
-from tests.spoke.files_rig import content
+from tests.spoke.files_rig import TOPIC as FILES
+from tests.spoke.files_rig import a_rig, content, use_events
 from tests.spoke.test_exchange import DATA, a_fleet, withheld  # noqa: F401 - withheld is a fixture
-from tests.spoke.test_files import TOPIC as FILES
-from tests.spoke.test_files import a_rig, use_events
 from tests.spoke.test_follow_file import booted
 
 # ruff: noqa: F811

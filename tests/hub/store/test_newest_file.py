@@ -7,8 +7,7 @@ import pytest
 from broker.errors import FileError
 from broker.hub.store import retention
 from tests.rig import until
-from tests.spoke.files_rig import content
-from tests.spoke.test_files import TOPIC, a_rig, pieces, publish
+from tests.spoke.files_rig import TOPIC, a_rig, content, pieces, publish
 
 pytestmark = pytest.mark.slow
 

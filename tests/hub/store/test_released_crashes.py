@@ -24,7 +24,7 @@ from tests.hub.store.write_fixtures import (
     prepare_crash_hub,
 )
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, details, take
-from tests.spoke.test_files import use_events
+from tests.spoke.files_rig import use_events
 
 pytestmark = pytest.mark.parametrize("release", releases.since("b7ca666"))
 

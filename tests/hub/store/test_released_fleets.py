@@ -13,7 +13,7 @@ from tests import releases
 from tests.hub.store.test_released_stores import NO_AGE_LIMIT, copy_data, engine, expected, kind, written_by, written_on  # noqa: F401
 from tests.hub.store.write_fixtures import FILE_TOPIC, FIRMWARE, FLEET_ADMIN, KIOSK, REPLACED, SPARE, prepare_fleet_hub
 from tests.rig import TIMEOUT, MetricValues, a_hub, serving, until
-from tests.spoke.test_files import use_events
+from tests.spoke.files_rig import use_events
 
 pytestmark = pytest.mark.parametrize("release", releases.since("c40fe2a"))
 

@@ -35,8 +35,8 @@ from broker.runtime.tasks import in_background
 from tests.hub.topics.test_age import reboots, remembered
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import until
+from tests.spoke.files_rig import STEP, pieces
 from tests.spoke.test_exchange import without
-from tests.spoke.test_files import STEP, pieces
 
 HUB, ADMIN, REALM, ANN, BOB, READER, DEVICE = (bytes([number]) * 32 for number in range(1, 8))
 DEAD, FAILED_ONCE = (2, 5), 3

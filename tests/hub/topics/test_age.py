@@ -21,8 +21,7 @@ from tests.hub.gossip.rig import event
 from tests.hub.topics.test_compact_positions import back_up
 from tests.hub.topics.test_departed_publishers import unread
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, cut, details, spokes, take, until
-from tests.spoke.files_rig import content
-from tests.spoke.test_files import TOPIC, a_rig
+from tests.spoke.files_rig import TOPIC, a_rig, content
 
 KEY = bytes(range(32))
 THREE_EVENTS = {"retention": {"t": {"events": 3}}}
