@@ -1,7 +1,7 @@
 """Owns the spools of large files, and fills each while its file is uploaded.
 
 An exchange or a patch then needs no read from the store. A spool that lacks pieces, as after a restart, is continued by
-the first exchange of its file (sources.py). It lasts until the store deletes the send or another spool needs the room.
+the first exchange of its file (sources.py). It lasts until the store deletes the send or the spool is evicted.
 """
 
 from __future__ import annotations
@@ -131,7 +131,7 @@ class FileSpools(StoreListener):
         self._drop(topic, lambda _: True)
 
     def _drop(self, topic: str, is_gone: Callable[[Transfer], bool]) -> None:
-        """Close the spools of a topic's sends that are gone, and forget those that have made room for others."""
+        """Close the spools of a topic's sends that are gone, and forget those that were evicted."""
         spools = self._by_topic.get(topic, {})
         for transfer in [one for one, spool in spools.items() if spool.is_closed or is_gone(one)]:
             spools.pop(transfer).close()

@@ -44,7 +44,7 @@ MAX_DISK_SPOOLS: Final = 64
 
 
 class Spools:
-    """All spools in a directory or, without one, in memory. Those that were used longest ago make room for others.
+    """All spools in a directory or, without one, in memory. The least recently used ones are evicted first.
 
     Args:
         max_bytes: The limit of their total size.
@@ -102,7 +102,7 @@ class Spools:
     # The space.
 
     def _relieve_disk(self) -> bool:
-        """Delete spools until the store has room again, and return whether that was necessary. This blocks."""
+        """Delete spools until the store has enough space, and return whether that was necessary. This blocks."""
         has_deleted = False
         for spool in self._by_value():
             if not self._is_disk_short():
@@ -128,7 +128,7 @@ class Spools:
             return True
 
     def _claim(self, size: int, spool: Spool) -> bool:
-        """Count further bytes of a spool, unless no room can be made for them. This blocks."""
+        """Count further bytes of a spool, unless evicting others cannot free enough. This blocks."""
         while self.size + size > self._max_bytes or self._is_disk_short(size):
             others = (one for one in self._by_value() if not (one is spool or one.is_closed))
             oldest = next(others, None)
