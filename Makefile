@@ -54,6 +54,8 @@ DEFAULT_TESTS := not system and not soak and not large and not wasm and not wine
 
 # Debian packages that the tests marked `system` and the benchmarks start or call.
 SYSTEM_PACKAGES := chromium curl e2fsprogs esbuild faketime iproute2 mosquitto mosquitto-clients nats-server nftables nginx node-typescript node-ws nodejs openssl prometheus prometheus-alertmanager prometheus-node-exporter redis-sentinel redis-server rsync systemd
+# Those that only the release check needs.
+RELEASE_PACKAGES := dovecot-core golang-github-gorilla-websocket-dev golang-go prometheus-blackbox-exporter
 
 # --- Set-up: stamps, each rebuilt only when what it depends on has changed -----------------------------------------
 
@@ -171,7 +173,7 @@ test-all:  ## Run the quick, slow and system tests of CI, even if some fail
 
 .PHONY: release-check
 release-check: setup system-packages more-tools  ## Run what CI leaves out, or some areas of it (ARGS="nat redis", --help)
-	$(MAKE) $(TORRENT_STAMP)
+	$(MAKE) $(TORRENT_STAMP) system-packages SYSTEM_PACKAGES="$(RELEASE_PACKAGES)"
 	PYTHONHASHSEED=0 .venv/bin/python -m tests.release_check --workers $(AT_ONCE) $(ARGS)
 
 .PHONY: budget
