@@ -95,8 +95,10 @@ def test_a_lost_hub_neither_ends_nor_relabels_nor_starts_an_alert():
             *hubs("returns", [outage] * 4 + [FAILED] * 7 + [scrape(offline=20, started=9)] * 3, [fine] * 14),
             *hubs("redis", [outage | lease] * 4 + [FAILED] * 10, [one | lease for one in taken_over]),
             *hubs("stops", [fine] * 3 + [scrape(received=40, gone=40)] + [FAILED] * 10, [fine] * 14),
-        ]
+        ],
+        # At 60, a sample would lie exactly on the start of a range, which Prometheus 2 includes and 3 does not.
+        interval=61,
     )
-    for name, ends in {"FleetOutage": [[13], [9], []], "BroadcastIncomplete": [[13], [8], []]}.items():
+    for name in ("FleetOutage", "BroadcastIncomplete"):
         by_job = [spans(found, alertname=name, job=job) for job in ("returns", "redis", "stops")]
-        assert [[last for _, last in one] for one in by_job] == ends, name
+        assert [[last for _, last in one] for one in by_job] == [[13], [8], []], name
