@@ -882,9 +882,9 @@ class Spoke:
             )
             return await self._owner.run(ask)
         self._check_open()
-        for argument, value in (("event", event), ("last", last or event)) if (event, last) != (None, None) else ():
-            if not hasattr(value, "seq"):
-                raise WrongTypeError(f"{argument} must be the Published that publish() returned; got {value!r:.80}")
+        if event is not None or last is not None:
+            _require_published("event", event)
+            _require_published("last", last or event)
         return await fetch_receipts(
             self._calls,
             self._runtime.reporter,
@@ -1033,8 +1033,9 @@ class Spoke:
             return cast(Subscription, events)
         if carrier == "gossip" and (wild := [one for one in patterns if "*" in one or ">" in one]):
             raise ValueError(f"carrier 'gossip' takes the names of topics, not the pattern {wild[0]!r}")
-        for pattern in patterns if carrier == "stream" else ():
-            self._owner.call(partial(self._swarms.use_stream_only, pattern))
+        if carrier == "stream":
+            for pattern in patterns:
+                self._owner.call(partial(self._swarms.use_stream_only, pattern))
         make = partial(ForeignSubscription, self._owner) if self._owner.is_foreign() else Subscription
         return make(
             patterns,
@@ -1686,6 +1687,11 @@ class Spoke:
         if message not in self._warned:
             self._warned.add(message)
             log.warning(message, value)
+
+
+def _require_published(argument: str, value: object) -> None:
+    if not hasattr(value, "seq"):
+        raise WrongTypeError(f"{argument} must be the Published that publish() returned; got {value!r:.80}")
 
 
 def _resolve_alias(name: str, value: T | None, alias: str, alias_value: T | None) -> T | None:

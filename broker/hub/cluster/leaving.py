@@ -140,8 +140,9 @@ class LeavingNotice(Component):
             self._notified.clear()  # spokes may still be dialling the unreachable hubs
         self.not_ready_reason = reason
         self._resting = {spoke: until for spoke, until in self._resting.items() if now < until}
-        for session in self._sessions.values() if self._hubs else ():
-            self._send_away(session)
+        if self._hubs:
+            for session in self._sessions.values():
+                self._send_away(session)
 
     def _send_away(self, session: Session) -> None:
         if session.registered and not session.is_hub and session.node_id not in self._resting:

@@ -133,8 +133,10 @@ class TopicHistory:
 
 
 def _buffered_events(ring: Ring, begin: int, end: int) -> list[_Event]:
+    if begin >= end:
+        return []
     events = list[_Event]()
-    for start, sequence, first, frames in ring.runs(begin, PAGE_EVENTS, MAX_PAGE_BYTES) if begin < end else ():
+    for start, sequence, first, frames in ring.runs(begin, PAGE_EVENTS, MAX_PAGE_BYTES):
         if start >= end:
             break
         for n, frame in enumerate(frames[: end - start]):
@@ -144,9 +146,11 @@ def _buffered_events(ring: Ring, begin: int, end: int) -> list[_Event]:
 
 def _newest_runs(reader: StoreReader, topic: str, begin: int, end: int) -> list[StoredRun]:
     """Read the last of the rows that hold the topic indexes from ``begin`` to before ``end``: about a page of bytes."""
+    if begin >= end:
+        return []
     start = end
     size = 0
-    for header in reversed(reader.oldest(topic, begin, PAGE_EVENTS) if begin < end else []):
+    for header in reversed(reader.oldest(topic, begin, PAGE_EVENTS)):
         if header.start < end and size < MAX_PAGE_BYTES:
             start = header.start
             size = size + header.size

@@ -217,8 +217,10 @@ class GroupLog(StoreListener):
     # The store.
 
     def on_log_advanced(self, runs: list[StoredRun]) -> None:
+        if not self._readers:
+            return
         consumed: dict[str, list[StoredRun]] = {}
-        for run in runs if self._readers else ():
+        for run in runs:
             for name in self._index.matching(run.topic):
                 consumed.setdefault(name, []).append(run)
         for name, rows in consumed.items():
@@ -242,7 +244,9 @@ class GroupLog(StoreListener):
             self._on_changed(group)
 
     def on_updated(self, created: Sequence[str], records: Collection[tuple[str, str]]) -> None:
-        for topic in created if self._readers else ():
+        if not self._readers:
+            return
+        for topic in created:
             for group, track in self.tracks_of(topic):
                 group.on_topic_created(track, self._store.topics[topic].created_offset)
 
@@ -406,9 +410,10 @@ def unfold_all(
         name: forget_deleted(name, records, created, deleted._replace(events=lacking[name]))
         for name, records in groups.items()
     }
-    for topic in topics if cursors else ():
-        for name in index.matching(topic):
-            consumed[name].append(topic)
+    if cursors:
+        for topic in topics:
+            for name in index.matching(topic):
+                consumed[name].append(topic)
     unfolded = dict(groups)
     rows = dict[str, StoredRun]()
     for name, offset in sorted(cursors.items(), key=lambda one: one[1]):

@@ -241,8 +241,9 @@ class Losses(StoreListener):
         for name, row in stored.topics.items():
             if name in self.dropped_at_start:
                 self._bury(name, row.next, row.last_offset + 1)
-        for name in () if saved else store.records(EVICTED_RECORDS):  # an earlier release has left no tombstones
-            self.record_gap(name)
+        if not saved:
+            for name in store.records(EVICTED_RECORDS):  # an earlier release has left no tombstones
+                self.record_gap(name)
         if store.head and not alone:
             self.distrust_tokens()
         if store.persistent:
@@ -748,8 +749,9 @@ class SharedLosses(Losses):
                 self._drop_waiver(topic)
         if trusted_from != self._trusted_from:
             self._announce_gap(None)
-        for listener in self._listeners if numbering != self.numbering else ():
-            listener.on_renumbered()
+        if numbering != self.numbering:
+            for listener in self._listeners:
+                listener.on_renumbered()
 
     def on_reset(self) -> None:
         """Start again from the version of a log that has gone back."""

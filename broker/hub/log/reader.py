@@ -196,10 +196,11 @@ class LogReader:
 
     def take_page(self, page: LogPage, topics: Mapping[str, StoredTopic], now: float) -> list[Batch]:
         """Return the batches for a page of the log that begins at the reader's offset, and advance past it."""
-        for row in page.runs if self.watermark else ():
-            if row.watermark < self.watermark:
-                topic = topics[row.topic]
-                self.skip[topic] = max(row.end, self.skip.get(topic, 0))
+        if self.watermark:
+            for row in page.runs:
+                if row.watermark < self.watermark:
+                    topic = topics[row.topic]
+                    self.skip[topic] = max(row.end, self.skip.get(topic, 0))
         cursor = LogCursor(self.unread, now, self._largest, self.skip, lambda topic, _: self.skip[topic])
         cursor.take(page, topics)
         for topic, events in cursor.events.items():
@@ -227,16 +228,17 @@ class LogReader:
         begin = 0
         count = self.token.count
         self._lost = 0
-        for at, loss in sorted(_place(cursor.losses, offsets), key=itemgetter(0)) if cursor.losses else ():
-            if at > begin:
-                batch.offsets, batch.frames = offsets[begin:at], frames[begin:at]
-                batch.token = self.token._replace(offset=offsets[at - 1] + 1, count=count + at)
-                batches.append(batch := Batch(self.token))
-            self.has_removals |= loss.reason == REMOVED
-            reason = {REMOVED: loss.topic.removal_reason, MISSING: "damaged"}.get(loss.reason, loss.reason)
-            batch.lost += self._lose(loss.topic, loss.start, loss.end, reason)
-            begin = at
-            count = count + loss.end - loss.start
+        if cursor.losses:
+            for at, loss in sorted(_place(cursor.losses, offsets), key=itemgetter(0)):
+                if at > begin:
+                    batch.offsets, batch.frames = offsets[begin:at], frames[begin:at]
+                    batch.token = self.token._replace(offset=offsets[at - 1] + 1, count=count + at)
+                    batches.append(batch := Batch(self.token))
+                self.has_removals |= loss.reason == REMOVED
+                reason = {REMOVED: loss.topic.removal_reason, MISSING: "damaged"}.get(loss.reason, loss.reason)
+                batch.lost += self._lose(loss.topic, loss.start, loss.end, reason)
+                begin = at
+                count = count + loss.end - loss.start
         batch.offsets, batch.frames = offsets[begin:], frames[begin:]
         batch.token = self.token = self.token._replace(offset=offset, count=count + len(frames))
         return batches

@@ -223,7 +223,9 @@ class LogService(Component, StoreListener):
     def on_access_changed(self, change: AccessChange) -> None:
         for session in change.sessions:
             connection = self._connections.get(session.peer)
-            for id, serial in list(connection.readers.items()) if connection else ():
+            if not connection:
+                continue
+            for id, serial in list(connection.readers.items()):
                 try:
                     self._check(session, self._readers[serial].patterns, is_new=False)
                 except TopicError as error:

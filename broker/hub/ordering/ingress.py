@@ -249,7 +249,9 @@ class OrderedIngress(IngressHandler):
         """Yield the parts of a range that are missing, each from its first event that is not throttled."""
         key = span[:2]
         verdict = self.sequences.verdict(self.topic, *span[:2])
-        for first, last in verdict.missing if verdict else ():
+        if not verdict:
+            return
+        for first, last in verdict.missing:
             first, last = max(first, span[2]), min(last, span[3])
             while first <= last and first in self.state.throttled.get(key, ()):
                 first += 1

@@ -127,7 +127,9 @@ class CatchUps(Component):
 
     def _note_expiries(self, state: TopicState, page: ReplayStep) -> None:
         store = self._context.store
-        for publisher, epoch, first, last, left in page.expiring if store.policy_for(page.topic, required=True) else ():
+        if not store.policy_for(page.topic, required=True):
+            return
+        for publisher, epoch, first, last, left in page.expiring:
             if self._context.directory.may_publish(publisher, page.topic):
                 seqs = range(max(first, state.ring.newest(publisher, epoch) + 1), last + 1)
                 origins = ((publisher, epoch, seq) for seq in seqs[: MAX_EXPIRIES - len(state.expiries)])
@@ -240,8 +242,9 @@ class CatchUps(Component):
         pause = one.pause
         one.pause = None
         one.progress_at = self._context.clock.monotonic()
-        for accept in pause.events if pause else ():
-            accept()
+        if pause:
+            for accept in pause.events:
+                accept()
 
     def _drop_offer(self, one: _CatchUp, peer: int) -> None:
         if peer == next(iter(one.offers), None):

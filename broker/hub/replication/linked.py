@@ -257,11 +257,12 @@ class LinkedTopics(Component):
 
     def _send_heads(self, peer: int, link: _Link) -> None:
         lagging = self._context.lagging
-        for topic in [] if lagging.is_waiting(peer) else list(link.unannounced):
-            del link.unannounced[topic]
-            self._offer(peer, link, self._topics.by_name[topic])
-            if lagging.is_waiting(peer):
-                return
+        if not lagging.is_waiting(peer):
+            for topic in list(link.unannounced):
+                del link.unannounced[topic]
+                self._offer(peer, link, self._topics.by_name[topic])
+                if lagging.is_waiting(peer):
+                    return
         if link.on_announced is not None and not link.unannounced:
             callback = link.on_announced
             link.on_announced = None

@@ -173,9 +173,11 @@ class Handover:
 
         A name proves nothing if a subscriber has a key of its own, or if several have had the name at the same time.
         """
+        if not offline:
+            return {}
         by_name: dict[str, dict[str, Listing]] = {}
         own = ((node_id, listings[-1]) for node_id, listings in self._table.listings.items())
-        for node_id, listing in chain(offline.items(), own) if offline else ():
+        for node_id, listing in chain(offline.items(), own):
             if listing.visit.is_keyless:
                 by_name.setdefault(listing.name, {})[node_id] = listing
         heirs: dict[str, str] = {}

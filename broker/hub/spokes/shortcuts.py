@@ -200,15 +200,18 @@ class ShortcutGrants(Component):
         permissions carry the old scopes."""
         self._changed = True
         for session in change.sessions:
-            for callee in self._callers[session.peer].callees if session.peer in self._callers else ():
-                self._restrict(session.peer, callee, {})
+            if session.peer in self._callers:
+                for callee in self._callers[session.peer].callees:
+                    self._restrict(session.peer, callee, {})
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         """Tell the spokes that a disconnected caller was calling directly that it is gone, so that they do not wait for
         it to resume its calls."""
         self._changed = True
         caller = self._callers.pop(session.peer, None)
-        for node_id in caller.callees if caller is not None else ():
+        if caller is None:
+            return
+        for node_id in caller.callees:
             if (callee := self._only_session(node_id)) is not None:
                 self._sessions.send(callee.peer, "hub.shortcut", {"id": session.node_id, "gone": True})
 
@@ -244,8 +247,10 @@ class ShortcutGrants(Component):
         if caller is None:
             return
         caller.in_flight = report.open
+        if report.operation not in caller.reportable:
+            return
         longest = self._calls.limits.max_timeout
-        for number, us in enumerate(report.us, 1) if report.operation in caller.reportable else ():
+        for number, us in enumerate(report.us, 1):
             trace = report.last if number == len(report.us) else ""
             self._metrics.call_ended(report.operation, report.code, min(us / 1e6, longest), trace)
 

@@ -67,10 +67,11 @@ class MemoryStore:
                 self._rows[run.offsets[-1]] = run
                 self._log.append(run.offsets[-1])
                 self._by_publisher.setdefault((run.topic, run.publisher, run.epoch), []).append(run)
-        for key, row in batch.sequences.items() if self.persistent else ():
-            if row is None and key in state.sequences:
-                self._forgotten.setdefault(key[0], []).append((key, state.sequences[key].newest))
-                del self._forgotten[key[0]][:-MAX_FORGOTTEN_SEQUENCES]
+        if self.persistent:
+            for key, row in batch.sequences.items():
+                if row is None and key in state.sequences:
+                    self._forgotten.setdefault(key[0], []).append((key, state.sequences[key].newest))
+                    del self._forgotten[key[0]][:-MAX_FORGOTTEN_SEQUENCES]
         _update(state.sequences, batch.sequences)
         _update(state.records, batch.records)
 

@@ -125,11 +125,15 @@ class Policies:
         """Compare the configured retention rules with the ``last`` start's, and warn about stored topics that would now
         lose events. A rule that was merely removed from the config stays in force."""
         configured = self._configured
+        if last == configured:
+            self._rules = dict(configured)
+            self.shortened = []
+            return
         missing = Counter[str]()
         changed = Counter[str]()
         shortened = []
         both = {**last, **configured}
-        for topic in topics if last != configured else ():
+        for topic in topics:
             old_rule, new_rule = (_effective_rule(rules, topic) for rules in (last, configured))
             old, new = self._policy(last, old_rule, topic), self._policy(configured, new_rule, topic)
             if old_rule is None and new_rule is not None:  # any rule's age also deletes the last value

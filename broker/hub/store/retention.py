@@ -280,8 +280,9 @@ class Retention:
     def set_consumers(self, first_unfinished: FirstUnfinished | None) -> None:
         """Set the source of the consumer groups' progress, or None while that is unknown."""
         self.consumption.first_unfinished = first_unfinished
-        for name in self._store.topics if first_unfinished else ():
-            self.on_consumed(name)
+        if first_unfinished:
+            for name in self._store.topics:
+                self.on_consumed(name)
 
     def on_consumed(self, name: str) -> None:
         """Handle a topic whose oldest unfinished event may be a later one than before."""

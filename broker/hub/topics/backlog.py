@@ -201,13 +201,14 @@ class Backlog(LaggingSubscribers):
             return
         assert replay, "only a replay looks up its start"
         oldest = ring.sequences.newest_evicted_index + 1 if state.is_past_forgotten(since) else 0
-        for sequence, received in ring.received_up_to(since).items() if since is not None else ():
-            if (first := max(received + 1, sequence.first)) <= sequence.removed:
-                ring.move_cursor(peer, oldest, back=True)
-            elif first < ring.oldest_seq(sequence):
-                first_seqs = replay.target(state).first_seqs
-                key = (sequence.publisher, sequence.epoch)
-                first_seqs[key] = min(first, first_seqs.get(key, first))
+        if since is not None:
+            for sequence, received in ring.received_up_to(since).items():
+                if (first := max(received + 1, sequence.first)) <= sequence.removed:
+                    ring.move_cursor(peer, oldest, back=True)
+                elif first < ring.oldest_seq(sequence):
+                    first_seqs = replay.target(state).first_seqs
+                    key = (sequence.publisher, sequence.epoch)
+                    first_seqs[key] = min(first, first_seqs.get(key, first))
         # Positions say nothing of the sequences that the ring has forgotten, but the store still has their events.
         if since is None or ring.sequences.newest_evicted_index >= max(oldest, after or 0):
             if not watermark:
@@ -225,9 +226,11 @@ class Backlog(LaggingSubscribers):
             for one in sequences:
                 if one.newest_index >= after and (first := max(one.removed, received.get(one, 0)) + 1) < one.newest:
                     replay.target(state).expected[one.publisher, one.epoch] = first
+        if since != "start":
+            return
         tails = [
             (*key, *lost)
-            for key, (_, _, last) in (state.announced.items() if since == "start" else ())
+            for key, (_, _, last) in state.announced.items()
             if ring.newest(*key) < last and state.publishers.get(key) not in self._sessions
             for lost in state.ingress.read_beyond_ring(*key, ring.newest(*key) + 1, last)[1]
         ]
@@ -359,8 +362,9 @@ class Backlog(LaggingSubscribers):
 
     def on_drained(self, peer: int) -> None:
         super().on_drained(peer)
-        for replay in self._connections[peer].replays if peer in self._connections else ():
-            self._wake(replay)
+        if peer in self._connections:
+            for replay in self._connections[peer].replays:
+                self._wake(replay)
 
     def remove(self, state: TopicState, peer: int) -> None:
         super().remove(state, peer)
@@ -426,14 +430,15 @@ class Backlog(LaggingSubscribers):
         if not (unread := self._unread_in_store(connection, state, peer)):
             return False
         wanted = {state: unread}
-        for other in list(islice(connection.reads.waiting, MAX_LAST_VALUES - 1)) if unread.is_last else ():
-            if (
-                isinstance(other, TopicState)
-                and (one := self._unread_in_store(connection, other, peer))
-                and one.is_last
-            ):
-                del connection.reads.waiting[other]
-                wanted[other] = one
+        if unread.is_last:
+            for other in list(islice(connection.reads.waiting, MAX_LAST_VALUES - 1)):
+                if (
+                    isinstance(other, TopicState)
+                    and (one := self._unread_in_store(connection, other, peer))
+                    and one.is_last
+                ):
+                    del connection.reads.waiting[other]
+                    wanted[other] = one
         indexes = {one.topic.name: max(one.start, one.topic.first) for one in wanted.values()}
 
         def read(store: StoreReader) -> dict[str, list[StoredRun]]:

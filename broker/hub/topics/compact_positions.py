@@ -76,9 +76,10 @@ def find_continuations(
                 found.firsts[key] = one.first
             else:
                 searches.append((key, one, state, one.stored))
-    for state in stored if searches else ():  # any sequence may continue while the store is searched
-        for one in state.ring.sequences.all():
-            found.firsts.setdefault((state.topic, one.publisher, one.epoch), one.newest + 1)
+    if searches:
+        for state in stored:  # any sequence may continue while the store is searched
+            for one in state.ring.sequences.all():
+                found.firsts.setdefault((state.topic, one.publisher, one.epoch), one.newest + 1)
     _search(query, searches, watermark, found, then)
 
 

@@ -364,9 +364,11 @@ class Holding(Component, Collector):
         if (queue := self._queues.get(session.peer)) is None:
             return
         denied = [topic for topic in queue.topics() if not session.permissions.may("publish", topic)]
+        if not denied:
+            return
         for topic in denied:
             self._sessions.deny(session, "publish", topic)
-        for event in queue.take() if denied else ():
+        for event in queue.take():
             if session.permissions.may("publish", event.topic):
                 queue.append(event)
             else:

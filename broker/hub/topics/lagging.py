@@ -434,7 +434,9 @@ class LaggingSubscribers:
 
     def count_reads(self, peer: int, events: Mapping[TopicState, int]) -> None:
         """Do what `count_read` does, for many topics."""
-        for state, count in () if self._sessions.is_hub(peer) else events.items():
+        if self._sessions.is_hub(peer):
+            return
+        for state, count in events.items():
             state.counters.delivered += count
             state.counters.repaired += count
 

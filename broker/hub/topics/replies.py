@@ -304,8 +304,11 @@ def _continued(
     rows = list[StartRow]()
     unsure = set(found.unsure)
     for state, start in starts.items():
+        if state not in listed and not state.durable:
+            continue
         after = start.after or 0
-        for one in listed[state] if state in listed else state.ring.sequences.all() if state.durable else ():
+        sequences = listed[state] if state in listed else state.ring.sequences.all()
+        for one in sequences:
             if one.newest_index >= after or not request.settle:
                 key = state.topic, one.publisher, one.epoch
                 if key not in unsure and (first := found.first(state.topic, one, after)) > one.first:

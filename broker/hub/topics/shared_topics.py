@@ -178,8 +178,9 @@ class SharedTopics(Topics, StoreListener):
         if update.is_reset:
             self._reset()
         records = store.adopt_records(update)
-        for burial in () if update.is_reset else self._losses.burials(records, update.head):
-            self._on_buried(burial)
+        if not update.is_reset:
+            for burial in self._losses.burials(records, update.head):
+                self._on_buried(burial)
         followed: list[Followed] = []
         for name, row in (dict.fromkeys(store.topics) | update.topics if update.is_whole else update.topics).items():
             topic = store.topics.get(name)
@@ -202,8 +203,9 @@ class SharedTopics(Topics, StoreListener):
             if state.lagging and begin < topic.stored:
                 self._lagging.feed_all(state)
             state.ingress.on_settled()
-            for peer in state.gossip_subscribers if begin < topic.stored and not runs else ():
-                self._lagging.send_heads(state, peer)
+            if begin < topic.stored and not runs:
+                for peer in state.gossip_subscribers:
+                    self._lagging.send_heads(state, peer)
 
     def _follow(self, name: str, row: TopicRow, sequences: Sequences, runs: list[StoredRun]) -> Followed | None:
         """Bring a topic's ring up to its row in the log. Return None if this hub does not store the topic."""
@@ -247,14 +249,15 @@ class SharedTopics(Topics, StoreListener):
         lacking = [run for run in runs if run.last > newest(run.publisher, run.epoch)]
         if any(run.loss_reason(now()) or (run.size > limit and max(map(len, run.frames)) > limit) for run in lacking):
             return False
-        for listener in self._listeners if lacking else ():
+        if not lacking:
+            return True
+        for listener in self._listeners:
             listener.before_logged(state, lacking)
         for run in lacking:
             state.ingress.on_logged(run.publisher, run.epoch, run.first, run.frames)
             if (known := max(0, newest(run.publisher, run.epoch) + 1 - run.first)) < run.events:
                 self.accept_forwarded(state, run.publisher, run.epoch, run.first + known, run.frames[known:])
-        if lacking:
-            self._lagging.flush_topic(state)
+        self._lagging.flush_topic(state)
         return True
 
     def _skip(self, state: TopicState, topic: SharedTopic, row: TopicRow, sequences: Sequences) -> None:
@@ -279,8 +282,9 @@ class SharedTopics(Topics, StoreListener):
         if len(state.fan_out_set) or state.lagging:
             self._lagging.on_reordered()
             self._lagging.send_from(state, begin)
-        for key, one in () if state.ingress.is_direct else sequences.items():
-            state.ingress.on_logged(*key, one.newest + 1, [])
+        if not state.ingress.is_direct:
+            for key, one in sequences.items():
+                state.ingress.on_logged(*key, one.newest + 1, [])
 
     def _count_skipped(self, state: TopicState, events: int) -> None:
         """Count events that this hub has never had as published, so that all hubs report the same for a topic."""

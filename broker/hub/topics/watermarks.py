@@ -279,9 +279,10 @@ class Watermarks:
             if state in unlisted:
                 starts = [one for one in starts if not _may_have_returned(state, one)]
             rows += [[state.topic, *one] for one in self._lagging.rows_for(state, peer, starts)]
-        for state, ends in self._evicting.items() if since is None else ():
-            if self._subscriptions.matches(peer, state.topic):
-                rows += [[state.topic, *one] for one in ends]
+        if since is None:
+            for state, ends in self._evicting.items():
+                if self._subscriptions.matches(peer, state.topic):
+                    rows += [[state.topic, *one] for one in ends]
         # A resubscribing spoke may receive other topics by gossip, so it keeps its current watermark.
         detail: dict[str, Any] = {"at": rows, "mark": [self._losses.incarnation, last_sent if resubscribe else number]}
         if tag is not None:

@@ -180,13 +180,27 @@ class SharedWriter(StoreWriter):
             count = max(0, sequence.newest_direct + 1 - first) if is_own else 0
             if count < len(all_frames) and self._store.adopt(topic, arrivals[at + count]):
                 count = len(all_frames)
-            for frames, size, ttl in by_ttl(all_frames[:count]) if count else ():
-                end = at + (events := len(frames))
-                expires = 0.0 if ttl is None else topic.time_of(arrivals[end - 1]) + ttl
-                row = topic.name, 0, publisher, epoch, first, events, size, 0, 0.0, expires, frames, arrivals[at:end]
-                yield tuple.__new__(StoredRun, row)
-                at = end
-                first = first + events
+            if count:
+                for frames, size, ttl in by_ttl(all_frames[:count]):
+                    end = at + (events := len(frames))
+                    expires = 0.0 if ttl is None else topic.time_of(arrivals[end - 1]) + ttl
+                    row = (
+                        topic.name,
+                        0,
+                        publisher,
+                        epoch,
+                        first,
+                        events,
+                        size,
+                        0,
+                        0.0,
+                        expires,
+                        frames,
+                        arrivals[at:end],
+                    )
+                    yield tuple.__new__(StoredRun, row)
+                    at = end
+                    first = first + events
 
     def _update_sequences(self, state: TopicState, topic: StoredTopic) -> None:
         """Tell the log which sequences are forgotten, and how far the others are removed.

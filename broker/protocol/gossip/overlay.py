@@ -646,14 +646,15 @@ class Overlay:
         self.mode = mode
         if mode == "gossip":
             self.set_width(self._width)
-        for member in () if self.ending else self._members.values():
-            if mode == "standby":
-                self._resume_stream(member)
-            elif was_standby and (member.joined_generation == self.generation or self._is_linked_to_hub(member)):
-                self._stop_stream(member, now)
-            if not member.subscribes and member.version > 1:
-                self._on_not_joined(member)
-                self._replace(member, now)
+        if not self.ending:
+            for member in self._members.values():
+                if mode == "standby":
+                    self._resume_stream(member)
+                elif was_standby and (member.joined_generation == self.generation or self._is_linked_to_hub(member)):
+                    self._stop_stream(member, now)
+                if not member.subscribes and member.version > 1:
+                    self._on_not_joined(member)
+                    self._replace(member, now)
         self._effects.append(Action("relink"))
         self.invite_all(now)
 
@@ -674,7 +675,9 @@ class Overlay:
 
     def invite_all(self, now: float) -> None:
         """Send all members the swarm's current mode, and its lists of hubs and of allowed publishers."""
-        for member in () if self.ending else self._members.values():
+        if self.ending:
+            return
+        for member in self._members.values():
             if member.version:
                 self._uninvited[member] = True
             else:
@@ -685,7 +688,9 @@ class Overlay:
 
         One that cannot be invited now is dismissed until it gets a place.
         """
-        for member in () if self.ending else self._members.values():
+        if self.ending:
+            return
+        for member in self._members.values():
             if not (member.version and is_revoked(member.node_id)):
                 continue
             if self._has_place(member) or member in self._claims or (self._in_reserve(member) and member.version > 1):
@@ -849,8 +854,9 @@ class Overlay:
     def _grant_claims(self, now: float) -> None:
         claims = self._claims
         self._claims = {}
-        for node_id in list(self._topology.nodes) if claims else ():
-            self._replace(self._by_node[node_id], now)
+        if claims:
+            for node_id in list(self._topology.nodes):
+                self._replace(self._by_node[node_id], now)
         self._topology.restore((_node(member), place) for member, place in claims.items())
         for member in claims:
             self._unplaced.pop(member, None)

@@ -295,8 +295,9 @@ class Dispatcher:
             self.members[id] = MemberState(id, self._reserved_until)
             self._expected.add(id)
             self._paused_until = now + self._rules.grace
-        for track in self.progress.tracks.values() if self._expected else ():
-            self._reserved[track] = track.dispatched
+        if self._expected:
+            for track in self.progress.tracks.values():
+                self._reserved[track] = track.dispatched
 
     def _stop_expecting(self, member: MemberState) -> None:
         if self._expected == {member.id}:
@@ -560,9 +561,10 @@ class Dispatcher:
         An event that was postponed or awaits a retry is due from the end of its delay, and so is the rest of its queue.
         """
         due_at: dict[KeyQueue, float] = {}
-        for item in self._open.values() if self.progress.failed else ():
-            if item.id[2] in item.track.attempts and item.attempts.failures < STUCK_AFTER:
-                due_at[item.queue] = wall + item.attempts.due - now
+        if self.progress.failed:
+            for item in self._open.values():
+                if item.id[2] in item.track.attempts and item.attempts.failures < STUCK_AFTER:
+                    due_at[item.queue] = wall + item.attempts.due - now
         times = [max(item.stored_at, due_at.get(item.queue, 0.0)) for item in self._open.values() if item.order]
         blocked_until = max(due_at.values(), default=0.0) if self.in_order else 0.0
         times += [max(stored_at, blocked_until) for stored_at in self.progress.behind.values()]

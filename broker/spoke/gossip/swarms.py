@@ -550,7 +550,9 @@ class SpokeSwarms(Component):
         """Return the cached signed gossip messages that hold any of a publisher's events with sequence numbers
         ``first`` to ``last``."""
         entry = self._topics.get(topic)
-        for swarm in entry.swarms.values() if entry is not None else ():
+        if entry is None:
+            return []
+        for swarm in entry.swarms.values():
             if batches := swarm.batches(publisher, epoch, first, last, max_bytes):
                 return batches
         return []

@@ -68,7 +68,9 @@ class HealthWatch(Component):
         link.endpoint.set_peer_addresses(link.conn, hub.registration.addrs)
         # What the connection was made with, to tell later whether the hub or this machine has moved.
         self._ticket, self._first_address = link.hubs.ticket, self._address()
-        self._answers = {host: last_answer(host) for host in (link.hubs.nth(0).hosts if self._ticket else ())}
+        self._answers = {}
+        if self._ticket:
+            self._answers = {host: last_answer(host) for host in link.hubs.nth(0).hosts}
         self._routes = read().routes if (read := link.network_reader()) is not None else frozenset()
         self._health = LinkHealth(link.options.idle_timeout, can_dial=self._ticket is not None)
         self._alarm.set(self._health.next_poll(link.clock.monotonic()))

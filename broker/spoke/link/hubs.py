@@ -117,8 +117,9 @@ class KnownHubs:
         unlisted = self.unlisted
         self.set_ticket(replace(ticket, secret=ticket.secret or self._invite), self.ticket_file)
         self.ticket = ticket
-        for one in (ticket, *ticket.others) if not ticket.url else ():
-            self._book.record(Ticket.at(one.place()))
+        if not ticket.url:
+            for one in (ticket, *ticket.others):
+                self._book.record(Ticket.at(one.place()))
         listed = [*self._hubs, *(one for one in announced if one not in unlisted)]
         self.unlisted = unlisted
         self._hubs |= {node_id: one for node_id, one in announced.items() if node_id not in self._hubs}

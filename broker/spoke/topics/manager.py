@@ -228,8 +228,11 @@ class SubscriptionManager(Component):
             if not self._by_pattern[pattern]:
                 del self._by_pattern[pattern]
                 self._patterns.remove(pattern)
-        for topic in subscription.patterns if subscription.gossip else ():
-            self._withdraw(topic)  # before the unsubscribe: a later message would make the hub admit the spoke again
+        if subscription.gossip:
+            for topic in subscription.patterns:
+                self._withdraw(
+                    topic
+                )  # before the unsubscribe: a later message would make the hub admit the spoke again
         last = [pattern for pattern in subscription.patterns if pattern not in self._by_pattern]
         self._paused.difference_update(last)
         if last and self._connected:
