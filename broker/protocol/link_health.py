@@ -21,6 +21,7 @@ Times are seconds on a monotonic clock; spoke/link/health.py takes the readings 
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
@@ -103,6 +104,28 @@ Effect = Action | Disconnect
 STALLED: Final = Disconnect("the connection stalled, although one of its paths was alive")
 
 
+class _Way(Enum):
+    """A sign that a silent hub can be reached again. The value is its wording in the reason for a disconnect."""
+
+    NETWORK_IS_BACK = "the network is back"
+    ANSWERS_ELSEWHERE = "the hub answers elsewhere"
+
+
+@dataclass(slots=True)
+class _Outage:
+    """The time from `Action.SEEK_WAY` to `Action.STOP_SEEKING`."""
+
+    longest_silence: float
+
+
+class _WayProbe(NamedTuple):
+    """The test of whether the connection takes a way. ``carried`` is the bytes that the stream had carried before."""
+
+    way: _Way
+    carried: int
+    deadline: float
+
+
 class LinkHealth:
     """Decides when to give up one connection to a hub.
 
@@ -114,28 +137,31 @@ class LinkHealth:
         self._timeout = timeout
         self._can_dial = can_dial
         self._stall = StallDetector(timeout)
-        self._next_stall_check = self._next_search = -math.inf
+        self._next_stall_check = -math.inf
+        self._next_search = -math.inf
+        """When to look for an alternative to the hub again: never while `Action.LOOK_UP_HUB` is under way."""
         self._bytes_at_silence: int | None = None
-        self._outage: float | None = None
-        """The longest silence since the spoke began to seek a way to the hub, or None if it seeks none."""
-        self._way = ""
-        """The way that is being probed."""
-        self._bytes_at_way = 0
-        """The bytes that the stream had carried when the probe began."""
-        self._resume_by = math.inf
-        """The probe's deadline."""
+        """`Reading.direct_bytes` when the present silence began, or None if the last poll found no silence."""
+        # Case 3 has two phases, which never overlap: the spoke seeks a way, and then probes it.
+        self._outage: _Outage | None = None
+        self._probe: _WayProbe | None = None
         self.is_silent = False
         """Whether the hub had been silent for the timeout at the last poll."""
 
     def next_poll(self, now: float) -> float:
         """Return when `poll` is due next."""
-        return min(now + POLL_INTERVAL, self._resume_by)
+        regular = now + POLL_INTERVAL
+        return regular if self._probe is None else min(regular, self._probe.deadline)
 
     def poll(self, now: float, reading: Reading) -> list[Effect]:
         """Return what to do about ``reading``, in order. Nothing after a `Disconnect` counts."""
         effects = self._check_stall(now, reading)
         if self._can_dial:
-            effects += self._check_way(now, reading) + self._check_silence(now, reading)
+            if self._probe is not None:
+                effects += self._check_probe(now, reading, self._probe)
+            elif self._outage is not None:
+                effects += self._seek_way(now, reading, self._outage)
+            effects += self._check_silence(now, reading)
         return effects
 
     def _check_stall(self, now: float, reading: Reading) -> list[Effect]:
@@ -145,45 +171,45 @@ class LinkHealth:
         verdict = self._stall.poll(now, reading.progress, is_direct=reading.is_direct)
         return [] if verdict is None else [Action.PROBE_STALL if verdict == "ask" else STALLED]
 
-    def _check_way(self, now: float, reading: Reading) -> list[Effect]:
-        progress = reading.progress
-        carried = math.inf if progress is None else progress.read + progress.acknowledged
-        if now >= self._resume_by:
-            self._resume_by = math.inf
-            if not reading.is_probe_answered and carried - self._bytes_at_way < MIN_BACKLOG_BYTES:
-                return [Disconnect(f"idle timeout: {self._way}, and the connection does not resume", afresh=True)]
-        if self._outage is None:
+    def _seek_way(self, now: float, reading: Reading, outage: _Outage) -> list[Effect]:
+        """Probe a way to the hub if one has appeared, and stop seeking then or when the silence is over."""
+        way = _find_way(reading, outage)
+        # One more poll follows the silence, since packets may arrive before the change of network is noticed.
+        if way is None and (reading.silence or self._bytes_at_silence is not None):
+            outage.longest_silence = max(outage.longest_silence, reading.silence)
             return []
-        if reading.network_is_new or (reading.network_is_back and self._outage > MAX_AWAITED_OUTAGE):
-            way = "the network is back"
-        elif reading.answers_elsewhere and reading.silence:
-            way = "the hub answers elsewhere"
-        elif reading.silence or self._bytes_at_silence is not None:
-            # One more poll follows the silence, since packets may arrive before the change is noticed.
-            self._outage = max(self._outage, reading.silence)
-            return []
-        else:
-            way = ""
         self._outage = None
-        if not way or progress is None:
+        progress = reading.progress
+        if way is None or progress is None:
             return [Action.STOP_SEEKING]
-        self._way, self._bytes_at_way = way, int(carried)
-        self._resume_by = now + RESUME_TIME + RESUME_ROUND_TRIPS * progress.rtt
+        self._probe = _WayProbe(way, _carried(progress), now + RESUME_TIME + RESUME_ROUND_TRIPS * progress.rtt)
         return [Action.STOP_SEEKING, Action.PROBE_WAY]
 
+    def _check_probe(self, now: float, reading: Reading, probe: _WayProbe) -> list[Effect]:
+        """At the probe's deadline, give up a connection that has not resumed."""
+        if now < probe.deadline:
+            return []
+        self._probe = None
+        if reading.is_probe_answered or reading.progress is None:  # without counters, nothing shows a standstill
+            return []
+        if _carried(reading.progress) - probe.carried >= MIN_BACKLOG_BYTES:  # the probe may be behind a backlog
+            return []
+        return [Disconnect(f"idle timeout: {probe.way.value}, and the connection does not resume", afresh=True)]
+
     def _check_silence(self, now: float, reading: Reading) -> list[Effect]:
+        """Note when a silence begins or ends, and apply case 2 once it, or the lack of acknowledgements, has lasted."""
         effects: list[Effect] = []
         if not reading.silence:
             self._bytes_at_silence = None
         elif self._bytes_at_silence is None:
             self._bytes_at_silence = reading.direct_bytes
             effects.append(Action.REPORT_SILENCE)
-            if self._outage is None and self._resume_by == math.inf:
-                self._outage = reading.silence
+            if self._outage is None and self._probe is None:
+                self._outage = _Outage(reading.silence)
                 effects.append(Action.SEEK_WAY)
         limit = max(self._timeout - MEASURING_DELAY, MEASURING_DELAY)
         self.is_silent = max(reading.silence, self._stall.unheard) >= limit
-        if reading.has_moved is not None:
+        if reading.has_moved is not None:  # a lookup has just ended
             self._next_search = now + LOOKUP_INTERVAL
         if (self.is_silent or self._stall.unacknowledged >= limit) and (reading.has_moved or now >= self._next_search):
             effects.append(self._search(reading))
@@ -202,3 +228,17 @@ class LinkHealth:
             return Disconnect("idle timeout: the hub is silent, and there are others")
         self._next_search = math.inf
         return Action.LOOK_UP_HUB
+
+
+def _find_way(reading: Reading, outage: _Outage) -> _Way | None:
+    """Return the way to the hub that has appeared, if any. The end of a short outage on the same network is none."""
+    if reading.network_is_new or (reading.network_is_back and outage.longest_silence > MAX_AWAITED_OUTAGE):
+        return _Way.NETWORK_IS_BACK
+    if reading.answers_elsewhere and reading.silence:
+        return _Way.ANSWERS_ELSEWHERE
+    return None
+
+
+def _carried(progress: Progress) -> int:
+    """Return the bytes that the stream has carried, in both directions."""
+    return progress.read + progress.acknowledged

@@ -17,6 +17,11 @@ DEAD_LETTER_PREFIX: Final = "hub.dead."
 PRESENCE_PREFIX: Final = "hub.presence."
 HUB_TOPIC_PREFIXES: Final = (DEAD_LETTER_PREFIX, PRESENCE_PREFIX)
 """The prefixes of the topics on which only the hub publishes: dead letters of consumer groups, and presence."""
+SUB_COMMAND_NAME: Final = "broker sub"
+RECEIVE_COMMAND_NAME: Final = "broker receive"
+COMMAND_NAMES: Final = (SUB_COMMAND_NAME, RECEIVE_COMMAND_NAME)
+"""The spoke names under which the subscribing commands register by default. All their runs share them, so a hub takes
+them to identify no device. Released commands send them, so they cannot change."""
 PROBE_REQUEST: Final = {"operationId": "hub.topics", "input": {"limit": 1}}
 """The call that is sent only to get a reply from a hub or peer. Any reply serves, including the error from one that
 lacks or denies this operation."""

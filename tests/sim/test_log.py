@@ -47,11 +47,13 @@ _pump, _reset = StreamSender.pump, StreamSender.reset
 
 def pump_by_topic(self, request=None):
     sent, left = [], {}
-    for box in list(self.pending):
-        self.pending = {box: None}
+    for box in list(self._pending):
+        self._pending.clear()
+        self.add(box)
         sent += _pump(self)
-        left |= self.pending
-    self.pending = left
+        left |= self._pending
+    self._pending.clear()
+    self._pending.update(left)
     return sent if left else sent + _pump(self, request)
 
 

@@ -1,15 +1,20 @@
-"""The kind of source that is a patch between two files. It runs the turns of a maker (makers.py)."""
+"""The kind of source that is a patch between two files.
+
+A *maker* (makers.py) computes a patch in *turns*, and does no I/O. This module runs each turn as a *job*, which reads
+what the turn asks for, computes in a thread, and spools the resulting pieces. A job is a generator, so that its steps
+read in order although the store and the spools answer by callback.
+"""
 
 from __future__ import annotations
 
 import hashlib
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from io import BytesIO
 from itertools import islice
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from broker import _gossip_ext as ext
 from broker.config.values import MIB
@@ -25,30 +30,42 @@ __all__ = ["Patch", "Patcher"]
 log = logging.getLogger("broker.hub")
 
 
+T = TypeVar("T")
+
+_Step = Callable[[Callable[[Any], None]], None]
+"""A function that starts a slow operation, and passes the result to the callback that it is given."""
+_Job = Generator[_Step, Any, T]
+"""A generator that yields each step for which it waits, and is sent that step's result."""
+
+
 class Patcher:
-    """Runs the turns of all patches one at a time and in order, so that a long patch holds up no other."""
+    """Runs the jobs of all patches one at a time and in order, so that a long patch holds up no other."""
 
     def __init__(self) -> None:
-        self._waiting = deque[Callable[[], bool]]()
-        """At most one turn of each patch."""
-        self._is_busy = False
+        self._jobs = deque[_Job[None]]()
+        """The running job, and then those that wait: at most one of each patch."""
 
-    def submit(self, begin: Callable[[], bool]) -> None:
-        """Queue a turn. If ``begin`` returns True, `end_turn` must follow later."""
-        self._waiting.append(begin)
-        if not self._is_busy:
-            self.end_turn()
+    def submit(self, job: _Job[None]) -> None:
+        self._jobs.append(job)
+        if len(self._jobs) == 1:
+            self._run(None)
 
-    def cancel(self, begin: Callable[[], bool]) -> None:
-        if begin in self._waiting:
-            self._waiting.remove(begin)
+    def cancel(self, job: _Job[None]) -> None:
+        """Remove a job that has not begun. The running one stays, because its step is going to call back."""
+        if job in self._jobs and job is not self._jobs[0]:
+            self._jobs.remove(job)
 
-    def end_turn(self) -> None:
-        self._is_busy = True
-        while self._waiting:
-            if self._waiting.popleft()():
+    def _run(self, result: object) -> None:
+        """Send the first job the result of its step, and run jobs until one waits or none is left."""
+        while self._jobs:
+            try:
+                step = self._jobs[0].send(result)
+            except StopIteration:
+                self._jobs.popleft()
+                result = None
+            else:
+                step(self._run)
                 return
-        self._is_busy = False
 
 
 class _Pieces(NamedTuple):
@@ -97,8 +114,8 @@ class Patch(Source):
         self._cutter = _Cutter(transfer.step)
         self._maker: Maker | None = None
         """None before the base is found, and once the patch is ready or refused."""
-        self._turn: Turn | None = None
-        """The turn that waits or runs."""
+        self._job: _Job[None] | None = None
+        """The job that waits or runs."""
         self._has_result = False
         """Whether a later member can use the work so far, even if that is a refusal."""
         storage.files.find_earlier(topic, transfer, base, partial(self._on_base, version))
@@ -116,11 +133,12 @@ class Patch(Source):
             self._refuse()
 
     def advance(self) -> None:
-        if self._maker and not self._turn:
-            count = self.storage.files.count_arrived(self.topic, self.transfer)
-            self._turn = self._maker.next_turn(min(count * self.transfer.step, self.transfer.size))
-            if self._turn:
-                self._patcher.submit(self._begin_turn)
+        if self._maker is None or self._job is not None:
+            return
+        count = self.storage.files.count_arrived(self.topic, self.transfer)
+        if turn := self._maker.next_turn(min(count * self.transfer.step, self.transfer.size)):
+            self._job = self._run_turn(self._maker, turn)
+            self._patcher.submit(self._job)
 
     def on_cut(self) -> None:
         super().on_cut()
@@ -129,8 +147,9 @@ class Patch(Source):
     def close(self) -> None:
         super().close()
         self._maker = None
-        self._turn = None
-        self._patcher.cancel(self._begin_turn)
+        if self._job is not None:
+            self._patcher.cancel(self._job)
+            self._job = None
 
     def _drop_copies(self) -> None:
         if self._spool:
@@ -138,92 +157,90 @@ class Patch(Source):
         super()._drop_copies()
 
     def _read_unspooled(self, run: range, then: OnRead) -> None:
+        """Give up, because only the spool had the patch. A later member has it made again."""
         self._has_result = False
         self.close()
 
-    # A turn computes and reads alternately, and then spools its pieces.
+    # The job. The patch can be closed during any step, so each is followed by a check.
 
-    def _begin_turn(self) -> bool:
-        assert self._maker is not None
-        self._has_result = has_memory_for(self._maker.memory)
-        if self._has_result:
-            self._compute(None)
-            return True
-        message = "%s: the hub cannot spare %d MiB of memory for a patch, so it sends the whole file"
-        log.warning(message, self.topic, self._maker.memory // MIB)
-        self._refuse()
-        return False
+    @property
+    def _is_closed(self) -> bool:
+        return self.state == "refused"
 
-    def _compute(self, data: bytes | None) -> None:
-        assert self._maker is not None
-        assert self._turn is not None
-        worker = ThreadWorker()
-        worker.submit(partial(_resume, self._maker, self._turn, self._cutter, data), self._on_computed)
-        worker.stop()
-
-    def _on_computed(self, result: Read | _Pieces | Exception | None) -> None:
-        if self._maker and isinstance(result, Read):
-            self._load(result.file, _slices(result), BytesIO())
-        elif self._maker and isinstance(result, _Pieces):
-            self._keep(result)
-        else:
-            self._give_up()
-
-    def _load(self, file: Transfer, left: Iterator[tuple[int, slice]], buffer: BytesIO) -> None:
-        """Read a few pieces at a time, so that the store commits in between."""
-        batch = list(islice(left, PIECES_PER_READ))
-
-        def join(pieces: list[bytes]) -> bytes:
-            return b"".join(piece[wanted] for piece, (_, wanted) in zip(pieces, batch, strict=True))
-
-        def on_read(data: bytes | None) -> None:
-            if self._maker and data is not None:
-                buffer.write(data)
-                self._load(file, left, buffer)
-            else:
-                self._give_up()
-
-        if batch:
-            self.storage.spools.read_pieces(self.topic, file, [index for index, _ in batch], join, on_read)
-        else:
-            with buffer:
-                self._compute(buffer.getvalue())
-
-    def _keep(self, pieces: _Pieces) -> None:
-        self._add_pieces(pieces.hashes, map(len, pieces.packed))
-        if not pieces.packed:
-            self._on_kept(True)
+    def _run_turn(self, maker: Maker, turn: Turn) -> _Job[None]:
+        """Add the pieces of one turn to the patch, or else refuse the patch."""
+        self._has_result = has_memory_for(maker.memory)
+        if not self._has_result:
+            message = "%s: the hub cannot spare %d MiB of memory for a patch, so it sends the whole file"
+            log.warning(message, self.topic, maker.memory // MIB)
+            self._refuse()
             return
-        self._spool = self._spool or self._open_spool()
-        if self._spool:
-            self._spool.append_later(len(pieces.packed), lambda: pieces.packed, self._on_kept)
-        else:
-            self._on_kept(False)
-
-    def _open_spool(self) -> Spool | None:
-        on_disk = self.storage.spools.open_unlisted(self.topic, self.transfer, is_patch=True)
-        return on_disk or self.storage.memory.open(is_patch=True)
-
-    def _on_kept(self, is_kept: bool | None) -> None:
-        if self._maker and not is_kept:
-            log.warning("%s: the hub has too little space for a patch, so it sends the whole file", self.topic)
-        if not (self._maker and is_kept):
-            self._give_up()
+        pieces = yield from self._compute(maker, turn)
+        if pieces is None or not (yield from self._keep(pieces)):
+            self._refuse()
             return
-        if self._maker.verdict == "made":
+        if maker.verdict == "made":
             self.state = "ready"
             self.size = self._cutter.size
             self.sha256 = self._cutter.digest.hexdigest()
             self._maker = None
         else:
-            self.state = "unlikely" if self._maker.verdict == "unlikely" else None
-        self._turn = None
+            self.state = "unlikely" if maker.verdict == "unlikely" else None
+        self._job = None
         self._on_change()
-        self._patcher.end_turn()
 
-    def _give_up(self) -> None:
-        self._refuse()
-        self._patcher.end_turn()
+    def _compute(self, maker: Maker, turn: Turn) -> _Job[_Pieces | None]:
+        """Compute and read alternately until the turn ends. Return None if the patch is useless, closed or failed."""
+        data = None
+        while True:
+            result = yield partial(_in_thread, partial(_resume, maker, turn, self._cutter, data))
+            del data  # it can be many megabytes, and the turn keeps what it still needs
+            if self._is_closed:
+                return None
+            if not isinstance(result, Read):
+                return result if isinstance(result, _Pieces) else None
+            data = yield from self._load(result)
+            if data is None:
+                return None
+
+    def _load(self, read: Read) -> _Job[bytes | None]:
+        """Return the bytes that a turn asks for, or None if they are gone or the patch is closed."""
+        slices = _slices(read)
+        with BytesIO() as buffer:
+            while batch := list(islice(slices, PIECES_PER_READ)):  # a few at a time, so the store commits in between
+                indexes = [index for index, _ in batch]
+                join = partial(_join, [wanted for _, wanted in batch])
+                data = yield partial(self.storage.spools.read_pieces, self.topic, read.file, indexes, join)
+                if data is None or self._is_closed:
+                    return None
+                buffer.write(data)
+            return buffer.getvalue()
+
+    def _keep(self, pieces: _Pieces) -> _Job[bool]:
+        """Append pieces to the patch and its spool. Return False if there is no space, or the patch is closed."""
+        self._add_pieces(pieces.hashes, map(len, pieces.packed))
+        if not pieces.packed:
+            return True
+        self._spool = self._spool or self._open_spool()
+        is_kept = False
+        if self._spool:
+            is_kept = yield partial(self._spool.append_later, len(pieces.packed), lambda: pieces.packed)
+        if self._is_closed:
+            return False
+        if not is_kept:
+            log.warning("%s: the hub has too little space for a patch, so it sends the whole file", self.topic)
+        return bool(is_kept)
+
+    def _open_spool(self) -> Spool | None:
+        on_disk = self.storage.spools.open_unlisted(self.topic, self.transfer, is_patch=True)
+        return on_disk or self.storage.memory.open(is_patch=True)
+
+
+def _in_thread(work: Callable[[], object], then: Callable[[object], None]) -> None:
+    """Run ``work`` in a thread of its own, and pass ``then`` its result or its error."""
+    worker = ThreadWorker()
+    worker.submit(work, then)
+    worker.stop()
 
 
 def _resume(maker: Maker, turn: Turn, cutter: _Cutter, data: bytes | None) -> Read | _Pieces | None:
@@ -240,3 +257,7 @@ def _slices(read: Read) -> Iterator[tuple[int, slice]]:
     for extent in read.extents:
         for start in range(extent.offset - extent.offset % step, extent.end, step):
             yield start // step, slice(max(extent.offset - start, 0), extent.end - start)
+
+
+def _join(slices: list[slice], pieces: list[bytes]) -> bytes:
+    return b"".join(piece[wanted] for piece, wanted in zip(pieces, slices, strict=True))

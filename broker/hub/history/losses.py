@@ -25,7 +25,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, field
 from itertools import pairwise
 from random import Random
-from typing import Annotated, Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Annotated, Any, Final, Literal, NamedTuple, Protocol, TypeVar
 
 import orjson
 
@@ -47,7 +47,7 @@ from broker.protocol.topics.retention import all_durable
 from broker.protocol.topics.trie import TopicTrie
 from broker.protocol.wire import HUB_TOPIC_PREFIXES
 
-__all__ = ["Burial", "LogStart", "Loss", "LossListener", "Losses", "SharedLosses", "UnknownHistory"]
+__all__ = ["Burial", "LogStart", "Loss", "LossListener", "Losses", "SharedLosses", "UnknownHistory", "UnknownReason"]
 
 log = logging.getLogger("broker.hub")
 
@@ -73,12 +73,23 @@ number of watermarks that the previous process can have sent without storing the
 Marks = Mapping[str, tuple[str, int]]
 """A subscriber's incarnation and watermark for each hub, by NodeId."""
 
+UnknownReason = Literal["", "forgot", "inherited", "joining", "missed", "other_log", "patterns", "restored", "rules"]
+"""Why a reader may have missed events that the hub cannot count, which makes its verdict ``unknown``; or `KNOWN`.
+
+Readers get these codes on the wire. `REASONS` in protocol/log/messages.py and `UNKNOWN_HISTORY_REASONS` in
+protocol/topics/handshake.py explain each.
+"""
+KNOWN: Final = ""
+"""The `UnknownReason` for a history in which nothing is hidden. It is false, so ``a or b`` is the first real reason."""
+NO_WATERMARK: Final = -1
+"""Lies before every watermark. As the end of what was forgotten or lost, it says that nothing was."""
+
 
 class Loss(NamedTuple):
     """The number of events that a log reader has missed, and the code for why there may be more, if any."""
 
     events: int = 0
-    unknown_reason: str = ""
+    unknown_reason: UnknownReason = KNOWN
 
 
 class LogStart(NamedTuple):
@@ -87,7 +98,7 @@ class LogStart(NamedTuple):
     Attributes:
         token: The reader's position once it has been told of ``lost`` and ``unknown``.
         lost: The number of matching events that were removed before the reader got them.
-        unknown: Empty, or why it may have missed more: a key of `broker.protocol.log.messages.REASONS`.
+        unknown: Why it may have missed more, or `KNOWN`.
         indexes: For every matching topic, the index of the first event to read.
         provisional: Whether the token counts removals that a crash could undo. If so, it must pass through
             `Losses.confirm` and `Losses.issue` before it leaves the hub.
@@ -95,7 +106,7 @@ class LogStart(NamedTuple):
 
     token: Token
     lost: int
-    unknown: str
+    unknown: UnknownReason
     indexes: dict[StoredTopic, int]
     provisional: bool
 
@@ -186,9 +197,9 @@ class Losses(StoreListener):
         self.incarnation = rng.randbytes(8).hex()
         self.saved_watermark = 1
         """The highest watermark that these records know, at which the counter starts. 1 precedes every event."""
-        self._forgotten_through = -1
+        self._forgotten_through = NO_WATERMARK
         """The watermark up to which events of any topic may be missing."""
-        self._lost_through = -1
+        self._lost_through = NO_WATERMARK
         """The watermark up to which that is so because the store was restored or replaced."""
         self._forks: dict[str, int] = {}
         """The incarnations whose beginning the restored store shares, each with the first watermark that lies after all
@@ -241,8 +252,8 @@ class Losses(StoreListener):
         for name, row in stored.topics.items():
             if name in self.dropped_at_start:
                 self._bury(name, row.next, row.last_offset + 1)
-        if not saved:
-            for name in store.records(EVICTED_RECORDS):  # an earlier release has left no tombstones
+        if not saved:  # an earlier release has left no tombstones
+            for name in store.records(EVICTED_RECORDS):
                 self.record_gap(name)
         if store.head and not alone:
             self.distrust_tokens()
@@ -253,7 +264,7 @@ class Losses(StoreListener):
             self._restore_watermarks(saved_state, newest, alone=alone)
         elif saved_state.port is not None:  # a run that crashed has left no watermark, and may have had events
             self.incarnation, self.saved_watermark = saved_state.mark or (self.incarnation, 2)
-            self._forgotten_through = self.saved_watermark - 1 if self.saved_watermark > 1 else -1
+            self._forgotten_through = self.saved_watermark - 1 if self.saved_watermark > 1 else NO_WATERMARK
 
     def _restore_watermarks(self, saved_state: HubState, newest: int, *, alone: bool) -> None:
         """Continue the incarnation of a store whose events go up to the watermark ``newest``, or fork from it."""
@@ -275,7 +286,7 @@ class Losses(StoreListener):
     def _continue_incarnation(self, record: dict[str, Any], saved_state: HubState, *, alone: bool) -> None:
         """Take over the stored incarnation, and note that the restart has lost the events that were not stored."""
         self.incarnation = record["life"]
-        self._lost_through = record.get("lost", -1)
+        self._lost_through = record.get("lost", NO_WATERMARK)
         self._forks = record.get("forks", {})
         # A subscriber with the watermark of a clean shutdown has missed nothing. After a crash, any may have.
         first_complete = saved_state.mark[1] if saved_state.mark else self.saved_watermark
@@ -295,7 +306,7 @@ class Losses(StoreListener):
 
     def _begin_incarnation(self, former: dict[str, Any] | None, newest: int, *, has_run_before: bool) -> None:
         """Begin an incarnation that shares the events up to the watermark ``newest`` with the ``former`` one."""
-        self._rule_sets = [(self._store.rules, -1)]
+        self._rule_sets = [(self._store.rules, NO_WATERMARK)]
         if newest or has_run_before:
             self._forgotten_through = self.saved_watermark - 1
         if newest and former:
@@ -389,7 +400,7 @@ class Losses(StoreListener):
 
     def record_evicted(self, topic: str, watermark: int) -> None:
         """Record that the holders of a watermark, or of an earlier one, may have missed events of a topic."""
-        self._evicted.put(topic, max(self._evicted.get(topic, -1), watermark))
+        self._evicted.put(topic, max(self._evicted.get(topic, NO_WATERMARK), watermark))
         self.saved_watermark = max(self.saved_watermark, watermark + 1)
         changed = [topic]
         if len(self._evicted) > MAX_EVICTED_TOPICS:
@@ -482,8 +493,8 @@ class Losses(StoreListener):
     def report(self, incomplete: Iterable[str]) -> UnknownHistory:
         """Return the topics of which this hub itself may lack events. ``incomplete`` names further ones."""
         return UnknownHistory(
-            all=self._forgotten_through >= 0,
-            rules=[rules for rules, forgot in self._rule_sets if forgot >= 0 and not all(rules.values())],
+            all=self._forgotten_through > NO_WATERMARK,
+            rules=[rules for rules, forgot in self._rule_sets if forgot > NO_WATERMARK and not all(rules.values())],
             topics=[topic for topic in (*self._evicted, *incomplete) if not topic.startswith(HUB_TOPIC_PREFIXES)],
         )
 
@@ -497,15 +508,15 @@ class Losses(StoreListener):
             self._save_watermarks()
         return is_new
 
-    def at_other_hubs(self, patterns: Sequence[str]) -> str:
-        """Return why matching events may be missing from before this hub met the others, or an empty string.
+    def at_other_hubs(self, patterns: Sequence[str]) -> Literal["", "inherited", "joining"]:
+        """Return why matching events may be missing from before this hub met the others, or `KNOWN`.
 
-        The reason is "inherited" or "joining". It concerns only readers that have no position from this hub.
+        This concerns only readers that have no position from this hub.
         """
         unknown = self.inherited
         store = self._store
         if not (unknown or self.joining):
-            return ""
+            return KNOWN
         patterns = [one for one in patterns if not one.startswith(HUB_TOPIC_PREFIXES)]
         is_copied = self._cluster.has_one_log
         by_gossip = any(not (is_copied and all_durable(store.rules, one)) for one in patterns)
@@ -515,7 +526,7 @@ class Losses(StoreListener):
             or any(map(self._inherited_topics.topics_matching, patterns))
         ):
             return "inherited"
-        return "joining" if self.joining and by_gossip else ""
+        return "joining" if self.joining and by_gossip else KNOWN
 
     # Subscriptions.
 
@@ -536,8 +547,8 @@ class Losses(StoreListener):
 
     def since_watermark(
         self, watermark: int, patterns: Sequence[str], *, fresh: bool = True, only_values: bool = False
-    ) -> str:
-        """Return "forgot" if the hub no longer knows of matching events after a watermark, or else an empty string.
+    ) -> UnknownReason:
+        """Return "forgot" if the hub no longer knows of matching events after a watermark, or else `KNOWN`.
 
         A loss that an operator has accepted does not count for a ``fresh`` reader, which has no saved positions.
         For a reader of ``only_values``, neither do the evictions that `lacks_values` covers.
@@ -550,7 +561,7 @@ class Losses(StoreListener):
             or not all(all_durable(rules, one) for rules in rule_sets for one in patterns)
             or any(not (only_values and self._knows_value(topic)) for topic in evicted)
         )
-        return "forgot" if has_forgotten else ""
+        return "forgot" if has_forgotten else KNOWN
 
     def is_restored_since(self, watermark: int) -> bool:
         """Return whether the store was restored, or has lost commits, after a watermark."""
@@ -563,7 +574,7 @@ class Losses(StoreListener):
         """A number that rises with every committed change on which a token can depend."""
         return int(self._store.head + self._committed_revision)
 
-    def find_offset(self, token: Token, patterns: Sequence[str]) -> tuple[int | None, str]:
+    def find_offset(self, token: Token, patterns: Sequence[str]) -> tuple[int | None, UnknownReason]:
         """Return where the holder of a token resumes, and why its history is unknown, as `Incarnations.check` does."""
         return self._incarnations.check(token, patterns, self._store.head, self.version)
 
@@ -574,7 +585,7 @@ class Losses(StoreListener):
         count = sum(indexes.values()) + sum(one.events for one in self._tombstones.matching(patterns).values())
         ids = self._incarnations.store, self._incarnations.current, self.numbering, hash_patterns(patterns)
         token = Token(*ids, self.version, offset, count, max(0, int(min(origin, self._store.now()))))
-        return LogStart(token, 0, "", indexes, self._deleting > 0 or self.removed_end(indexes, patterns) > offset)
+        return LogStart(token, 0, KNOWN, indexes, self._deleting > 0 or self.removed_end(indexes, patterns) > offset)
 
     def issue(self, token: Token) -> Token:
         """Return a reader's token with the store's present incarnation and version."""
@@ -607,7 +618,7 @@ class Losses(StoreListener):
         """Return what the holder of a token from this log's history has lost, if it resumes at ``start``."""
         if token.patterns != start.token.patterns:
             return Loss(0, "patterns")
-        if token.numbering == self.numbering:
+        if token.numbering == self.numbering:  # otherwise tombstones have been dropped, and the counts do not compare
             lost = start.token.count - token.count
         elif token.offset < max(self.floor, self.removed_end(start.indexes, patterns)):
             return Loss(0, "forgot")
@@ -615,17 +626,17 @@ class Losses(StoreListener):
             lost = 0
         if lost < 0 or token.issued < self._trusted_from:
             return Loss(max(lost, 0), "restored")
-        return Loss(lost, "missed" if self._has_gap(token.issued, patterns) else "")
+        return Loss(lost, "missed" if self._has_gap(token.issued, patterns) else KNOWN)
 
-    def since_offset(self, offset: int, patterns: Sequence[str], time: float = 0) -> str:
-        """Return why the log may lack uncounted events from an offset and its system time on, or an empty string."""
+    def since_offset(self, offset: int, patterns: Sequence[str], time: float = 0) -> UnknownReason:
+        """Return why the log may lack uncounted events from an offset and its system time on, or `KNOWN`."""
         if offset < self.floor:
             return "forgot"
         if offset < self._complete_from or max(time, self.accepted) < self._last_loss:
             return "restored"
         if self._has_gap(offset, patterns):
             return "missed"
-        return "rules" if self._incarnations.ever_hid_events(patterns) else ""
+        return "rules" if self._incarnations.ever_hid_events(patterns) else KNOWN
 
     def _has_gap(self, version: int, patterns: Sequence[str]) -> bool:
         return any(version < one.gap for one in self._tombstones.matching(patterns).values())
@@ -679,7 +690,7 @@ class SharedLosses(Losses):
         """The first watermark of this process. Its start is a commit."""
         is_known = saved_state.life in {self.life, *orjson.loads(store.record(MIGRATED_RECORD) or b"[]")}
         last = saved_state.mark[1] if saved_state.mark and alone and is_known else self._started
-        self._unstored_through = last - 1 if self._has_restarted or (alone and version > 1) else -1
+        self._unstored_through = last - 1 if self._has_restarted or (alone and version > 1) else NO_WATERMARK
         """The watermark up to which this hub has forgotten the events of topics that are not stored."""
         self._evicted = _TopicTable(
             sorted(((name, one.watermark) for name, one in self._tombstones.items()), key=lambda one: one[1])
@@ -790,7 +801,7 @@ class SharedLosses(Losses):
         own = super().report(incomplete)
         if self._cluster.has_outsiders:
             return own
-        rules = [store.rules] if self._unstored_through >= 0 and not all(store.rules.values()) else []
+        rules = [store.rules] if self._unstored_through > NO_WATERMARK and not all(store.rules.values()) else []
         return UnknownHistory(rules=rules, topics=[name for name in own.topics if store.policy_for(name) is None])
 
     def find_watermark(self, marks: Marks, hub: str, newest: int, *, is_stored: bool) -> int | None:

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from broker.errors import FrameError
 from broker.hub.cluster_state import Cluster
-from broker.hub.history.losses import LogStart, Losses
+from broker.hub.history.losses import LogStart, Losses, UnknownReason
 from broker.hub.log.reader import LogReader
 from broker.hub.store import StoredRun
 from broker.hub.store.stored_topic import StoredTopic
@@ -170,6 +170,7 @@ class Starts:
 
         def start(start: LogStart) -> None:
             skipped = any(index > indexes.get(topic, 0) for topic, index in start.indexes.items())
+            unknown: UnknownReason
             if watermark is None:
                 unknown = "other_log"
             elif skipped or losses.has_deleted_since(watermark, patterns):
@@ -195,12 +196,12 @@ class Starts:
     def _stored(self, patterns: Sequence[str]) -> list[StoredTopic]:
         return [state.stored for state in self._matching(patterns) if state.stored]
 
-    def _since_start(self, patterns: Sequence[str]) -> str:
-        """Return why a reader of all matching events may miss some that cannot be counted, or an empty string."""
+    def _since_start(self, patterns: Sequence[str]) -> UnknownReason:
+        """Return why a reader of all matching events may miss some that cannot be counted, if it may."""
         return self._losses.since_offset(0, patterns) or self._before_log(patterns)
 
-    def _before_log(self, patterns: Sequence[str]) -> str:
-        """Return why earlier matching events may never have reached this hub's log, or an empty string."""
+    def _before_log(self, patterns: Sequence[str]) -> UnknownReason:
+        """Return why earlier matching events may never have reached this hub's log, if there is a reason."""
         # A store in memory takes up a topic's events only when a reader asks for them.
         late = [] if self._store.persistent else [one for one in patterns if not one.startswith(HUB_TOPIC_PREFIXES)]
         if any(state.ring.sequences.newest_evicted_index >= 0 for state in self._matching(late)):

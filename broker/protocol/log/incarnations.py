@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from broker.protocol.groups.durability import hides_events
 from broker.protocol.log.token import Token
@@ -68,7 +68,9 @@ class Incarnations(NamedTuple):
         """Return the incarnations as JSON, to be stored before any token is issued."""
         return self._asdict() | {"ended": list(map(list, self.ended))}
 
-    def check(self, token: Token, patterns: Sequence[str], head: int, version: int) -> tuple[int | None, str]:
+    def check(
+        self, token: Token, patterns: Sequence[str], head: int, version: int
+    ) -> tuple[int | None, Literal["", "other_log", "restored", "rules"]]:
         """Return the offset at which a token resumes, and a key of `messages.REASONS` if its history is unknown.
 
         The offset is None if the token says nothing about this log. ``head`` and ``version`` are the store's now.

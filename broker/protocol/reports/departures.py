@@ -1,8 +1,12 @@
 """The hub's record of ended subscriptions, so that delivery receipts can list subscribers that are offline.
 
-A subscriber that has disconnected stays until a size limit evicts it. The made-up subscriber `FORGOTTEN` then gets its
-pattern, and widens its own oldest ones when it has too many. It is saved, taken over and merged like any other
-subscriber, and makes receipts partial wherever it would be listed.
+A *departure* is one ended subscription: a NodeId and a pattern. After an unsubscribe it expires within seconds, unless
+the spoke disconnects meanwhile. After a disconnect it stays until a size limit evicts it.
+
+Receipts must not look complete merely because the hub has forgotten a subscriber. So the pattern of an evicted
+departure passes to a placeholder subscriber, `FORGOTTEN`, and receipts for the matching topics are marked as partial.
+The placeholder has a limit too. Beyond it, its oldest patterns are widened (``a.b.c`` to ``a.b.>``) until some
+coincide. Hubs save and exchange the placeholder like a real subscriber.
 """
 
 from __future__ import annotations
@@ -14,6 +18,7 @@ from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from broker.protocol.topics.trie import TopicTrie
+from broker.protocol.wire import COMMAND_NAMES
 
 __all__ = [
     "DEFAULT_MAX_OFFLINE",
@@ -70,7 +75,7 @@ NO_VISIT: Final = Visit()
 
 
 class Departure(NamedTuple):
-    """An ended subscription: the spoke's name, when it ended, and when the hub forgets it."""
+    """An ended subscription: the spoke's name, when it ended, and when it expires (never, after a disconnect)."""
 
     name: str
     at: float
@@ -80,7 +85,7 @@ class Departure(NamedTuple):
 
 def is_unnamed(node_id: str, name: str) -> bool:
     """Return whether a subscriber has only the name that the hub or a command gives by default."""
-    return name in (node_id[:10], "broker sub", "broker receive")
+    return name == node_id[:10] or name in COMMAND_NAMES
 
 
 def widen(pattern: str) -> str:
@@ -205,6 +210,7 @@ class Departures:
                 self._unsubscribed.remove(node_id)
 
     def _add(self, node_id: str, patterns: Iterable[str], departure: Departure) -> int:
+        """Record a departure for each pattern, and return the number of real subscribers' departures evicted."""
         evicted = 0
         for pattern in patterns:
             self._put(node_id, pattern, departure)
@@ -214,10 +220,12 @@ class Departures:
         return evicted
 
     def _put(self, node_id: str, pattern: str, departure: Departure) -> None:
+        """Record one departure as its NodeId's latest, merged with any that it has for the same pattern."""
         known = self._by_node.setdefault(node_id, {})
         if (old := known.pop(pattern, None)) is None:
             self._size += 1
         else:
+            # Records are not restored in order, so a later disconnect may be known already.
             is_older = departure.at < old.at and old.expires == math.inf
             newer = old if is_older else departure
             is_same_visit = old.visit == departure.visit  # as when the data directory and Redis both have it
@@ -228,7 +236,7 @@ class Departures:
             self._patterns.add(pattern)
         self._by_pattern[pattern].add(node_id)
         heapq.heappush(self._by_time, (departure.at, node_id, pattern))
-        if len(self._by_time) > 2 * self._size:
+        if len(self._by_time) > 2 * self._size:  # mostly stale; a sorted list is a valid heap
             self._by_time = sorted(filter(self._is_evictable, set(self._by_time)))
 
     def _is_evictable(self, entry: tuple[float, str, str]) -> bool:
@@ -247,13 +255,15 @@ class Departures:
         return None
 
     def _evict(self, node_id: str, pattern: str, now: float) -> None:
+        """Remove a departure, and pass its pattern to `FORGOTTEN` if receipts could have waited for it."""
         departure = self._by_node[node_id][pattern]
         self._remove(node_id, pattern)
-        if departure.expires <= now or (departure.visit.is_last and is_unnamed(node_id, departure.name)):
+        cannot_return = departure.visit.is_last and is_unnamed(node_id, departure.name)  # neither by key nor by name
+        if departure.expires <= now or cannot_return:
             return
-        trace = widen(pattern) if node_id == FORGOTTEN else pattern
-        at = max(departure.at, self._by_node.get(FORGOTTEN, {}).get(trace, departure).at)
-        self._put(FORGOTTEN, trace, Departure(FORGOTTEN, at, math.inf))
+        inherited = widen(pattern) if node_id == FORGOTTEN else pattern
+        at = max(departure.at, self._by_node.get(FORGOTTEN, {}).get(inherited, departure).at)
+        self._put(FORGOTTEN, inherited, Departure(FORGOTTEN, at, math.inf))
         self._on_changed(FORGOTTEN)
 
     def _remove(self, node_id: str, pattern: str) -> None:

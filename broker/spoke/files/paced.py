@@ -1,4 +1,14 @@
-"""Fetches a topic's files as events at a limited rate, by requesting a few at a time with ``topic.repair``."""
+"""Fetches a topic's files as events at a limited rate, by requesting a few at a time with ``topic.repair``.
+
+- The *goal* is the file that the receiver has chosen to put at its path next (receiving.py).
+- A *pull* is the download of one finished transfer. It decides which events to request, and when (pull.py).
+- The *standby* is a paused subscription. It keeps the spoke in the topic's receipts although the hub sends it only what
+  it requests, and it passes those events to the fetcher (standby.py).
+- A file is *coming* while it is being pulled, and then until it is installed. The receiver finishes a goal that is
+  coming before it turns to a newer file.
+
+docs/decisions/0064-limiting-a-download.md gives the reasons for this design.
+"""
 
 from __future__ import annotations
 
@@ -36,9 +46,10 @@ class PacedFetcher(Fetcher):
         self._pull: Pull | None = None
         self._is_unanswered = False
         """Whether requests have expired, perhaps because their events are only in the hub's store."""
-        self._skipped = ""
-        """The hash of the goal that was left out for a file being sent."""
+        self._skipped: str | None = None
+        """The hash of the one goal that may be left out for a file being sent, until the path is next replaced."""
         self._news = asyncio.Event()
+        """Wakes `wait` when an event arrives or is lost, or the standby ends."""
 
     async def ask(self) -> FileList | None:
         files = await self._query()
@@ -46,6 +57,7 @@ class PacedFetcher(Fetcher):
         return files
 
     async def _query(self) -> FileList | None:
+        """Join the standby if necessary, and return the hub's files. Return None if the standby has ended meanwhile."""
         context = self._context
         if self._standby is None or self._standby.has_ended:
             await self.stop()
@@ -56,6 +68,7 @@ class PacedFetcher(Fetcher):
         return None if self._standby.has_ended else files
 
     async def _request(self, transfers: list[Transfer], files: FileList) -> None:
+        """Begin, continue or end the pull, so that it fetches the one of ``transfers`` that `_choose` picks."""
         assert self._standby is not None
         transfer = self._choose(transfers)
         if transfer is None or self._target.has(transfer):
@@ -65,12 +78,17 @@ class PacedFetcher(Fetcher):
             first = self._replays.plan([transfer], files)[transfer]
             self._pull = Pull(self._context.topic, transfer, first, self._limit)
             self.coming = {transfer.sha256}
-        elif self._is_unanswered:
+        elif self._is_unanswered:  # a hub does not read its store for a paused subscriber
             self._is_unanswered = False
             self._standby.lift_pause(self, is_sending=bool(files.with_state("sending")))
 
     def _choose(self, transfers: list[Transfer]) -> Transfer | None:
-        """Return the finished transfer. Only one goal is skipped, or continuous sends would leave none."""
+        """Return the transfer to pull, or None to pull nothing for now.
+
+        Only a finished transfer can be pulled. If the receiver wants files that are still being sent in place of its
+        goal, the fetcher waits for those. It skips only one goal in this way: with continuous sends, it would otherwise
+        never get a file.
+        """
         finished = next((one for one in transfers if one.state == "finished"), None)
         goal = self._context.goal()
         if finished or not transfers or goal is None:
@@ -84,7 +102,7 @@ class PacedFetcher(Fetcher):
         while not self._standby.has_ended and self._now() < deadline:
             self._news.clear()
             if self._pull is not None and not await self._advance(self._pull, progress):
-                return
+                return  # the receiver asks the hub next
             now = self._now()
             until_due = self._pull.until_due(now) if self._pull else math.inf
             with suppress(TimeoutError):
@@ -103,7 +121,7 @@ class PacedFetcher(Fetcher):
             if pull.is_hopeless:  # the hub may have forgotten the transfer
                 self._abandon()
             return False
-        if pull.has_ended:
+        if pull.has_ended:  # it is complete, or a piece is lost or damaged
             self._end_pull()
             if self._target.has(pull.transfer):
                 self.coming = {pull.transfer.sha256}  # it is installed before a newer file is fetched
@@ -113,11 +131,12 @@ class PacedFetcher(Fetcher):
         return True
 
     def _write(self, pieces: list[Piece]) -> bool:
+        """Append pieces to the file's part on disk. Return False if one is damaged or follows a gap. This blocks."""
         self._open(to_write=True)
         return all(self._context.append(piece) for piece in pieces)
 
     def _abandon(self) -> None:
-        """End the download, without counting that as a sign of damage."""
+        """End the pull. `Replays` does not count that as a failed attempt, which would be a sign of damage."""
         if self._pull is not None:
             self._replays.reset()
         self._end_pull()
@@ -134,6 +153,7 @@ class PacedFetcher(Fetcher):
             await asyncio.wait([installing])
 
     async def _fetch_ahead(self, choose: Choose) -> None:
+        """Pull newer files than the goal, which is being installed, until this is cancelled."""
         goal = self._context.goal()
         assert goal is not None
         while True:
@@ -144,7 +164,7 @@ class PacedFetcher(Fetcher):
 
     def on_replaced(self, progress: Progress | None) -> None:
         self._replays.reset()
-        self._skipped = ""
+        self._skipped = None
         if self._standby is not None:
             self._standby.skip_backlog()
 
