@@ -131,7 +131,8 @@ def hub(
 ) -> int:
     """Run a hub. The options override the config file and BROKER_* variables.
 
-    SIGHUP reloads admission, access rules and the TLS certificate.
+    SIGHUP reloads admission, access rules, the TLS certificate, the carriers, topics.uplink_bytes and
+    metrics.topic_patterns.
     """
     settings = Settings(
         HubConfig,

@@ -13,6 +13,8 @@ T = TypeVar("T", bound=Table)
 
 MAX_LISTED: Final = 10
 """The most entries of one list that a description names. The rest are counted."""
+ORDERED_KEYS: Final = ("metrics.topic_patterns",)
+"""The lists whose order has a meaning."""
 
 
 def differing_keys(old: T, new: T) -> list[str]:
@@ -22,8 +24,13 @@ def differing_keys(old: T, new: T) -> list[str]:
 
 def describe_changes(old: T, new: T) -> list[str]:
     """Describe each key that differs between two configs, with its values. Never use it for keys that hold secrets."""
-    described = ((key, _describe(before, after)) for key, before, after in _differences(old, new))
-    return [f"{key}: {text}" for key, text in described if text]
+    changes = []
+    for key, before, after in _differences(old, new):
+        if text := _describe(before, after):
+            changes.append(f"{key}: {text}")
+        elif key in ORDERED_KEYS:
+            changes.append(f"{key}: reordered")
+    return changes
 
 
 def with_keys_of(config: T, source: T, keys: Collection[str]) -> T:
@@ -46,6 +53,8 @@ def _differences(old: Table, new: Table, prefix: str = "") -> Iterator[tuple[str
 
 def _describe(before: Any, after: Any) -> str:
     """Describe the change of one value. The result is empty if only the order of a list has changed."""
+    if isinstance(after, float):
+        return f"now {after:.15g}"
     if not isinstance(before, tuple | Mapping):
         return f"now {str(after).lower() if isinstance(after, bool) else after}"
     old, new = (one if isinstance(one, Mapping) else dict.fromkeys(one) for one in (before, after))

@@ -195,12 +195,14 @@ class TopicsConfig(Table):
     publishers. A subscriber can set a value of its own."""
     carrier: CarrierChoice = "auto"
     """Default delivery mode: ``stream`` sends each subscriber a copy from the hub, ``gossip`` lets subscribers forward
-    events to each other, and ``auto`` chooses by the hub's load."""
+    events to each other, and ``auto`` chooses by the hub's load. A reload applies it."""
     carriers: dict[TopicPattern, CarrierChoice] = Field(default={})
-    """Delivery modes by topic pattern, overriding ``carrier``. The longest matching pattern applies."""
+    """Delivery modes by topic pattern, overriding ``carrier``. The longest matching pattern applies. A reload
+    applies them."""
     uplink_bytes: Rate = bounded(1_250_000_000, ge=KIB, le=1e12)
     """Bytes per second that the hub may send by stream before ``auto`` moves the most expensive topics to gossip. Any
-    value but the default also replaces the hub's own estimate of its uplink, unless the uplink proves narrower."""
+    value but the default also replaces the hub's own estimate of its uplink, unless the uplink proves narrower. A
+    reload applies it."""
     cpu_deliveries: Annotated[float, Field(ge=1, le=1e9, allow_inf_nan=False)] = 1_500_000.0
     """Deliveries per second that the hub may make by stream before ``auto`` moves the most expensive topics to
     gossip."""
@@ -340,7 +342,8 @@ class MetricsConfig(Table):
     rest are counted under ``other``."""
     topic_patterns: TopicPatterns = ()
     """Patterns, such as ``orders.*`` or ``reply.>``, that are label values. A topic is counted under the first one that
-    it matches. Their series exist from the hub's start, and they do not count towards ``topic_labels``."""
+    it matches. Their series exist from the hub's start, or from the reload that adds them. They do not count towards
+    ``topic_labels``."""
     operation_labels: Annotated[int, Field(ge=0, le=100_000)] = 200
     """Maximum number of operations with a label value of their own. Further ones are counted under ``other``,
     unless they are busy and another operation's label has been idle for ten minutes."""

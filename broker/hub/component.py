@@ -5,11 +5,12 @@ To add a feature to the hub, write a `Component` and add it in wiring.py.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
+from broker.config import HubConfig
 from broker.hub.session import Session
 from broker.protocol.liveness import Liveness
 from broker.runtime.clock import Alarm, Clock
@@ -60,6 +61,14 @@ class Component:
 
     def on_access_changed(self, change: AccessChange) -> None:
         """Handle a change of the access policy."""
+
+    def on_tuned(self, config: HubConfig) -> None:
+        """Take the new values of the keys that tuning.py lists. This must neither fail nor take long."""
+
+    def retune(self) -> Iterable[int]:
+        """Make what exists follow the values from :meth:`on_tuned`, and yield how many topics and connections each step
+        has visited. Anything may change between two steps, and a further reload starts the work again."""
+        return ()
 
     def tick(self, now: float) -> None:
         """Run timed work. The scheduler calls this at the earliest deadline that :meth:`flush` has returned, even if a

@@ -59,6 +59,7 @@ from broker.hub.store.redis import RedisStore
 from broker.hub.store.shared_log import GROUP_RECORDS
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.ticket_writer import TicketWriter
+from broker.hub.tuning import TUNING_KEYS
 from broker.hub.web import Web
 from broker.hub.wiring import HubRouter
 from broker.monitoring.extension import RTT_BUCKETS
@@ -93,6 +94,7 @@ ADDRESS_FILE = "peers.json"
 CLOSE_TIMEOUT = 6.0
 """Seconds that a stopping hub waits for peers to learn of it and for its port to be released. QUIC drains for 3 s if a
 peer died during a handshake."""
+KEY_REPLACEMENT_ADVICE = "to replace a leaked or lost key, see docs/operate/leaked-keys.md#replace-the-hubs-key"
 FINAL_SEND_TIMEOUT = 0.5
 """Seconds that a stopping hub waits for its send queues to empty."""
 DRAIN_POLL_INTERVAL = 0.02
@@ -224,10 +226,11 @@ class Hub:
         self._done.set()
 
     def reload(self, config: HubConfig | Callable[[], HubConfig]) -> list[str]:
-        """Apply the admission, access rules and TLS certificate of a new config, completely or not at all.
+        """Apply the keys of a new config that need no restart, completely or not at all.
 
-        The keys are ``open``, ``admission``, ``access``, ``web.cert`` and ``web.key``. They apply to connected spokes
-        immediately. Invites and bans stay. ``broker hub`` calls this on SIGHUP. Call it in the hub's event loop.
+        The keys are ``open``, ``admission``, ``access``, ``web.cert``, ``web.key``, ``topics.carrier``,
+        ``topics.carriers``, ``topics.uplink_bytes`` and ``metrics.topic_patterns``. They also apply to connected spokes
+        and running topics. Invites and bans stay. ``broker hub`` calls this on SIGHUP. Call it in the hub's event loop.
 
         Args:
             config: The whole new config, or a function that loads it, such as ``lambda: load_config(path)``. A failure
@@ -240,20 +243,25 @@ class Hub:
         """
         if self._router is None or self._done.is_set():
             raise RuntimeError("the hub is not running; use it as `async with Hub(config) as hub:`")
+        return self._reloader.reload(config, self._reloadable_keys)
+
+    def _reloadable_keys(self, new: HubConfig) -> tuple[str, ...]:
         # TLS cannot be turned on or off, because the port's scheme is in the URLs that clients have.
-        return self._reloader.reload(
-            config, lambda new: ACCESS_KEYS + (CERTIFICATE_KEYS if new.web.cert and self.config.web.cert else ())
-        )
+        if new.web.cert and self.config.web.cert:
+            return ACCESS_KEYS + TUNING_KEYS + CERTIFICATE_KEYS
+        return ACCESS_KEYS + TUNING_KEYS
 
     def _apply_reloaded(self, config: HubConfig) -> None:
         admission = self.router.admission
         web = config.web
+        _check_carriers(config)
         rules = admission.check_rules(config)
         if self.web.tls is not None and web.cert is not None and web.key is not None:
             self.web.tls.load(web.cert, web.key)  # the last step that can fail
-        self.config = with_keys_of(self.config, config, ACCESS_KEYS + CERTIFICATE_KEYS)
+        self.config = with_keys_of(self.config, config, self._reloadable_keys(config))
         before = admission.rules
         admission.use_rules(rules)
+        self.router.tuner.tune(self.config)
         if before.scopes and not rules.scopes:
             log.warning("the config defines no scopes any more, so every admitted NodeId may do everything")
         if rules != before:
@@ -574,7 +582,8 @@ class Hub:
             raise ConfigError(
                 f"{config.data} belongs to the hub {str(saved_state.node_id)[:10]}, but the key file {path} "
                 "is missing or cannot be read\n"
-                "restore that hub's key or pass it with --key, or give a new hub a directory of its own",
+                "restore that hub's key or pass it with --key, or give a new hub a directory of its own\n"
+                + KEY_REPLACEMENT_ADVICE,
                 key="data",
             )
         secret = load_server_key(path, config.data)
@@ -583,7 +592,8 @@ class Hub:
             raise ConfigError(
                 f"{config.data} belongs to the hub {str(saved_state.node_id)[:10]}, but this hub is {node_id[:10]}, "
                 "so it cannot use the tickets, bans and cluster state there\n"
-                "give this hub a directory of its own, or pass the other hub's key with --key",
+                "give this hub a directory of its own, or pass the other hub's key with --key\n"
+                + KEY_REPLACEMENT_ADVICE,
                 key="data",
             )
         self._saved_state = saved_state
@@ -773,6 +783,17 @@ class Hub:
                 *swarm_families(router.swarms.totals, router.swarms.by_topic.values()),
                 *uplink_families(router.swarms.uplink, counters, router.swarms.context.clock.monotonic()),
             ],
+        )
+
+
+def _check_carriers(config: HubConfig) -> None:
+    """Raise ConfigError if reloaded carriers need gossip, which the hub has started without."""
+    topics = config.topics
+    if not config.gossip.enabled and "gossip" in (topics.carrier, *topics.carriers.values()):
+        raise ConfigError(
+            'the carrier "gossip" cannot be used, because this hub started with gossip.enabled = false\n'
+            "restart the hub to enable gossip, or choose another carrier",
+            key="topics.carrier" if topics.carrier == "gossip" else "topics.carriers",
         )
 
 

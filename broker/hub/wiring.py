@@ -8,8 +8,9 @@ sockets and tasks.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import chain
 from random import Random
 from typing import Any, NamedTuple
 
@@ -82,7 +83,7 @@ from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.holding import Holding
 from broker.hub.topics.ingress import RingIngress
 from broker.hub.topics.messages import TopicMessages
-from broker.hub.topics.metrics import TopicGauges
+from broker.hub.topics.metrics import TopicGauges, TopicLabels
 from broker.hub.topics.missing import MissingTopics
 from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.resends import Resends
@@ -91,6 +92,7 @@ from broker.hub.topics.shared_topics import SharedTopics
 from broker.hub.topics.topics import Topics
 from broker.hub.topics.watermarks import SharedWatermarks, Watermarks
 from broker.hub.topics.writer import SharedWriter, StoreWriter
+from broker.hub.tuning import Tuner
 from broker.protocol.access.admissions import AdmissionState
 from broker.protocol.calls.table import CallLimits, CallTable
 from broker.protocol.calls.targets import Targets
@@ -466,6 +468,8 @@ class HubRouter(Router):
             end_subscriptions=end_subscriptions,
         )  # fmt: skip
 
+        self.tuner = Tuner(config, self._start_tuning, scheduler)
+
         components = (
             admission,
             gate,
@@ -490,6 +494,7 @@ class HubRouter(Router):
             ReportHandler(transport, sessions, topics, subscriptions, receipts, metrics, clock),
             self.coverage,
             savings,
+            TopicLabels(registry.by_name, metrics),
             swarms,
             swarms.members,
             swarms.linked,
@@ -510,8 +515,13 @@ class HubRouter(Router):
             self.scrape_targets,  # after the registrations, which decide what a spoke may offer
             broadcasts,
             self.watch,
+            self.tuner,
         )
         super().__init__(components, topic_messages, gate, silence, sessions, scheduler, metrics)
+
+    def _start_tuning(self, config: HubConfig) -> Iterator[int]:
+        self.notify(Component.on_tuned, config)
+        return chain.from_iterable(component.retune() for component in self.components)
 
     def opened(self, conn: int, node_id: str, incoming: bool, token: int) -> None:
         if (dial := token if incoming else self.dialling.connector.on_opened(conn, token)) is not None:

@@ -7,6 +7,7 @@ Rules:
 3. Any other name takes the label of the lowest rank, if its own rank is higher, and shares ``other`` until then. The
    rank is the number of subscribers if there are several, and then the `_Traffic`. The last tenth ranks as idle.
 4. Counts never move between labels. The series of a label that is given up end.
+5. When the patterns change, a label that still applies keeps its counters, as far as the limit allows.
 """
 
 from __future__ import annotations
@@ -101,7 +102,10 @@ class LabelTable(Generic[R]):
         self.rows = {label: make_row(label) for label in (OTHER, *patterns)}
         """The counters by label value. Do not modify it."""
         self.other = self.rows[OTHER]
-        self._cached_label = lru_cache(MAX_CACHED_NAMES)(lambda name: _label_of(name, patterns))
+        self._patterns = patterns
+        self._cached_label = lru_cache(MAX_CACHED_NAMES)(self._match)
+        self._own_labels: set[str] = set()
+        """The patterns that some name would also have as its label without them, such as one with no wildcard."""
         self._holders: dict[str, _Holder] = {}
         self._ranking: list[tuple[tuple[int, _Traffic], float, str]] = []
         """A heap of each holder's rank, last change and label. Ranks may have risen since they were entered."""
@@ -135,6 +139,25 @@ class LabelTable(Generic[R]):
             holder.note_subscribers(subscribers, self._now())
         return self.rows.get(label) or self._claim(label, subscribers, _Traffic.NONE)
 
+    def set_patterns(self, patterns: Sequence[str]) -> list[R]:
+        """Use other valid topic patterns, and return the counters of the labels that end, without ``on_removed``."""
+        dropped = [one for one in dict.fromkeys(self._patterns) if one not in patterns and one != OTHER]
+        self._patterns = patterns
+        self._cached_label.cache_clear()
+        for label in [one for one in self._holders if one in patterns or self._first_pattern(one)]:
+            del self._holders[label]
+            self._own_labels.add(label)
+        for label in dropped:
+            still_applies = label in self._own_labels and self._first_pattern(label) is None
+            if still_applies and len(self._holders) < self._limit:
+                self._holders[label] = _Holder(self._now(), peak=self._subscribers(label), peak_at=self._now())
+        self._own_labels.intersection_update(patterns)
+        self.rows |= {label: self._make_row(label) for label in patterns if label not in self.rows}
+        ended = self.rows.keys() - {OTHER, *patterns, *self._holders}
+        self._ended |= {label for label in ended if self.rows[label].activity()}
+        self._ranking = sorted(map(self._entry, self._holders))
+        return [self.rows.pop(label) for label in ended]
+
     def review(self) -> None:
         """Rank the labels anew. Call it at each scrape."""
         now = self._now()
@@ -149,6 +172,16 @@ class LabelTable(Generic[R]):
 
     def _label(self, name: str) -> str:
         return self._cached_label(name) if len(name) <= MAX_TOPIC_BYTES else OTHER
+
+    def _match(self, name: str) -> str:
+        own = _without_node_ids(name)
+        pattern = self._first_pattern(name)
+        if pattern == own:
+            self._own_labels.add(own)
+        return pattern or own
+
+    def _first_pattern(self, name: str) -> str | None:
+        return next((pattern for pattern in self._patterns if matches(pattern, name)), None)
 
     @property
     def _has_free_label(self) -> bool:
@@ -205,10 +238,7 @@ def _rank(subscribers: int, traffic: _Traffic) -> tuple[int, _Traffic]:
     return subscribers if subscribers > 1 else 0, traffic
 
 
-def _label_of(name: str, patterns: Sequence[str]) -> str:
-    for pattern in patterns:
-        if matches(pattern, name):
-            return pattern
+def _without_node_ids(name: str) -> str:
     if not NODE_ID.search(name):
         return name
     return ".".join("*" if NODE_ID.search(token) else token for token in name.split("."))

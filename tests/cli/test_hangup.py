@@ -5,6 +5,7 @@ import os
 import pty
 import signal
 import subprocess
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,7 +14,8 @@ from broker.errors import AccessDenied
 from broker.lab.authority import Authority
 from tests.cli.processes import COMMAND, TIMEOUT, environment, eventually
 from tests.hub.access.rig import identity
-from tests.rig import serving, until
+from tests.hub.metrics.rig import shows
+from tests.rig import details, serving, take, until
 
 pytestmark = pytest.mark.slow
 
@@ -65,6 +67,29 @@ async def test_a_hub_reloads_its_sources_while_it_runs_and_drains(start, tmp_pat
         release.set()
         await call
     assert (hub.end(), "nothing was dropped" in hub.errors) == (0, True)
+
+
+async def test_a_hub_is_tuned_while_a_spoke_stays_connected(start, tmp_path):
+    file = tmp_path / "hub.toml"
+    file.write_text('open = true\n[topics]\ncarrier = "stream"\n')
+    hub = start("hub", "--config", file, "--http", "127.0.0.1:0", "--json")
+    hub.ready = hub.row()
+    served = SimpleNamespace(http_address=hub.ready["http"])
+    async with connect(hub.ticket) as spoke, spoke.subscribe("orders.new") as events:
+        await spoke.publish("orders.new", 1)
+        await spoke.flush()
+        file.write_text(
+            'open = true\n[topics]\nuplink_bytes = "2MB"\ncarriers."orders.*" = "gossip"\nretention.logs = false\n'
+            '[metrics]\ntopic_patterns = ["orders.*"]\n'
+        )
+        hub.process.send_signal(signal.SIGHUP)
+        await until(lambda: "only after a restart: topics.retention\n" in hub.errors)
+        await spoke.publish("orders.new", 2)
+        assert details(await take(events, 2)) == [1, 2]
+        expected = {"events_published_total topic=orders.* carrier=gossip": 1, "connects_total": 1}
+        await shows([served], expected | {"uplink_bytes_per_second source=configured": 2_000_000})
+    for change in ("carrier: now auto", "carriers: added orders.*", "uplink_bytes: now 2000000"):
+        assert f"reloaded the config: topics.{change}\n" in hub.errors
 
 
 def test_a_signal_during_the_start_is_not_fatal_and_a_pipe_is_not_read_again(start, tmp_path):

@@ -269,6 +269,10 @@ class SimHub(Process):
         self.run(self.admission.use_rules, rules)
         self.run(self.router.flush_all)
 
+    def tune(self, hub_spec: HubSpec) -> None:
+        self.run(self.router.tuner.tune, config(hub_spec, {}, {}))
+        self.run(self.router.flush_all)
+
     def watch_publishers(self, on_waiting: Callable[[str, str], None], on_refused: Callable[[str, str], None]) -> None:
         """Report the NodeId and the topic whenever the hub makes an event wait, or refuses to let a spoke publish."""
         holding = next(one for one in self.router.components if isinstance(one, Holding))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
+from dataclasses import replace
 from itertools import pairwise, product
 from typing import Any
 
@@ -88,6 +89,8 @@ class Run:
         self.names = {node_id: name for name, node_id in self.node_ids.items()}
         self.hub_ids = {name: f"{0xB000 + int(name[1:]):064x}" for name in ("h1", "h2", "h3")}
         self.hubs: dict[str, SimHub] = {}
+        self.hub_specs = dict.fromkeys(self.hub_ids, scenario.hub_spec)
+        """Each hub's config file, which a reload edits."""
         self.stored_before: dict[str, list[tuple[Key, int]]] = {}
         """For each hub process, the events that its predecessors have stored, in order."""
         self.joining: set[str] = set()
@@ -116,7 +119,7 @@ class Run:
             self.gossip,
             name if incarnation == 1 else f"{name}r{incarnation}",
             self.hub_ids[name],
-            config(self.scenario.hub_spec, scopes, nodes),
+            config(self.hub_specs[name], scopes, nodes),
             self.call_checker,
             self.hubs.get(name),
             checker=self.checker,
@@ -368,6 +371,13 @@ class Run:
 
         hub.later(SHUTDOWN_GRACE, stop)
 
+    def do_reload(self, who: str, carrier: Any, uplink: float) -> None:
+        """Change a hub's carrier and uplink. A hub that is down finds them at its start, and a frozen one later."""
+        self.hub_specs[who] = replace(self.hub_specs[who], carrier=carrier, uplink=uplink)
+        if (hub := self.hubs.get(who)) is not None and hub.alive:
+            hub.when_awake(lambda: hub.tune(self.hub_specs[who]))
+            self.checker.count("reloads in a cluster" if len(self.hubs) > 1 else "reloads")
+
     def do_subscribe(self, who: str, sub: SubSpec) -> None:
         if (spoke := self._running(who)) is not None:
             spoke.subscribe(sub)
@@ -571,7 +581,11 @@ class Run:
         """Check that each ``since="last"`` subscription has read its events in the hub's order, unless
         docs/reference/guarantees.md says that it need not."""
         history = self.checker.verdicts.by_process[self.hubs["h1"].name]
-        has_large = self.scenario.hub_spec.carrier == "gossip" and "events in chunks" in self.gossip.counts
+        carriers = {
+            self.scenario.hub_spec.carrier,
+            *(it.args[0] for it in self.scenario.actions if it.kind == "reload"),
+        }
+        has_large = "gossip" in carriers and "events in chunks" in self.gossip.counts
         has_forgotten = len(self.checker.verdicts.histories) > 1 or history.accepted_twice or history.unstored
         if self.gossip.unordered or has_large or has_forgotten:
             return

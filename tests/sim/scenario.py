@@ -56,12 +56,15 @@ OLDER_SHARES = (0.0, 0.0, 0.0, 0.3, 0.3, 1.0)
 """Possible shares of a run's spokes that may speak an older protocol."""
 CURRENT_PROTOCOL = 3
 WITH_BURSTS = 500_000
-"""First seed in which bursts make the delivery mode ``auto`` move a topic to gossip and back, up to `WITH_DISKS`."""
+"""First seed in which bursts make the delivery mode ``auto`` move a topic to gossip and back, up to `WITH_RELOADS`."""
+WITH_RELOADS = 800_000
+"""First seed, up to `WITH_LAST_VALUES`, in which reloads change a hub's carrier and uplink while events are sent."""
 WITH_LAST_VALUES = 900_000
 """First seed, up to `WITH_DISKS`, in which publishers take turns and all subscriptions start at the last value."""
 KINDS = (
     0,
     WITH_BURSTS,
+    WITH_RELOADS,
     WITH_LAST_VALUES,
     WITH_DISKS,
     WITH_DEPARTURES,
@@ -260,7 +263,9 @@ def _draw_kind(seed: int) -> Scenario:
         return _draw_log(seed)
     if WITH_LAST_VALUES <= seed < WITH_DISKS:
         return _draw_last_values(seed)
-    if WITH_BURSTS <= seed < WITH_DISKS:
+    if WITH_RELOADS <= seed < WITH_LAST_VALUES:
+        return _draw_reloads(seed)
+    if WITH_BURSTS <= seed < WITH_RELOADS:
         return _draw_bursts(seed)
     if WITH_DEPARTURES <= seed < WITH_RESUMES:
         return _draw_departures(seed)
@@ -401,6 +406,26 @@ def _draw_base(seed: int) -> Scenario:
         scoped=scoped,
         max_in_transit=rng.choice((2, 50, 65_536)),
     )
+
+
+def _draw_reloads(seed: int) -> Scenario:
+    """Generate a scenario with gossip, in which each hub gets other carriers and uplinks around its events."""
+    rng = random.Random(f"reloads/{seed}")
+    kind = rng.choice((0, 0, WITH_BURSTS, WITH_DISKS))
+    needs_cluster = kind != WITH_BURSTS and rng.random() < 0.5
+    while True:
+        one = _draw_kind(kind + rng.randrange(100_000))
+        hubs = ["h1", *(it.who for it in one.actions if it.kind == "join")]
+        if one.hub_spec.gossips and (len(hubs) > 1 or not needs_cluster):
+            break
+    published = [it.at for it in one.actions if it.kind == "publish"]
+    reloads = []
+    for _ in range(rng.randint(2, 8)):
+        at = max(0.0, rng.choice(published) + rng.choice((-2.0, -0.3, 0.0, 0.0)) + rng.uniform(0.0, 0.1))
+        values = rng.choice(("auto", "stream", "gossip")), rng.choice((one.hub_spec.uplink, 5_000.0, 1e9))
+        reloads.append(Action(at, "reload", rng.choice(hubs), values))
+    actions = tuple(sorted((*one.actions, *reloads), key=lambda it: it.at))
+    return replace(one, seed=seed, actions=actions, length=max(one.length, actions[-1].at))
 
 
 def _draw_bursts(seed: int) -> Scenario:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -83,6 +84,11 @@ class Distribution:
         """Whether any member lacks pieces."""
         return bool(self._feeds or (self.members and self._state in (None, "unlikely")))
 
+    @property
+    def _may_share(self) -> bool:
+        """Whether the topic's carrier lets receivers upload to each other."""
+        return self._context.swarms.setting_for(self.source.topic) != "stream"
+
     def add(self, member: Member) -> None:
         self.members[member] = None
         self._answer(member)
@@ -118,10 +124,27 @@ class Distribution:
                 self._exchange.publish(bytes(hashes), now)
 
     def tick(self, now: float) -> None:
-        self._mesh.settle()
+        if self._may_share:  # otherwise `retune` is taking the mesh apart
+            self._mesh.settle()
         self.update()
         if self._exchange:
             self._exchange.tick(now)
+
+    def retune(self) -> Iterator[int]:
+        """Follow the hub's configured uplink and the topic's carrier, as `Component.retune` describes."""
+        if self._exchange is None:
+            return
+        now = self._context.clock.monotonic()
+        self._exchange.uploader.set_rate(self._piece_rate(now), now)
+        for member in list(self.members):
+            if member not in self.members:
+                continue
+            if self._may_share and self._state == "ready":
+                self._place(member)
+            elif not self._may_share and member.node:
+                self._remove_node(member)
+                member.is_placed = False
+            yield 1
 
     def on_packet(self, member: Member, packet: bytes) -> bool:
         """Handle a member's packet, and return whether it shows that its download advances."""
@@ -157,18 +180,21 @@ class Distribution:
 
     def _create_exchange(self) -> HubExchange:
         now = self._context.clock.monotonic()
-        uplink = self._context.swarms.uplink
-        step = self.source.transfer.step
         uploader = Uploader(
-            count_pieces(self.source.size, step),
+            count_pieces(self.source.size, self.source.transfer.step),
             lambda peer, run: self._feeds[peer].add(run),
             self._context.rng.random,
             now,
             is_hub=True,
-            rate=uplink.bandwidth(now) / step if uplink.source(now) == "configured" else math.inf,
+            rate=self._piece_rate(now),
             weigh=self.source.weigh,
         )
         return HubExchange(uploader)
+
+    def _piece_rate(self, now: float) -> float:
+        """Return the pieces a second that ``topics.uplink_bytes`` allows."""
+        uplink = self._context.swarms.uplink
+        return uplink.bandwidth(now) / self.source.transfer.step if uplink.source(now) == "configured" else math.inf
 
     def _serve(self, member: Member, exchange: HubExchange) -> None:
         transport, sessions, swarms, clock, _, counts = self._context
@@ -211,10 +237,7 @@ class Distribution:
             return
         if not (swarms.enabled and swarms.directory.may_join(session.peer, topic)):
             return
-        if (
-            swarms.setting_for(topic) != "stream"
-            and (site := swarms.directory.peers.locate(session.peer)[0]) is not None
-        ):
+        if self._may_share and (site := swarms.directory.peers.locate(session.peer)[0]) is not None:
             if earlier := self._by_node_id.get(session.node_id):  # the connection of a killed spoke lingers
                 self._remove_node(earlier)
             member.node = Node(session.node_id, site, member.peer is None, member.join.rate or math.inf)

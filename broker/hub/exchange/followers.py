@@ -161,6 +161,11 @@ class Followers(Component, StoreListener, Collector):
                 if not (self._admission.admits(session.node_id) and session.permissions.may("subscribe", topic)):
                     self._refuse(session, topic)
 
+    def retune(self) -> Iterator[int]:
+        for key in list(self._distributions):
+            if (distribution := self._distributions.get(key)) is not None:
+                yield from distribution.retune()
+
     def on_followed(self, topic: str, is_followed: bool) -> None:
         if isinstance(self._store, SharedStore):
             self._store.add_interest(topic, is_followed)

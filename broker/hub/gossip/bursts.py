@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import math
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
@@ -179,6 +179,14 @@ class BurstChooser(Component, TopicListener):
     def on_topic_closed(self, state: TopicState) -> None:
         self._parts.pop(state, None)
         self.unserved.discard(state)
+
+    def retune(self) -> Iterator[int]:
+        """Forget the bursts of the topics whose mode is no longer the hub's choice."""
+        self.unserved = {state for state in self.unserved if self._swarms.setting_for(state.topic) == "auto"}
+        for state in list(self._parts):
+            if self._swarms.setting_for(state.topic) != "auto" and (part := self._parts.pop(state, None)):
+                self._resume(part)
+                yield part.subscribers
 
     @property
     def paused_bytes(self) -> int:

@@ -291,6 +291,14 @@ class SwarmMembership:
                 self.overlay.on_presence(peer, now, present=False)
         self.apply(now)
 
+    def dismiss(self, peer: int, now: float) -> None:
+        """Move a member back to its stream, and out of a swarm that goes on."""
+        if peer in self._state.gossip_subscribers:
+            self._unfollow(peer, now)
+            self._context.topics.return_to_fan_out(self._state, peer)
+        self.overlay.remove(peer, now, dismiss=True)
+        self.apply(now)
+
     def on_report(self, peer: int, report: SwarmStateMessage, now: float) -> None:
         """Handle a member's report of its state in the swarm, and send heartbeats if those can now reach it."""
         self.overlay.on_report(peer, report, now)

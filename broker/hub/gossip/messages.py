@@ -126,6 +126,8 @@ class SwarmMessages(Component):
             self._refuse(session, topic)
         elif wants_gossip and swarm.selector.setting == "stream":
             self._refuse_no_swarm(session, topic)
+        elif swarm.selector.setting == "stream" and not session.is_hub and session.peer not in swarm.overlay:
+            self._dismiss(session, topic)  # it was disconnected when the other spokes were dismissed
         else:
             self._update_pin(session, swarm, now, wants_gossip=wants_gossip)
             self._admit(session, swarm, message, now)

@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from random import Random
 from typing import Any, Final, NamedTuple
 
@@ -182,13 +181,14 @@ class SwarmManager(Component, TopicListener):
         self.linked: LinkedTopics = LinkedTopics(self.context, scheduler)
         self.forward_to_hubs = self.linked.forward
         self.unshared = UnsharedTopics(self.context, missing, self.linked, scheduler, self.on_hub_left)
-        self._budget = StreamBudget(uplink_bytes=config.topics.uplink_bytes, deliveries=config.topics.cpu_deliveries)
         self._by_id: dict[int, TopicSwarm] = {}
         self._touched: dict[TopicSwarm, None] = {}
         self._published: dict[str, _Traffic] = {}
         """Each topic's totals when the delivery modes were last evaluated."""
         self._stream_only: dict[str, None] = {}
         """The topics that turned out to be unsuitable for gossip."""
+        self._with_old_width: set[str] = set()
+        """The topics whose swarms were arranged for an earlier value of ``topics.uplink_bytes``."""
         self._started_at = self._evaluated_at = self._clock.monotonic()
         self._due: float | None = None
 
@@ -363,6 +363,67 @@ class SwarmManager(Component, TopicListener):
             del self._stream_only[next(iter(self._stream_only))]
         self._stream_only[topic] = None
 
+    # -- a reload of the config
+
+    def on_tuned(self, config: HubConfig) -> None:
+        if config.topics.uplink_bytes != self._config.uplink_bytes:
+            self.uplink.configure(config.topics.uplink_bytes)
+            self._with_old_width = set(self.by_topic)
+        self._config = config.topics
+
+    def retune(self) -> Iterator[int]:
+        for topic in list(self.by_topic):
+            if (swarm := self.by_topic.get(topic)) is not None:
+                yield from self._retune_swarm(swarm)
+        if "gossip" in (self._config.carrier, *self._config.carriers.values()):
+            yield from self._open_configured_swarms()
+
+    def _retune_swarm(self, swarm: TopicSwarm) -> Iterator[int]:
+        """Make a swarm follow its topic's configured mode and the hub's uplink."""
+        now = self._clock.monotonic()
+        if (setting := self.setting_for(swarm.topic)) != swarm.selector.setting:
+            self._apply_setting(swarm, setting, now)
+        if swarm.topic in self._with_old_width and not swarm.overlay.ending:
+            swarm.membership.set_width(now)
+        self._with_old_width.discard(swarm.topic)
+        yield 1 + len(swarm.overlay)
+        if setting == "stream":
+            yield from self._dismiss_spokes(swarm)
+
+    def _apply_setting(self, swarm: TopicSwarm, setting: DeliverySetting, now: float) -> None:
+        swarm.selector.configure(setting)
+        if setting == "stream" and not swarm.selector.gossip:
+            swarm.end(now)
+            return
+        swarm.apply_mode(now)  # a swarm that is ending begins again when it has finished
+        if not swarm.overlay.ending:
+            swarm.membership.invite_all(now)  # so far it may have served only other hubs
+            self.invite_hubs(swarm)
+
+    def _dismiss_spokes(self, swarm: TopicSwarm) -> Iterator[int]:
+        """Leave a swarm to the other hubs that need it. The newest members go first, since most of them are leaves."""
+        for peer in reversed(swarm.overlay.members()):
+            if self.by_topic.get(swarm.topic) is not swarm or swarm.overlay.ending:
+                return
+            if peer in swarm.overlay and not self._sessions.is_hub(peer):
+                swarm.membership.dismiss(peer, self._clock.monotonic())
+                yield 1
+
+    def _open_configured_swarms(self) -> Iterator[int]:
+        """Give a swarm to each topic that is configured for gossip and has none, the most recently active first."""
+        for topic in list(reversed(self.topics.by_name)):
+            yield 1
+            if topic in self.by_topic or self.setting_for(topic) != "gossip":
+                continue
+            while len(self.by_topic) >= MAX_SWARMS and any(one.overlay.ending for one in self.by_topic.values()):
+                yield len(self.by_topic)  # the same reload may have ended a swarm, whose place is soon free
+            if (state := self.topics.by_name.get(topic)) is None:
+                continue
+            if (swarm := self.open(state)) is not None:
+                yield len(swarm.overlay)
+            elif len(self.by_topic) >= MAX_SWARMS:
+                return  # `open` has warned, and would do so for each further topic
+
     # -- moving ``auto`` topics between stream and gossip
 
     def change_mode(self, swarm: TopicSwarm, cause: Cause, now: float, peer: int | None = None) -> None:
@@ -402,7 +463,12 @@ class SwarmManager(Component, TopicListener):
         """Move topics between stream and gossip according to their current load, and maintain the standby swarms."""
         states = self.topics.by_name
         rates = self._rates(now)
-        budget = replace(self._budget, uplink=self.uplink.hoped_for(now), is_outdated=self.uplink.is_outdated(now))
+        budget = StreamBudget(
+            uplink_bytes=self._config.uplink_bytes,
+            deliveries=self._config.cpu_deliveries,
+            uplink=self.uplink.hoped_for(now),
+            is_outdated=self.uplink.is_outdated(now),
+        )
         for topic, cause in select_modes(self._loads(rates, now), budget, now).items():
             if (swarm := self.by_topic.get(topic) or self.open(states[topic], standby=True)) is not None:
                 self.change_mode(swarm, cause, now)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -197,6 +197,13 @@ class IngressThrottle(Component, IngressHandler):
 
     def on_access_changed(self, change: AccessChange) -> None:
         self._release_matching(lambda publisher, topic: not self._swarms.directory.may_publish(publisher, topic))
+
+    def retune(self) -> Iterator[int]:
+        """Stop throttling the topics that now use streams, whose backlogs a fast publisher would keep filled."""
+        for topic in list(self._backlogs):
+            if (backlog := self._backlogs.get(topic)) is not None and self._swarms.setting_for(topic) == "stream":
+                self._close_backlog(backlog, 0)
+                yield 1 + len(backlog.state.fan_out_set)
 
     def stop(self) -> None:
         self._release_matching(lambda publisher, _topic: publisher not in self._sessions.by_node)  # nobody resends them

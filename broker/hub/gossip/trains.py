@@ -7,7 +7,7 @@ swarm. It asks before the first burst, because a train is timed well only while 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import takewhile
 from typing import Any, Final
 
@@ -59,6 +59,12 @@ class Trains(Component):
             newcomers = subscriptions.peers_of(pattern) if count == MIN_SUBSCRIBERS else [session.peer]
             for peer in newcomers:
                 self._queue(peer, MAX_TURNS, now)
+
+    def retune(self) -> Iterator[int]:
+        for peer in list(self._peers.sessions):
+            if (session := self._peers.sessions.get(peer)) is not None:
+                self.on_subscribe(session, self._context.subscriptions.patterns(peer))
+            yield 1
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         self._waiting.pop(session.peer, None)

@@ -47,7 +47,7 @@ class HubUplink(Uplink):
     def __init__(
         self, configured: float, transport: Transport, endpoint: ext.Endpoint, directory: GossipDirectory
     ) -> None:
-        super().__init__(None if configured == TopicsConfig().uplink_bytes else configured)
+        super().__init__(_unless_default(configured))
         self._transport = transport
         self._endpoint = endpoint
         self._directory = directory
@@ -55,6 +55,11 @@ class HubUplink(Uplink):
         """The topics for which gossip has recently been slower than streams."""
         self._backlogs: dict[str, int] = {}
         self._backlog = 0
+
+    def configure(self, configured: float) -> None:
+        """Use a new value of ``topics.uplink_bytes``. What the hub has measured stays."""
+        self._configured = _unless_default(configured)
+        self.failures = FailedMoves()  # gossip was compared with streams at the former bandwidth
 
     def share(self, topic: str, backlog: int) -> float:
         """Note the bytes that a topic's swarm has yet to deliver, and return its share of those of all swarms."""
@@ -119,3 +124,7 @@ class HubUplink(Uplink):
         sites = tuple(map(known.of, capable[:: max(len(capable) // SAMPLED_SITES, 1)]))
         is_distant = 2 * sum(rtt >= DISTANT_RTT for rtt in rtts.values()) >= len(drawn)
         return Sample(list(rtts), is_distant, sites, known.typical_size(sites), known.slow_sites(capable))
+
+
+def _unless_default(uplink_bytes: float) -> float | None:
+    return None if uplink_bytes == TopicsConfig().uplink_bytes else uplink_bytes

@@ -202,17 +202,22 @@ class HubMetrics(Collector):
         self.record_absent_target = self._calls.record_absent
         self._label_listeners: list[Callable[[str], None]] = []
         self._topics = LabelTable(
-            topic_labels, TopicTotals, now,
-            patterns=topic_patterns, subscribers=subscribers, on_removed=self._on_topic_label_removed,
-        )  # fmt: skip
-        for totals in self._topics.rows.values():
-            totals.counters("datagram")
+            topic_labels, TopicTotals, now, subscribers=subscribers, on_removed=self._on_topic_label_removed
+        )
+        self.set_topic_patterns(topic_patterns)
         self._lag = Histogram(LAG_BUCKETS)
         self._batches = BatchSizes()
         self.record_batch = self._batches.add
         self.registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self.registry)  # first, so that console/health.py gives it a step of its own
         self.registry.register(self)
+
+    def set_topic_patterns(self, patterns: Sequence[str]) -> None:
+        """Use a new value of ``metrics.topic_patterns``. Whoever holds counters must ask `topic` for them again."""
+        for totals in self._topics.set_patterns(patterns):
+            totals.end()
+        for label in (OTHER, *patterns):
+            self._topics.rows[label].counters("datagram")  # so that rate() sees the first datagrams
 
     def topic(self, name: str, carrier: str = "stream") -> TopicCounters:
         """Return a topic's metric counters for one delivery mode (stream, gossip or datagram), and give the topic a
@@ -238,8 +243,7 @@ class HubMetrics(Collector):
                 self._on_label_changed(totals.label)
 
     def _on_topic_label_removed(self, totals: TopicTotals) -> None:
-        for counters in totals.by_carrier.values():
-            counters.labelled = False
+        totals.end()
         self._on_label_changed(totals.label)
 
     def add_label_listener(self, listener: Callable[[str], None]) -> None:

@@ -101,6 +101,11 @@ class TopicTotals:
         events = sum(sum(_event_counts(counters)) for counters in self.by_carrier.values())
         return events + self.swarm_bytes + sum(self.reported)
 
+    def end(self) -> None:
+        """Note that the label was given up, so that its topics ask for other counters with their next events."""
+        for counters in self.by_carrier.values():
+            counters.labelled = False
+
     def add(self, counts: Counts) -> None:
         """Add the counts from a subscriber's report to the topic's totals."""
         self.reported = Counts._make(map(int.__add__, self.reported, counts))

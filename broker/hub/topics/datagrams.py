@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from broker.config import HubConfig
 from broker.errors import FrameError, TopicError
 from broker.hub.access.limits import NodeLimits
 from broker.hub.component import Component
@@ -90,6 +91,9 @@ class DatagramForwarder(Component):
         """Clear the cached lists of datagram recipients, which would otherwise keep the closed connection alive until
         the topic's next datagram."""
         self._routes.clear()
+
+    def on_tuned(self, config: HubConfig) -> None:
+        self._routes.clear()  # their counters may belong to other labels now
 
     def stop(self) -> None:
         self._routes.clear()

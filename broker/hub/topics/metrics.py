@@ -1,4 +1,4 @@
-"""The Prometheus gauges that are read from the hub's table of topics at each scrape."""
+"""The Prometheus gauges that are read from the hub's table of topics, and the topics' labels after a reload."""
 
 from __future__ import annotations
 
@@ -8,13 +8,33 @@ from collections.abc import Iterator, Mapping
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from broker.config import HubConfig
+from broker.hub.component import Component
+from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.sessions import Sessions
 from broker.hub.topics.missing import REASONS, MissingTopics
 from broker.hub.topics.state import TopicState
 from broker.monitoring.exposition import OTHER, GaugeTable, Rows
 from broker.protocol.topics.patterns import SubscriptionTable
 
-__all__ = ["TopicGauges"]
+__all__ = ["TopicGauges", "TopicLabels"]
+
+
+class TopicLabels(Component):
+    """Gives the topics the counters of their new labels when ``metrics.topic_patterns`` changes."""
+
+    def __init__(self, topics: Mapping[str, TopicState], metrics: HubMetrics) -> None:
+        self._topics = topics
+        self._metrics = metrics
+
+    def on_tuned(self, config: HubConfig) -> None:
+        self._metrics.set_topic_patterns(config.metrics.topic_patterns)
+
+    def retune(self) -> Iterator[int]:
+        for state in list(self._topics.values())[::-1]:  # the most recently active get the free labels
+            if self._topics.get(state.topic) is state:
+                state.counters = self._metrics.topic(state.topic, state.ingress.name)
+            yield 1
 
 
 class TopicGauges(Collector):

@@ -77,6 +77,12 @@ class Uploader:
         self._spread = 0
         """The pieces that this node has passed on, or that a neighbour has."""
 
+    def set_rate(self, rate: float, now: float) -> None:
+        """Change the ``rate``, and end a pause that the former one has caused."""
+        if rate != self._rate:
+            self._rate = rate
+            self._paced_until = now
+
     def add(self, peer: Peer) -> None:
         """Add a peer, or note its new role."""
         self.peers[peer] = None

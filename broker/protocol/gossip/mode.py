@@ -1,6 +1,6 @@
 """A topic's delivery mode: stream (from the hub to each subscriber) or gossip (among the subscribers).
 
-`ModeSelector.change` makes every change of mode. The configuration or a program's request takes precedence. Otherwise
+`ModeSelector` makes every change of mode. The configuration or a program's request takes precedence. Otherwise
 (``auto``) a topic moves to gossip for a burst (hub/gossip/bursts.py), or because all streams together exceed the hub's
 budget: the most expensive topics then move until the rest fits. The thresholds are in policy.py.
 """
@@ -105,6 +105,18 @@ class ModeSelector:
                 self._pins = set()
         if self.gossip != before:
             self._cheap_since = None
+
+    def configure(self, setting: DeliverySetting) -> None:
+        """Apply a new configured mode. With "auto" the mode stays, until `evaluate` finds a cause."""
+        self.setting = setting
+        self._cheap_since = None
+        if setting == "gossip":
+            self.mode = "gossip"
+            self.uplink_limited = False
+        elif setting == "stream":
+            self.mode = "gossip" if self._sharing_hubs else "standby"
+            self.uplink_limited = False
+            self._pins = set()
 
     def note_busy(self) -> None:
         """Postpone the topic's return to streams, because a burst is still on its way to the subscribers."""
