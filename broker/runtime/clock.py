@@ -54,6 +54,7 @@ class SystemClock:
     suspended = staticmethod(_suspended)
 
     def call_later(self, delay: float, action: Callable[..., object], /, *args: Any) -> Timer:
+        # On Windows, asyncio runs a timer up to one tick of the clock early.
         return asyncio.get_running_loop().call_later(delay + TIMER_SLACK, action, *args)
 
     def call_soon(self, action: Callable[..., object], /, *args: Any) -> Timer:

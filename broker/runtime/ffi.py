@@ -99,6 +99,7 @@ def explain(message: str) -> str:
 
 
 def _has_several_messages(items: list[tuple[Any, ...]]) -> bool:
+    """Return whether the input has more than one item or frame, so that batching the answers may pay."""
     return len(items) > 1 or (len(items) == 1 and items[0][0] == ext.FRAMES and len(items[0][2]) > 1)
 
 

@@ -112,6 +112,7 @@ class OwnerLoop:
         running = running_loop()
         if running is loop or os.getpid() != self._process:  # in a forked child the transport explains the error
             return False
+        # Once the owner's loop has ended, one task of another loop at a time may stand in for it.
         return running is None or self._substitute is None or asyncio.current_task() is not self._substitute
 
     def caller(self) -> Caller:

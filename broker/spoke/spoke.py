@@ -788,13 +788,14 @@ class Spoke:
         if headers is None and not self._middleware:
             return await submit(topic, carrier, id, extra_meta, detail, timeout)
         if given := copy_headers(headers):
-            if not self._publisher.hub_acknowledges:
+            if not self._publisher.hub_acknowledges:  # a hub without acknowledgements has no headers either
                 raise TopicError(
                     f"{topic}: this hub cannot carry the headers of events; upgrade the hub, or omit headers",
                     code="NO_HEADERS",
                 )
             if not self._link.up:
-                self._queued_with_headers = True
+                self._queued_with_headers = True  # the hub is not known yet, so the next flush makes that check
+        # Middleware may add headers of its own.
         with self._sending("publish", topic, given) as sent:
             if sent:
                 extra_meta = {**(extra_meta or {}), "headers": sent}
@@ -1638,6 +1639,7 @@ class Spoke:
         detail: Any,
         timeout: float | None,
     ) -> Published:
+        """Publish on the spoke's own loop. With ``carrier="gossip"``, a topic's first event waits for its swarm."""
         if carrier == "datagram":
             return self._datagrams.publish(topic, detail, extra_meta)
         if carrier == "gossip" and not self._swarms.renew_request(topic):

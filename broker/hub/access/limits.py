@@ -237,7 +237,7 @@ class NodeLimits(Component, Collector):
     def on_published(self, session: Session, count: int) -> None:
         """Charge ``count`` events to the session's publish rate limit. Above the limit, delay acknowledgements or
         disconnect."""
-        if session.peer in self._prepaid and self._prepaid[session.peer] >= count:
+        if session.peer in self._prepaid and self._prepaid[session.peer] >= count:  # `prepay` has charged them
             self._prepaid[session.peer] -= count
             return
         node_id = session.node_id
@@ -258,7 +258,7 @@ class NodeLimits(Component, Collector):
                 self._sessions.send_error(
                     session.peer, "LIMIT", message, next(reversed(session.assigned_sequences)), "publish"
                 )
-        if owed > max(MAX_EVENTS_OVER_RATE, rate):
+        if owed > max(MAX_EVENTS_OVER_RATE, rate):  # withheld acknowledgements have not slowed it down
             reason = f"{int(owed)} events ahead of its {rate:g} events/s (limits.publish_rate_per_node)"
             self._sessions.close(
                 session.peer, CloseCode.LIMIT, f"{reason}; what was not acknowledged is to be sent again"

@@ -2,6 +2,8 @@
 
 Every such event passes through one `Sequences`, which also drops duplicates. From there on it is handled like any other
 event (topics/topics.py). The paths are a swarm (gossip/swarm.py) or the links between hubs (replication/linked.py).
+
+A *key* here is a sequence's publisher and epoch. Its *tail* is the known events after the newest that the ring has.
 """
 
 from __future__ import annotations
@@ -89,7 +91,7 @@ class OrderedIngress(IngressHandler):
         """Return whether an event from its publisher is a duplicate. If so, count it and acknowledge it again."""
         if seq > self.state.ring.newest(*key):
             return False
-        self._topics.accept(self.state, *key, seq, [frame])
+        self._topics.accept(self.state, *key, seq, [frame])  # the ring counts it as a duplicate, and drops it
         self._reack[key] = None
         self._touch()
         return True
@@ -99,7 +101,7 @@ class OrderedIngress(IngressHandler):
         item = (key, seq, frame)
         items = self.sequences.on_event(self.topic, *key, seq, item, now)
         if not items and self._tail_is_lost(key):
-            if seq <= self._outdated.get(key, 0):
+            if seq <= self._outdated.get(key, 0):  # another hub has had it and can no longer replay it
                 self._acknowledge(key, seq)
             else:
                 items = [item]  # it was marked as lost, but no later event has been delivered, so it is still in order
@@ -367,7 +369,7 @@ class OrderedIngress(IngressHandler):
         if (seq := self._acked_early.get(key)) is None:
             return
         if seq <= self.state.ring.newest(*key):
-            del self._acked_early[key]
+            del self._acked_early[key]  # the gap has closed, so ordinary acknowledgements take over
             return
         waiting = self.sequences.held_run(self.topic, *key, seq + 1, self.newest_known(key))
         self._acked_early[key] = seq = seq + len(waiting)

@@ -202,6 +202,7 @@ class RepairRequests:
         return list(self._refills)
 
     def next_due(self) -> float | None:
+        """Return when the first unfinished refill is due for another request, or None."""
         return min((refill.at + REFILL_RETRY_DELAY for refill in self._refills.values()), default=None)
 
     def on_disconnect(self, peer: int) -> None:

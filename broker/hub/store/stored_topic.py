@@ -204,7 +204,7 @@ def any_expires(frames: list[bytes]) -> bool:
 
 def by_ttl(frames: list[bytes]) -> list[tuple[list[bytes], int, float | None]]:
     """Split frames into consecutive groups with the same ttl, and return (frames, bytes, ttl in seconds) for each."""
-    if b'"ttl"' not in (text := b"".join(frames)):
+    if b'"ttl"' not in (text := b"".join(frames)):  # spares the usual events from being decoded
         return [(frames, len(text), None)]
     groups = groupby(frames, key=lambda frame: ttl_of(decode(frame).meta or {}))
     return [(some := list(same), sum(map(len, some)), ttl) for ttl, same in groups]

@@ -62,10 +62,11 @@ class RingIngress(IngressHandler):
     ) -> None:
         """Append consecutive events of one publisher and epoch to a topic's ring buffer, dropping duplicates.
         ``replicated`` means that they were published at another hub."""
-        if (state.topic, publisher, epoch) in self.resent.expected:
+        if (state.topic, publisher, epoch) in self.resent.expected:  # some may have been acknowledged before
             numbered = enumerate(frames, first_seq)
             frames = [self.resent.mark(state.topic, publisher, epoch, seq, frame) for seq, frame in numbered]
         done = 0
+        # Subscribers are served after each chunk that fills `pending`, before the ring can overwrite its events.
         while chunk := frames[done : done + self._max_pending - len(state.pending)]:
             new = state.ring.extend(publisher, epoch, first_seq + done, chunk)
             done += len(chunk)
@@ -74,7 +75,7 @@ class RingIngress(IngressHandler):
                 continue
             if not state.pending:
                 self.dirty.append(state)
-            state.pending += chunk[-new:]
+            state.pending += chunk[-new:]  # the duplicates are at the front
             state.unacked += new
             if replicated:
                 state.replicated += new

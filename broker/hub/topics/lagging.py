@@ -187,8 +187,9 @@ class LaggingSubscribers:
             return
         if state.ring.sequences.late_starts:
             self._announce_new_sequences(state)
-        if not state.counters.labelled:
+        if not state.counters.labelled:  # these events may earn the topic its own label in the metrics
             state.counters = self._metrics.topic_with_events(state.topic, state.ingress.name, count)
+        # A shared log may yet put another hub's events before these. Subscribers that need its order wait for it.
         if self.awaits_log is not None and self.awaits_log(state):
             live = [peer for peer in self.ordered.match(state.topic) if peer in state.fan_out_set]
             self._hold(state, live, state.ring.next_index - count)

@@ -140,7 +140,7 @@ class TopicRegistry:
             self._buffered[state] = None
         else:
             self._buffered.pop(state, None)
-        if ring.sequences.evicted_count != state.accounted_forgotten:
+        if ring.sequences.evicted_count != state.accounted_forgotten:  # the ring has had too many publishers
             state.accounted_forgotten = ring.sequences.evicted_count
             self._record_limit("authors")
 

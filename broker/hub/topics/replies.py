@@ -166,7 +166,7 @@ class Replies:
         batches = self._batches
         batches.append((now, next(self._arrivals), self._watermarks.number))
         if len(batches) >= MAX_BATCHES:
-            del batches[1 : MAX_BATCHES // 2 : 2]
+            del batches[1 : MAX_BATCHES // 2 : 2]  # thins out the older half, and keeps the oldest
 
     def _look_up_time(self, request: SubscribeRequest, since: StartTime, done: Callable[[], None]) -> None:
         """Fill in a request's ``found`` and ``gap``, and call ``done``. A time in the future means now."""

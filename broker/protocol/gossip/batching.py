@@ -69,6 +69,6 @@ class BatchDelay:
     def delay(self, now: float) -> float:
         """Return the seconds that the publisher's next gossip message should wait unless an acknowledgement arrives
         first; 0 to send it now."""
-        if not self._in_flight or now - self._in_flight[0][1] <= 2 * self._min_ack_time + ACK_SLACK:
+        if not self._in_flight or now - self._in_flight[0][1] <= 2 * self._min_ack_time + ACK_SLACK:  # rule 1
             return 0.0
         return min(MAX_DELAY, max(0.0, self._sent_at + MAX_DELAY - now))  # rounding can exceed MAX_DELAY

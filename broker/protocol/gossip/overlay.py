@@ -178,6 +178,7 @@ class Timers:
         self.due.pop(call, None)
 
     def next_due(self) -> float | None:
+        """Return the time of the earliest call. First drop the heap's entries for cancelled or moved calls."""
         while self._heap and self.due.get(self._heap[0][2]) != self._heap[0][0]:
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else None
@@ -401,9 +402,12 @@ class Overlay:
 
     def _forming_until(self, patience: float) -> float:
         """Return until when more of a new swarm's founders can be expected, unless one makes progress before."""
-        missing = len(self._founders) / max(len(self), 1)
-        pause = patience if missing > 1 / 2 else 2 * FORMING_PAUSE if missing > 1 / 5 else FORMING_PAUSE
-        return self._formed_at + pause if missing else -math.inf
+        missing_share = len(self._founders) / max(len(self), 1)
+        if not missing_share:
+            return -math.inf
+        if missing_share > 1 / 2:
+            return self._formed_at + patience
+        return self._formed_at + (2 * FORMING_PAUSE if missing_share > 1 / 5 else FORMING_PAUSE)
 
     def is_forming(self, now: float, patience: float = FORMING_PATIENCE[0]) -> bool:
         """Return whether a new swarm has made progress within ``patience``, so that more founders may soon join."""

@@ -341,6 +341,7 @@ class Pacing:
                     sequence.find_slowest()
 
     def next_due(self) -> float | None:
+        """Return when `check` is due, or None while no member blocks a publisher."""
         return self._due if self._blocked else None
 
     def check(self, now: float) -> list[Key]:

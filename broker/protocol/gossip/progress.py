@@ -181,11 +181,14 @@ class SwarmProgress:
         They are kept because members never repeat a report.
         """
         self._closed: deque[_Checkpoint] = deque()
+        """The checkpoints that take no more events and that some member has yet to confirm, oldest first."""
         self._first = 0
         """The serial number of the oldest group of gossip events (checkpoint) that some swarm member has yet to
         confirm."""
         self._open: _Checkpoint | None = None
+        """The checkpoint to which new events are added."""
         self._bytes = 0
+        """The bytes of all events that have entered the swarm."""
         self._busy_offset = 0
         self._busy_since = 0.0
         """The time at which the current burst of gossip events began.
@@ -311,7 +314,7 @@ class SwarmProgress:
         """Record that a publisher's events up to ``seq``, of ``size`` bytes in total, have entered the gossip swarm."""
         if not self._members:
             return
-        if self.idle:
+        if self.idle:  # a burst begins
             self._due = now + REPORT_DELAY
             self._busy_offset = self._bytes
             self._busy_since = now

@@ -54,7 +54,7 @@ class EventReferences:
     def add_batch(self, topic: str, publisher: str, epoch: str, first_seq: int, frames: Sequence[Frame]) -> None:
         """Remember the size and hash of each large event that a signed gossip batch omits. The batch's first entry has
         the sequence number ``first_seq``."""
-        if tuple in map(type, frames):
+        if tuple in map(type, frames):  # most batches have no reference, and this finds that without a Python loop
             for seq, frame in enumerate(frames, first_seq):
                 if isinstance(frame, tuple):
                     self.add((topic, publisher, epoch, seq), frame)
@@ -65,7 +65,7 @@ class EventReferences:
         reference = self.known.get(event_id)
         if reference is None:
             return True
-        if len(frame) != reference[0]:
+        if len(frame) != reference[0]:  # a hub may have added its mark (topics/order.py) since the event was hashed
             frame = without_mark(frame)
         if (len(frame), self._hash_of(frame)) != reference:
             self.refused += 1

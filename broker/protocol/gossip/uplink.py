@@ -90,7 +90,8 @@ class Uplink:
             self.rate = (acknowledged - self._total) / (now - self._read_at)
             self._total = acknowledged
             self._read_at = now
-            if not self.is_full(now) or min(before, self.rate) > GROWTH**2 * self._carried:  # or else it was a bunch
+            # On an uplink that is known to be full, a slightly higher rate is taken for a bunch of acknowledgements.
+            if not self.is_full(now) or min(before, self.rate) > GROWTH**2 * self._carried:
                 self.on_carried(min(before, self.rate))
 
     def on_carried(self, rate: float) -> None:

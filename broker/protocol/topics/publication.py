@@ -127,6 +127,7 @@ class Publication:
 
     @property
     def unacked(self) -> int:
+        """The number of published events that the hub has not acknowledged."""
         return self.next_seq - 1 - self.acked
 
     @property
@@ -141,6 +142,8 @@ class Publication:
         limits = self._limits
         if self.next_seq - self.acked <= limits.unacked_events and self.unacked_bytes < limits.unacked_bytes:
             return False
+        # Without a hub nothing is acknowledged. Events that the swarm has taken then count as settled, and `publish`
+        # evicts them to make room (rule 2).
         settled = max(self.acked, self.first - 1, self.gossiped_offline or 0)
         can_evict = self.gossiped_offline is not None and self.first <= settled
         return self.next_seq - 1 - settled >= limits.unacked_events or (
@@ -301,7 +304,7 @@ class Publication:
         runs: list[tuple[int, list[bytes]]] = []
         first, last = max(first, self.first), min(last, self.next_seq - 1)
         left = max_bytes
-        end = 0
+        end = 0  # the number that would continue the last run
         for seq, frame in enumerate(self._slice(first, last), first):
             if frame is DISCARDED:
                 continue

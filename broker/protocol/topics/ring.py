@@ -159,6 +159,7 @@ class Ring:
     def extend(self, publisher: str, epoch: str, first_seq: int, frames: list[bytes]) -> int:
         """Add consecutive events of one publisher to the ring buffer at about the cost of one `append`, and return how
         many were new."""
+        # Duplicates can only come first. Once `append` has accepted an event, the rest are new and need no checks.
         for at, frame in enumerate(frames, 1):
             if self.append(publisher, epoch, first_seq + at - 1, frame) is AppendOutcome.ACCEPTED:
                 break
@@ -566,6 +567,7 @@ class Ring:
         if index > self.first_index:
             sequence, seq = self._entries.origin_at(index - 1)
             return Origin(sequence.publisher, sequence.epoch, seq)
+        # The event has just left the ring, so only its sequence still knows it. The last result saves a search.
         found = self._last_evicted and self.sequences.get(self._last_evicted.publisher, self._last_evicted.epoch)
         if found is None or found.last_evicted_index != index - 1:
             matching = (one for one in reversed(self.sequences.all()) if one.last_evicted_index == index - 1 >= 0)

@@ -128,6 +128,7 @@ class SequenceTable:
         return len(self.current) + len(self._buffered) + len(self._idle)
 
     def get(self, publisher: str, epoch: str) -> RingSequence | None:
+        """Return a sequence that the table remembers, whether or not it is current."""
         key = publisher, epoch
         return self.current.get(key) or self._buffered.get(key) or self._idle.get(key)
 

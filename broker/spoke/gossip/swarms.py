@@ -4,6 +4,9 @@ Each topic has one state machine (protocol/gossip/membership.py), and two swarms
 Received events are decoded and passed to the subscriptions as if they had come by stream. The subscriptions detect what
 the swarm has lost, and request it like any other gap. The publisher (topics/publisher.py) decides which of the spoke's
 own events go into a swarm.
+
+An *entry* is a topic's `SwarmTopic`. A *batch* is the consecutive events in one signed gossip message. A *head*
+announces a publisher's newest sequence number, so that a member notices when it lacks the last events.
 """
 
 from __future__ import annotations
@@ -78,7 +81,8 @@ REQUEST_IDLE_TIME: Final = 60.0
 """Seconds without an event after which a topic counts as idle for `MAX_IDLE_REQUESTS`."""
 Batch = list[Frame] | Parts | int
 """The events of one gossip message whose signature has been verified. They come as encoded frames, in a compact form
-without their shared fields (`Parts`), or only as a count."""
+without their shared fields (`Parts`), or only as a count (with the option ``counts_gossip``). Only the first form can
+have a reference in place of an event that is too large for gossip."""
 
 MAX_SEQUENCES: Final = 4_096
 """The most event sequences (one per publisher and epoch) that a spoke tracks for one gossip topic. An evicted one
@@ -106,6 +110,7 @@ class SwarmTopic:
         self.swarms: dict[str, ext.Swarm] = {}
         self.hubs: tuple[str, ...] = ()
         self.publishers: frozenset[str] | None = None
+        """The NodeIds that the hub allows to publish in the swarm, or None if every member may."""
         self.sequences: dict[tuple[str, str], GossipedSequence] = {}
         self.waiters: list[asyncio.Future[None]] = []
         self.heads = HeadSchedule()
@@ -286,7 +291,10 @@ class SpokeSwarms(Component):
                 yield from ((entry.name, *event) for event in swarm.arriving(CHUNK_TIMEOUT))
 
     def renew_request(self, topic: str) -> bool:
-        """Renew the publisher's request for gossip on a topic. Return False if it must first wait for `join`."""
+        """Renew the publisher's request for gossip on a topic. Return False if it must first wait for `join`.
+
+        Where the hub has denied access to the swarm, there is nothing to wait for.
+        """
         if (entry := self._topics.get(topic)) is None or entry.published_at is None or not entry.join_finished:
             return topic in self._denied
         entry.published_at = self._clock.monotonic()
@@ -444,6 +452,7 @@ class SpokeSwarms(Component):
             self._publisher().update_route(handle.topic.name)
 
     def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, events: Batch) -> None:
+        """Take a verified batch from the extension, unless the spoke has left that swarm since it arrived."""
         if (handle := self._handles.get(swarm)) is not None:
             self.accept_batch(handle.topic.name, author, epoch, first_seq, events)
             self._note_activity(handle)
@@ -460,6 +469,7 @@ class SpokeSwarms(Component):
         self._note_activity(handle)
 
     def _note_activity(self, handle: _Handle) -> None:
+        """Tell the membership state machine that a swarm delivers, at most once in `ACTIVITY_INTERVAL`."""
         now = self._clock.monotonic()
         if now >= handle.notified_at + ACTIVITY_INTERVAL:
             handle.notified_at = now
@@ -484,30 +494,43 @@ class SpokeSwarms(Component):
             self._counts["uninvited"] += 1
             return
         count = batch if isinstance(batch, int) else batch[0] if isinstance(batch, tuple) else len(batch)
+        # The hub paces the swarm by these reports, so they do not depend on whether a subscription takes the events.
         self._record_received(entry, publisher, epoch, first_seq + count - 1, _size(batch))
         if not self._subscriptions.wants(topic):
             return
         try:
-            runs: list[tuple[int, Sequence[Event]]]
-            if isinstance(batch, int):
-                runs = [(first_seq, Run(range(first_seq, first_seq + count), topic, publisher, epoch, Event))]
-            elif isinstance(batch, tuple):
-                runs = [(first_seq, decode_parts(batch, topic, publisher, epoch, first_seq, Event))]
-            else:
-                self._link.references.add_batch(topic, publisher, epoch, first_seq, () if entry.is_hub_fed else batch)
-                runs = [(seq, decode_batch(run, Event)) for seq, run in split_runs(first_seq, batch)]
+            runs = self._decode(entry, publisher, epoch, first_seq, batch)
         except FrameError as error:
             self._counts["unreadable"] += 1
             log.warning("%s: dropped a signed batch of %s with invalid events: %s", topic, publisher[:10], error)
             return
-        has_marks = MARK_TEXT in batch[1] if isinstance(batch, tuple) else isinstance(batch, list)
+        # A mark names the event before this one in the hub's order (protocol/topics/order.py). Looking for marks
+        # builds every event of a lazy run, so the compact form is first searched as text.
+        may_have_marks = MARK_TEXT in batch[1] if isinstance(batch, tuple) else isinstance(batch, list)
         for first, run in runs:
-            for seq, events, previous in split_at_marks(first, run) if has_marks else [(first, run, None)]:
+            parts = split_at_marks(first, run) if may_have_marks else [(first, run, None)]
+            for seq, events, previous in parts:
                 if events:
-                    size = stream_bytes(topic, first_seq, batch) * len(events) // count
+                    size = stream_bytes(topic, first_seq, batch) * len(events) // count  # their share of the batch
                     self._subscriptions.on_gossip(topic, publisher, epoch, seq, events, size=size, previous=previous)
-                else:
+                else:  # only a reference, so the subscriptions learn that the event exists
                     self._subscriptions.on_swarm_head(topic, publisher, epoch, seq)
+
+    def _decode(
+        self, entry: SwarmTopic, publisher: str, epoch: str, first_seq: int, batch: Batch
+    ) -> list[tuple[int, Sequence[Event]]]:
+        """Return a batch's runs of events, each with its first number, or raise FrameError.
+
+        A reference gives an empty run. Its hash is remembered, to verify the event when that arrives.
+        """
+        topic = entry.name
+        if isinstance(batch, int):
+            return [(first_seq, Run(range(first_seq, first_seq + batch), topic, publisher, epoch, Event))]
+        if isinstance(batch, tuple):
+            return [(first_seq, decode_parts(batch, topic, publisher, epoch, first_seq, Event))]
+        if not entry.is_hub_fed:
+            self._link.references.add_batch(topic, publisher, epoch, first_seq, batch)
+        return [(seq, decode_batch(run, Event)) for seq, run in split_runs(first_seq, batch)]
 
     # Sending, for the publisher (topics/publisher.py).
 
@@ -523,6 +546,7 @@ class SpokeSwarms(Component):
         return entry.membership.mode in (None, "gossip") or (entry.membership.mode == "hub" and not self._link.up)
 
     def publish(self, topic: str, epoch: str, first_seq: int, frames: list[bytes]) -> bool:
+        """Send this spoke's own consecutive events into a topic's swarm. Return False if its queue is full."""
         entry = self._topics[topic]
         for index, id in enumerate(entry.membership.ids):
             if not entry.swarms[id].publish(epoch, first_seq, frames) and not index:
@@ -539,10 +563,12 @@ class SpokeSwarms(Component):
         return True
 
     def message_bytes(self, topic: str) -> int:
+        """Return how many bytes fill a gossip message in every generation that the spoke publishes into."""
         entry = self._topics[topic]
         return min((entry.swarms[id].message_bytes() for id in entry.membership.ids), default=0)
 
     def max_event_bytes(self, topic: str) -> int:
+        """Return the size of the largest event that every generation which the spoke publishes into carries."""
         entry = self._topics[topic]
         return min((entry.swarms[id].max_event_bytes() for id in entry.membership.ids), default=0)
 
@@ -669,16 +695,16 @@ class SpokeSwarms(Component):
         sequence = entry.record(publisher, epoch, newest)
         if sequence.newest - sequence.reported >= REPORT_EVENTS:
             self._report(entry, publisher, epoch, sequence)
-        elif self._managed and sequence.newest > sequence.reported:
+        elif self._managed and sequence.newest > sequence.reported:  # an older hub wants reports only by count
             before = entry.report_due
-            if before is None:
+            if before is None:  # the first unreported events start the delay
                 entry.unreported_since = self._clock.monotonic()
                 entry.unreported_bytes = 0
             entry.unreported[publisher, epoch] = sequence
             entry.unreported_bytes += size
             if entry.unreported_bytes >= REPORT_BYTES or len(entry.unreported) >= MAX_HEADS:
                 self._report_all(entry)
-            elif entry.report_due != before:
+            elif entry.report_due != before:  # a new deadline, or an earlier one because this has become a burst
                 if entry.unreported_bytes >= BURST_BYTES:
                     self._on_traffic()
                 self._schedule(entry)

@@ -485,8 +485,9 @@ class SubscriptionManager(Component):
         self.observer.on_events((topic, publisher, epoch), events, size, now, gossip=True)
         for subscription in (route := self.matching(topic)):
             if subscription.handshake.phase is CONFIRMED or subscription.handshake.accepts(topic):
+                # A reader may change its events, so only the first subscription gets the originals.
                 own = events if subscription is route[0] else copy_events(events)
-                if subscription._order is None:
+                if subscription._order is None:  # only since="last" needs the hub's order across publishers
                     subscription.receive(topic, publisher, epoch, seq, own, now, size)
                 else:
                     subscription._receive_gossip(GossipRun((topic, publisher, epoch), seq, own, size, previous), now)
@@ -782,7 +783,7 @@ class SubscriptionManager(Component):
         """
         if not self._with_gaps or not (self._connected or self.repair_delays):
             return
-        if self._sync_deadline is not None:
+        if self._sync_deadline is not None:  # until the hub answers, the missing events may only be late
             self._alarm.set(self._sync_deadline)
             return
         due: float | None = None

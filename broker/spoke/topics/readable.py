@@ -109,6 +109,7 @@ class Readable(ABC):
         return self
 
     async def __anext__(self) -> Event:
+        """Return the next unread event, or wait for one. A datagram comes only when no other event is unread."""
         unread = self._unread
         while not unread.next and not unread.refill():
             if self._datagrams:
@@ -264,6 +265,7 @@ class Readable(ABC):
         """Wake the reading task if there is something to read, and the callers of `wait_registered` and :meth:`settle`
         whose wait is over."""
         waiter = self._waiter
+        # Each future is checked with done(), because its waiter may have been cancelled or have timed out.
         if waiter is not None and (len(self._unread) or self._datagrams or self._ended) and not waiter.done():
             waiter.set_result(None)
         if (registering := self._registering) is not None and (self._ended or self._is_registered()):

@@ -55,7 +55,7 @@ class Origins(deque[tuple[int, Caller]]):
         """Forget which tasks published the events that the hub has acknowledged, up to sequence number ``acked``."""
         if acked + 1 >= next_seq:
             self.clear()
-        while len(self) > 1 and self[1][0] <= acked + 1:
+        while len(self) > 1 and self[1][0] <= acked + 1:  # an item ends where the next begins
             self.popleft()
 
     def callers(self, first: int, last: int) -> Counter[Caller]:
@@ -103,6 +103,7 @@ class Refusals:
         """
 
     def on_publish(self, caller: Caller) -> None:
+        """Record that a task or another thread has published, so that `take` gives it no refusals of other owners."""
         if isinstance(caller, ForeignCaller):
             self._publishers.add(caller.thread)
         elif caller is not None and caller not in self._publishers:

@@ -69,6 +69,7 @@ class SendBuffer:
     by_swarm: bool = False
     """Whether this topic's events are currently sent to its gossip swarm, rather than straight to the hub."""
     next_for_swarm: int = 1
+    """The sequence number of the next event to hand to the swarm, while ``by_swarm``."""
     gossiped: int = 0
     """The highest sequence number of this topic's events that was sent by gossip."""
     streamed: int = 0
@@ -90,7 +91,9 @@ class SendBuffer:
     acked_bytes: int = 0
     """The total bytes of this topic's events that no longer wait for an acknowledgement."""
     acked_at: float = 0.0
+    """When the hub last showed that it receives this topic's events, or the topic switched to its swarm."""
     swarm_barred_until: float = 0.0
+    """Until when the topic stays off gossip, because the hub has not acknowledged events that were sent that way."""
     held_from: int | None = None
     """The sequence number from which events are held back while the topic switches to gossip; None at other times.
     They wait until the hub has acknowledged all earlier events."""
@@ -114,6 +117,7 @@ class SendBuffer:
         """The number of unsent events that may be sent by stream now."""
         if self.held_from is None:
             return len(self.unsent)
+        # The events from `held_from` on are the last in `unsent`, and wait for the swarm.
         return max(0, len(self.unsent) - (self.publication.next_seq - self.held_from))
 
     def resend(self, first: int, frames: Iterable[bytes]) -> None:
@@ -147,7 +151,7 @@ class SendBuffer:
     def advance_swarm(self, seq: int) -> None:
         """Record that all events up to sequence number ``seq`` were handed to the topic's gossip swarm."""
         self.next_for_swarm = seq + 1
-        if self.publication.gossiped_offline is not None:
+        if self.publication.gossiped_offline is not None:  # without a hub, these may now be evicted
             self.publication.gossiped_offline = seq
 
     def batching_delay(self, newest: int, message_bytes: int, now: float) -> float:
@@ -157,6 +161,7 @@ class SendBuffer:
         It is 0 if they already fill a gossip message, judging by the mean size of the unacknowledged events.
         """
         publication = self.publication
+        # That is: waiting events * mean size >= message_bytes, without dividing by a count that may be 0.
         if (newest + 1 - self.next_for_swarm) * publication.unacked_bytes >= message_bytes * publication.unacked:
             return 0.0
         return self.holding.delay(now)
@@ -296,6 +301,7 @@ class SendBuffers(dict[str, SendBuffer]):
         else:
             self.unacked.pop(box, None)
             self.flushes.unclaimed.pop(box, None)
+        # A topic that waits for no acknowledgement may be evicted, which makes room for a caller with a new topic.
         if unacked and box.refused is None:
             self._idle.pop(publication.topic, None)
         elif publication.topic not in self._idle:
@@ -323,6 +329,7 @@ class SendBuffers(dict[str, SendBuffer]):
         self._retained_durable.remove(box.publication)
 
     def _count(self, box: SendBuffer, size: int) -> None:
+        """Set a topic's share of `unacked_bytes` to ``size``, and wake the callers that a smaller total lets go on."""
         self.unacked_bytes += size - box.counted_bytes
         if size < box.counted_bytes:
             box.acked_bytes += box.counted_bytes - size

@@ -343,8 +343,9 @@ class Subscription(Readable):
             return
         if self._has_capacity(len(events), size) and topic not in self._awaited:
             if ready := self._sequences.on_run(topic, publisher, epoch, first, events, now):
-                self._enqueue(ready, size if ready is events else None)
+                self._enqueue(ready, size if ready is events else None)  # `size` fits only the unchanged run
             return
+        # The queue may fill up within the run, or the topic takes no events until the hub replays them.
         for seq, event in enumerate(events, first):
             self._receive_one(topic, publisher, epoch, seq, event, now, size // len(events))
 
@@ -385,6 +386,7 @@ class Subscription(Readable):
 
     def _has_capacity(self, count: int, size: int) -> bool:
         """Return whether the queue takes that many more events and bytes without discarding any."""
+        # With "block", the limit only asks the hub to pause. What is in transit by then may fill a spare margin.
         blocks = self.policy == "block"
         max_events, max_bytes = (self._hard_bound, self._hard_max_bytes) if blocks else (self._bound, self._max_bytes)
         return len(self._unread) + count < max_events and self._unread.bytes + size < max_bytes
@@ -465,7 +467,7 @@ class Subscription(Readable):
         if self._paused or (len(unread) < self._bound and not self._exceeds_bytes()):
             return
         match self.policy:
-            case "block":
+            case "block":  # `_resume_if_drained` ends the pause
                 self._paused = True
                 self._loss_log.on_paused()
                 self._owner.pause(self)

@@ -61,7 +61,7 @@ class UnreadQueue:
 
     @property
     def bytes(self) -> int:
-        """The total size of the unread events, in bytes."""
+        """The total size of the unread events, in bytes. Each event in `next` counts with its batch's mean size."""
         return len(self.next) * self._next_size + self._later_bytes
 
     def add(self, batch: Sequence[Event], size: int = 0) -> None:
@@ -82,6 +82,7 @@ class UnreadQueue:
         return bool(self.next)
 
     def _pop_batch(self) -> Sequence[Event]:
+        """Remove and return the oldest batch that has not been unpacked into `next`."""
         batch = self._batches.popleft()
         self._later -= len(batch)
         self._later_bytes -= self._sizes.popleft()
