@@ -8,19 +8,19 @@ import re
 import sys
 import threading
 from base64 import b64encode
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
 from random import Random
 
 import pytest
 
-from broker import Hub, connect
+from broker import Event, Hub, connect
 from broker.config import HubConfig
 from broker.hub.component import Component
 from tests.clock import ManualClock
 from tests.fuzz.endpoint import FakeEndpoint
 from tests.fuzz.hub import router_on
-from tests.hub.gossip.rig import has_all_reports, treat_as_distant
+from tests.hub.gossip.rig import has_all_reports, out_of_stream, treat_as_distant
 from tests.rig import a_hub, details, spokes, take, until
 
 pytestmark = pytest.mark.lint
@@ -112,11 +112,54 @@ def test_only_fault_injection_patches_anything():
     assert {name for name in patching if not name.startswith("test_")} == {"mutations.py", "old_faults.py"}
 
 
+def section_under(heading):
+    """Return the text of the architecture page from one heading to the next."""
+    page = (ROOT / "docs/internals/architecture.md").read_text()
+    return page.partition(f"# {heading}\n")[2].partition("\n#")[0]
+
+
 def steps_under(heading):
     """Return the functions in the table of one section of the architecture page."""
-    page = (ROOT / "docs/internals/architecture.md").read_text()
-    section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-    return re.findall(r"^\| \d+ \| `([^`]+)` \|", section, re.MULTILINE)
+    return re.findall(r"^\| \d+ \| `([^`]+)` \|", section_under(heading), re.MULTILINE)
+
+
+def places_under(heading):
+    """Return each function in a section's table together with the file that the table names."""
+    places = re.findall(r"^\| \d+ \| `([^`]+)` \| `([^`]+)` \|", section_under(heading), re.MULTILINE)
+    assert len(places) == len(steps_under(heading)) >= 5
+    return [(function, str(PACKAGE / file)) for function, file in places]
+
+
+@contextmanager
+def first_calls():
+    """Record the functions that run, as keys in the order of their first calls.
+
+    Later calls do not count, because the throttle polls and every member takes the last steps. A subscription's
+    iterator counts when it returns an event, since it is called long before.
+    """
+    called = {}
+
+    def trace(frame, event, argument):
+        code = frame.f_code
+        if isinstance(argument, Event) if code.co_name == "__anext__" else event == "call":
+            called.setdefault((code.co_qualname, code.co_filename))
+
+    sys.setprofile(trace)
+    try:
+        yield called
+    finally:
+        sys.setprofile(None)
+
+
+def assert_takes_steps(heading, called):
+    places = places_under(heading)
+    assert [place for place in called if place in places] == places
+
+
+async def broadcast(publisher, subscriptions, detail, **options):
+    await publisher.publish("news", detail, **options)
+    for events in await asyncio.gather(*(take(subscription, 1) for subscription in subscriptions)):
+        assert details(events) == [detail]
 
 
 async def test_a_durable_event_takes_the_steps_of_the_architecture_page(tmp_path):
@@ -144,16 +187,6 @@ async def test_a_durable_event_takes_the_steps_of_the_architecture_page(tmp_path
 
 
 async def test_a_gossiped_event_takes_the_steps_of_the_architecture_page(monkeypatch):
-    steps = steps_under("The path of an event by gossip")
-    taken = []
-    assert len(steps) > 10
-
-    def trace(frame, event, _argument):
-        # Only first calls count, because the throttle polls and every member takes the last steps.
-        name = frame.f_code.co_qualname
-        if event == "call" and name in steps and name not in taken:
-            taken.append(name)
-
     # Twelve copies of an event that hardly compresses would take this uplink 18 s, so `auto` chooses gossip.
     treat_as_distant(monkeypatch)
     burst = b64encode(Random(0).randbytes(75_000)).decode()
@@ -166,21 +199,45 @@ async def test_a_gossiped_event_takes_the_steps_of_the_architecture_page(monkeyp
         subscriptions = [await stack.enter_async_context(member.subscribe("news")) for member in members]
         for subscription in subscriptions:
             await subscription.settle()
-        sys.setprofile(trace)
-        try:
-            await publisher.publish("news", burst)
-            for subscription in subscriptions:
-                assert details(await take(subscription, 1)) == [burst]
+        with first_calls() as called:
+            await broadcast(publisher, subscriptions, burst)
             await until(lambda: has_all_reports(hub, "news"))
-        finally:
-            sys.setprofile(None)
-        assert taken == steps
+        assert_takes_steps("The hub sends it", called)
 
         # The steps in Rust: the publisher stayed outside the swarm, and a member passed the event on.
         assert publisher.gossip_counts()["swarms"] == 0
         counts = [member.gossip_counts() for member in members]
         assert any(one.get("events_in") == 1 and one["sent_bytes"] > len(burst) / 2 for one in counts)
         await asyncio.gather(*(member.close() for member in members))  # one by one, they take seconds to leave
+
+
+async def test_an_event_that_its_publisher_gossips_takes_the_steps_of_the_architecture_page():
+    async with (
+        a_hub() as hub,
+        spokes(hub.ticket, "publisher", "member") as (publisher, member),
+        member.subscribe("news", carrier="gossip") as subscription,
+    ):
+        await broadcast(publisher, [subscription], "the first event joins the swarm", carrier="gossip")
+        await publisher.flush()
+        await until(lambda: out_of_stream(hub, member, "news"))  # or a copy by stream might come first
+        with first_calls() as called:
+            await broadcast(publisher, [subscription], "traced", carrier="gossip")
+            await publisher.flush()
+        assert_takes_steps("The publisher sends it", called)
+        assert_takes_steps("The hub receives it from the swarm", called)
+
+
+def test_the_architecture_names_each_subclass_for_a_shared_log():
+    rows = re.findall(
+        r"^\| `(\w+)` \| `(\w+)` \| `([^`]+)` \|", section_under("The path through a cluster"), re.MULTILINE
+    )
+    subclasses = [
+        (name, base, path.relative_to(PACKAGE).as_posix())
+        for path in PACKAGE.rglob("*.py")
+        for name, base, others in re.findall(r"^class (Shared\w+)\((\w+)(.*)\):", path.read_text(), re.MULTILINE)
+        if "Protocol" not in (base, *others.split()) and base != "StoreListener"  # those only declare or listen
+    ]
+    assert sorted(rows) == sorted(subclasses)
 
 
 def test_the_architecture_names_each_folder():
