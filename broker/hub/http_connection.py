@@ -135,11 +135,17 @@ class HttpConnection(BaseConnection):
             self._acked.popitem(last=False)
             self._metrics.record_limit("http_sequences")
 
-    async def call(self, operation: str, input: Any, timeout: float, to: str | None = None) -> Any:
+    async def call(
+        self, operation: str, input: Any, timeout: float, to: str | None = None, headers: dict[str, str] | None = None
+    ) -> Any:
         """Return a call's output, or the first item of a stream. The hub enforces the timeout; cancelling aborts."""
         request = {"requestId": (id := secrets.token_hex(8)), "operationId": operation, "input": input, "stream": False}
         request["timeoutMs"] = max(1, round(timeout * 1000))
-        self._send("call.requested", request if to is None else {**request, "target": to})
+        if to is not None:
+            request["target"] = to
+        if headers:
+            request["headers"] = headers
+        self._send("call.requested", request)
         try:
             return await self._calls.setdefault(id, asyncio.Future())
         finally:

@@ -24,10 +24,12 @@ MIN_REFRESH: Final = 15
 MAX_PORT: Final = 65_535
 DEVICE_METRICS: Final = "broker_(spoke_.*|build_info|loop_lag_.*|memory_limit_bytes)"
 """This product's metrics that a device may send."""
-RESERVED_METRICS: Final = (
-    "broker_.*|.*:.*|ALERTS.*|up|scrape_(duration_seconds|samples_scraped|samples_post_metric_relabeling|series_added)"
+RECORDED_METRICS: Final = "broker:.*|(job|instance):broker_.*|instance:process_cpu:rate30s|node:up:gone"
+"""The names of this product's recording rules. Sites keep their copy of the job, so a new rule must match too."""
+PROMETHEUS_METRICS: Final = (
+    "ALERTS.*|up|scrape_(duration_seconds|samples_scraped|samples_post_metric_relabeling|series_added)"
 )
-"""The names of this product, of recording rules and of Prometheus itself."""
+RESERVED_METRICS: Final = f"broker_.*|{RECORDED_METRICS}|{PROMETHEUS_METRICS}"
 
 _URL: Final = re.compile(
     r"(?P<scheme>https?)://(?P<address>(?:[\w.-]+|\[[\da-fA-F:.]+\])(?::(?P<port>\d{1,5}))?)(?P<path>(?:/[\w.~-]+)*)/?",
@@ -76,10 +78,13 @@ def render_job(hub_url: str, token_file: Path, selector: str = "", interval: int
     label_name_length_limit: 256
     label_value_length_limit: 2048
     metric_relabel_configs:
-      # Drop the names of hubs, relays, recording rules and Prometheus itself.
+      # Put exported_ before the names of hubs, relays, their recording rules and Prometheus itself.
       - {{source_labels: [__name__], target_label: __tmp_name}}
       - {{source_labels: [__name__], regex: "{DEVICE_METRICS}", target_label: __tmp_name, replacement: allowed}}
-      - {{source_labels: [__tmp_name], regex: "{RESERVED_METRICS}", action: drop}}
+      - source_labels: [__tmp_name]
+        regex: "({RESERVED_METRICS})"
+        target_label: __name__
+        replacement: exported_$1
       - {{regex: __tmp_name, action: labeldrop}}
 """
 

@@ -2,6 +2,9 @@
 
 A *source* is the program itself (`OWN`) or one of its exporters. Each has the operation ``broker.scrape.SOURCE``. It
 ignores its input, and returns the Prometheus text format in gzip and base64.
+
+The call's header `TIMEOUT_HEADER` says how long the source may take, and that the caller also understands the output
+``{"openmetrics": GZIP_IN_BASE64}``. A hub of 0.6.0 sends no header, and would take that output for malformed.
 """
 
 from __future__ import annotations
@@ -14,7 +17,20 @@ from typing import Final, NamedTuple
 from broker.protocol.access.admissions import is_name
 from broker.protocol.wire import SCRAPE_PREFIX
 
-__all__ = ["MAX_EXPORTERS", "MAX_TEXT_BYTES", "OWN", "SOURCE_LABEL", "Page", "pack", "sources_of", "unpack"]
+__all__ = [
+    "MAX_EXPORTERS",
+    "MAX_TEXT_BYTES",
+    "OPENMETRICS_TYPE",
+    "OWN",
+    "SOURCE_LABEL",
+    "TIMEOUT_HEADER",
+    "Output",
+    "Page",
+    "pack",
+    "parse_timeout",
+    "sources_of",
+    "unpack",
+]
 
 OWN: Final = "spoke"
 SOURCE_LABEL: Final = "broker_scrape"
@@ -24,6 +40,11 @@ MAX_TEXT_BYTES: Final = 4 * 1_048_576
 MAX_GZIP_BYTES: Final = 262_144
 GZIP: Final = 16 + zlib.MAX_WBITS
 """The value of zlib's ``wbits`` that selects the gzip format."""
+OPENMETRICS_TYPE: Final = "application/openmetrics-text"
+TIMEOUT_HEADER: Final = "X-Prometheus-Scrape-Timeout-Seconds"
+"""The header that passes the time for an answer on from Prometheus to the hub, the device and its exporter."""
+
+Output = str | dict[str, str]
 
 
 class Page(NamedTuple):
@@ -31,6 +52,7 @@ class Page(NamedTuple):
 
     text: bytes
     gzip: bytes
+    is_openmetrics: bool
 
 
 def sources_of(operations: Iterable[str]) -> tuple[str, ...]:
@@ -39,21 +61,32 @@ def sources_of(operations: Iterable[str]) -> tuple[str, ...]:
     return tuple(filter(is_name, names))[: 1 + MAX_EXPORTERS]
 
 
-def pack(text: bytes) -> str:
+def parse_timeout(text: str) -> float | None:
+    """Return the seconds in a value of `TIMEOUT_HEADER`, or None if it is no positive number."""
+    try:
+        seconds = float(text)
+    except ValueError:
+        return None
+    return seconds if seconds > 0 else None
+
+
+def pack(text: bytes, *, is_openmetrics: bool = False) -> Output:
     """Return metrics as the output of a scrape. Raise ValueError if they are too large."""
     _check_size(text, MAX_TEXT_BYTES, "as text")
     gzip = zlib.compress(text, wbits=GZIP)
     _check_size(gzip, MAX_GZIP_BYTES, "in gzip")
-    return b64encode(gzip).decode()
+    packed = b64encode(gzip).decode()
+    return {"openmetrics": packed} if is_openmetrics else packed
 
 
 def unpack(output: object) -> Page:
     """Return the metrics in the output of a scrape. Raise ValueError if it is malformed or too large."""
-    if not isinstance(output, str):
+    packed = output.get("openmetrics") if isinstance(output, dict) else output
+    if not isinstance(packed, str):
         raise ValueError("the answer is not a string")
     stream = zlib.decompressobj(GZIP)
     try:
-        gzip = b64decode(output, validate=True)
+        gzip = b64decode(packed, validate=True)
         text = stream.decompress(gzip, MAX_TEXT_BYTES + 1)
     except (ValueError, zlib.error):
         raise ValueError("the answer is not gzip in base64") from None
@@ -61,7 +94,7 @@ def unpack(output: object) -> Page:
     _check_size(gzip, MAX_GZIP_BYTES, "in gzip")
     if not stream.eof or stream.unused_data:
         raise ValueError("the answer is not exactly one gzip stream")
-    return Page(text, gzip)
+    return Page(text, gzip, is_openmetrics=isinstance(output, dict))
 
 
 def _check_size(data: bytes, limit: int, form: str) -> None:

@@ -15,7 +15,7 @@ from broker.errors import ExecutionFailed
 from broker.monitoring.device_series import device_text
 from broker.monitoring.spoke import SpokeCollector
 from broker.protocol.registration import Operation
-from broker.protocol.scrape import OWN, pack
+from broker.protocol.scrape import OWN, TIMEOUT_HEADER, Output, pack, parse_timeout
 from broker.protocol.wire import SCRAPE, SCRAPE_PREFIX
 from broker.spoke.calls.operations import Call, Offer
 from broker.spoke.component import Component, ConnectedHub, HubRefusal
@@ -28,10 +28,14 @@ __all__ = ["ScrapeServer"]
 log = logging.getLogger("broker.spoke")
 
 NOT_SCRAPED: Final = "Prometheus cannot scrape this spoke: %s"
+MAX_FETCHES: Final = 3
+"""The most requests to one exporter at a time: enough for a pair of Prometheus servers and a person with curl."""
+MIN_TIMEOUT: Final = 0.01
+"""The least time that an exporter is told it has. Some take a timeout of 0 for none."""
 
 
 class ScrapeServer(Component):
-    """The component that owns a spoke's sources of metrics, and reads each for one scrape at a time."""
+    """The component that owns a spoke's sources of metrics, and limits how many scrapes read each at a time."""
 
     def __init__(self, runtime: SpokeRuntime) -> None:
         self._registries: dict[CollectorRegistry, None] = {}
@@ -44,8 +48,8 @@ class ScrapeServer(Component):
 
     def follow(self, runtime: SpokeRuntime) -> None:
         """Join a new run of the spoke, which may have another event loop."""
-        self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
-        self._reading: asyncio.Future[str] | None = None
+        self._fetches = defaultdict[str, asyncio.Semaphore](partial(asyncio.Semaphore, MAX_FETCHES))
+        self._reading: asyncio.Future[Output] | None = None
         """The latest reading of the registries, which can outlast its scrape."""
         runtime.add_first(self)
 
@@ -66,18 +70,24 @@ class ScrapeServer(Component):
                 declare(Offer(_operation(name), partial(self._read_exporter, name)))
             self._exporters[name] = url
 
-    async def _read_own(self, _input: Any, _call: Call) -> str:
-        registries = list(self._registries)
-        async with self._locks[OWN]:
-            if self._reading is not None:  # a collector that hangs must not take a further thread at each scrape
-                await asyncio.wait([self._reading])
+    async def _read_own(self, _input: Any, _call: Call) -> Output:
+        # Scrapes that overlap share a reading. So a slow collector delays none of them twice, and one that hangs takes
+        # no further thread at each scrape.
+        if self._reading is None or self._reading.done():
+            registries = list(self._registries)
             self._reading = in_own_thread(lambda: _output(device_text(registries, self._spoke_names)))
-            return await asyncio.shield(self._reading)
+        return await asyncio.shield(self._reading)
 
-    async def _read_exporter(self, name: str, _input: Any, _call: Call) -> str:
-        async with self._locks[name]:
-            text = await fetch(name, self._exporters[name])
-            output: str = await in_own_thread(partial(_output, text))
+    async def _read_exporter(self, name: str, _input: Any, call: Call) -> Output:
+        loop = asyncio.get_running_loop()
+        timeout = parse_timeout(call.headers.get(TIMEOUT_HEADER, ""))
+        arrived_at = loop.time()
+        async with self._fetches[name]:
+            if timeout is not None:
+                waited = round(loop.time() - arrived_at, 2)
+                timeout = max(timeout - waited, MIN_TIMEOUT)
+            answer = await fetch(name, self._exporters[name], timeout)
+            output: Output = await in_own_thread(partial(_output, answer.text, answer.is_openmetrics))
         return output
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
@@ -97,8 +107,8 @@ def _operation(source: str) -> Operation:
     return Operation(SCRAPE_PREFIX + source, "query", description="Metrics for the hub's /scrape")
 
 
-def _output(text: bytes) -> str:
+def _output(text: bytes, is_openmetrics: bool = False) -> Output:
     try:
-        return pack(text)
+        return pack(text, is_openmetrics=is_openmetrics)
     except ValueError as error:
         raise ExecutionFailed(str(error)) from None

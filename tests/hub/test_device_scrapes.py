@@ -7,7 +7,7 @@ import logging
 import random
 import socket
 import threading
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from contextlib import asynccontextmanager, closing
 from typing import NamedTuple
 
@@ -262,7 +262,16 @@ async def test_a_device_without_the_right_stays_ready_and_names_the_remedy(caplo
 
 async def test_a_bad_answer_fails_only_its_target():
     whole = gzip.compress(b"a 1\n")
-    answers = [None, {"a": 1}, "", "é", "YQ==", b64encode(whole[:-1]).decode(), b64encode(whole * 2).decode()]
+    answers = [
+        None,
+        {"a": 1},
+        {"openmetrics": 1},
+        "",
+        "é",
+        "YQ==",
+        b64encode(whole[:-1]).decode(),
+        b64encode(whole * 2).decode(),
+    ]
     answers += [packed(bytes(MAX_TEXT_BYTES + 1)), packed(random.randbytes(MAX_GZIP_BYTES)), AccessDenied("x" * 9_000)]
 
     def answer():
@@ -358,10 +367,91 @@ async def test_each_exporter_is_a_target_and_only_the_device_chooses_its_url(dea
             await until_listed(hub, "kiosk", *(f"kiosk/{name}" for name in urls))
             assert (await get(hub, "kiosk/node?target=/private")).text == "process_open_fds 7\n"
             await app.call("broker.scrape.node", {"url": str(server.make_url("/private"))})
-            for name, problem in ("moved", "status 302"), ("huge", "more than"), ("dead", "cannot be reached"):
+            for name, problem in ("moved", "the final URL"), ("huge", "more than"), ("dead", "cannot be reached"):
                 reply = await get(hub, f"kiosk/{name}")
                 assert (reply.status, problem in reply.text, "hunter2" in reply.text) == (502, True, False)
             assert [(await get(hub, path)).status for path in ("kiosk", "kiosk/private")] == [200, 404]
             assert paths == ["/node", "/node", "/moved", "/huge"]
         async with device(hub.ticket):
             await until_listed(hub, "kiosk")
+
+
+@asynccontextmanager
+async def exporting(handler):
+    """Yield a hub, and its device `kiosk`, whose exporter `local` answers with an aiohttp handler."""
+    async with (
+        a_hub(**CONFIG) as hub,
+        RawTestServer(handler) as server,
+        device(await fleet_invite(hub), local=str(server.make_url("/"))) as app,
+    ):
+        await until_listed(hub, "kiosk", "kiosk/local")
+        yield hub, app
+
+
+async def test_an_exporter_learns_its_time_and_keeps_its_format():
+    timeouts = []
+
+    async def export(request):
+        timeouts.append(request.headers.get(routes.TIMEOUT_HEADER))
+        return web.Response(body=b"a 1\n# EOF\n", content_type="application/openmetrics-text")
+
+    async with exporting(export) as (hub, app):
+        for seconds in "10", "2":
+            reply = await get(hub, "kiosk/local", **{routes.TIMEOUT_HEADER: seconds})
+            assert (reply.text, reply.headers["Content-Type"]) == ("a 1\n# EOF\n", routes.OPENMETRICS_CONTENT_TYPE)
+        for headers in {}, {routes.TIMEOUT_HEADER: "1\r\nHost: other"}, {routes.TIMEOUT_HEADER: "-1"}:
+            output = await app.call("broker.scrape.local", headers=headers)  # a hub of 0.6.0 sends no header
+            assert gzip.decompress(b64decode(output)) == b"a 1\n# EOF\n"
+        assert timeouts == ["8.5", "0.75", None, None, None]
+
+
+@pytest.mark.parametrize(
+    ("body", "encoding", "status", "text"),
+    [
+        (b"a 1\n# EOF\n", "identity", 200, "a 1"),
+        (gzip.compress(b"a 1\n"), "gzip", 200, "a 1"),
+        (gzip.compress(b"a 1\n")[:-4], "gzip", 502, "damaged gzip"),
+        (gzip.compress(bytes(MAX_TEXT_BYTES + 1)), "gzip", 502, "more than"),
+        (b"\n<html>", "identity", 502, "may lack /metrics"),
+    ],
+    ids=["text", "gzip", "damaged", "bomb", "page"],
+)
+async def test_an_exporters_answer_is_passed_on_as_text_or_fails_with_its_cause(body, encoding, status, text):
+    async def export(_):
+        return web.Response(body=body, headers={"Content-Encoding": encoding})
+
+    async with exporting(export) as (hub, _):
+        reply = await get(hub, "kiosk/local")
+        assert (reply.status, text in reply.text) == (status, True)
+        assert "openmetrics" not in reply.headers["Content-Type"]
+
+
+async def test_an_exporter_has_three_requests_at_a_time():
+    release = asyncio.Event()
+    requests = []
+
+    async def export(request):
+        requests.append(request)
+        await release.wait()
+        return web.Response(body=b"a 1\n")
+
+    async with exporting(export) as (hub, app):
+        scrapes = asyncio.gather(*(get(hub, "kiosk/local") for _ in range(4)))
+        await until(lambda: app.counts()["calls_running"] == 4 and len(requests) >= 3)
+        await get(hub, "kiosk")  # a fourth request would have arrived meanwhile
+        assert len(requests) == 3
+        release.set()
+        assert [one.status for one in await scrapes] == [200] * 4
+
+
+async def test_scrapes_that_overlap_share_a_reading_of_the_registry():
+    registry = CollectorRegistry()
+    release = threading.Event()
+    reads = []
+    Gauge("reads", "", registry=registry).set_function(lambda: reads.append(release.wait(TIMEOUT)) or len(reads))
+    async with a_hub(**CONFIG) as hub, device(hub.ticket, registry=registry) as app:
+        scrapes = asyncio.gather(get(hub, app.node_id), get(hub, app.node_id))
+        await until(lambda: app.counts()["calls_running"] == 2)
+        release.set()
+        assert ["reads 1.0" in one.text for one in await scrapes] == [True, True]
+        assert "reads 2.0" in (await get(hub, app.node_id)).text

@@ -8,11 +8,24 @@ from contextlib import suppress
 
 import aiohttp
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from tests import releases
 from tests.cli.conftest import start  # noqa: F401 - a fixture
 from tests.cli.processes import ROOT, Running, cli
-from tests.hub.test_device_scrapes import CONFIG, TOKEN, administer, device, fleet_invite, get, packed, until_listed
+from tests.hub.test_device_scrapes import (
+    CONFIG,
+    NODE_ID,
+    TOKEN,
+    administer,
+    device,
+    fleet_invite,
+    get,
+    packed,
+    until_listed,
+    until_status,
+)
 from tests.ports import free_port
 from tests.rig import MetricValues, a_hub, serving, until
 
@@ -127,8 +140,23 @@ async def test_a_device_at_an_older_hub_works_and_says_why_it_is_not_scraped(sta
 @pytest.mark.parametrize("commit", releases.peers(releases.since("8977bde")))
 async def test_a_released_device_is_scraped(start, commit, tmp_path):
     async with a_hub(**CONFIG) as hub:
-        flags = "--key", tmp_path / "key", "--name", "kiosk", "--allow-scrape", "--json"
+        exporter = f"--exporter=hub=http://{hub.http_address}/metrics"
+        flags = "--key", tmp_path / "key", "--name", "kiosk", "--allow-scrape", exporter, "--json"
         kiosk = start("serve", await fleet_invite(hub), *flags, **releases.environment(commit))
         await asyncio.to_thread(kiosk.row)
-        await until_listed(hub, "kiosk")
+        await until_listed(hub, "kiosk", "kiosk/hub")
         assert "broker_spoke_connected 1.0" in (await get(hub, "kiosk")).text
+        assert "broker_connects_total" in (await get(hub, "kiosk/hub")).text
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("commit", releases.peers(releases.since("8977bde")))
+async def test_a_released_hub_passes_on_an_exporter_of_openmetrics(start, commit, tmp_path):
+    async def export(_):
+        return web.Response(body=b"a 1\n# EOF\n", content_type="application/openmetrics-text")
+
+    (config := tmp_path / "hub.toml").write_text(f'admission.allow = ["{NODE_ID}"]')
+    address = f"127.0.0.1:{free_port()}"
+    hub = start("hub", "--open", "--config", config, "--http", address, "--json", **releases.environment(commit))
+    async with RawTestServer(export) as server, device(hub.row()["ticket"], mail=str(server.make_url("/"))) as app:
+        assert (await until_status(address, f"{app.node_id}/mail", 200)).text == "a 1\n# EOF\n"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import Any, Final, Literal, get_args
 
 import orjson
@@ -28,7 +28,7 @@ from broker.hub.scrape.targets import Device, ScrapeTargets
 from broker.monitoring.exposition import PLAIN_CONTENT_TYPE
 from broker.monitoring.extension import labelled_counter
 from broker.protocol.address import NODE_ID
-from broker.protocol.scrape import OWN, SOURCE_LABEL, unpack
+from broker.protocol.scrape import OPENMETRICS_TYPE, OWN, SOURCE_LABEL, TIMEOUT_HEADER, parse_timeout, unpack
 from broker.protocol.wire import SCRAPE_PREFIX
 from broker.runtime.system import open_file_limit
 
@@ -39,10 +39,12 @@ MAX_WAITING_SCRAPES: Final = 800
 MAX_SENDING_BYTES: Final = 64 * 1_048_576
 """The most bytes of responses that their clients have yet to read."""
 SEND_SECONDS: Final = 30.0
-TIMEOUT_HEADER: Final = "X-Prometheus-Scrape-Timeout-Seconds"
-DEFAULT_TIMEOUT: Final = 10.0
+DEFAULT_TIMEOUT: Final = "10"
 ANSWER_MARGIN: Final = 0.5
 """Seconds by which the hub gives up before Prometheus does, so that Prometheus shows the hub's status."""
+TRAVEL_SECONDS: Final = 1.0
+"""Seconds by which an exporter must finish before the hub gives up: a round trip on a satellite or mobile line."""
+OPENMETRICS_CONTENT_TYPE: Final = f"{OPENMETRICS_TYPE}; version=1.0.0; charset=utf-8"
 MAX_QUOTED_ERROR: Final = 300
 LIST_RIGHT: Final = "hub.spokes"
 HEADERS: Final = {"X-Content-Type-Options": "nosniff", **NO_STORE}
@@ -114,9 +116,10 @@ class ScrapeRoutes(Collector):
         self._check_right(connection.node_id, SCRAPE_PREFIX + source)
         timeout = _timeout(request)
         node_id = self._find(connection.node_id, name, source)
+        call_headers = {TIMEOUT_HEADER: f"{_shortened(timeout, TRAVEL_SECONDS):g}"}
         try:
             async with self._waiting_place(request):
-                page = unpack(await connection.call(SCRAPE_PREFIX + source, None, timeout, node_id))
+                page = unpack(await connection.call(SCRAPE_PREFIX + source, None, timeout, node_id, call_headers))
         except TimeoutError:
             self._count("shed")
             raise errors.CallTimeout(f"{name} was the slowest of {self._max_waiting} waiting scrapes") from None
@@ -127,7 +130,7 @@ class ScrapeRoutes(Collector):
             self._count("failed")
             raise errors.ExecutionFailed(f"{name}: {error!s:.{MAX_QUOTED_ERROR}}") from None
         self._count("ok")
-        headers = {"Content-Type": PLAIN_CONTENT_TYPE, **HEADERS}
+        headers = {"Content-Type": OPENMETRICS_CONTENT_TYPE if page.is_openmetrics else PLAIN_CONTENT_TYPE, **HEADERS}
         if _ACCEPTS_GZIP.search(request.headers.get("Accept-Encoding", "").lower().replace(" ", "")):
             return web.Response(body=page.gzip, headers={"Content-Encoding": "gzip", **headers})
         return web.Response(body=page.text, headers=headers)
@@ -206,7 +209,12 @@ def _entry(host: str, device: Device, source: str) -> dict[str, Any]:
 def _timeout(request: web.Request) -> float:
     """Return the seconds that a device has for its answer."""
     text = request.headers.get(TIMEOUT_HEADER, DEFAULT_TIMEOUT)
-    with suppress(ValueError):
-        if (seconds := float(text)) > 0:
-            return min(max(seconds - ANSWER_MARGIN, seconds / 2), MAX_SECONDS["timeout"])
-    raise errors.UsageError(f"{TIMEOUT_HEADER} must be a positive number, not {text!r:.60}")
+    seconds = parse_timeout(text)
+    if seconds is None:
+        raise errors.UsageError(f"{TIMEOUT_HEADER} must be a positive number, not {text!r:.60}")
+    return min(_shortened(seconds, ANSWER_MARGIN), MAX_SECONDS["timeout"])
+
+
+def _shortened(timeout: float, margin: float) -> float:
+    """Return a timeout less a margin, which takes at most half of it."""
+    return max(timeout - margin, timeout / 2)

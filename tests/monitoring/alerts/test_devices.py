@@ -1,5 +1,6 @@
 """The rules and the job for devices that are scraped through a hub."""
 
+import re
 import subprocess
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from broker.monitoring.alerts.render import Site
 from broker.monitoring.alerts.table import RULES
 from broker.monitoring.job import JOB_HEADER, render_job
 from grafana.stage import new_token, run_prometheus
+from tests.cli.processes import ROOT
 from tests.grafana.reader import eventually
 from tests.monitoring.alerts.replay import FAILED, FILTERED, Target, fired, names, query
 from tests.monitoring.alerts.test_thresholds import MINUTES, ROWS, scrape
@@ -123,9 +125,13 @@ def test_the_jobs_of_several_installations_fit_into_one_config(tmp_path):
     subprocess.run(["promtool", "check", "config", "--syntax-only", config], check=True)
 
 
-async def test_the_job_labels_a_devices_series_and_drops_reserved_names(tmp_path):
+async def test_the_job_labels_a_devices_series_and_renames_reserved_ones(tmp_path):
     registry = CollectorRegistry()
-    for name in ("up", "ALERTS", "broker_connects_total", "broker:target:up", "sales"):
+    reserved = {"up", "ALERTS", "broker_connects_total", "broker:target:up"}
+    for rules in (ROOT / "grafana/prometheus").glob("*.yml"):
+        reserved.update(re.findall(r"record: (\S+)", rules.read_text()))
+    others = {"sales", "llamacpp:tokens", "job:sales:sum"}
+    for name in reserved | others:
         Gauge(name, "", ["team", "instance", "broker_scrape"], registry=registry).labels("other", "hub", "").set(7)
     kiosk = Spoke("kiosk")
     kiosk.export_metrics(registry, allow_scrape=True)
@@ -137,4 +143,5 @@ async def test_the_job_labels_a_devices_series_and_drops_reserved_names(tmp_path
             ours = f'{{team="$1 a",broker_scrape="spoke",instance="{kiosk.node_id}"}}'
             await eventually(lambda: len(prometheus.now(f"broker_spoke_connected{ours}")), 1)
             assert prometheus.now(f"sales{ours}")
-            assert [labels["__name__"] for labels, _ in prometheus.now('{exported_instance="hub"}')] == ["sales"]
+            stored = {labels["__name__"] for labels, _ in prometheus.now('{exported_instance="hub"}')}
+            assert stored == others | {f"exported_{name}" for name in reserved}
