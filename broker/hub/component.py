@@ -102,9 +102,9 @@ class Scheduler:
     def schedule_flush(self, component: Component) -> None:
         """Arrange for a component's ``flush`` to be called after the current batch of incoming messages or, outside a
         batch, in the next turn of the event loop."""
-        if not (self.dirty or self._flushing or self._stopped):
+        if not (self.dirty or self._flushing or self._stopped):  # in the first two cases a flush is coming anyway
             self._clock.call_soon(self.flush)
-        self.dirty.pop(component, None)
+        self.dirty.pop(component, None)  # moves it to the end, from which components are flushed
         self.dirty[component] = None
 
     def flush_now(self, component: Component) -> None:
@@ -122,7 +122,7 @@ class Scheduler:
         now = self._clock.monotonic()
         self._flushing = True
         try:
-            while dirty:
+            while dirty:  # a flush may add further components
                 component, _ = dirty.popitem()
                 try:
                     due = component.flush(now)

@@ -135,6 +135,7 @@ class FileSearch:
         operations.add(FileList.TYPE, "Find the newest file that was sent to a topic", self._answer)
 
     def _answer(self, input: Any, caller: str) -> Future[Row]:
+        """Answer a query for a topic's files, or an administrator's for the topics with files from before a loss."""
         if input == {"restored": True} and self._admission.policy.is_admin(caller):
             names = list(self._topics) if self._losses.accepted < self._store.last_loss else []
             self._list_restored(names, [], answer := Future[Row]())
@@ -150,6 +151,7 @@ class FileSearch:
 
         def search(answer: Future[Row], was_behind: bool) -> None:
             then = partial(self._search, query, is_receiver, answer, was_behind)
+            # A sender asks whether its file fits.
             if query.size is not None and permissions.may("publish", query.topic):
                 self._space.check(query.topic, query.size, then)
             else:

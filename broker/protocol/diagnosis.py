@@ -386,6 +386,8 @@ def _address(hub: HubTest, address: str, result: str) -> Finding:
 
 
 def _admission(seen: Observations, hub: HubTest) -> Finding:
+    """Return the finding on whether a hub admits the key or, if it was not reached, on the likeliest cause."""
+
     def finding(status: Status, text: str, advice: str = "") -> Finding:
         return Finding("hub", status, text, advice, hub.name)
 
@@ -422,6 +424,7 @@ def _path(seen: Observations, hub: HubTest) -> Finding:
 
 
 def _why_relayed(seen: Observations, network: NetworkTest, hub: HubTest) -> tuple[str, str]:
+    """Return the likeliest reason why the hub is reached only through a relay, and the advice for it."""
     if _udp_state(seen, network) == "blocked":
         return "UDP seems blocked in this network", ALLOW_UDP
     if not network.discovering:

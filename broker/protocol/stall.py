@@ -208,15 +208,17 @@ class StallDetector:
         self._unheard = None if self._unheard is None else 0.0
 
     def _note_signs(self, last: Progress, progress: Progress, counted: float) -> None:
+        """Update the signs of stuck data (rule 2) from two successive readings, ``counted`` seconds apart."""
         if progress.read > last.read:
             self._unreadable = self._moved = False
         elif progress.stream_frames > last.stream_frames:
             self._unreadable = True
         is_probe_through = self._at_probe is not None and not progress.awaits_acknowledgement
+        # Rule 6: during the grace period, only the probe proves that sending works.
         if is_probe_through or (progress.acknowledged > last.acknowledged and not self._grace):
             self._doubts_sending = False
         self._write_age = 0.0 if progress.unanswered != last.unanswered else self._write_age + counted
-        if progress.unanswered <= progress.acknowledged:
+        if progress.unanswered <= progress.acknowledged:  # nothing that was written can be stuck
             self._moved = False
         elif progress.path != last.path and self._write_age < RECENT_WRITE:
             self._moved = True

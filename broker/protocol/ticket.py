@@ -135,6 +135,7 @@ class Ticket:
     is_pinned: bool = field(default=False, repr=False, compare=False, kw_only=True)
 
     def __post_init__(self) -> None:
+        """Raise TicketError if a field is invalid, so that no invalid ticket can exist."""
         if problem := _find_problem(self.node_id, self.addrs, self.relays, self.secret, self.hosts):
             raise TicketError(f"not a ticket: {problem}")
         if len(self.others) > MAX_OTHERS or any(one.secret is not None or one.others for one in self.others):

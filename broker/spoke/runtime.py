@@ -388,6 +388,7 @@ class SpokeRuntime:
     # Callbacks of the link.
 
     def registration(self, *, offering: bool = True) -> dict[str, Any]:
+        """Return the detail of the registration message: the spoke's name, operations, capabilities and addresses."""
         link = self.link
         options = self.link.options
         offers = list(self._offers.values()) if offering and (self.offers_again or not self._draining) else []
@@ -408,7 +409,7 @@ class SpokeRuntime:
                 protocol=PROTOCOL_VERSION,
                 capabilities=(*CAPABILITIES, *(capability for capability, enabled in chosen.items() if enabled)),
                 gossip=gossip,
-                addrs=() if gossip else addrs,
+                addrs=() if gossip else addrs,  # the gossip address has them already
                 announced_release=VERSION,
             )
         )

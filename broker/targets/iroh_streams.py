@@ -180,14 +180,17 @@ class StreamTransport:
             self._finish(_internal_close("internal error"))
 
     async def _read(self) -> None:
+        """Pass on the frames that arrive, until the stream ends or fails."""
         await self._listening.wait()
         loop = asyncio.get_running_loop()
         reader = FrameReader(self.max_frame_bytes)
         partial_bytes = 0
+        # When the awaited frame began, or None while none is due. A peer that has dialled us owes its first at once.
         began = loop.time() if self._accepted else None
         while True:
             deadline = None
             if began is not None:
+                # Each byte earns time at MIN_FRAME_RATE, but no pause may exceed the frame timeout.
                 deadline = min(began + partial_bytes / MIN_FRAME_RATE, loop.time()) + self._frame_timeout
             data = await self._read_some(deadline)
             if not data:

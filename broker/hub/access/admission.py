@@ -568,18 +568,21 @@ class Admission(Component):
         self._announce(None)
 
     def _apply(self, change: Change) -> None:
+        """Apply a change of admissions, bans or invites to the policy, and tell the listeners and the transport."""
         if not change:
             return
+        # Only a NodeId that is admitted before the change can have connections that need a new check.
         affected = {*change.bans, *filter(self.admits, change.node_ids | self.state.namesakes(change))}
         self.state.apply(change)
         self._add_to_policy(change.admitted)
         if change.bans:
             self.policy.deny = self.rules.deny | bans.banned(self.state.bans)
+        # An administrator has come or gone.
         if any((ADMIN in one.scopes) != (node_id in self.policy.admins) for node_id, one in change.admitted.items()):
             self._rebuild_policy()
         if change.invites is not None:
             self._schedule_expiry()
-        if (change.admitted or change.invites) and not self.state.is_small:
+        if (change.admitted or change.invites) and not self.state.is_small:  # see ALLOW_LIST_DELAY
             self._is_list_delayed = True
             self._list_alarm.cancel()
             self._list_alarm.set(self._clock.monotonic() + ALLOW_LIST_DELAY)

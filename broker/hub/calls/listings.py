@@ -326,6 +326,7 @@ def _size(row: Row) -> int:
 
 
 def _parse_page_request(input: Any) -> tuple[str, int]:
+    """Return the ``after`` and ``limit`` of a request for one page of a listing, or raise ValidationFailed."""
     if not isinstance(input, dict):
         raise ValidationFailed("the input must be null or an object with the keys after and limit")
     after = input.get("after")

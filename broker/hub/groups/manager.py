@@ -690,6 +690,7 @@ class GroupManager(Component, StoreListener):
             self.store.schedule_commit()
 
     def _send_status(self, member: _ConnectedMember) -> None:
+        """Send a member its group's backlog and losses. Forget a member that has left once that is confirmed to it."""
         group = member.active.group
         progress = group.progress
         unknown = self._losses.is_unknown(group)
@@ -707,8 +708,9 @@ class GroupManager(Component, StoreListener):
             accepted=accepted or None, skipped=member.skipped or None, removed=member.state.was_removed or None,
             policy=group.dispatcher.policy if member.state.knows_policy else None,
         )  # fmt: skip
-        member.needs_status, member.idle = not member.connection.send([status.frame()]), not status.waiting
-        member.state.was_removed &= member.needs_status
+        member.needs_status = not member.connection.send([status.frame()])
+        member.idle = not status.waiting
+        member.state.was_removed &= member.needs_status  # it is told of its removal only once
         if not member.needs_status and not _is_active(member) and member.stored_ref == member.state.last_report:
             self._detach(member)
 

@@ -745,6 +745,7 @@ class SharedLosses(Losses):
         return found
 
     def on_updated(self, created: Sequence[str], records: Collection[tuple[str, str]]) -> None:
+        """Follow the log's head and the tombstones that have changed, and tell the running readers what they lose."""
         numbering = self.numbering
         trusted_from = self._trusted_from
         self._follow_head()
@@ -757,7 +758,7 @@ class SharedLosses(Losses):
                 if new.gap > old.gap:
                     self._announce_gap(topic)
             else:
-                self._drop_waiver(topic)
+                self._drop_waiver(topic)  # the log has dropped the tombstone
         if trusted_from != self._trusted_from:
             self._announce_gap(None)
         if numbering != self.numbering:

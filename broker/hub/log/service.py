@@ -233,6 +233,7 @@ class LogService(Component, StoreListener):
                     self._refuse(session, id, error)
 
     def _remove(self, session: Session, id: str) -> None:
+        """End one of a connection's log readers, and stop requiring the store to hold its topics."""
         connection = self._connections.get(session.peer)
         if connection is None or (serial := connection.readers.pop(id, None)) is None:
             return
@@ -242,6 +243,8 @@ class LogService(Component, StoreListener):
         self._held.pop(reader, None)
         self._cut_off.discard(reader)
         session.log_patterns -= len(reader.patterns)
+        # A store in memory takes up a topic only while its pattern is required. So an idle pattern stays
+        # required, once, for a reader that returns with its token.
         for pattern in self._index.remove_peer(serial):
             if self._store.persistent or pattern in self._idle_patterns:
                 self._store.release(pattern)
@@ -252,7 +255,7 @@ class LogService(Component, StoreListener):
             for pattern in list(self._idle_patterns)[: -MAX_IDLE_PATTERNS // 2]:
                 del self._idle_patterns[pattern]
                 self._store.release(pattern)
-            self._losses.distrust_tokens()
+            self._losses.distrust_tokens()  # events of the released patterns will miss the log
             self.on_renumbered()
 
     def _is_open(self, reader: LogReader) -> bool:
@@ -273,6 +276,7 @@ class LogService(Component, StoreListener):
     # News from the store.
 
     def on_log_advanced(self, runs: list[StoredRun]) -> None:
+        """Send a commit's rows to the matching readers that keep up. Wake the others, which read the store."""
         if not self._readers:
             return
         matched: dict[int, list[StoredRun]] = {}

@@ -144,6 +144,7 @@ class CatchUps(Component):
         return True
 
     def _advance(self, one: _CatchUp, now: float) -> None:
+        """Work through a topic's offers in turn, until one is being replayed. Without any left, end the catch-up."""
         topic = one.state.topic
         ingress = one.state.ingress
         for peer, offer in list(one.offers.items()):
@@ -157,13 +158,14 @@ class CatchUps(Component):
                 if one.pause and not offer.more and self._settle(one, one.pause, ingress, now):
                     self._resume(one)
                     self._answer(peer, ReplayStep(topic, offer.id, "want"))
-                if offer.more or peer == one.source:
+                if offer.more or peer == one.source:  # that hub still has its turn
                     return
                 if spans := ingress.unreceived():
                     one.source = peer
                     one.progress_at = now
                     self._answer(peer, ReplayStep(topic, offer.id, "want", spans))
                     return
+            # Nothing is missing any more, that hub has fallen silent, or the topic cannot take a replay.
             self._answer(peer, ReplayStep(topic, offer.id, "decline"))
             self._drop_offer(one, peer)
         del self._topics[topic]

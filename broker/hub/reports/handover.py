@@ -110,6 +110,7 @@ class Handover:
         return {}, ((node_id, table.offline[node_id]._asdict()) for node_id in nodes if node_id in table.offline)
 
     def _on_offline(self, answers: Answers) -> None:
+        """Take over those of all hubs' offline subscribers that have a successor at this hub."""
         own = self._queries.own_id
         offline = {own: {node_id: one for node_id, one in self._table.offline.items() if one.visit.is_keyless}}
         for hub, answer in answers.by_hub.items():
@@ -123,9 +124,10 @@ class Handover:
             if hub == own:
                 self._inherit(heirs, self._give({"hub": own, "nodes": heirs}, "")[1])
                 continue
+            # A subscriber that has moved here is its own successor.
             moved = (node_id for node_id, one in found.items() if self._has_seen_later(node_id, one, hub))
             heirs |= {node_id: node_id for node_id in islice(moved, MAX_HEIRS)}
-            if len(heirs) >= MAX_HEIRS:
+            if len(heirs) >= MAX_HEIRS:  # there may be more, so the next search does not wait longer
                 self._search_at = self._due
             self._take(hub, heirs)
 

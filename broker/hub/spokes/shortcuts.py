@@ -104,6 +104,7 @@ class ShortcutGrants(Component):
             answer.add_done_callback(partial(self._on_introduced, session, session.identity, request))
 
     def _find_callee(self, session: Session, request: ShortcutRequest) -> Session:
+        """Return the provider that a spoke may call directly, or raise ExecutionFailed with the reason against it."""
         if self._strict_limit is not None:
             raise ExecutionFailed(
                 f"automatic direct connections are disabled: {self._strict_limit} is below its default, "

@@ -62,7 +62,7 @@ class MemoryStore:
         state.head = max(state.head, batch.head)
         for run in sorted(batch.runs, key=_last_offset):
             runs = self._runs.setdefault(run.topic, [])
-            if not runs or runs[-1].end <= run.start:
+            if not runs or runs[-1].end <= run.start:  # a run that overlaps the stored ones is ignored
                 runs.append(run)
                 self._rows[run.offsets[-1]] = run
                 self._log.append(run.offsets[-1])

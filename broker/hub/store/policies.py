@@ -58,7 +58,7 @@ class Policies:
                 {pattern: one and RetentionPolicy(*one) for pattern, one in last["keep"].items()}, state.topics
             )
         else:
-            self.shortened = list(state.topics)
+            self.shortened = list(state.topics)  # the last start has left no rules to compare with
         self.stored_patterns = {pattern: one is not None for pattern, one in self._rules.items()}
         """For the pattern of each retention rule in force, whether the matching topics are stored."""
         self._protected_patterns = {pattern: bool(one and one.until_acked) for pattern, one in self._rules.items()}

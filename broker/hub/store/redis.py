@@ -311,6 +311,7 @@ class RedisStore:
         return self._eras[-1].id if self._eras else "-", self._head.version
 
     async def _commit(self, change: LogChange) -> LogUpdate:
+        """Write a change to the shared log, or only poll if it is empty. Return what is new in the log either way."""
         if self._unconfirmed is not None:
             await self._confirm(self._unconfirmed)
         is_due = time.monotonic() >= self._heartbeat_due
@@ -320,11 +321,11 @@ class RedisStore:
             return await self._update((await poll(self._head.version)).news)
         if is_due:
             await self._heartbeat(self._head.version)
-        while self._committer.must_delay():
+        while self._committer.must_delay():  # a failover may be under way
             await asyncio.sleep(POLL_INTERVAL)
             await self._poll(self._head.version)
         reply = await self._write(change, steps)
-        if reply[0] != DONE:
+        if reply[0] != DONE:  # this hub has lost its lease, so nothing was written
             update = await self._update((await self._poll_confirmed(self._head.version)).news)
             update.is_fenced = True
             return update

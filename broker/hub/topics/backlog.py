@@ -312,8 +312,9 @@ class Backlog(LaggingSubscribers):
         super().announce_forgotten_sequences(state)
 
     def feed(self, state: TopicState, peer: int) -> bool:
+        """Send a lagging subscriber its events, from a replay, the ring or the store. Return whether it still lags."""
         if (connection := self._connections.get(peer)) and (replay := connection.by_topic.get(state)):
-            self._wake(replay)
+            self._wake(replay)  # only the replay may choose its events, to keep the order across topics
             if state.lagging[peer] and peer not in state.paused and not state.swarm_first:
                 self.send_batch(state, peer)
             return True
@@ -321,7 +322,7 @@ class Backlog(LaggingSubscribers):
             return super().feed(state, peer)
         state.expire(self._store.now())
         still_lagging = super().feed(state, peer)
-        if state.ring.store_cursor(peer):
+        if state.ring.store_cursor(peer):  # its next events have left the ring
             self._connection(peer).reads.add(state)
         elif connection and connection.reads.waiting:
             connection.reads.wake()

@@ -141,6 +141,7 @@ class Replay:
             self._read_page(then)
 
     def _seek(self, then: Callable[[], None]) -> None:
+        """Look up in the store where the topics that are being read start in the log, and then call ``then``."""
         head = self._store.head
         members = self._reading
         targets = {
@@ -181,6 +182,7 @@ class Replay:
         self._lagging.send_in_order(self.peer, frames)
 
     def _read_page(self, then: Callable[[], None]) -> None:
+        """Read the next page of the store's log, send the subscriber its events, and then call ``then``."""
         store = self._store
         offsets = self._offsets
         members = self._reading
@@ -191,7 +193,7 @@ class Replay:
         topics = [topic for topic, offset in unread.items() if offset < limit]
 
         def found(page: LogPage) -> None:
-            if page.end > limit or len(members) < count:
+            if page.end > limit or len(members) < count:  # topics can leave the replay during the read
                 runs = [run for run in page.runs if run.offsets[0] < limit and store.topics[run.topic] in members]
                 page = LogPage(runs, min(page.end, limit))
             builder = StoredFrames(store, self._lagging, self.peer, members)
@@ -205,7 +207,7 @@ class Replay:
             if page is not None and builder.cursor.take_plain(page, store.topics):
                 self._send(builder, page.frames, page.end)
             else:
-                self._expects_plain = False
+                self._expects_plain = False  # so the same page is read again, with its rows
             then()
 
         size = PAGE_BYTES if count < MANY_TOPICS else 2 * PAGE_BYTES

@@ -831,6 +831,7 @@ class Overlay:
         self._replace(member, now, avoid)
 
     def _place_newcomers(self, now: float) -> None:
+        """Give the waiting members their places and contacts, and queue their invitations (rule 1)."""
         if self.ending:
             return
         waiting = self._unplaced
@@ -846,7 +847,7 @@ class Overlay:
             return one.rank + is_slow, comes_last, one.is_public, turns.get(one, 0), -speed, one.round_trip
 
         for member in sorted(waiting, key=order):
-            if not self._in_reserve(member) and member not in self._claims:
+            if not self._in_reserve(member) and member not in self._claims:  # rules 4 and 7
                 self._topology.add(_node(member), avoid=waiting[member])
         self._note_changes()
         lacking = self._without_contacts | dict.fromkeys(waiting)

@@ -249,6 +249,7 @@ class ConsumerGroup:
         }
 
     def _take_topic_changes(self) -> Iterator[tuple[str, Any]]:
+        """Yield the key and value of each topic's record that must be written, with None for one to delete."""
         tracks = self.progress.tracks
         records = self._topic_records
         cursor = self.progress.cursor
@@ -257,7 +258,7 @@ class ConsumerGroup:
         reviewed = dict.fromkeys(islice(records, MAX_REVIEWED_RECORDS if self.progress.waiting else None))
         for topic in changed | reviewed:
             track = tracks.get(topic)
-            before = records.pop(topic, ())
+            before = records.pop(topic, ())  # a record that stays goes to the back, so all are reviewed in turn
             if track is None or not self._is_exception(track):
                 if before:
                     yield f"{self.name} {topic}", None

@@ -320,6 +320,7 @@ class PresenceTable:
             self._put(record, now, is_merged=True)
 
     def _on_reachable_changed(self, before: frozenset[str], now: Now) -> None:
+        """Review the claims of the hubs that have become reachable or unreachable since ``before``."""
         if not (changed := before ^ self.peers.reachable):
             return
         if before - self.peers.reachable:
@@ -327,9 +328,9 @@ class PresenceTable:
         for record in [one for one in self.online.values() if one.hub in changed]:
             if self._is_connected(record):
                 self.pending.pop(record.node_id, None)
-            elif record.node_id in self._local:
+            elif record.node_id in self._local:  # rule 1
                 self.claim_again(record.node_id, now)
-            elif record.hub not in self.peers.reachable:
+            elif record.hub not in self.peers.reachable:  # rules 2 and 3
                 pending = self.pending.get(record.node_id)
                 due = now.monotonic + record.after if pending is None else pending.due
                 self.pending[record.node_id] = _PendingWill(max(due, now.monotonic + self._time_to_move(record.hub)))

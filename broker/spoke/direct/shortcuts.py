@@ -359,6 +359,7 @@ class Shortcuts(Component):
             self._send_report()
 
     def _send_report(self) -> None:
+        """Tell the hub, for its metrics, of the direct calls that have ended and of the number in flight."""
         ended = self._durations
         last = self._last_request_ids
         self._durations = {}
@@ -370,7 +371,7 @@ class Shortcuts(Component):
         for (operation, code), times in ended.items():
             detail = {"operation": operation, "code": code, "last": last[operation, code], "us": times}
             self._link.control("hub.called", {"open": in_flight, **detail})
-        if in_flight != self._in_flight and not ended:
+        if in_flight != self._in_flight and not ended:  # each message above has carried that number
             self._link.control("hub.called", {"open": in_flight})
         self._in_flight = in_flight
         if in_flight:

@@ -70,6 +70,7 @@ class Neighbour:
         self._dial_at = self._now() + (DIAL_PAUSE if link.node_id > self._contact.id else 0)
 
     def tick(self, now: float) -> None:
+        """Measure the connection, dial if that is due, and fail if no direct path has been confirmed in time."""
         if self._peer and self._link.transport and (stats := self._link.transport.stats(self._conns[0])):
             self._peer.round_trip = min(self._peer.round_trip, stats.rtt)
             self._peer.is_direct = stats.path == "direct"
@@ -80,7 +81,7 @@ class Neighbour:
         if now >= self._deadline:
             self._on_failed(False)
         elif not self._conns and now >= self._dial_at:
-            self._dial_at = self._deadline
+            self._dial_at = self._deadline  # no second dial before the first has timed out
             contact = self._contact
             with suppress(ValueError, Closed):
                 self._connections.dial(self, contact.id, contact.addrs, contact.relays, timeout=DIAL_TIMEOUT)

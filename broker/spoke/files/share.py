@@ -296,6 +296,7 @@ class Share:
             self._link.timers.call_later(delay, self._tick)
 
     def _tick(self) -> None:
+        """Run the timers of the neighbours and the exchange, and repeat while there is a neighbour or a download."""
         self._is_ticking = False
         now = self._now()
         if (exchange := self._exchange) is None:
@@ -304,7 +305,7 @@ class Share:
             neighbour.tick(now)
         exchange.tick(now)
         has_uploaded_all = exchange.uploader.allowance < 1 and not any(peer.turns for peer in exchange.peers)
-        if self.state == "whole" and has_uploaded_all:
+        if self.state == "whole" and has_uploaded_all:  # it has nothing more to get or to give
             self.leave()
         if self.neighbours or not exchange.is_whole:
             self._tick_after(TICK)

@@ -302,6 +302,7 @@ class PeerRepair(Component):
         self._restart_idle_timer(member)
 
     def on_frames(self, conn: int, frames: list[bytes]) -> None:
+        """Handle another member's repair requests, or its answers on a connection that this spoke has opened."""
         member = self._outgoing.get(conn)
         incoming = self._incoming.get(conn)
         try:

@@ -77,6 +77,7 @@ class EventHandler:
         self._may_adapt = may_adapt
         self._call = function if unchecked else _bind_event(handler)
         self._in_thread = not (is_async or handler.is_async)
+        # A plain function that uses asyncio would find no running loop in a thread.
         if self._in_thread and may_adapt and (use := find_asyncio_use(handler.inner)):
             self._in_thread = False
             log.warning(IN_LOOP_WARNING, self.name, use)

@@ -86,6 +86,7 @@ class HealthWatch(Component):
         self.on_hub_disconnected()
 
     def _poll(self, now: float, has_moved: bool | None = None) -> None:
+        """Pass `LinkHealth` a reading of the connection, and carry out its effects."""
         link = self._link
         health = self._health
         assert health is not None
@@ -111,6 +112,7 @@ class HealthWatch(Component):
                     return
 
     def _read(self, has_moved: bool | None) -> Reading:
+        """Take a reading of the connection and of the alternatives to it. A regained route is reported only once."""
         link = self._link
         endpoint = self._link.endpoint
         assert endpoint is not None

@@ -155,6 +155,7 @@ class OutboxSender:
             await self._wait()
 
     def _send(self) -> None:
+        """Send the frames that the queue has ready, and ask for a prompt acknowledgement if somebody waits for one."""
         link = self.runtime.link
         queue = self.queue
         if link.node_id != self.file.author:
@@ -162,12 +163,13 @@ class OutboxSender:
         if not self.runtime.publisher.hub_acknowledges:
             raise OutboxError(f"this hub acknowledges no events, so they stay in {self.file.path}; upgrade the hub")
         queue.advance(link.clock.monotonic(), link.max_frame_bytes, others_wait=self.runtime.publisher.is_congested)
-        if self.runtime.publisher.is_rewinding:
+        if self.runtime.publisher.is_rewinding:  # the hub would discard the events
             return
         if queue.frames and link.send_topics(queue.frames):
             queue.frames = []
             self._is_hub_hurried = False
         is_waiting = queue.is_blocked or bool(self._flushes)
+        # One request covers all frames so far, so it is repeated only after new ones.
         if is_waiting and not self._is_hub_hurried and ACK_LISTS in link.hub_capabilities:
             self._is_hub_hurried = link.send_topics([FLUSH_FRAME])
 

@@ -90,6 +90,7 @@ class _ClientConnection(WebSocketConnection):
             self.close(CloseCode.NORMAL, "the dialler gave up")
 
     def on_login_message(self, message: Message) -> None:
+        """Answer the hub's challenge, or accept its welcome. Of a dial's routes, only the first to get here logs in."""
         dial = self._dial
         detail = message.detail if isinstance(message.detail, dict) else {}
         if self.number and message.type == "hub.welcome":
