@@ -17,7 +17,7 @@ CROWDED = {"open": True, "http": "127.0.0.1:0", "web": {"connections_per_address
 
 
 @asynccontextmanager
-async def crowd(hub: Hub, count: int) -> AsyncIterator[list[ClientConnection]]:
+async def crowd(hub: Hub, count: int, *capabilities: str) -> AsyncIterator[list[ClientConnection]]:
     """Connect ``count`` idle spokes over WebSocket, each with its own NodeId, and yield their connections."""
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
@@ -27,6 +27,7 @@ async def crowd(hub: Hub, count: int) -> AsyncIterator[list[ClientConnection]]:
             dial = connect(str(hub.url), subprotocols=[Subprotocol("alkhub.1")], proxy=None, ping_interval=None)
             sockets.append(socket := await stack.enter_async_context(dial))
             detail = {"name": f"worker-{number}", "operations": [], "login": {"token": f"tok_{secrets.token_hex(32)}"}}
+            detail |= {"capabilities": capabilities}
             await socket.send(orjson.dumps({"type": "hub.register", "detail": detail}), text=True)
             while orjson.loads(await socket.recv())["type"] != "hub.register":
                 pass

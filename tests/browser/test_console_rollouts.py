@@ -12,8 +12,10 @@ from playwright.async_api import expect
 from broker import Postpone, connect, keys
 from broker.admin import Admin
 from broker.hub.console.watch import MAX_ROWS
+from broker.hub.reports.coverage import MAX_NAMED
 from broker.protocol.codec import encode
 from broker.protocol.reports.files import FileReceipt
+from broker.protocol.reports.message import REPORTS
 from broker.runtime.tasks import in_background
 from broker.version import VERSION
 from tests.browser.crowd import CROWDED, crowd
@@ -115,6 +117,24 @@ async def test_each_device_of_a_cluster_has_its_step_version_and_error(page, bro
                 await Admin(admin).purge(TOPIC)
         await shows(page, "because of a purge or retention")
         await expect(rows(page, "Devices").first).to_contain_text(re.compile(r"rome.*unavailable.*Send it again"))
+
+
+@pytest.mark.extended
+async def test_the_now_page_begins_with_a_failed_device_of_a_large_fleet_and_long_names_wrap(page, tmp_path):
+    name = "kiosk-at-the-north-entrance-of-the-central-station-in-oslo"
+    await page.set_viewport_size({"width": 1_280, "height": 800})
+    async with console(page, **CROWDED) as hub, kiosk(hub, tmp_path, name, fail), kiosk(hub, tmp_path, "lima"):
+        await send(hub, tmp_path, "2", "2.0")
+        await shows(page, "have it, 1 failed")
+        async with crowd(hub, MAX_NAMED + 20, REPORTS) as sockets:
+            for socket in sockets:  # they come later, so the hub's ordinary list of names has only them
+                await socket.send(encode("__subscribe", {"topics": [TOPIC]}), text=True)
+            for route, table, more in ("rollouts", "Devices", 22), ("now", "Missing devices", 1):
+                await go(page, route)
+                await shows(page, f"100 of {MAX_NAMED + more}. Show more")
+                await expect(rows(page, table).first).to_contain_text(re.compile(f"{name}.*failed"))
+                cell = rows(page, table).first.get_by_role("cell").first
+                assert await cell.evaluate("cell => cell.scrollWidth <= cell.clientWidth")
 
 
 @pytest.mark.extended

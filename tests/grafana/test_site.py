@@ -229,6 +229,8 @@ async def test_the_tables_add_up_a_cluster_and_are_not_green_without_one_of_its_
     first |= {device % ("absent", "till", "cd", "gone"): 5, device % ("absent", "door", "ef", "shut_down"): 7}
     second = idle | covering("config", received=487, behind=2, missed=1) | covering("news", received=4)
     second['broker_coverage_steps{topic="config",step="postponed",'] = 2
+    first['broker_coverage_steps{topic="config",step="failed",'] = 1
+    first['broker_coverage_failed_subscriber_seconds{topic="config",spoke="oven",node_id="gh",'] = 80
     start = int(time.time()) - 3600
     second_stops = [idle, second | covering("local", received=2)] + [{"up{": 0}] * 10
     backfill(tmp_path / "prometheus", start, a=[idle] + [first] * 11, b=second_stops)
@@ -239,12 +241,13 @@ async def test_the_tables_add_up_a_cluster_and_are_not_green_without_one_of_its_
         assert (text[:26], colour) == ("No hub reports a broadcast", "text")
 
         config = {"Received by": 987, "of": 1000, "Missing": 13, "For": 90, "Not named": 12, "Hubs down": 0}
-        config |= {"Late or unreported": 7, "Postponed": 2}
+        config |= {"Late or unreported": 7, "Postponed": 2, "Failed": 1}
         assert both.rows(COVERAGE, topic="config") == [{"Topic": "config", **config}]
         assert both.column(COVERAGE, "Missing") == [(13, "orange"), (0, "green"), (0, "green")]
         named = {"Topic": "config", "Spoke": "pump", "NodeId": "ab", "Status": "offline", "For": 90}
         assert [both.rows("Missing subscribers", topic=topic) for topic in ("config", "news")] == [[named], []]
         assert [(row["Spoke"], row["For"]) for row in both.rows("Missing subscribers")] == [("till", 5), ("pump", 90)]
+        assert both.rows("Failed devices") == [{"Topic": "config", "Spoke": "oven", "NodeId": "gh", "For": 80}]
         assert both.rows("Shut down cleanly") == [{"Spoke": "door", "NodeId": "ef", "For": 7}]
         assert both.column("Hubs", "Connections free") == [(0.75, "green"), (1, "green")]
         assert [row["Store free"] for row in both.rows("Hubs")] == [pytest.approx(0.75, abs=0.01), 1]

@@ -93,10 +93,10 @@ class Broadcasts(Component):
         ]
 
     def missing(self) -> KeyedRows:
-        """Return a row for each subscriber that the metrics name as missing, gone or shut down."""
+        """Return a row for each subscriber that the metrics name as failed, missing, gone or shut down."""
         topics = self._coverage.topics()
         rows = dict[str, Row]()
-        for one in chain(*self._coverage.named()):
+        for one in chain(self._coverage.failed(), *self._coverage.named()):
             step = topics[one.topic].steps.get(one.node_id)
             rows[f"{one.node_id[:16]} {one.topic}"] = one._asdict() | {"step": step}
         return sorted(rows.items())

@@ -28,6 +28,7 @@ from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
 from broker.monitoring.exposition import GaugeTable, Rows
+from broker.protocol.files import Newest
 from broker.protocol.reports.coverage import MAX_TOPICS, STALL_SECONDS, Broadcast
 from broker.protocol.reports.files import STEPS
 from broker.protocol.reports.receipts import PRECEDENCE
@@ -47,7 +48,7 @@ SAVE_INTERVAL = 30.0
 MAX_SAVED = 1_000
 """The most subscribers in one save."""
 MAX_NAMED: Final = 100
-"""The most series that name missing subscribers, and likewise those that are gone and those that have shut down."""
+"""The most series that name missing subscribers, and likewise those that have failed, are gone or have shut down."""
 FLEET_SIZE: Final = 10
 """Fewer subscribers than this are collectors, not a fleet, if their pattern matches over this many topics for each."""
 
@@ -92,6 +93,8 @@ class Coverage(Component, Collector):
         self._omitted_topics = 0
         self._downloads: dict[tuple[str, str], float] = {}
         """By NodeId and topic, when each transfer that advances has last brought a piece."""
+        self._no_file_ends: set[tuple[str, Newest]] = set()
+        """The topics' deleted last events that no receipt has named, since the last search for broadcast topics."""
 
     def topics(self) -> dict[str, Broadcast]:
         """Return the broadcast topics that have an event and subscribers at this hub."""
@@ -133,6 +136,20 @@ class Coverage(Component, Collector):
         shut_down = newest({topic: one.shut_down for topic, one in topics.items()}, "shut_down")
         return list(islice(filter(None, chain(*turns)), MAX_NAMED)), [rows[0] for rows in chain(gone, shut_down)]
 
+    def failed(self) -> list[Named]:
+        """Return the missing subscribers whose download or installer has failed, newest first.
+
+        The topics take turns, so that the alert about each can name some. This list is apart from `named`, because a
+        change of step must not remove another subscriber from that one, and so restart the wait of an alert.
+        """
+
+        def newest(topic: str, broadcast: Broadcast) -> Iterator[Named]:
+            for since, one in nlargest(MAX_NAMED, ((broadcast.missing[one], one) for one in broadcast.failed)):
+                yield Named(topic, self._table.listings[one][-1].name, one, broadcast.statuses[one], since)
+
+        turns = zip_longest(*(newest(topic, one) for topic, one in self.topics().items()))
+        return list(islice(filter(None, chain.from_iterable(turns)), MAX_NAMED))
+
     def flush(self, now: float) -> float:
         return self._due
 
@@ -156,16 +173,18 @@ class Coverage(Component, Collector):
             self._searched = searched
             self._search_at = now + SEARCH_INTERVAL
             self._search()
+            self._no_file_ends.clear()
             for broadcast in table.topics.values():
                 broadcast.review_reboots()
         for topic, broadcast in table.topics.items():
             state = self._topics.by_name.get(topic)
-            if state and files.refresh(state) and ((newest := files.newest(topic)) or state.file_search.has_files):
-                broadcast.observe(
-                    newest, state.ring.next_index - 1, self._clock.time(), 0 if is_final else REPORT_GRACE
-                )
+            if state and files.refresh(state):
+                newest = files.newest(topic) or self._end_of_deleted_file(state, broadcast)
+                if newest or state.file_search.has_files:
+                    grace = 0 if is_final else REPORT_GRACE
+                    broadcast.observe(newest, state.ring.next_index - 1, self._clock.time(), grace)
             broadcast.expires = _expiry(state, broadcast)
-            if broadcast.target and broadcast.file:
+            if broadcast.target and (broadcast.has_file or broadcast.target.events.is_deleted):
                 broadcast.set_deleted(is_deleted=files.is_deleted(topic, broadcast.target.events._send))
             for node_id in table.judge(topic, partial(self._is_omitted, topic), self._clock.time()):
                 if broadcast.statuses[node_id] == "late":
@@ -180,6 +199,22 @@ class Coverage(Component, Collector):
         self._note_progress(now)
         if late:
             self._handover.on_late(late)
+
+    def _end_of_deleted_file(self, state: TopicState, broadcast: Broadcast) -> Newest | None:
+        """Return the last event of a file that was deleted before a restart, to which the receipts refer too.
+
+        Without it, the restart would end the alerts about devices that have failed to install that file.
+        """
+        if (last := state.ring.origin_before(state.ring.next_index)) is None:
+            return None
+        event = Newest(*last, last.seq, is_deleted=True)
+        if (state.topic, event) in self._no_file_ends or not self._receipts.files.is_deleted(state.topic, event._send):
+            return None
+        is_known = broadcast.target is not None and broadcast.target.events == event and broadcast.has_file
+        if is_known or self._table.is_end_of_file(state.topic, event):  # which may visit every receiver
+            return event
+        self._no_file_ends.add((state.topic, event))
+        return None
 
     def _note_progress(self, now: float) -> None:
         """Find out who is catching up. Unconfirmed events count only on a topic of files, whose receipts come last."""
@@ -234,6 +269,7 @@ class Coverage(Component, Collector):
 
     def collect(self) -> Iterator[Metric]:
         topics = self.topics()
+        files = {topic: one for topic, one in topics.items() if one.has_file}
         now = self._clock.time()
         yield GaugeTable(
             "broker_coverage_subscribers",
@@ -254,7 +290,7 @@ class Coverage(Component, Collector):
             "broker_coverage_steps",
             f"Receivers of a broadcast topic's newest file, also offline ones, by their step: {', '.join(STEPS)}.",
             ("topic", "step"),
-            [((topic, step), one.step_counts[step]) for topic, one in topics.items() if one.file for step in STEPS],
+            [((topic, step), one.step_counts[step]) for topic, one in files.items() for step in STEPS],
         )
         yield GaugeTable(
             "broker_coverage_missing_seconds",
@@ -264,9 +300,9 @@ class Coverage(Component, Collector):
         )
         yield GaugeTable(
             "broker_coverage_postponed_seconds",
-            "The longest time for which a connected receiver with the step postponed has lacked a file, or 0.",
+            "The longest time for which a connected receiver that postpones a file has lacked one, or 0.",
             ("topic",),
-            lambda: [((topic,), _longest_postponement(one, now)) for topic, one in topics.items() if one.file],
+            lambda: [((topic,), _longest_postponement(one, now)) for topic, one in files.items()],
         )
         named = cache(self.named)
 
@@ -288,6 +324,13 @@ class Coverage(Component, Collector):
             f"The time for which a subscriber has lacked an event of a broadcast topic, for up to {MAX_NAMED} of them.",
             ("topic", "spoke", "node_id", "status"),
             missing_rows,
+        )
+        yield GaugeTable(
+            "broker_coverage_failed_subscriber_seconds",
+            "The time for which a receiver with the step failed has lacked a receipt for a broadcast topic's file, for "
+            f"up to {MAX_NAMED} of them.",
+            ("topic", "spoke", "node_id"),
+            lambda: [(labels[:3], seconds) for labels, seconds in _durations(self.failed(), now)],
         )
         yield GaugeTable(
             "broker_coverage_absent_subscriber_seconds",

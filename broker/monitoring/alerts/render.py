@@ -11,7 +11,7 @@ from textwrap import indent
 from typing import Final
 
 from broker.errors import UsageError
-from broker.monitoring.alerts import faults, targets
+from broker.monitoring.alerts import failures, faults, targets
 from broker.monitoring.alerts.expression import duration
 from broker.monitoring.alerts.rule import Rule, in_words
 from broker.monitoring.alerts.table import RULES
@@ -76,13 +76,15 @@ def render_alerts(site: Site) -> str:
     entries = []
     for rule in RULES:
         link = _scalar(f"{site.runbook_url or RUNBOOK_PAGE}#{rule.name.lower()}")
+        names = failures.summary(site.selector) if rule.names_failures else ""
         lines = [
             f"- alert: {rule.name}",
             _query(rule.promql(site.selector)),
             f"  for: {duration(rule.wait)}" if rule.wait else "",
             f"  labels: {_mapping({'severity': site.severity(rule), 'product': PRODUCT})}",
             "  annotations:",
-            f"    summary: {_scalar(rule.template())}",
+            f"    summary: {_scalar(rule.template() + names)}",
+            f"    description: {_scalar(failures.description(site.selector))}" if rule.names_failures else "",
             f"    runbook: {link}",
             f"    runbook_url: {link}" if site.runbook_url else "",
         ]

@@ -428,6 +428,14 @@ _raised, _raised_lately = (
     Increase(Metric("broker_spoke_handler_errors_total"), window, from_zero=True) for window in (WINDOW, FAILURE_WINDOW)
 )
 
+_FAILED_FILE: Final = (
+    "If the summary says that a file has failed, those devices have the step `failed`: their installer or their "
+    "download has ended with an error. Read it with `broker receipts TICKET TOPIC --key DATA/admin.key`, or on the "
+    "console's Rollouts page as an administrator. Remove the cause and send the file again, or "
+    "[roll back](uses/files.md#stop-a-rollout). The Overview dashboard lists these devices, from "
+    "`broker_coverage_failed_subscriber_seconds`."
+)
+
 _TRAFFIC_RULES: Final = (
     Rule(
         name="EventsLost",
@@ -455,15 +463,18 @@ _TRAFFIC_RULES: Final = (
         severity="page",
         condition=fleet.outage,
         wait=120,
-        summary="{value:device} of job {job} are gone or lack a broadcast",
+        summary="{value:device} of job {job} are gone or have not confirmed a broadcast",
+        names_failures=True,
         runbook=f"""
             More than {fleet.MAX_FAILED_SHARE:.0%} of the [fleet](uses/alerts.md#alerts-for-a-fleet), and more than
             {fleet.MAX_FAILED} devices, have lost their connection or lack a topic's newest event. Devices that have
             shut down cleanly or are catching up do not count, nor do connected ones that have postponed a file.
 
-            The Overview dashboard and the console's Now page name the devices, newest failure first. In Prometheus,
-            query `broker_coverage_absent_subscriber_seconds` for those that are `gone`, and
+            The Overview dashboard and the console's Now page name the devices. In Prometheus, query
+            `broker_coverage_absent_subscriber_seconds` for those that are `gone`, and
             `broker_coverage_missing_subscriber_seconds` for the others.
+
+            {_FAILED_FILE}
 
             - If they are `gone` since just after a broadcast, that event may crash them. Publish the previous value.
             - If they are `gone` although connected, they keep crashing or losing their connection; see the hub's log.
@@ -471,27 +482,32 @@ _TRAFFIC_RULES: Final = (
             - If they shut down while their hub was unreachable, they count until they return.
             - For the other statuses, see BroadcastIncomplete.
 
-            No further outage pages while this alert fires, so remove retired devices with `broker forget`.
+            No further outage pages while this alert fires, so remove each retired device. Run
+            `broker forget TICKET NODE_ID --key DATA/admin.key` with the label `node_id` of those metrics.
             """,
     ),
     Rule(
         name="BroadcastIncomplete",
         condition=fleet.incomplete_broadcasts,
         wait=60,
-        summary="the newest event of topic {topic} has not reached {value:subscriber}",
+        summary="the newest event or file of topic {topic} is not confirmed by {value:subscriber}",
+        names_failures=True,
         runbook=f"""
-            A subscriber of a [broadcast topic](uses/monitoring.md#coverage-of-broadcasts) has lacked an event for more
-            than {fleet.MAX_MISSING_SECONDS} s, and is not catching up. There is one alert for each topic, however many
-            hubs and subscribers it concerns.
+            A subscriber of a [broadcast topic](uses/monitoring.md#coverage-of-broadcasts) has lacked an event or not
+            installed a file for more than {fleet.MAX_MISSING_SECONDS} s, and is not catching up. There is one alert for
+            each topic, however many hubs and subscribers it concerns.
 
-            The Overview dashboard lists the missing subscribers, from `broker_coverage_missing_subscriber_seconds`. Act
-            on their `status`:
+            {_FAILED_FILE}
+
+            The Overview dashboard lists the missing subscribers, from `broker_coverage_missing_subscriber_seconds`. For
+            those that have not failed, act on their `status`:
 
             - `offline`: the device is off or has no network. The alert resolves when it has returned and caught up. If
               it will not return, run `broker forget TICKET NODE_ID --key DATA/admin.key` with the label `node_id` of
               that metric, or ban it. A program that was stopped on purpose is listed if it did not
               [close its spoke](programs/services.md#signals-and-cancellation) on SIGTERM.
-            - `behind`: it is connected, but its program does not read, or has not installed a file.
+            - `behind`: it is connected, but its program does not read, or has not installed a file. The Rollouts
+              page has its [step](uses/files.md#follow-a-rollout). If that is `unavailable`, send a file again.
             - `missed`: it has lost the event, or reconnected without asking for it or after it had expired. Publish the
               event again, and let the program subscribe with `since="last"`.
 
@@ -511,6 +527,9 @@ _TRAFFIC_RULES: Final = (
             `broker receipts TICKET TOPIC --key DATA/admin.key` and the console's Rollouts page list these devices and
             their reasons. Check that the device is switched on during its maintenance window, and that its clock is
             right. If your windows are further apart, silence this alert for that `topic`.
+
+            If their step is `unavailable`, a purge or retention has deleted the file that they postponed. Send the
+            version that they should run.
             """,
         console=Console("Its installer keeps postponing the file. The Rollouts page has its reason.", "rollouts"),
     ),

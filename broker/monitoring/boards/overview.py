@@ -48,6 +48,10 @@ def _in_state(state: str) -> str:
     return f'sum by (topic) (broker_coverage_states{{topic=~"$topic",state="{state}"}})'
 
 
+def _at_step(step: str) -> str:
+    return f'sum by (topic) (broker_coverage_steps{{topic=~"$topic",step="{step}"}})'
+
+
 def _absent(status: str, labels: str) -> str:
     return f'max by ({labels}) (broker_coverage_absent_subscriber_seconds{{topic=~"$topic",status="{status}"}})'
 
@@ -57,7 +61,7 @@ def _of_hub(expression: str) -> str:
 
 
 MISSING: Final = _covered("behind|offline|missed")
-POSTPONED: Final = 'sum by (topic) (broker_coverage_steps{topic=~"$topic",step="postponed"})'
+FAILED: Final = f"max by (topic, spoke, node_id) (broker_coverage_failed_subscriber_seconds{TOPIC})"
 NAMED: Final = f"max by (topic, spoke, node_id, status) (broker_coverage_missing_subscriber_seconds{TOPIC})"
 GONE: Final = _absent("gone", "topic, spoke, node_id, status")
 HOLDERS_DOWN: Final = (
@@ -73,7 +77,8 @@ BROADCASTS: Final = [
         column("Missing", f"{MISSING} > 0 or ({MISSING} unless {HOLDERS_DOWN})", warn=1),
         column("For", f"max by (topic) (broker_coverage_missing_seconds{TOPIC})", "s"),
         column("Not named", f"{MISSING} - count by (topic) ({NAMED}) or {MISSING}"),
-        column("Postponed", POSTPONED),
+        column("Failed", _at_step("failed"), bad=1),
+        column("Postponed", _at_step("postponed")),
         column("Gone", _in_state("gone"), warn=1),
         column("Shut down", _in_state("shut_down")),
         column("Late or unreported", _covered("late|unreported")),
@@ -83,14 +88,27 @@ BROADCASTS: Final = [
         labels={"topic": "Topic"},
         sort_by="Missing",
         text="Missing: behind, offline or missed. Not named: missing, and left out of the list of missing subscribers."
+        " Failed: missing, because their installer or download has failed."
         " Postponed: missing, because their installer waits for a better time."
         " Gone: not missing, but lost without a clean shutdown. Hubs down: their subscribers may be left out.",
         empty=NO_BROADCAST,
     ),
     table(
+        column("For", FAILED, "s"),
+        title="Failed devices",
+        width=8,
+        labels={"topic": "Topic", "spoke": "Spoke", "node_id": "NodeId"},
+        sort_by="For",
+        ascending=True,
+        text="Devices whose installer or download has failed, and for how long they have been missing. A hub names up"
+        " to 100. For the errors, open the console's Rollouts page, or run `broker receipts TICKET TOPIC` with an"
+        " administrator's key.",
+        empty="no hub names a device that has failed",
+    ),
+    table(
         column("For", f"topk(1, {NAMED}) by (node_id) or on (node_id) {GONE}", "s"),
         title="Missing subscribers",
-        width=13,
+        width=10,
         labels={"topic": "Topic", "spoke": "Spoke", "node_id": "NodeId", "status": "Status"},
         sort_by="For",
         ascending=True,
@@ -100,7 +118,7 @@ BROADCASTS: Final = [
     table(
         column("For", _absent("shut_down", "spoke, node_id"), "s"),
         title="Shut down cleanly",
-        width=11,
+        width=6,
         labels={"spoke": "Spoke", "node_id": "NodeId"},
         sort_by="For",
         ascending=True,

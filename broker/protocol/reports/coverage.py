@@ -24,10 +24,11 @@ import math
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, NamedTuple
 
 from broker.protocol.access.policy import MAX_ADMITTED
-from broker.protocol.files import FileVersion, Newest
+from broker.protocol.files import Newest
 from broker.protocol.reports.departures import Visit
 from broker.protocol.reports.message import SequenceReport
 from broker.protocol.reports.positions import PositionTable
@@ -113,6 +114,8 @@ class Broadcast:
     steps: dict[str, str] = field(default_factory=dict)
     """How far each receiver is, if the target is a file."""
     step_counts: Counter[str] = field(default_factory=Counter)
+    _failed: set[str] = field(default_factory=set)
+    _postponed: set[str] = field(default_factory=set)
     missing: dict[str, float] = field(default_factory=dict)
     """The time since which each missing member has lacked an event."""
     gone: dict[str, float] = field(default_factory=dict)
@@ -138,24 +141,33 @@ class Broadcast:
         return {"gone": len(self.gone), "stalled": stalled, "shut_down": len(self.shut_down)}
 
     @property
-    def file(self) -> FileVersion | None:
-        """The version of the target, if that is a file."""
-        return self.target.events.version if self.target else None
+    def has_file(self) -> bool:
+        """Whether the target is a file. After a restart, only its receivers show that of a deleted one."""
+        return self.target is not None and bool(self.target.events.sha256 or self.steps)
+
+    @property
+    def failed(self) -> list[str]:
+        """The missing members whose download or installer has failed. Forgotten ones are left out immediately."""
+        return [one for one in self._failed if one in self.missing and one in self.members]
 
     @property
     def postponed(self) -> list[str]:
-        """The connected members whose installer has postponed the target."""
-        if not self.step_counts["postponed"]:
-            return []
-        return [one for one, step in self.steps.items() if step == "postponed" and self.statuses[one] == "behind"]
+        """The connected members whose installer has postponed the target, even if the hub has deleted that since."""
+        return [one for one in self._postponed if self.statuses[one] == "behind"]
 
-    def set_step(self, node_id: str, step: str | None) -> None:
+    def set_step(self, node_id: str, step: str | None, *, has_postponed: bool = False) -> None:
         """Count a receiver by its step or, with None, stop counting it."""
         if before := self.steps.pop(node_id, None):
             self.step_counts[before] -= 1
+        self._failed.discard(node_id)
+        self._postponed.discard(node_id)
         if step:
             self.steps[node_id] = step
             self.step_counts[step] += 1
+        if step == "failed":
+            self._failed.add(node_id)
+        if has_postponed:
+            self._postponed.add(node_id)
 
     def set_deleted(self, *, is_deleted: bool) -> None:
         if is_deleted != self.is_deleted:
@@ -373,12 +385,22 @@ class CoverageTable:
         standing = self.standings.get(node_id, {}).get(topic)
         return standing is not None and standing.status == "received" and standing == _received(events)
 
-    def _step(self, node_id: str, topic: str, events: Newest, status: str, now: float) -> str | None:
-        """Return a subscriber's step, if it receives files and the events are one."""
-        if events.sha256 and (state := self._positions.file_state(node_id, topic)):
-            is_deleted = self.topics[topic].is_deleted
-            return state.describe(events._send, None, now, is_received=status == "received", is_deleted=is_deleted).step
-        return None
+    def is_end_of_file(self, topic: str, event: Newest) -> bool:
+        """Return whether some receiver's receipt names an event as the last one of a file."""
+        return self._positions.is_end_of_file((topic, event.author, event.epoch), event.last)
+
+    def _judge_step(self, node_id: str, topic: str, events: Newest, status: str, now: float) -> None:
+        """Bring a subscriber's step up to date. It has one if it receives files and the events may be one."""
+        broadcast = self.topics[topic]
+        state = self._positions.file_state(node_id, topic)
+        if state is None or not _may_be_file(events):
+            broadcast.set_step(node_id, None)
+            return
+        describe = partial(state.describe, events._send, None, now, is_received=status == "received")
+        own_step = describe(is_deleted=False).step
+        step = describe(is_deleted=True).step if broadcast.is_deleted else own_step
+        # A purge is how an operator withdraws a file before the devices' window. That is no outage of the fleet.
+        broadcast.set_step(node_id, step, has_postponed=own_step == "postponed")
 
     def release(self, node_id: str) -> dict[str, Standing]:
         """Stop counting a subscriber, and return its standings."""
@@ -411,7 +433,7 @@ class CoverageTable:
             return []
         changed = []
         key = topic, target.events.author, target.events.epoch
-        has_steps = bool(target.events.sha256 or broadcast.steps)
+        has_steps = _may_be_file(target.events) or bool(broadcast.steps)
         for node_id in stale:
             listing = broadcast.members.get(node_id)
             if listing is None:
@@ -436,7 +458,7 @@ class CoverageTable:
             flapped_at = self._losses[node_id][-1] if node_id in self._flapping else None
             broadcast.set_standing(node_id, standing, flapped_at)
             if has_steps:
-                broadcast.set_step(node_id, self._step(node_id, topic, target.events, standing.status, now))
+                self._judge_step(node_id, topic, target.events, standing.status, now)
             if standing is not before:
                 standings[topic] = standing
                 changed.append(node_id)
@@ -452,6 +474,11 @@ def _is_flapping(losses: Sequence[float], now: float) -> bool:
     duration = losses[-1] - losses[0]
     since_last = now - losses[-1]
     return duration <= FLAP_SECONDS and 0 <= since_last < duration
+
+
+def _may_be_file(events: Newest) -> bool:
+    """Return whether events have a file's hash, or are deleted, so that a restarted hub cannot know it."""
+    return bool(events.sha256) or events.is_deleted
 
 
 def _received(events: Newest) -> Standing:

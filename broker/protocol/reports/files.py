@@ -126,6 +126,8 @@ class FileReceipt(_Statement):
     is_installed: bool = False
     at: float = 0.0
     """The Unix time of its arrival, which the hub sets."""
+    since: Annotated[float | None, LENIENT] = None
+    """If it repeats the step of earlier receipts, as after a reconnect, the first one's `at`. The hub sets it too."""
     is_installing: bool = False
     step: Annotated[Step | None, LENIENT] = None
     """None from a receiver of 0.5.0, and for a step that this release does not know."""
@@ -140,6 +142,14 @@ class FileReceipt(_Statement):
         if is_guessed_reboot and now - self.at >= REBOOT_SECONDS:
             return "failed"
         return self.step
+
+    def after(self, earlier: FileReceipt) -> FileReceipt:
+        """Return this receipt with what still holds of the one that it replaces."""
+        receipt = self.inherit(earlier.installed)
+        is_repeat = (self.send, self.step) == (earlier.send, earlier.step)
+        if is_repeat:
+            return replace(receipt, since=min(earlier.since or earlier.at, self.since or self.at))
+        return receipt
 
     def inherit(self, known: Installed | None) -> FileReceipt:
         """Return this receipt with another record of the installed version, unless its own is later."""

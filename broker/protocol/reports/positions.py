@@ -151,7 +151,7 @@ class PositionTable:
             evicted += self._set(node_id, known.key, position, now)  # for the receipts of earlier files
         files = self._files[node_id] = self._files.pop(node_id, {})
         files.pop(receipt.topic, None)
-        files[receipt.topic] = FileState(receipt.inherit(known.installed) if known else receipt)
+        files[receipt.topic] = FileState(receipt.after(known) if known else receipt)
         for table, limit in (files, MAX_FILE_TOPICS), (self._files, MAX_FILE_RECEIVERS):
             if len(table) > limit:
                 del table[next(iter(table))]

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
 from broker.protocol.reports.departures import FORGOTTEN, is_unnamed
-from broker.protocol.reports.steps import FileDetails, merge_details
+from broker.protocol.reports.steps import FileDetails, merge_details, merge_step_since
 
 __all__ = ["merge_receipts", "select_receipts"]
 
@@ -38,6 +38,7 @@ def merge_receipts(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     # If the latest hub is too old to give details, those of the others may be out of date.
     if "file" in latest and len(rows) > 1:
         merged["file"] = merge_details(rows, status)
+        merged["step_since"] = merge_step_since(rows, merged["file"].step)
     return merged
 
 

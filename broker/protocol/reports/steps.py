@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from broker.protocol.files import FileVersion, Send
-from broker.protocol.reports.files import FileProgress, FileReceipt, Installed, Step
+from broker.protocol.reports.files import REBOOT_SECONDS, FileProgress, FileReceipt, Installed, Step
 
-__all__ = ["ADVICE", "FileDetails", "FileState", "merge_details"]
+__all__ = ["ADVICE", "FileDetails", "FileState", "merge_details", "merge_step_since"]
 
 ADVICE: Final[Mapping[Step | None, str]] = {
     "copied": (
@@ -95,6 +95,17 @@ class FileState:
         error = work.error if with_errors else None
         return FileDetails(work.step, work.downloaded, error, installed.version, installed.at)
 
+    def step_since(self, send: Send, step: Step | None) -> float | None:
+        """Return the Unix time at which a step of a send began, if the receipt tells."""
+        receipt = self.receipt
+        if step in (None, "waiting") or not receipt.is_about(send):
+            return None
+        if step == receipt.step:
+            return receipt.since or receipt.at
+        if (receipt.step, step) == ("rebooting", "failed"):  # it has not returned from a guessed reboot
+            return receipt.at + REBOOT_SECONDS
+        return None
+
     def _work(self, send: Send, now: float) -> FileDetails:
         progress = self.progress
         if progress is not None and progress.is_about(send):
@@ -125,6 +136,12 @@ def merge_details(rows: Sequence[Mapping[str, Any]], status: str) -> FileDetails
     # The status is not "received", so a later receipt has undone this install, as after a fallback to old firmware.
     is_withdrawn = last_install.step == "installed"
     return work._replace(installed=None if is_withdrawn else last_install.installed)
+
+
+def merge_step_since(rows: Sequence[Mapping[str, Any]], step: Step | None) -> float | None:
+    """Return when a device first reported its merged step, which it repeats to each hub that it moves to."""
+    at_step = (row for row in rows if "file" in row and FileDetails(*row["file"]).step == step)
+    return min(filter(None, (row.get("step_since") for row in at_step)), default=None)
 
 
 def _recency(row: Mapping[str, Any]) -> tuple[bool, float, float]:

@@ -14,10 +14,12 @@ from broker import _gossip_ext as ext
 from broker.hub.reports import coverage, handover
 from broker.hub.reports.roster import RosterFile
 from broker.protocol.codec import encode
+from broker.protocol.reports.files import FileReceipt
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.ticket import Ticket
 from tests.hub.stepped import event
 from tests.rig import TIMEOUT, cut, until
+from tests.spoke.files_rig import pieces
 
 TOPIC = "fleet.config"
 
@@ -145,6 +147,17 @@ class Fleet:
         row = [topic, f"{self._publisher:064x}", "0" * 16, first, self.newest[topic], [], [0] * 7, []]
         for conn in conns:
             self.hub.send(conn, encode("topic.report", {"clock": 0, "sequences": [row]}))
+
+    def send_file(self, topic):
+        """Publish a file of one piece."""
+        self.publish(topic, detail=pieces(b"1")[0])
+
+    def report_step(self, topic, step, *conns):
+        """Give each receiver's receipt for the file that was sent last."""
+        send = f"{self._publisher:064x}", "0" * 16, self.newest[topic], self.newest[topic]
+        receipt = FileReceipt(topic, "path", True, *send, step == "installed", step=step)
+        for conn in conns:
+            self.hub.send(conn, receipt.frame())
 
     def end(self, *conns, code=None, reason="timed out"):
         for conn in conns:

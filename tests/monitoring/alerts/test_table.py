@@ -40,7 +40,7 @@ def test_released_names_and_severities_stay():
 def test_rules_read_only_metrics_that_exist_and_filter_each(label_names):
     site = Site(selector='team="a"')
     queries = "".join(
-        re.findall(r"^ {10}(?!summary|runbook).*", render_rules(site) + render_alerts(site), re.MULTILINE)
+        re.findall(r"^ {10}(?!summary|description|runbook).*", render_rules(site) + render_alerts(site), re.MULTILINE)
     )
     series = re.findall(r"(?<![\w:])((?:broker|process)_(?!role|selector|scrape\b)\w+|up)\b(\{.*?\})?", queries)
     assert {name for name, _ in series} - label_names.keys() == {"up"}

@@ -4,6 +4,7 @@ import { bytes, count, duration, prepareCanvas, explain, h, heading, link, momen
 import { steps } from "./event.js";
 import { departures } from "./spokes.js";
 
+const FAILED_RANK = 1e10; // later than any Unix time
 const MAX_TOPICS = 3; // one dead device can lack every broadcast
 const FIGURES = [
   ["spokes", "Spokes", count], ["published", "Events in /s", count], ["delivered", "Events out /s", count],
@@ -11,6 +12,7 @@ const FIGURES = [
 ];
 
 const unreached = ({ counts: { offline = 0, missed = 0 }, states: { gone = 0, stalled = 0 } }) => offline + missed + gone + stalled;
+const hasFailed = row => Number(row.step === "failed");
 const failed = row => Math.max(unreached(row), row.steps?.failed ?? 0);
 
 export function now({ watch }) {
@@ -55,19 +57,19 @@ function coverage() {
   return { element, fill };
 }
 
-/** Build a table that names each device once, newest first, with the topic that it has lacked longest. */
+/** Build a table that names each device once, with a topic that has failed or else the one that it has lacked longest. Failed devices come first, and then the newest. */
 function devices(title, belongs, ...more) {
   const all = table(title, [
-    { title: "Device", value: row => row.name, href: row => link("spokes", row.name), width: 2 },
+    { title: "Device", value: row => row.name, href: row => link("spokes", row.name), kind: "wrapped", width: 2 },
     nodeIds,
     { title: "Status", value: row => row.status.replace("_", " ") },
     ...more,
     { title: "Topic", value: row => row.topic, width: 2 },
     { title: "Since", value: row => row.since, text: moment },
-  ], { rank: row => row.since });
+  ], { rank: row => hasFailed(row) * FAILED_RANK + row.since });
   const element = h(".stack", { hidden: true }, h("h2", title), all);
   function show(named) {
-    const chosen = [...named.values()].filter(belongs).sort((a, b) => b.since - a.since);
+    const chosen = [...named.values()].filter(belongs).sort((a, b) => hasFailed(a) - hasFailed(b) || b.since - a.since); // the last row of a device stays
     all.show(Object.assign(new Map(chosen.map(row => [row.node_id, row])), { unanswered: named.unanswered }));
     element.hidden = !chosen.length;
   }

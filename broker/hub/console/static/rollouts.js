@@ -1,4 +1,4 @@
-// The Rollouts page: a topic's newest file, and each device's step, installed version and error.
+// The Rollouts page: a topic's newest file, and each device's step and its start, installed version and error.
 import { count, explain, h, heading, link, moment, nodeIds, numbers, rows, searchField, set, short, table } from "./dom.js";
 import { PARTIAL, STATUSES, STEPS, steps } from "./event.js";
 
@@ -14,7 +14,7 @@ const DELETED = "The hub no longer has this file, because of a purge or retentio
 const versionName = ({ label, sha256 }) => (label ? `${label} (${short(sha256)})` : short(sha256));
 const versionColumns = [
   { title: "Installed version", value: row => (row.installed ? versionName(row.installed) : "unknown"), tone: row => (row.installed ? "" : "dim"), kind: "wrapped", width: 2 },
-  { title: "Sent", value: row => row.installed?.sent_at, text: moment, kind: "wrapped", width: 1.3 },
+  { title: "Version sent", value: row => row.installed?.sent_at, text: moment, kind: "wrapped", width: 1.3 },
 ];
 
 export function rollouts(page) {
@@ -53,13 +53,14 @@ function rollout({ hub, signal, listing }, topic, search) {
   const refresh = h("button", "Refresh");
   const versions = table("Versions", [...versionColumns, numbers("Devices", "devices")], { empty: "", rank: row => row.installed?.sent_at ?? 0 });
   const devices = table("Devices", [
-    { title: "Device", value: row => row.name, width: 1.5 },
-    { ...nodeIds, width: 1 },
+    { title: "Device", value: row => row.name, kind: "wrapped", width: 2 },
+    { ...nodeIds, width: 1.1 },
     { title: "Status", value: row => row.status, tone: row => STATUSES[row.status]?.[0] },
     steps,
-    { title: "Downloaded", value: row => row.downloaded, text: percent, kind: "number", width: 1.1 },
+    { title: "Step since", value: row => row.step_since, text: moment, kind: "wrapped", width: 1.1 },
+    { title: "Downloaded", value: row => row.downloaded, text: percent, kind: "number", width: 1.25 },
     ...versionColumns,
-    { title: "Error or reason", value: errorOf, tone: row => (row.error ? "" : "dim"), kind: "wrapped", width: 3.4 },
+    { title: "Error or reason", value: errorOf, tone: row => (row.error ? "" : "dim"), kind: "wrapped", width: 3.2 },
   ], { search, empty: "No device receives this topic.", rank: row => -STEP_ORDER.indexOf(stepOf(row)) });
   const details = h(".stack", { hidden: true }, versions, devices);
 

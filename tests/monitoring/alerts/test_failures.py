@@ -1,0 +1,122 @@
+"""The annotations that name the devices on which a file has failed, in promtool."""
+
+import json
+import subprocess
+
+import pytest
+
+from broker.monitoring.alerts.render import Site, render_alerts, render_rules
+
+pytestmark = pytest.mark.system
+
+ERRORS = (
+    "For each device's error, run `broker receipts TICKET {} --key DATA/admin.key`, or open the console's Rollouts "
+    "page as an administrator."
+)
+
+
+def hub(labels, topic, failed, *, stalled=None, names=None):
+    """Return the series of a hub at which ``failed`` of 20 devices have failed. ``names`` has them by number."""
+    stalled = failed if stalled is None else stalled
+    series = [
+        ("broker_connects_total", {}, 0),
+        ("process_start_time_seconds", {}, 0),
+        ("broker_coverage_missing_seconds", {"topic": topic}, 90),
+        ("broker_coverage_subscribers", {"topic": topic, "status": "received"}, 20 - stalled),
+        ("broker_coverage_subscribers", {"topic": topic, "status": "behind"}, stalled),
+        ("broker_coverage_states", {"topic": topic, "state": "stalled"}, stalled),
+        ("broker_coverage_steps", {"topic": topic, "step": "failed"}, failed),
+    ]
+    for number, name in (names or {}).items():
+        device = {"topic": topic, "spoke": name, "node_id": str(number) * 64}
+        series.append(("broker_coverage_failed_subscriber_seconds", device, 90 + number))
+    return {
+        name + "{" + ",".join(f"{key}={json.dumps(one)}" for key, one in (labels | own).items()) + "}": value
+        for name, own, value in series
+    }
+
+
+def incomplete(labels, topic, subscribers, failure=""):
+    summary = f"the newest event or file of topic {topic} is not confirmed by {subscribers}"
+    return (
+        "BroadcastIncomplete",
+        labels | {"topic": topic, "severity": "warn"},
+        summary + (failure and f"; the file has failed on {failure}"),
+        failure and ERRORS.format(topic),
+    )
+
+
+def outage(labels, devices, topic, failure):
+    summary = f"{devices} of job {labels['job']} are gone or have not confirmed a broadcast"
+    summary += f"; the file of topic {topic} has failed on {failure}"
+    return "FleetOutage", labels | {"severity": "page"}, summary, ERRORS.format(topic)
+
+
+def assert_alerts(folder, series, *alerts, selector=""):
+    """Assert that these are all the alerts for a fleet, after five minutes of the same values."""
+    expected = {"BroadcastIncomplete": [], "FleetOutage": []}
+    for name, labels, summary, description in alerts:
+        annotations = {"summary": summary, "description": description, "runbook": f"docs/runbook.md#{name.lower()}"}
+        expected[name].append({"exp_labels": labels | {"product": "broker"}, "exp_annotations": annotations})
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": f"{value}+0x5"} for name, value in series.items()],
+        "alert_rule_test": [
+            {"eval_time": "5m", "alertname": name, "exp_alerts": one} for name, one in expected.items()
+        ],
+    }
+    suite = {"rule_files": ["rules.yml", "alerts.yml"], "group_eval_order": ["broker-records", "broker"]}
+    (folder / "rules.yml").write_text(render_rules(Site(selector=selector)))
+    (folder / "alerts.yml").write_text(render_alerts(Site(selector=selector)))
+    (folder / "test.json").write_text(json.dumps(suite | {"tests": [test]}))
+    command = ["promtool", "test", "rules", "test.json"]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=50, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_an_alert_names_the_failed_devices_of_its_own_group_and_topic(tmp_path):
+    prod, test = ({"job": "hubs", "env": env} for env in ("prod", "test"))
+    bare = {"job": "hubs"}
+    a, b = {"instance": "a"}, {"instance": "b"}
+    series = hub(prod | a, "fw.1", 3, names={1: "oslo", 5: "old", 3: "lima"})
+    series |= hub(prod | b, "fw.1", 4, names={2: "baku", 3: "lima", 6: "older", 7: "oldest"})
+    series |= hub(prod | a, "fw-1", 1, names={4: "pune"})
+    series |= hub(prod | a, "config", 0, stalled=2)
+    series |= hub(test | {"instance": "c"}, "fw.1", 1, names={8: "rome"})
+    series |= hub(bare | {"instance": "d"}, "fw.1", 2, names={9: "bern", 0: "riga"})
+    series |= hub(bare | {"instance": "impostor", "broker_scrape": "spoke"}, "fw.1", 9, names={1: "fake"})
+    newest = '"baku" (2222222222), "lima" (3333333333), "oslo" (1111111111) and 4 more'
+    assert_alerts(
+        tmp_path,
+        series,
+        incomplete(prod, "fw.1", "7 subscribers", newest),
+        incomplete(prod, "fw-1", "1 subscriber", '"pune" (4444444444)'),
+        incomplete(prod, "config", "2 subscribers"),
+        incomplete(test, "fw.1", "1 subscriber", '"rome" (8888888888)'),
+        incomplete(bare, "fw.1", "2 subscribers", '"bern" (9999999999), "riga" (0000000000)'),
+        outage(prod, "7 devices", "fw.1", newest),
+    )
+
+
+def test_the_failed_devices_of_a_hub_that_names_none_are_counted(tmp_path):
+    old, mixed = {"job": "old"}, {"job": "mixed"}
+    series = hub(old | {"instance": "a"}, "fw", 5) | hub(old | {"instance": "a"}, "maps", 1)
+    series |= hub(mixed | {"instance": "b"}, "fw", 1) | hub(mixed | {"instance": "c"}, "fw", 1, names={1: "oslo"})
+    assert_alerts(
+        tmp_path,
+        series,
+        incomplete(old, "fw", "5 subscribers", "5 devices"),
+        incomplete(old, "maps", "1 subscriber", "1 device"),
+        incomplete(mixed, "fw", "2 subscribers", '"oslo" (1111111111) and 1 more'),
+        outage(old, "5 devices", "fw", "5 devices"),
+    )
+
+
+def test_names_labels_and_the_selector_stay_text(tmp_path):
+    odd = 'a"} %d {{ `ü` }} \\'
+    ours = {"job": odd, "team": odd}
+    series = hub(ours | {"instance": "a"}, "fw", 2, names={1: '<!here> {{ $x }} "a://b"', 2: "Zürich " + "x" * 100})
+    series |= hub({"job": odd, "team": "other", "instance": "b"}, "fw", 1, names={3: "theirs"})
+    names = f'"??here? ?? ?x ?? ?a???b?" (1111111111), "Zürich {"x" * 57}" (2222222222)'
+    selector = f"team={json.dumps(odd, ensure_ascii=False)}"
+    assert_alerts(tmp_path, series, incomplete(ours, "fw", "2 subscribers", names), selector=selector)
