@@ -567,8 +567,9 @@ class Hub:
             await asyncio.sleep(REFUSAL_POLL_INTERVAL)
             for node_id, code in (*self.router.endpoint.take_refused(), *self.web.transport.take_refused()):
                 self.router.gate.refusals.add(node_id, code)
-            for node_id, answer in voucher.take_refused() if voucher is not None else ():
-                self.router.gate.refusals.add_at_relay(node_id, answer)
+            if voucher is not None:
+                for node_id, answer in voucher.take_refused():
+                    self.router.gate.refusals.add_at_relay(node_id, answer)
 
     def _load_identity(self) -> bytes:
         """Return the hub's secret key. With a data directory, also claim that and read the previous run's state."""

@@ -52,6 +52,8 @@ RAMP_BYTES: Final = 1024 * 1024
 """The most bytes of a burst that measure the uplink, which is also the largest event that does."""
 MIN_RING: Final = (16_384, 8 * RAMP_BYTES)
 """The events and the bytes that the rings must have room for, so that subscribers can wait for a measurement."""
+MAX_UNCACHED_PARTS: Final = 8
+"""The most parts of a burst that are visited for each estimate. With more, an estimate holds for `POLL_INTERVAL`."""
 
 _Choice = Literal["stream", "wait", "measure", "gossip"]
 
@@ -63,8 +65,9 @@ class _Part:
     state: TopicState
     sample: Sample
     subscribers: int
-    compressing: tuple[bool, float]
-    """Whether a swarm would compress, and the share of the streams that do."""
+    swarm_compresses: bool
+    compressed_streams: float
+    """The share of the streams that are compressed."""
     used_at: float
     choice: _Choice = "stream"
     size: int = 0
@@ -82,7 +85,11 @@ class _Part:
 
     @property
     def stream_ratio(self) -> float:
-        return 1 - self.compressing[1] * (1 - self.ratio)
+        return 1 - self.compressed_streams * (1 - self.ratio)
+
+    @property
+    def swarm_ratio(self) -> float:
+        return self.ratio if self.swarm_compresses else 1
 
     def add(self, frame: bytes) -> None:
         self.size += len(frame)
@@ -237,13 +244,21 @@ class BurstChooser(Component, TopicListener):
             return HEADROOM_BYTES
         if not (sample := self._uplink.sample(state)).peers:
             return UNTHROTTLED_BYTES
-        capabilities = [self._peers.sessions[peer].registration.capabilities for peer in sample.peers]
-        streams = sum(COMPRESSED_STREAMS in one for one in capabilities) / len(capabilities) * sample.is_distant
-        compressing = all(COMPRESSED_GOSSIP in one for one in capabilities), streams
-        subscribers = len(swarms.context.subscriptions.match(state.topic)) or 1
-        part = self._parts[state] = _Part(state, sample, subscribers, compressing, self._clock.monotonic())
+        part = self._parts[state] = self._new_part(state, sample)
         self._scheduler.schedule_flush(self)
         return part
+
+    def _new_part(self, state: TopicState, sample: Sample) -> _Part:
+        capabilities = [self._peers.sessions[peer].registration.capabilities for peer in sample.peers]
+        decompressing = sum(COMPRESSED_STREAMS in one for one in capabilities) / len(capabilities)
+        return _Part(
+            state,
+            sample,
+            subscribers=len(self._swarms.context.subscriptions.match(state.topic)) or 1,
+            swarm_compresses=all(COMPRESSED_GOSSIP in one for one in capabilities),
+            compressed_streams=decompressing if sample.is_distant else 0.0,
+            used_at=self._clock.monotonic(),
+        )
 
     def _add(self, part: _Part, source: int | None, frame: bytes, now: float) -> None:
         if not part.text and now > self._began + policy.GATHERING_TIME:  # a part ends after `IDLE_TIME`
@@ -267,22 +282,22 @@ class BurstChooser(Component, TopicListener):
 
     def _estimate(self, now: float) -> Burst:
         """Return the burst as far as it has arrived. The estimate is renewed at intervals, as it visits every part."""
-        parts = [] if now < self._burst_at + POLL_INTERVAL and len(self._parts) > 8 else list(self._parts.values())
-        if parts:
-            largest = max(parts, key=lambda part: part.size * part.subscribers)
-            sample = largest.sample
-            unformed = (part for part in parts if part.size > policy.SMALL_BYTES and not self._is_formed(part, now))
-            self._burst_at, self._burst = (
-                now,
-                Burst(
-                    size=sum(part.size * (part.ratio if part.compressing[0] else 1) for part in parts),
-                    stream_size=sum(part.size * part.stream_ratio * part.subscribers for part in parts),
-                    subscribers=largest.subscribers,
-                    sharing=self._peers.sites.typical_sharing(sample.sites) if sample.site_size > 1 else 1,
-                    joins=sum(part.subscribers for part in unformed),
-                    slowest_share=self._peers.sites.slowest_share(sample.slow_sites, is_proven=True),
-                ),
-            )
+        parts = self._parts.values()
+        is_recent = now < self._burst_at + POLL_INTERVAL
+        if not parts or (is_recent and len(parts) > MAX_UNCACHED_PARTS):
+            return self._burst
+        largest = max(parts, key=lambda part: part.size * part.subscribers)
+        sample = largest.sample
+        unformed = (part for part in parts if part.size > policy.SMALL_BYTES and not self._is_formed(part, now))
+        self._burst_at = now
+        self._burst = Burst(
+            size=sum(part.size * part.swarm_ratio for part in parts),
+            stream_size=sum(part.size * part.stream_ratio * part.subscribers for part in parts),
+            subscribers=largest.subscribers,
+            sharing=self._peers.sites.typical_sharing(sample.sites) if sample.site_size > 1 else 1,
+            joins=sum(part.subscribers for part in unformed),
+            slowest_share=self._peers.sites.slowest_share(sample.slow_sites, is_proven=True),
+        )
         return self._burst
 
     def _is_formed(self, part: _Part, now: float) -> bool:
@@ -304,19 +319,28 @@ class BurstChooser(Component, TopicListener):
         if part.size <= policy.SMALL_BYTES or is_cheap:
             return "stream"
         if burst.is_faster_by_gossip(bandwidth):
-            # Shared lines call for gossip with any uplink, but the uplink decides how many of them the hub feeds.
-            is_for_shared_lines = burst.is_faster_by_gossip(math.inf)
-            if uplink.is_known(now) or (is_for_shared_lines and policy.feeds_all_sites(bandwidth, burst.subscribers)):
-                return "gossip"
-            if self._measured is None:
-                return "measure" if self._may_measure(part, now) else "gossip"
-            if is_for_shared_lines or self._measured == "unknown":  # "unknown": short of bandwidth or processor time
-                return "gossip"
+            if (choice := self._confirm_gossip(part, burst, bandwidth, now)) is not None:
+                return choice
         elif if_sites_share.may_gain_by_gossip(policy.MARGIN * bandwidth) and self._is_arriving(burst, now):
             return "measure" if part.choice == "measure" else "wait"
         if if_sites_share.is_faster_by_gossip(math.inf) and self._await_local_links(part, now):
             return "wait"
         return "stream"
+
+    def _confirm_gossip(self, part: _Part, burst: Burst, bandwidth: float, now: float) -> _Choice | None:
+        """Choose for a burst that gossip would deliver sooner at a ``bandwidth`` that may be only a lower bound.
+
+        Return None if a measurement has found that the uplink is not the limit.
+        """
+        # Shared lines call for gossip with any uplink, but the uplink decides how many of them the hub feeds.
+        is_for_shared_lines = burst.is_faster_by_gossip(math.inf)
+        if self._uplink.is_known(now) or (is_for_shared_lines and policy.feeds_all_sites(bandwidth, burst.subscribers)):
+            return "gossip"
+        if self._measured is None:
+            return "measure" if self._may_measure(part, now) else "gossip"
+        if is_for_shared_lines or self._measured == "unknown":  # "unknown": short of bandwidth or processor time
+            return "gossip"
+        return None
 
     def _await_local_links(self, part: _Part, now: float) -> bool:
         """Let a topic's swarm form, and return whether its links may yet show that subscribers share their lines."""
@@ -377,7 +401,8 @@ class BurstChooser(Component, TopicListener):
             capacity += AMPLE_INTERVAL * uplink / part.subscribers
         elif part.sample.is_distant:
             capacity = min(capacity, self._tokens / part.subscribers)
-        capacity = max(capacity / part.stream_ratio, part.size <= policy.SMALL_BYTES)
+        least = 1 if part.size <= policy.SMALL_BYTES else 0  # a topic's first bytes never wait
+        capacity = max(capacity / part.stream_ratio, least)
         if not part.state.throttled or part.waits_since is None:
             part.waits_since = now
         is_overdue = now > part.waits_since + policy.MAX_STREAM_WAIT  # busy subscribers must not delay the others
@@ -463,16 +488,14 @@ class BurstChooser(Component, TopicListener):
         queued = sorted((reading.unacknowledged, peer) for peer, reading in readings.items())
         window = ramp.window(now)
         used = float(sum(size for size, _ in queued))
-        step = HEADROOM_BYTES << max(int(window / (4 * HEADROOM_BYTES * ramp.members)).bit_length() - 1, 0)
+        step = _ramp_step(window, ramp.members)
         largest = max(part.largest * part.stream_ratio for part in parts)
         sites = self._peers.sites
-        by_site: dict[str, dict[int, ConnectionReading]] = {}
-        for peer in filter(sites.is_shared, readings):
-            by_site.setdefault(sites.of(peer), {})[peer] = readings[peer]
-        headrooms: dict[str, float] = {site: ramp.headroom(members) for site, members in by_site.items()}
+        headrooms = self._site_headrooms(ramp, readings)
         is_starved = True
         for unacknowledged, peer in queued:
-            headroom = headrooms.get(site := sites.of(peer), math.inf)
+            site = sites.of(peer)
+            headroom = headrooms.get(site, math.inf)
             if headroom < HEADROOM_BYTES / 2:
                 is_starved = False
                 continue
@@ -487,6 +510,14 @@ class BurstChooser(Component, TopicListener):
                     break
         if is_starved and used < window / 2:
             ramp.on_starved()
+
+    def _site_headrooms(self, ramp: Ramp, readings: dict[int, ConnectionReading]) -> dict[str, float]:
+        """Return the bytes that a measurement may add to each line that several subscribers share."""
+        sites = self._peers.sites
+        by_site: dict[str, dict[int, ConnectionReading]] = {}
+        for peer in filter(sites.is_shared, readings):
+            by_site.setdefault(sites.of(peer), {})[peer] = readings[peer]
+        return {site: ramp.headroom(members) for site, members in by_site.items()}
 
     # -- gossip
 
@@ -519,3 +550,10 @@ class BurstChooser(Component, TopicListener):
         part.choice = "stream"
         part.streams_until = now + RETRY_INTERVAL
         return None
+
+
+def _ramp_step(window: float, members: int) -> int:
+    """Return the bytes that a member gets at once: `HEADROOM_BYTES`, doubled while that fits a quarter of its share."""
+    fitting = int(window / (4 * HEADROOM_BYTES * members))
+    doublings = max(fitting.bit_length() - 1, 0)
+    return HEADROOM_BYTES << doublings

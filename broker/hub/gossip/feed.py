@@ -223,8 +223,7 @@ class SwarmFeed:
         share = uplink.share(self._state.topic, self.queue.size + WINDOW_BYTES - progress.capacity)
         if progress.idle and self._swarm_first_until is None:
             return
-        counters = membership.handle.counters() if membership.handle is not None else {}
-        gain = 1 + counters.get("compression_saved_bytes_out", 0) / (counters.get("bytes_out") or 1)
+        gain = self._compression_gain()
         progress.uplink = gain * share * uplink.bandwidth(now)
         is_due = now >= (progress.next_due() or math.inf)
         lagging = progress.check(now, not uplink.is_busy(now), self.queue.size, membership.overlay.may_trail)
@@ -240,14 +239,27 @@ class SwarmFeed:
             self._limit_slow_parents(gain, now)
             self._use_idle_uplink(now)
         membership.apply(now)
-        if self._swarm_first_until is not None:
-            has_formed = now >= membership.overlay.streams_wait_until
-            sent = has_formed and not self.queue and membership.progress.unsent <= BURST_BYTES // 2
-            if sent or now >= self._swarm_first_until:
-                context.lagging.skip_gossiped(self._state, self._held_back_from)  # members that have joined since
-                self._serve_streams()
-            if sent:
-                self._swarm_first_until = None
+        self._end_swarm_first(now)
+
+    def _end_swarm_first(self, now: float) -> None:
+        """Serve the streams again once a burst has entered the swarm, or they have waited for long enough."""
+        if self._swarm_first_until is None:
+            return
+        membership = self._membership
+        has_formed = now >= membership.overlay.streams_wait_until
+        has_entered = has_formed and not self.queue and membership.progress.unsent <= BURST_BYTES // 2
+        if has_entered or now >= self._swarm_first_until:
+            self._context.lagging.skip_gossiped(self._state, self._held_back_from)  # members that have joined since
+            self._serve_streams()
+        if has_entered:  # until then the deadline stays, so that the same burst does not hold the streams back again
+            self._swarm_first_until = None
+
+    def _compression_gain(self) -> float:
+        """Return the bytes of events that each byte sent into the swarm has carried."""
+        if (handle := self._membership.handle) is None:
+            return 1.0
+        counters = handle.counters()
+        return 1 + counters.get("compression_saved_bytes_out", 0) / (counters.get("bytes_out") or 1)
 
     def _limit_slow_parents(self, gain: float, now: float) -> None:
         """Correct the figures of the parents that pass on far less than expected. ``gain`` is that of compression."""

@@ -156,24 +156,18 @@ class SwarmMembers(Component):
         they know the current one."""
         now = self._clock.monotonic()
         admission = self._admission
-        policy = admission.policy
-        # Only a change of the rules takes admission away without a ban.
-        doubtful = self.peers.node_ids() if change.affected is None else ()
         peers = [session.peer for session in self._sessions.of_nodes(change.affected)]
-        banned = {node_id for node_id in doubtful if not admission.admits(node_id)}
-        banned.discard(self._cluster.hub)  # the other hubs list it as their peer, and it is not on its own allow list
-        if policy.deny is not self._denied:
-            banned |= policy.deny - self._denied  # a former peer may know a swarm's id too
+        banned = self._no_longer_admitted(change)
         is_reload = admission.rules is not self._rules
-        self._denied = policy.deny
+        self._denied = admission.policy.deny
         self._rules = admission.rules
         self.peers.remove(banned)
         affected: list[tuple[TopicSwarm, frozenset[str]]] = []
         for swarm in self._swarms.values():
             denied = [one for one in peers if one in swarm.overlay and not self._directory.may_join(one, swarm.topic)]
-            # New rules can also take the topic from a NodeId that is not connected now.
-            former = [one for one in swarm.overlay.informed() if not self._may_read(one, swarm)] if is_reload else []
-            leaving = frozenset(banned.union(self._directory.node_ids(denied), former))
+            leaving = frozenset(banned.union(self._directory.node_ids(denied)))
+            if is_reload:  # new rules can also take the topic from a NodeId that is not connected now
+                leaving |= {one for one in swarm.overlay.informed() if not self._may_read(one, swarm)}
             if any(map(swarm.overlay.may_know_id, leaving)):
                 affected.append((swarm, leaving))
         if self._cluster.adopting:
@@ -184,6 +178,16 @@ class SwarmMembers(Component):
             swarm.membership.refresh_publishers(now)
         self.peers.flush(now)
         self._wake_at(now)
+
+    def _no_longer_admitted(self, change: AccessChange) -> set[str]:
+        admission = self._admission
+        node_ids = set[str]()
+        if change.affected is None:  # only a change of the rules takes admission away without a ban
+            node_ids = {node_id for node_id in self.peers.node_ids() if not admission.admits(node_id)}
+            node_ids.discard(self._cluster.hub)  # the other hubs list it as a peer, and it is not on its own allow list
+        if admission.policy.deny is not self._denied:
+            node_ids |= admission.policy.deny - self._denied  # a former peer may know a swarm's id too
+        return node_ids
 
     def _may_read(self, node_id: str, swarm: TopicSwarm) -> bool:
         admission = self._admission

@@ -255,8 +255,10 @@ class SwarmMembership:
         """Invite a topic's subscribers to its gossip swarm and, if the swarm is carrying events, its connected
         publishers too."""
         subscribers = self._context.subscriptions.match(self._topic)
-        publishers = set(self._state.publishers.values()).difference(subscribers) if self.active else ()
-        for peer in (*subscribers, *publishers):
+        peers = list(subscribers)
+        if self.active:
+            peers += set(self._state.publishers.values()).difference(subscribers)
+        for peer in peers:
             self.admit(peer, subscribes=peer in subscribers, now=now)
 
     def admit(self, peer: int, *, subscribes: bool, now: float, requested: bool = False) -> None:
@@ -271,25 +273,30 @@ class SwarmMembership:
         """
         if not self._directory.may_join(peer, self._topic):
             return
-        peers = self._directory.peers
-        selector = self._selector
-        session = peers.sessions[peer]
-        version = peers.version(peer)
+        session = self._directory.peers.sessions[peer]
+        is_legacy = not self._directory.is_managed(peer)
+        is_asked_for = requested or self._selector.mode == "gossip"
         if peer in self.overlay:
             if subscribes:
                 self.overlay.on_subscribed(peer, now)
         elif session.is_hub:
             self.overlay.admit(Member(peer, session.node_id, subscribes, 0), now)
-        elif selector.setting != "stream" and (version > 1 or requested or selector.mode == "gossip"):
-            decompresses = COMPRESSED_GOSSIP in session.registration.capabilities
-            member = Member(peer, session.node_id, subscribes, version, *peers.locate(peer), decompresses)
-            member.catches_up = CATCH_UP_GOSSIP in session.registration.capabilities
-            member.is_in_slow_shop = peers.sites.is_shared(peer) and peers.sites.is_slow(peer)
-            member.lacks_relays = peers.withholds_relays(peer)
-            self.overlay.admit(member, now)
+        elif self._selector.setting != "stream" and (is_asked_for or not is_legacy):
+            self.overlay.admit(self._describe_spoke(peer, subscribes=subscribes), now)
             if not self._directory.is_reachable(peer):
                 self.overlay.on_presence(peer, now, present=False)
         self.apply(now)
+
+    def _describe_spoke(self, peer: int, *, subscribes: bool) -> Member:
+        peers = self._directory.peers
+        session = peers.sessions[peer]
+        capabilities = session.registration.capabilities
+        member = Member(peer, session.node_id, subscribes, peers.version(peer), *peers.locate(peer))
+        member.decompresses = COMPRESSED_GOSSIP in capabilities
+        member.catches_up = CATCH_UP_GOSSIP in capabilities
+        member.is_in_slow_shop = peers.sites.is_shared(peer) and peers.sites.is_slow(peer)
+        member.lacks_relays = peers.withholds_relays(peer)
+        return member
 
     def dismiss(self, peer: int, now: float) -> None:
         """Move a member back to its stream, and out of a swarm that goes on."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import base64
 import binascii
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -229,43 +229,43 @@ class SwarmMessages(Component):
         topic, publisher, epoch, first, last = LostMessage.read(detail).range
         state = self._topics.by_name.get(topic)
         key = (publisher, epoch)
-        now = self._clock.monotonic()
-        swarm = None if state is None else state.ingress
-        if not isinstance(swarm, OrderedIngress) or not swarm.repairs.was_requested(key):
+        ingress = None if state is None else state.ingress
+        if not isinstance(ingress, OrderedIngress) or not ingress.repairs.was_requested(key):
             return
-        shared = self._swarms.cluster.has_other_hubs
-        owner = swarm.state.publishers.get(key)
+        owner = ingress.state.publishers.get(key)
         from_publisher = publisher == session.node_id and owner == session.peer
-        if shared and (session.is_hub or from_publisher):
-            # The range has left that hub's ring or the publisher's buffer. It is lost once no hub of the cluster has
-            # it. A disconnected hub may still have it, so then the gap stays open until it times out.
-            hubs = [one.peer for one in self._sessions.hubs()]
-            asked = {*hubs, *([owner] if owner is not None and self._swarms.directory.can_gossip(owner) else [])}
-            all_connected = len(hubs) >= len(self._swarms.cluster.others)
-            lost = swarm.repairs.on_denial(
-                key, session.peer, first, last, lambda peers: all_connected and asked.issubset(peers)
-            )
+        if self._swarms.cluster.has_other_hubs:
+            if not (session.is_hub or from_publisher):  # the publisher may be connected to another hub
+                return
+            lost = ingress.repairs.on_denial(key, session.peer, first, last, self._cluster_quorum(owner))
             if lost is None and from_publisher:
-                swarm.ack_past_gap(key, first, last)
-                if not swarm.is_left_to_replay(key, last):
-                    swarm.repairs.request(key, first, last, None, (), hubs)
+                ingress.ack_past_gap(key, first, last)
+                if not ingress.is_left_to_replay(key, last):
+                    ingress.repairs.request(key, first, last, None, (), [hub.peer for hub in self._sessions.hubs()])
         elif from_publisher:
             lost = first, last
-        elif (
-            isinstance(swarm, TopicSwarm)
-            and session.peer in swarm.overlay
-            and not shared
-            and self._swarms.directory.is_presumed_gone(publisher, now)
-        ):
-            # Not in a cluster, where the publisher may be connected to another hub.
-            needed = min(DENIALS_UNTIL_LOST, len(swarm.overlay.joined()))
-            lost = swarm.repairs.on_denial(key, session.peer, first, last, lambda peers: len(peers) >= needed)
+        elif isinstance(ingress, TopicSwarm) and session.peer in ingress.overlay:
+            if not self._swarms.directory.is_presumed_gone(publisher, self._clock.monotonic()):
+                return
+            needed = min(DENIALS_UNTIL_LOST, len(ingress.overlay.joined()))
+            lost = ingress.repairs.on_denial(key, session.peer, first, last, lambda peers: len(peers) >= needed)
         else:
             return
         if lost is not None:
-            swarm.mark_lost(key, *lost)
+            ingress.mark_lost(key, *lost)
             if owner is not None:
-                swarm.ack_lost_tail(key, owner)
+                ingress.ack_lost_tail(key, owner)
+
+    def _cluster_quorum(self, publisher_peer: int | None) -> Callable[[Collection[int]], bool]:
+        """Return the test of whether the connections that lack a range are all in the cluster that could have it.
+
+        A disconnected hub may still have the range, so then the gap stays open until it times out.
+        """
+        asked = {hub.peer for hub in self._sessions.hubs()}
+        are_all_connected = len(asked) >= len(self._swarms.cluster.others)
+        if publisher_peer is not None and self._swarms.directory.can_gossip(publisher_peer):
+            asked.add(publisher_peer)
+        return lambda peers: are_all_connected and asked.issubset(peers)
 
     def reported(self, session: Session, topic: str, publisher: str, epoch: str, seq: int) -> None:
         """Handle a gossip swarm member's report (``topic.head``) of the newest sequence number that it has received

@@ -198,7 +198,11 @@ class GossipPeers:
         ignored because they exceed `MAX_REMOTE_PEERS`."""
         self._departed.pop(hub, None)
         known = self._remote.setdefault(hub, {})
-        dropped = [node_id for node_id in (list(known) if full else remove) if known.pop(node_id, False) is None]
+        if full:
+            remove = known
+        dropped = [node_id for node_id in dict.fromkeys(remove) if node_id in known]
+        for node_id in dropped:
+            del known[node_id]
         new = [node_id for node_id in dict.fromkeys(add) if node_id not in known]
         taken = new[: MAX_REMOTE_PEERS - len(known)]
         known.update(dict.fromkeys(taken))
@@ -350,11 +354,12 @@ class GossipPeers:
                 self._send(peer, [], [node_id])
         if not self._listeners:
             return
-        frames = self._frames(add, remove, full=False)
+        for_spokes = self._frames(add, remove, full=False)
         # Hubs send each other only their own peers; otherwise a NodeId would never be removed.
-        own = self._frames([node_id for node_id in add if node_id in self._contacts], remove, full=False)
+        for_hubs = self._frames([node_id for node_id in add if node_id in self._contacts], remove, full=False)
         for peer, session in self._listeners.items():
-            for frame in own if session.is_hub else frames:
+            frames = for_hubs if session.is_hub else for_spokes
+            for frame in frames:
                 self._queue(peer, frame)
 
     def tick(self, now: float) -> None:

@@ -247,8 +247,8 @@ class TopicSwarm(OrderedIngress):
         if self._drop_duplicate(key, seq, frame):
             return
         newest = self.state.ring.newest(publisher, epoch)
-        skips = seq > newest + 1 and key not in self._gossiped and not self._cluster.shares_store
-        if skips and not self._context.directory.can_gossip(peer):
+        leaves_gap = seq > newest + 1 and key not in self._gossiped and not self._cluster.shares_store
+        if leaves_gap and not self._context.directory.can_gossip(peer):  # such a publisher repairs no gap
             self._accept_ordered(key, self.sequences.on_lost(self.topic, *key, newest + 1, seq - 1, now), now)
         if not self._matches_reference((self.topic, publisher, epoch, seq), frame):
             reason = f"event {seq} does not match the size and hash in its publisher's signed batch"
@@ -296,9 +296,10 @@ class TopicSwarm(OrderedIngress):
                     self._owner.forward_to_hubs(self.topic, run)
                 items = [(key, seq, frame) for seq, frame in enumerate(run, start)]
                 ordered += self.sequences.on_run(self.topic, publisher, epoch, start, items, now)
-                continue
-            # The batch has only a reference. In a repair response that must not trigger yet another request.
-            (self.sequences.on_head if requested else self.sequences.on_overflow)(self.topic, *key, start, now)
+            elif requested:  # the batch has only a reference, which in a repair must not cause yet another request
+                self.sequences.on_head(self.topic, *key, start, now)
+            else:
+                self.sequences.on_overflow(self.topic, *key, start, now)
         self._note_gossiped(key, last)
         self._accept_ordered(key, ordered, now)
         self._ack_waiting(key)
@@ -349,11 +350,11 @@ class TopicSwarm(OrderedIngress):
         ring = self.state.ring
         lagging = self._context.lagging
         before = {one: seqs[0] - 1 for key, seqs in held.items() if (one := ring.sequences.get(*key))}
-        fits = len(before) == len(held) and not ring.evicted_after(before)
-        fits = fits and all(HEX_EPOCH.fullmatch(epoch) for _, epoch in held)
-        if fits:
+        are_in_ring = len(before) == len(held) and not ring.evicted_after(before)
+        if are_in_ring and all(HEX_EPOCH.fullmatch(epoch) for _, epoch in held):
             self._foretold |= held
-            lagging.skip_gossiped(state, index := ring.index_after(before))
+            index = ring.index_after(before)
+            lagging.skip_gossiped(state, index)
             self._unsent_from = index if self._unsent_from is None else min(index, self._unsent_from)
             self.on_settled()
             self.feed.on_taken_over(index)
@@ -437,7 +438,8 @@ class TopicSwarm(OrderedIngress):
             return
         if membership.active and self.handles and (self.hubs or membership.overlay.has_receivers):
             _, seq, frame = items[0]
-            previous = None if self.hubs or seq <= gossiped else self.state.ring.origin_before(index)
+            is_only_source = not self.hubs and seq > gossiped  # an unmarked copy could otherwise arrive first
+            previous = self.state.ring.origin_before(index) if is_only_source else None
             if previous is not None and previous[:2] != key:
                 items = [(key, seq, self._marked(frame, previous)), *items[1:]]
             self.feed.add(key, items, index, gossiped, now)

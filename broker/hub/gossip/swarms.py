@@ -428,19 +428,17 @@ class SwarmManager(Component, TopicListener):
 
     def change_mode(self, swarm: TopicSwarm, cause: Cause, now: float, peer: int | None = None) -> None:
         """Apply a cause to a topic's mode, and make its swarm follow. Without events, a swarm stands by or ends."""
-        uplink = self.uplink
-        selector = swarm.selector
-        selector.change(cause, peer)
+        swarm.selector.change(cause, peer)
         if cause in EXPLANATIONS:
-            log.info("%s %s (uplink: %s)", swarm.topic, EXPLANATIONS[cause], uplink.describe(now))
-        is_reusable = cause == "light" and swarm.may_stand_by and (selector.uplink_limited or self._is_distant(swarm))
-        if cause in ("light", "slower", "unfit") and not is_reusable:
+            log.info("%s %s (uplink: %s)", swarm.topic, EXPLANATIONS[cause], self.uplink.describe(now))
+        if cause in ("slower", "unfit") or (cause == "light" and not self._suits_standby(swarm)):
             swarm.end(now)
         else:
             swarm.apply_mode(now)
 
-    def _is_distant(self, swarm: TopicSwarm) -> bool:
-        return self.uplink.sample(swarm.state).is_distant
+    def _suits_standby(self, swarm: TopicSwarm) -> bool:
+        """Return whether a swarm can idle, and the next burst may need it. Near subscribers' streams are fast."""
+        return swarm.may_stand_by and (swarm.selector.uplink_limited or self.uplink.sample(swarm.state).is_distant)
 
     def move_to_stream(self, swarm: TopicSwarm, rate: float, now: float) -> None:
         """End a swarm that delivered only ``rate`` bytes a second to most members, which streams would exceed."""
@@ -524,21 +522,20 @@ class SwarmManager(Component, TopicListener):
     def _loads(self, rates: dict[str, _Traffic], now: float) -> Iterator[tuple[str, ModeSelector, TopicLoad]]:
         """Yield each topic that uses gossip or could move to it, with the object that chooses its delivery mode and
         with its current traffic."""
-        enough = len(self.directory.peers.sessions) >= MIN_SUBSCRIBERS
+        has_enough_peers = len(self.directory.peers.sessions) >= MIN_SUBSCRIBERS
         match = self.context.subscriptions.match
-        if not (self.by_topic or (enough and any(len(match(topic)) >= MIN_SUBSCRIBERS for topic in rates))):
+        popular = (topic for topic in rates if len(match(topic)) >= MIN_SUBSCRIBERS)
+        if not (self.by_topic or (has_enough_peers and any(popular))):
             return  # none can move, and weighing a thousand busy topics would hold up their events
         for topic, rate in rates.items():
-            state = self.topics.by_name[topic]
             if (swarm := self.by_topic.get(topic)) is not None:
-                is_catching_up = state.lagging and self.uplink.is_busy(now)
-                if swarm.feed.busy or state.swarm_first or state.throttled or is_catching_up:
+                if self._is_delivering_burst(swarm, now):
                     swarm.selector.note_busy()
                     continue
                 if swarm.overlay.ending and (swarm.selector.uplink_limited or self.uplink.has_failed(topic, now)):
                     continue  # it has failed, or the ingress throttle moves it again once a new swarm has members
                 selector = swarm.selector
-            elif enough and self.setting_for(topic) == "auto" and not self.uplink.has_failed(topic, now):
+            elif has_enough_peers and self.setting_for(topic) == "auto" and not self.uplink.has_failed(topic, now):
                 selector = ModeSelector("auto")
             else:
                 continue
@@ -546,6 +543,12 @@ class SwarmManager(Component, TopicListener):
                 self.directory.is_managed(peer) and self.directory.may_join(peer, topic) for peer in match(topic)
             )
             yield topic, selector, TopicLoad(subscribers=capable, events=rate.events, bytes=rate.bytes)
+
+    def _is_delivering_burst(self, swarm: TopicSwarm, now: float) -> bool:
+        """Return whether events still wait for a swarm or its topic's streams, so its rate understates its load."""
+        state = swarm.state
+        is_catching_up = state.lagging and self.uplink.is_busy(now)
+        return bool(swarm.feed.busy or state.swarm_first or state.throttled or is_catching_up)
 
     # -- callbacks of the swarms (SwarmOwner)
 

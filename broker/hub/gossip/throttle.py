@@ -209,9 +209,11 @@ class IngressThrottle(Component, IngressHandler):
         self._release_matching(lambda publisher, _topic: publisher not in self._sessions.by_node)  # nobody resends them
 
     def flush(self, now: float) -> float | None:
-        is_gossip = (backlog.state.ingress.name == "gossip" for backlog in self._backlogs.values())
-        intervals = (SWARM_POLL_INTERVAL if one else POLL_INTERVAL for one in is_gossip)
-        return min((now + interval for interval in intervals), default=now if self.waiting else None)
+        if not self._backlogs:
+            return now if self.waiting else None
+        if all(backlog.state.ingress.name == "gossip" for backlog in self._backlogs.values()):
+            return now + SWARM_POLL_INTERVAL
+        return now + POLL_INTERVAL
 
     def tick(self, now: float) -> None:
         for topic, backlog in list(self._backlogs.items()):
