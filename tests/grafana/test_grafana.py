@@ -160,7 +160,7 @@ def test_no_single_value_is_green_without_data() -> None:
 
 def test_every_column_of_a_table_has_its_heading_and_none_is_green_without_data() -> None:
     tables = [one for one in json.loads(dashboard(BOARDS[0]))["panels"] if one["type"] == "table"]
-    assert len(tables) == 5
+    assert len(tables) == 6
     for panel in tables:
         names, targets = panel["transformations"][-1]["options"]["renameByName"], panel["targets"]
         settings = {
