@@ -83,11 +83,11 @@ async def test_each_device_of_a_cluster_has_its_step_version_and_error(page, bro
         await lists(
             page,
             "Devices",
-            f"oslo.*behindfailed100 %{old}OSError: secret {re.escape(HTML)} w+",
+            f"oslo.*behindfailed{TIME}100 %{old}OSError: secret {re.escape(HTML)} w+",
             f"rome.*offlinewaiting.*{old}",
-            f"baku.*behindpostponed100 %{old}not before {re.escape(HTML)}",
-            f"pune.*behindrebooting100 %{old}",
-            f"lima.*receivedinstalled100 %{new}",
+            f"baku.*behindpostponed{TIME}100 %{old}not before {re.escape(HTML)}",
+            f"pune.*behindrebooting{TIME}100 %{old}",
+            f"lima.*receivedinstalled{TIME}100 %{new}",
         )
         await lists(page, "Versions", f"{new}1", f"{old}4")
         await shows(page, f"Newest file: {HTML}")
@@ -147,7 +147,7 @@ async def test_a_single_device_that_is_off_keeps_its_version_through_a_restart(p
     async with console(page, data=tmp_path / "hub"):
         await go(page, "rollouts")
         await page.get_by_label("Topic").select_option(TOPIC)
-        await lists(page, "Devices", rf"lima.*installed100 %1\.0 {TIME}")
+        await lists(page, "Devices", rf"lima.*installed{TIME}100 %1\.0 {TIME}")
 
 
 @pytest.mark.extended
@@ -156,7 +156,7 @@ async def test_a_download_shows_its_share(page, tmp_path):
         await send(hub, tmp_path, os.urandom(1_000_000).hex(), None)
         await go(page, "rollouts")
         async with in_background(slow.follow_file(TOPIC, tmp_path / "slow", limit_rate="50kB")):
-            await lists(page, "Devices", r"slow.*behinddownloading[1-9]\d? %unknown")
+            await lists(page, "Devices", rf"slow.*behinddownloading{TIME}[1-9]\d? %unknown")
 
 
 async def test_a_device_is_banned_by_its_name_and_a_browser_has_a_release(page, tmp_path):
@@ -190,4 +190,4 @@ async def test_a_fleet_beyond_the_limit_of_the_live_lists_is_listed_whole(page, 
         await lists(page, "Versions", rf"1\.0 {TIME}{size - 1:,}", "unknown1")
         await expect(rows(page, "Devices").first).to_contain_text("wrong board")
         await page.get_by_role("searchbox").fill("worker-5123")
-        await lists(page, "Devices", rf"worker-5123.*installed100 %1\.0 {TIME}")
+        await lists(page, "Devices", rf"worker-5123.*installed{TIME}100 %1\.0 {TIME}")

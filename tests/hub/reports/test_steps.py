@@ -21,7 +21,7 @@ from tests.cli.test_demo import on_terminal
 from tests.hub.cluster.test_cluster import cluster_invite
 from tests.hub.reports.rig import counts, devices, series  # noqa: F401
 from tests.releases import environment, peers
-from tests.rig import FAST, TIMEOUT, a_hub, until
+from tests.rig import FAST, TIMEOUT, a_hub, cut, until
 from tests.spoke.files_rig import (
     ADMIN,
     ADMINS,
@@ -118,6 +118,35 @@ async def test_in_a_cluster_the_version_follows_the_device_and_only_administrato
             output = await rig.sender.call("hub.receipts", query)
             assert output["rows"][0]["step"] == "failed"
             assert "luck" not in str(output)
+
+
+async def step_since(spoke, newest):
+    query = {"topic": TOPIC, "author": newest.author, "epoch": newest.epoch, "seq": newest.first, "last": newest.last}
+    (row,) = (await spoke.call("hub.receipts", query))["rows"]
+    return row["step_since"]
+
+
+@pytest.mark.slow
+async def test_the_start_of_a_step_outlasts_a_reconnect_a_restart_and_a_move(tmp_path):
+    async with administered(tmp_path, data=tmp_path / "data") as rig:
+        await rig.send(content(1))
+        newest = (await rig.sender.receipts(TOPIC)).newest
+        async with booted(rig.hub, rig.path) as installer:
+            await reaches(rig.admin, "installing")
+            began = await step_since(rig.admin, newest)
+            installer.finish(succeeds=False)
+            await reaches(rig.admin, "failed")
+            failed_at = await step_since(rig.admin, newest)
+            assert time.time() - TIMEOUT < began < failed_at
+            cut(rig.hub, "lima")
+            await until(lambda: rig.hub.router.receipts.file_receipts(ext.node_id(KEY))[0].at > failed_at)
+            assert await step_since(rig.admin, newest) == failed_at
+    async with administered(tmp_path, data=tmp_path / "data") as rig, a_hub(join=cluster_invite(rig.hub)) as far:
+        assert await step_since(rig.admin, newest) == failed_at
+        await boot(far, rig.path, rig.admin, succeeds=False)
+        assert await step_since(rig.admin, newest) == failed_at
+        await rig.send(content(2))
+        assert await step_since(rig.admin, (await rig.sender.receipts(TOPIC)).newest) is None
 
 
 async def test_a_hub_learns_the_version_of_a_device_that_has_moved_to_it(tmp_path):
