@@ -255,9 +255,9 @@ class Readable(ABC):
 
     async def wait_registered(self) -> None:
         """Wait until the hub has answered the first subscribe request. Raise its error if it refuses a pattern."""
-        self._registering = asyncio.get_running_loop().create_future()
-        self.wake()
-        await self._registering
+        registered = self._registering = asyncio.get_running_loop().create_future()
+        self.wake()  # clears the attribute if the hub has answered already
+        await registered
         if self._error is not None and not self.queued:
             raise self._error
 

@@ -17,6 +17,12 @@ from tests.rig import a_hub, spokes
 from tests.spoke.topics.rig import HUB, INCARNATION, A, E, FakeHub, T, events, read, row
 
 
+async def test_waiting_for_a_reply_that_has_come_returns_immediately() -> None:
+    subscription = FakeHub().subscribe()
+    await subscription.wait_registered()
+    assert subscription.verdict == "complete"
+
+
 async def test_nothing_is_accepted_before_the_hub_has_confirmed_the_start() -> None:
     hub = FakeHub()
     subscription = hub.subscribe(replied=False)
