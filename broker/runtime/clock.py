@@ -105,7 +105,8 @@ class Alarm:
         """Make the timer fire at the monotonic time ``due``, unless it is already set to fire earlier. Does nothing if
         ``due`` is None."""
         if due is not None and due < self.due:
-            self.cancel()
+            if self._timer is not None:
+                self._timer.cancel()
             self._timer = self._clock.call_later(max(due - self._clock.monotonic(), 0.0), self._on_timer)
             self.due = due
 
