@@ -10,7 +10,10 @@ from broker.errors import ConfigError, TopicError
 from broker.hub import tuning
 from broker.hub.gossip import swarms
 from broker.protocol.gossip import mode
+from broker.protocol.wire import UPLINK_REPORTS
 from broker.runtime.tasks import in_background
+from broker.spoke.runtime import GOSSIP_CAPABILITIES
+from tests.fuzz.endpoint import FakeEndpoint
 from tests.hub.cluster.rig import invite_ticket
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, UPLINK, Fleet, node
 from tests.hub.gossip.rig import event
@@ -214,6 +217,33 @@ def test_steady_traffic_follows_a_new_uplink(before, after):
     assert gossips_after(15) == (after < before)
 
 
+def test_a_running_swarm_gets_the_width_of_a_new_uplink():
+    def fed_by_hub(fleet):
+        fleet.run(1)
+        return sum(fleet.place(conn)["parent"] == fleet.endpoint.node_id for conn in MEMBERS)
+
+    wide = {"carrier": "gossip", "uplink_bytes": 1e9}
+    tuned = Fleet(FakeEndpoint(), topics=wide | {"uplink_bytes": 100_000})
+    restarted = Fleet(FakeEndpoint(), topics=wide)
+    for fleet in (tuned, restarted):
+        fleet.publish()
+        fleet.join()
+    assert fed_by_hub(tuned) < fed_by_hub(restarted)
+    tune(tuned, **wide)
+    assert fed_by_hub(tuned) == fed_by_hub(restarted)
+
+
+def test_subscribers_measure_their_uplinks_once_their_topic_may_use_gossip():
+    fleet = Fleet(topics={"carrier": "stream"})
+    newcomer = MEMBERS.stop
+    fleet.connect(newcomer, *GOSSIP_CAPABILITIES, UPLINK_REPORTS, addrs=[f"192.0.2.{newcomer}:1"])
+    fleet.subscribe(newcomer)
+    fleet.run(1)
+    assert not fleet.received(newcomer, "hub.uplink")
+    tune(fleet)
+    fleet.run_until(lambda: fleet.received(newcomer, "hub.uplink"))
+
+
 async def test_a_removed_uplink_is_estimated_again():
     async with a_hub(topics={"uplink_bytes": 5_000}) as hub:
         reload(hub, topics={"uplink_bytes": 7_000})
@@ -224,7 +254,7 @@ async def test_a_removed_uplink_is_estimated_again():
 
 @pytest.mark.slow
 async def test_the_receivers_of_a_file_follow_the_carrier_and_the_uplink(tmp_path):
-    data = content(1, 300 * STEP)
+    data = content(1, 1_000 * STEP)
     async with (
         a_hub(data=tmp_path / "data", topics={"uplink_bytes": 20 * STEP}) as hub,
         spokes(hub.ticket, "sender", "x", "y", "z") as (sender, *devices),

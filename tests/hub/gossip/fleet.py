@@ -46,10 +46,10 @@ class Fleet:
             self.subscribe(conn)
         self.connect(PUBLISHER)
 
-    def connect(self, conn: int, *capabilities: str) -> None:
+    def connect(self, conn: int, *capabilities: str, addrs: Iterable[str] = ()) -> None:
         self.endpoint.opened(conn, node(conn))
         self.router.opened(conn, node(conn), True, 0)
-        place = {"gossip": {"addrs": [], "relays": [], "max": MESSAGE_BYTES}} if capabilities else {}
+        place = {"gossip": {"addrs": list(addrs), "relays": [], "max": MESSAGE_BYTES}} if capabilities else {}
         self.send_message(
             conn, "hub.register", name=str(conn), operations=[], protocol=1, capabilities=capabilities, **place
         )
