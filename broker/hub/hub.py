@@ -59,7 +59,7 @@ from broker.hub.store.redis import RedisStore
 from broker.hub.store.shared_log import GROUP_RECORDS
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.ticket_writer import TicketWriter
-from broker.hub.tuning import TUNING_KEYS
+from broker.hub.tuning import CARRIER_KEYS, TUNING_KEYS
 from broker.hub.web import Web
 from broker.hub.wiring import HubRouter
 from broker.monitoring.extension import RTT_BUCKETS
@@ -246,15 +246,18 @@ class Hub:
         return self._reloader.reload(config, self._reloadable_keys)
 
     def _reloadable_keys(self, new: HubConfig) -> tuple[str, ...]:
+        keys = ACCESS_KEYS + TUNING_KEYS
         # TLS cannot be turned on or off, because the port's scheme is in the URLs that clients have.
         if new.web.cert and self.config.web.cert:
-            return ACCESS_KEYS + TUNING_KEYS + CERTIFICATE_KEYS
-        return ACCESS_KEYS + TUNING_KEYS
+            keys += CERTIFICATE_KEYS
+        # Gossip is enabled only by a restart, so carriers that need it wait for the same one.
+        if self.config.gossip.enabled or "gossip" not in (new.topics.carrier, *new.topics.carriers.values()):
+            keys += CARRIER_KEYS
+        return keys
 
     def _apply_reloaded(self, config: HubConfig) -> None:
         admission = self.router.admission
         web = config.web
-        _check_carriers(config)
         rules = admission.check_rules(config)
         if self.web.tls is not None and web.cert is not None and web.key is not None:
             self.web.tls.load(web.cert, web.key)  # the last step that can fail
@@ -784,17 +787,6 @@ class Hub:
                 *swarm_families(router.swarms.totals, router.swarms.by_topic.values()),
                 *uplink_families(router.swarms.uplink, counters, router.swarms.context.clock.monotonic()),
             ],
-        )
-
-
-def _check_carriers(config: HubConfig) -> None:
-    """Raise ConfigError if reloaded carriers need gossip, which the hub has started without."""
-    topics = config.topics
-    if not config.gossip.enabled and "gossip" in (topics.carrier, *topics.carriers.values()):
-        raise ConfigError(
-            'the carrier "gossip" cannot be used, because this hub started with gossip.enabled = false\n'
-            "restart the hub to enable gossip, or choose another carrier",
-            key="topics.carrier" if topics.carrier == "gossip" else "topics.carriers",
         )
 
 

@@ -1,4 +1,4 @@
-"""Applies new values of the `TUNING_KEYS` to a running hub.
+"""Applies new values of the `CARRIER_KEYS` and `TUNING_KEYS` to a running hub.
 
 The components take the values at once (`Component.on_tuned`), so all that begins afterwards follows them. The topics,
 swarms and files that exist then follow in short steps (`Component.retune`), between which the hub serves its spokes.
@@ -12,9 +12,10 @@ from typing import Final
 from broker.config import HubConfig
 from broker.hub.component import Component, Scheduler
 
-__all__ = ["TUNING_KEYS", "Tuner"]
+__all__ = ["CARRIER_KEYS", "TUNING_KEYS", "Tuner"]
 
-TUNING_KEYS: Final = ("topics.carrier", "topics.carriers", "topics.uplink_bytes", "metrics.topic_patterns")
+CARRIER_KEYS: Final = ("topics.carrier", "topics.carriers")
+TUNING_KEYS: Final = ("topics.uplink_bytes", "metrics.topic_patterns")
 STEP_WORK: Final = 200
 """The topics and connections that one step visits."""
 STEP_INTERVAL: Final = 0.005

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from broker import HubConfig
-from broker.errors import ConfigError, TopicError
+from broker.errors import TopicError
 from broker.hub import tuning
 from broker.hub.gossip import swarms
 from broker.protocol.gossip import mode
@@ -132,14 +132,11 @@ async def test_stream_ends_the_requests_of_programs():
         assert details(await take(events, 2)) == [1, 2]
 
 
-async def test_gossip_is_refused_if_the_hub_started_without_it():
+async def test_gossip_waits_for_a_restart_if_the_hub_started_without_it():
     async with a_hub(gossip={"enabled": False}) as hub:
-        before = hub.config
         others = {"open": False, "gossip": {}, "metrics": {"topic_patterns": ["a.*"]}}
-        with pytest.raises(ConfigError, match=r"topics\.carriers: .* started with gossip\.enabled = false"):
-            reload(hub, topics={"carriers": {"a": "gossip"}}, **others)
-        assert hub.config == before
-        assert MetricValues(hub)("config_last_reload_successful") == 0
+        assert reload(hub, topics={"carriers": {"a": "gossip"}}, **others) == ["topics.carriers", "gossip.enabled"]
+        assert (hub.config.open, hub.config.topics.carriers) == (False, {})
         topics = {"carrier": "stream", "retention": {"a": False}, "cpu_deliveries": 5}
         assert reload(hub, topics=topics, **others) == ["topics.retention", "topics.cpu_deliveries", "gossip.enabled"]
 

@@ -340,13 +340,13 @@ _PROCESS_RULES: Final = (
         condition=Metric("broker_config_last_reload_successful") < 1,
         summary="{instance} could not reload its config",
         runbook="""
-            A hub or relay was told to reload its config, and refused the new one. It still uses the previous admission,
-            access rules and certificate, so access that was meant to be revoked still works. A restart may fail.
+            A hub or relay was told to reload its config, and refused the new one. It still uses all its previous
+            settings, so access that was meant to be revoked still works. A restart may fail.
 
             The log has the key and the line after "the reload failed". Correct the file, test it with `broker check`,
             and send SIGHUP again.
             """,
-        console=Console("The previous access rules are still in use. Correct the error in the log, and reload again."),
+        console=Console("The previous settings are still in use. Correct the error in the log, and reload again."),
     ),
     Rule(
         name="LoopLag",
