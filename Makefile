@@ -55,7 +55,7 @@ DEFAULT_TESTS := not system and not soak and not large and not wasm and not wine
 # Debian packages that the tests marked `system` and the benchmarks start or call.
 SYSTEM_PACKAGES := chromium curl e2fsprogs esbuild faketime iproute2 mosquitto mosquitto-clients nats-server nftables nginx node-typescript node-ws nodejs openssl prometheus prometheus-alertmanager prometheus-node-exporter redis-sentinel redis-server rsync systemd
 # Those that only the release check needs.
-RELEASE_PACKAGES := dovecot-core golang-github-gorilla-websocket-dev golang-go prometheus-blackbox-exporter
+RELEASE_PACKAGES := aardvark-dns catatonit dovecot-core golang-github-gorilla-websocket-dev golang-go netavark podman prometheus-blackbox-exporter
 
 # --- Set-up: stamps, each rebuilt only when what it depends on has changed -----------------------------------------
 

@@ -7,6 +7,7 @@
 #
 # This file uses only features that Compose 1.29 has too. hub1 builds the broker's image and `tools` the one
 # with network tools; every other service that uses one of them depends on its builder, and does not try to pull it.
+# The builders have no `pull_policy`, because Compose 1.29 and Podman accept different names for the default one.
 
 x-bare: &bare
   restart: unless-stopped
@@ -18,7 +19,7 @@ x-bare: &bare
 
 x-broker: &broker
   <<: *bare
-  image: ${BROKER_IMAGE:-iroh-broker:local}
+  image: &broker-image ${BROKER_IMAGE:-iroh-broker:local}
   pull_policy: never
   networks: [lab]
 
@@ -49,12 +50,15 @@ x-node: &node
       [ -s $$key ] || { chmod 600 $$key; openssl rand -hex 32 >&8; }
       BROKER_KEY=$${BROKER_KEY:-$$key} exec tini -- broker-line python3 -m broker "$$@"
     - broker
-  healthcheck: {interval: 30s}  # a check costs Docker as much processor time as a node uses in several seconds
+  # A check costs Docker as much processor time as a node uses in several seconds. Podman ignores one without `test`.
+  healthcheck: {test: broker-healthcheck, interval: 30s}
   volumes: ["nodes:/data", "tickets:/tickets:ro", "lines:/lines"]
   depends_on: {hub1: {condition: service_healthy}}
 
 x-hub: &hub
-  <<: [*line, *broker]
+  <<: [*line, *bare]
+  image: *broker-image
+  networks: [lab]
   environment:
     # Everything waits for hub1, which therefore also checks the variables of the other lines before it starts.
     <<: *spoke-line
@@ -87,12 +91,12 @@ x-hub: &hub
       if [ -e /data/topics.db ]; then sed -i '/^.store/,$$d' /tmp/hub.toml; fi
       exec tini -- broker-line python3 -m broker lab supervise -- python3 -m broker "$$@"
     - broker
-  healthcheck: &frequent {interval: 3s, timeout: 10s, retries: 60}
+  healthcheck: &frequent {test: broker-healthcheck, interval: 3s, timeout: 10s, retries: 60}
 
 # Unused volumes of the image are replaced with a tmpfs. Otherwise each new container would leave a volume behind.
 x-tools: &tools
   <<: *bare
-  image: ${TOOLS_IMAGE:-iroh-broker-tools:local}
+  image: &tools-image ${TOOLS_IMAGE:-iroh-broker-tools:local}
   pull_policy: never
   user: root
   tmpfs: [/tmp, /data, /tickets]
@@ -145,7 +149,7 @@ x-proxy: &proxy
         access_log off;
         client_body_temp_path /tmp/body; proxy_temp_path /tmp/proxy;
         fastcgi_temp_path /tmp/fastcgi; uwsgi_temp_path /tmp/uwsgi; scgi_temp_path /tmp/scgi;
-        resolver 127.0.0.11 valid=1s ipv6=off;  # Docker's DNS, which returns every container of a service
+        resolver NAMESERVER valid=1s ipv6=off;
         server {
           listen 8080;
           location / {
@@ -159,7 +163,15 @@ x-proxy: &proxy
           }
         }
       }
-  entrypoint: [bash, -ec, 'echo "$${NGINX_CONF/cluster-hub/$${1:-cluster-hub}}" > /tmp/nginx.conf; exec nginx -e stderr -c /tmp/nginx.conf', nginx]
+  # The first name server is the engine's own, which returns every container of a service. Podman has no fixed address for it.
+  entrypoint:
+    - bash
+    - -ec
+    - |
+      nameserver=$$(awk '$$1 == "nameserver" { print ($$2 ~ /:/ ? "[" $$2 "]" : $$2); exit }' /etc/resolv.conf)
+      echo "$$NGINX_CONF" | sed "s/NAMESERVER/$$nameserver/; s/cluster-hub/$${1:-cluster-hub}/" > /tmp/nginx.conf
+      exec nginx -e stderr -c /tmp/nginx.conf
+    - nginx
 
 x-rollout: &rollout
   <<: *cluster
@@ -181,7 +193,6 @@ services:
   # --advertise puts the service's name into the ticket, so that it stays valid when the container's address changes.
   hub1:
     <<: *hub
-    pull_policy: if_not_present
     build:
       context: .
       target: runtime
@@ -210,6 +221,7 @@ services:
 
   hub2:
     <<: *hub
+    pull_policy: never
     command: [hub, --open, --name, hub2, --advertise, "hub2:4433", --join, "@/invites/hub2", --data, /data, --bind, "0.0.0.0:4433", --http, "0.0.0.0:9464", --ticket-file, /tickets/hub2]
     volumes: ["hub2:/data", "tickets:/tickets", "invites:/invites:ro", "lines:/lines"]
     depends_on: {invite: {condition: service_completed_successfully}}
@@ -276,16 +288,24 @@ services:
     depends_on: {hub1: {condition: service_healthy}}
 
   # Copies grafana/ into volumes and makes it readable, because Prometheus and Grafana are other users.
+  # Where SELinux confines containers, `z` labels that directory so that they may read it.
   config:
     <<: *bare
-    image: &prometheus ${PROMETHEUS_IMAGE:-prom/prometheus:v2.55.1}
+    image: &prometheus ${PROMETHEUS_IMAGE:-prom/prometheus:v3.13.5}
     restart: "no"
     user: root
     cap_add: [DAC_OVERRIDE]
     network_mode: none
     tmpfs: [/prometheus]
-    entrypoint: [sh, -ec, "cd /copy; for d in *; do rm -rf $$d/*; cp -r /checkout/$$d/* $$d; chmod -R a+rX $$d/*; done"]
-    volumes: ["./grafana:/checkout:ro", "prometheus-config:/copy/prometheus", "provisioning:/copy/provisioning", "dashboards:/copy/dashboards"]
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        # Podman gives a new volume to the first user who mounts it. If that is not remote-enrol, it must still write there.
+        chmod 1777 /token 2> /dev/null || true
+        cd /copy
+        for d in *; do rm -rf $$d/*; cp -r /checkout/$$d/* $$d; chmod -R a+rX $$d/*; done
+    volumes: ["./grafana:/checkout:ro,z", "prometheus-config:/copy/prometheus", "provisioning:/copy/provisioning", "dashboards:/copy/dashboards", "remote-token:/token"]
 
   # The lookback is short because, after `down` and `up`, queries return the previous nodes for that long.
   prometheus:
@@ -322,14 +342,14 @@ services:
 
   # The remaining services run only in a profile. This one builds their image, and exits.
   tools:
-    <<: *tools
+    <<: *bare
+    image: *tools-image
     profiles: [chaos, cluster, nat, experiment, rollout]
-    pull_policy: if_not_present
     build: {context: ., target: tools, args: *base-images}
     restart: "no"
     network_mode: none
+    tmpfs: [/data, /tickets]
     entrypoint: ["true"]
-    depends_on: []
 
   # `docker compose run --rm experiment --nodes 20` compares the carriers (docs/uses/experiments.md). The hub, the nodes and
   # their emulated network all run in this one container.
@@ -393,6 +413,8 @@ services:
     profiles: [chaos]
     restart: "no"
     cap_add: [NET_ADMIN, KILL, DAC_OVERRIDE]
+    # SELinux would deny CHAOS_FILE and CHAOS_REPORTS. `z` would relabel whatever they name, which may be /dev/null or /tmp.
+    security_opt: ["no-new-privileges:true", "label=disable"]
     network_mode: service:hub1
     pid: service:hub1
     entrypoint: [tini, -s, --, python3, -m, broker]

@@ -33,7 +33,8 @@ services:
       - "${METRICS_BIND:-127.0.0.1}:${METRICS_PORT:-9464}:9464"
     volumes:
       - data:/data
-      - ./config:/etc/broker:ro  # the directory, so that a reload sees a file that an editor has replaced
+      # The directory, so that a reload sees a file that an editor has replaced. `z` labels it for SELinux.
+      - ./config:/etc/broker:ro,z
       - relay:/relay:ro
     depends_on: {relay: {condition: service_healthy}}
 

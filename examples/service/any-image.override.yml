@@ -20,5 +20,5 @@ services:
     volumes: ["lines:/lines"]
     tmpfs: [/data, /tickets, "/dev/net:dev"]
     networks: {lab: {aliases: [theirs]}}
-    healthcheck: {interval: 2s, retries: 60}
+    healthcheck: {test: broker-healthcheck, interval: 2s, retries: 60}
     depends_on: {hub1: {condition: service_healthy}}

@@ -27,6 +27,7 @@ services:
     pid: service:mine
     cap_drop: [ALL]
     cap_add: [NET_ADMIN, KILL, DAC_OVERRIDE]
+    security_opt: ["label=disable"]  # SELinux would deny GUEST_FILE and CHAOS_REPORTS
     entrypoint: [tini, -s, --, python3, -m, broker]
     command: [lab, havoc, mine, --guest, --seed, "${CHAOS_SEED:-1}", --rest, "${CHAOS_REST:-15}", --rounds, "${CHAOS_ROUNDS:-0}", --scenario-file, /scenarios.toml, --shared, /targets, --output, /reports/mine.json]
     environment: {BROKER_LAB_SCENARIOS: "${GUEST_SCENARIOS:-}", BROKER_LAB_STRICT: "${CHAOS_STRICT:-0}"}

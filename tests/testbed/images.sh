@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds replacements for public images on machines that cannot pull them: a Debian base, and on it Debian's
-# Prometheus, Redis and nginx.
+# Prometheus 3 (tests/prometheus3.sh), Redis and nginx.
 #
 # usage: images.sh          builds missing images and prints the variables for docker-compose.yml, one NAME=VALUE a line
 #
@@ -8,7 +8,7 @@
 # never to be pushed. A second run takes seconds: the file systems are cached outside the checkout.
 set -euo pipefail
 
-readonly BASE=local/debian:bookworm-slim PROMETHEUS=local/prometheus:debian REDIS=local/redis:debian NGINX=local/nginx:debian
+readonly BASE=local/debian:bookworm-slim PROMETHEUS=local/prometheus:3 REDIS=local/redis:debian NGINX=local/nginx:debian
 readonly CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/iroh-broker/images
 readonly CERTIFICATES=/etc/ssl/certs/ca-certificates.crt
 
@@ -58,17 +58,20 @@ make_base() {
         -c "ENV SSL_CERT_FILE=$CERTIFICATES PIP_CERT=$CERTIFICATES CARGO_HTTP_CAINFO=$CERTIFICATES" - "$BASE" >/dev/null
 }
 
+# Uid 100 owns the volumes of earlier replacements, which had Debian's user `prometheus`.
 make_prometheus() {
+    local programs
     docker image inspect "$PROMETHEUS" >/dev/null 2>&1 && return
     say "building $PROMETHEUS"
-    docker build --quiet --tag "$PROMETHEUS" - >/dev/null <<DOCKERFILE
+    programs=$("$(dirname "${BASH_SOURCE[0]}")/../prometheus3.sh")
+    docker build --quiet --tag "$PROMETHEUS" --file - "$programs" >/dev/null <<DOCKERFILE
 FROM $BASE
-RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends prometheus && rm -rf /var/lib/apt/lists/* \
-    && mkdir -p /prometheus && chown prometheus: /prometheus
-USER prometheus
+RUN mkdir /prometheus && chown 100 /prometheus
+USER 100
 VOLUME ["/prometheus"]
 EXPOSE 9090
 ENTRYPOINT ["/usr/bin/prometheus"]
+COPY prometheus promtool /usr/bin/
 DOCKERFILE
 }
 

@@ -105,6 +105,11 @@ def test_the_testbed_comes_up_and_traffic_flows(testbed: Testbed) -> None:
         raise
 
 
+def test_prometheus_has_the_major_version_of_the_default_image(testbed: Testbed) -> None:
+    assert "${PROMETHEUS_IMAGE:-prom/prometheus:v3." in (ROOT / "docker-compose.yml").read_text()
+    assert until(lambda: testbed.api("status/buildinfo"), "Prometheus answers")["version"].startswith("3.")
+
+
 def test_the_tutorials_query_shows_that_every_event_arrives(testbed: Testbed) -> None:
     testbed.wait_for_value("sum(broker_observer_sequences) > 0")  # the command fails until Prometheus is up
 
