@@ -3,12 +3,17 @@
 For a path, that means the tests marked `extended`, and then all that are marked `alone`, because those of the testbed
 build on each other. Every area runs, even if an earlier one failed. As in CI, a failed test runs once more, alone, and
 is listed as unstable if it then passes.
+
+The areas prometheus2 and prometheus3 run every test that starts `prometheus` or `promtool`, including those of CI.
 """
 
 # ruff: noqa: T201
 
 import argparse
 import os
+import re
+import shlex
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -41,7 +46,27 @@ TARGETS = {
 }
 """The further steps of an area, as arguments of make."""
 
-AREAS = list(PATHS | TARGETS)
+PROMETHEUS_AREAS = {"prometheus2": 2, "prometheus3": 3}
+"""The major version of Prometheus that each of these areas runs."""
+PROMETHEUS_PROGRAMS = ("prometheus", "promtool")
+PROMETHEUS_PATHS = [
+    "tests/monitoring",
+    "tests/grafana",
+    "tests/hub/metrics/test_metrics.py",
+    "tests/hub/metrics/test_scrape.py",
+    "tests/lab/test_chaos.py",
+    "tests/lab/test_chaos_checks.py",
+    "tests/lab/test_checks.py",
+    "tests/nat/test_operator_view.py",
+    "tests/testbed/test_rules.py",
+    "tests/docs/test_rollout.py",
+    "tests/docs/test_docs_run.py::test_document[docs/start/tutorial.md]",
+    "tests/docs/test_docs_run.py::test_document[docs/uses/testbed.md]",
+]
+"""The tests that start those programs from PATH. test_release_check_prometheus.py looks for missing ones."""
+PROMETHEUS_SCENARIO = "prometheus-away"
+
+AREAS = list(PATHS | PROMETHEUS_AREAS | TARGETS)
 PLUGINS = ["-p", "tests.timing", "-p", "tests.unstable", "-p", "tests.release_check"]
 PYTEST = [sys.executable, "-m", "pytest", "--tb=short", *PLUGINS]
 
@@ -54,15 +79,61 @@ def pytest_collection_finish(session):
             releases.environment(commit)
 
 
+def run_tests(paths, marks, workers, failures, env=None):
+    """Run the tests with these marks in parallel, and then those marked `alone`. Return pytest's exit statuses."""
+    parallel = "-n", workers, "--dist=loadscope", "--max-worker-restart=0"
+    statuses = [
+        subprocess.call([*PYTEST, f"--again-to={failures}", *options, *paths], env=env)
+        for options in (("-m", f"{marks} and not alone", *parallel), ("-m", "alone"))
+    ]
+    return [status for status in statuses if status != pytest.ExitCode.NO_TESTS_COLLECTED]
+
+
+def find_prometheus(major):
+    """Return the paths of this major version's programs, by name. Raise LookupError if one is missing or differs."""
+    search = None  # PATH, which has the Prometheus 2 of Debian's stable suites
+    if major == 3:
+        download = subprocess.run([Path(__file__).with_name("prometheus3.sh")], stdout=subprocess.PIPE, text=True)
+        search = download.stdout.strip()
+    programs = {name: shutil.which(name, path=search) for name in PROMETHEUS_PROGRAMS}
+    for name, path in programs.items():
+        if path is None:
+            raise LookupError(f"{name} {major} was not found")
+        version = re.search(r"version (\S+)", subprocess.getoutput(shlex.join([path, "--version"])))
+        if version is None or not version[1].startswith(f"{major}."):
+            raise LookupError(f"{path} is not version {major}")
+        print(f"{path} is version {version[1]}", flush=True)
+    return programs
+
+
+def check_prometheus(major, workers, failures):
+    """Run `PROMETHEUS_PATHS` and one `broker lab chaos` on this major version of Prometheus, and return the outcome."""
+    try:
+        programs = find_prometheus(major)
+    except LookupError as error:
+        return f"failed ({error})"
+    with tempfile.TemporaryDirectory() as directory:
+        # These scripts come first in PATH, and leave a file as proof that the tests have started this version.
+        for name, path in programs.items():
+            script = Path(directory, name)
+            script.write_text(f'#!/bin/sh\n: > "$0.started"\nexec {shlex.quote(path)} "$@"\n')
+            script.chmod(0o755)
+        env = os.environ | {"PATH": directory + os.pathsep + os.environ["PATH"]}
+        statuses = run_tests(PROMETHEUS_PATHS, "not soak and not large", workers, failures, env)
+        if unused := [name for name in programs if not Path(directory, f"{name}.started").exists()]:
+            return f"failed (no test has started {' or '.join(unused)} {major})"
+        options = "--strict", "--scenario", PROMETHEUS_SCENARIO, "--dir", f"{directory}/lab"
+        statuses.append(subprocess.call([sys.executable, "-m", "broker", "lab", "chaos", *options], env=env))
+    return "failed" if any(statuses) else "passed"
+
+
 def check(area, workers, failures):
     """Run an area or a path, and return its outcome. Add its failed and unstable tests to the file ``failures``."""
+    if area in PROMETHEUS_AREAS:
+        return check_prometheus(PROMETHEUS_AREAS[area], workers, failures)
     statuses = []
     if paths := PATHS.get(area) if area in AREAS else [area]:
-        parallel = "-n", workers, "--dist=loadscope", "--max-worker-restart=0"
-        for options in ("-m", "extended and not alone", *parallel), ("-m", "alone"):
-            command = [*PYTEST, f"--again-to={failures}", *options, *paths]
-            if (status := subprocess.call(command)) != pytest.ExitCode.NO_TESTS_COLLECTED:
-                statuses.append(status)
+        statuses += run_tests(paths, "extended", workers, failures)
     statuses += [subprocess.call(["make", "ARGS=", *target]) for target in TARGETS.get(area, ())]
     return "failed" if any(statuses) else "passed" if statuses else "found nothing that CI leaves out"
 
@@ -89,7 +160,7 @@ def main():
         for area, outcome, seconds in results:
             print(f"{area}: {outcome} in {seconds:.0f} s")
         print(failures.read(), end="")
-    return any(outcome == "failed" for _, outcome, _ in results)
+    return any(outcome.startswith("failed") for _, outcome, _ in results)
 
 
 if __name__ == "__main__":
