@@ -71,8 +71,8 @@ def test_the_package_init_only_exports_names() -> None:
     allowed = (ast.Import, ast.ImportFrom, ast.Assign, ast.AnnAssign, ast.Expr, ast.If)
     nodes = [one for node in tree.body for one in (node.body if isinstance(node, ast.If) else [node])]
     others = [node for node in nodes if not isinstance(node, allowed)]
-    assert [getattr(node, "name", ast.unparse(node)) for node in others] == ["__getattr__"], (
-        "only the hook for lazy names"
+    assert [getattr(node, "name", ast.unparse(node)) for node in others] == ["__getattr__", "__dir__"], (
+        "only the hooks for lazy names"
     )
 
 

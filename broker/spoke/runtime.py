@@ -424,6 +424,7 @@ class SpokeRuntime:
         return None
 
     def on_batch(self, size: int) -> None:
+        """End a batch of ``size`` items of input: wake the readers of the subscriptions that have got events."""
         self.batches.add(size)
         self.subscriptions.on_batch()
 
