@@ -21,6 +21,7 @@ from broker.cli.spoke_http import HttpOption, http_address, optional_spoke_http
 from broker.errors import Postpone, UsageError
 from broker.protocol.files import check_label
 from broker.protocol.topics.patterns import check_topic
+from broker.protocol.wire import RECEIVE_COMMAND_NAME
 from broker.spoke import ReceivedFile, Spoke
 from broker.spoke.files.failure import REBOOT_STATUS, CommandFailed
 from broker.spoke.files.limit_rate import read_limit_rate
@@ -157,7 +158,7 @@ def receive(
             raise
 
     async def main() -> int:
-        connection = common.connect(ticket, "broker receive", insist=follow)
+        connection = common.connect(ticket, RECEIVE_COMMAND_NAME, insist=follow)
         async with connection as spoke, optional_spoke_http(address, spoke):
             interrupted = await until_stopped(receive_files(spoke))
         return INTERRUPTED if interrupted and not follow else status

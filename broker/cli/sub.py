@@ -36,6 +36,7 @@ from broker.protocol.groups.policy import GroupPolicy
 from broker.protocol.text import format_count
 from broker.protocol.topics.times import parse_start_time
 from broker.protocol.units import parse_duration
+from broker.protocol.wire import SUB_COMMAND_NAME
 from broker.spoke.groups.subscription import GroupSubscription
 from broker.spoke.topics.subscription import Subscription
 
@@ -240,7 +241,7 @@ def sub(
 
     async def main() -> int:
         async with (
-            common.connect(ticket, "broker sub", observer=observer) as spoke,
+            common.connect(ticket, SUB_COMMAND_NAME, observer=observer) as spoke,
             optional_spoke_http(address, spoke),
             spoke.subscribe(*topics, since=start, policy=policy, max_block=max_block, carrier=carrier) as events,
         ):
@@ -262,7 +263,7 @@ def sub(
             await (writer.write(_line(event)) if common.plain(writer) else writer.text(_pretty(event)))
 
         async with (
-            common.connect(ticket, "broker sub") as spoke,
+            common.connect(ticket, SUB_COMMAND_NAME) as spoke,
             optional_spoke_http(address, spoke),
             spoke.subscribe(
                 *topics, group=name, since=since, concurrency=concurrency, in_order=in_order, **group_policy

@@ -246,7 +246,7 @@ class Hub:
         return self._reloader.reload(config, self._reloadable_keys)
 
     def _reloadable_keys(self, new: HubConfig) -> tuple[str, ...]:
-        keys = ACCESS_KEYS + TUNING_KEYS
+        keys: tuple[str, ...] = ACCESS_KEYS + TUNING_KEYS
         # TLS cannot be turned on or off, because the port's scheme is in the URLs that clients have.
         if new.web.cert and self.config.web.cert:
             keys += CERTIFICATE_KEYS

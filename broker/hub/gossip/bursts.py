@@ -92,6 +92,7 @@ class _Part:
         return self.ratio if self.swarm_compresses else 1
 
     def add(self, frame: bytes) -> None:
+        """Count an event, and estimate from the first `SAMPLE_BYTES` how well the part compresses."""
         self.size += len(frame)
         self.largest = max(self.largest, len(frame))
         if len(self.text) < SAMPLE_BYTES:
@@ -210,6 +211,7 @@ class BurstChooser(Component, TopicListener):
         return now + (POLL_INTERVAL if is_paused else WATCH_INTERVAL)
 
     def tick(self, now: float) -> None:
+        """Choose again for the paused parts, watch the streams of the others, and forget those that have gone idle."""
         self._measure(self._uplink.poll(now), now)
         for state, part in list(self._parts.items()):
             if part.paused is not None:
@@ -305,6 +307,7 @@ class BurstChooser(Component, TopicListener):
         return swarm is not None and not swarm.overlay.ending and not swarm.overlay.is_forming(now)
 
     def _choose(self, part: _Part, burst: Burst, now: float) -> _Choice:
+        """Choose a part's delivery mode, or to wait for more of the burst, or to measure the uplink first."""
         uplink = self._uplink
         is_distant = part.sample.is_distant
         # An uplink that cannot be measured counts as ample until streams fill it.
@@ -455,6 +458,7 @@ class BurstChooser(Component, TopicListener):
         self._swarms.open(part.state, standby=True)
 
     def _measure(self, acknowledged: int, now: float) -> None:
+        """Begin, advance or end the measurement of the uplink (`Ramp`) for the parts whose choice depends on it."""
         parts = [part for part in self._parts.values() if part.choice == "measure" and part.paused is not None]
         if not parts:
             self._measured = self._measured or ("needless" if self._ramp else None)

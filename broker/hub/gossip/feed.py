@@ -154,11 +154,13 @@ class SwarmFeed:
         self._allow_acks(membership.progress.capacity > 0 and self.queue.flush(handle, others, self._on_sent))
 
     def _on_sent(self, key: Key, last: int, size: int) -> bool:
+        """Expect the members to confirm a run that has entered the swarm, and return whether the window has room."""
         progress = self._membership.progress
         progress.add(key, last, size, self._clock.monotonic())
         return progress.capacity > 0
 
     def _allow_acks(self, allowed: bool) -> None:
+        """Withhold the topic's acknowledgements to slow its publishers down, or send those that were withheld."""
         state = self._state
         if allowed and state.acks_withheld:
             state.acks_withheld = False

@@ -348,6 +348,7 @@ class GossipPeers:
         if additions_due:
             self._added.clear()
         self._removed.clear()
+        # Only the connections that were told of a NodeId are told of its removal, apart from the listeners below.
         for node_id in remove:
             for peer in sorted(self._listed_at.get(node_id, ())):
                 self._unlist(peer, [node_id])

@@ -234,6 +234,7 @@ class TopicSwarm(OrderedIngress):
         key = (publisher, epoch)
         check_seq(seq, 1)
         is_new = self.state.publishers.get(key) != peer
+        # Gossip cannot carry such an epoch. In the mode "gossip" a new publisher is refused for it.
         if not HEX_EPOCH.fullmatch(epoch):
             if membership.overlay.mode == "gossip" and is_new:
                 reason = f"epoch {epoch!r} must be 16 lower-case hex digits, because this topic is delivered by gossip"
@@ -375,6 +376,7 @@ class TopicSwarm(OrderedIngress):
         self._touch()
 
     def _awaits_log(self) -> bool:
+        """Return whether the swarm must get the topic's events in a shared log's order, and so after their commit."""
         awaits_log = self._context.lagging.awaits_log
         return awaits_log is not None and not self.hubs and awaits_log(self.state)
 
@@ -413,6 +415,7 @@ class TopicSwarm(OrderedIngress):
         self.membership.on_publisher(peer, publisher, now)
 
     def _note_gossiped(self, key: Key, seq: int) -> None:
+        """Record that the swarm has carried a sequence up to ``seq``. A full table forgets its oldest sequence."""
         known = self._gossiped.get(key)
         if known is None and len(self._gossiped) >= self._max_sequences:
             del self._gossiped[next(iter(self._gossiped))]
@@ -420,6 +423,7 @@ class TopicSwarm(OrderedIngress):
             self._gossiped[key] = seq
 
     def _before_append(self, key: Key, items: list[Item], now: float) -> None:
+        """Forward events into the swarm on their way to the ring, unless a shared log must order them first."""
         state = self.state
         if key not in state.publishers and (peer := self.membership.publisher_connection(key[0])) is not None:
             state.remember_publisher(key, peer)

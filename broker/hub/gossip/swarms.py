@@ -633,6 +633,7 @@ class SwarmManager(Component, TopicListener):
                     self.context.lagging.send_heads(topic_swarm.state, session.peer)
 
     def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, frames: list[Frame]) -> None:
+        """Take a verified batch from the extension, if the hub is still in its swarm and its author may publish."""
         topic_swarm = self._by_id.get(swarm)
         if topic_swarm is None or not self.directory.may_publish(author, topic_swarm.topic):
             return

@@ -105,8 +105,10 @@ class IngressThrottle(Component, IngressHandler):
     def ingest(
         self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes, accept: _Accept = None
     ) -> None:
+        """Hold an event, or pass it on if its topic has capacity. ``accept`` replaces the usual way into the topic."""
         event = _Event(peer, publisher, epoch, seq, frame, accept)
         waiting = self.waiting.get(publisher)
+        # It must not overtake its publisher's throttled events on another stored topic.
         if waiting is not None and state.stored and (waiting.behind or waiting.topic != state.topic):
             waiting.behind.append((self._clock.monotonic() + MAX_ORDER_WAIT, state.topic, event))
             waiting.counts[state.topic] += 1
@@ -115,7 +117,7 @@ class IngressThrottle(Component, IngressHandler):
             self._bursts.on_held(state, peer, frame)
         elif not self._admit(state, event, [frame]):
             return
-        if self.bytes > MAX_BACKLOG_BYTES:
+        if self.bytes > MAX_BACKLOG_BYTES:  # nothing is dropped, so at the limit the events pass
             self._metrics.record_limit("line")
             if (backlog := self._backlogs.get(state.topic)) is not None:
                 self._close_backlog(backlog, UNTHROTTLED_BYTES)
@@ -126,10 +128,10 @@ class IngressThrottle(Component, IngressHandler):
         backlog = self._backlogs.get(state.topic)
         publisher = event.publisher
         frame = event.frame
-        if backlog is not None:
+        if backlog is not None:  # it queues behind the topic's earlier events
             for one in uncounted:
                 self._bursts.on_held(state, event.peer, one)
-        elif state.credit < 0:
+        elif state.credit < 0:  # the chooser grants new credit, or none if the topic must wait
             if (credit := self._bursts.credit(state, event.peer, uncounted, len(frame))) > 0:
                 state.credit = credit - len(frame)
             else:
@@ -209,6 +211,7 @@ class IngressThrottle(Component, IngressHandler):
         self._release_matching(lambda publisher, _topic: publisher not in self._sessions.by_node)  # nobody resends them
 
     def flush(self, now: float) -> float | None:
+        """Return when to ask again for the capacity of the topics that have a backlog."""
         if not self._backlogs:
             return now if self.waiting else None
         if all(backlog.state.ingress.name == "gossip" for backlog in self._backlogs.values()):
@@ -281,6 +284,7 @@ class IngressThrottle(Component, IngressHandler):
             self._release_fairly(backlog, [name for name in backlog.queues if name in matching], math.inf)
 
     def _close_backlog(self, backlog: _Backlog, credit: int) -> None:
+        """Release all of a topic's throttled events, and let ``credit`` more bytes pass unexamined."""
         del self._backlogs[backlog.state.topic]
         self._release_fairly(backlog, list(backlog.queues), math.inf)
         backlog.state.credit = credit
