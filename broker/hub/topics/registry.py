@@ -129,8 +129,10 @@ class TopicRegistry:
     # Memory.
 
     def account(self, state: TopicState, *, most_recent: bool = False) -> None:
-        """Update the hub's memory totals after a topic's ring buffer has changed. With ``most_recent``, also move the
-        topic to the end of the eviction order."""
+        """Update the hub's memory totals after a topic's ring buffer has changed.
+
+        With ``most_recent``, the topic also becomes the last candidate for the eviction of whole topics.
+        """
         if most_recent:
             self.by_name[state.topic] = self.by_name.pop(state.topic)
         ring = state.ring

@@ -191,8 +191,10 @@ class Policy:
         return node_id in self.admins and node_id not in self.deny
 
     def scopes_of(self, node_id: str) -> tuple[str, ...]:
-        """Return the names of a NodeId's scopes (permission sets), which the hub attaches to its calls as
-        ``identity.scopes``."""
+        """Return the names of a NodeId's scopes, or else the default ones, after `ADMIN` for an administrator.
+
+        The hub attaches them to the NodeId's calls as ``identity.scopes``.
+        """
         mine = tuple(self.nodes.get(node_id, ())) or self.default
         return (ADMIN, *mine) if self.is_admin(node_id) else mine
 

@@ -209,8 +209,7 @@ class SwarmProgress:
 
     @property
     def capacity(self) -> int:
-        """The number of bytes that the hub may send into the gossip swarm now without getting too far ahead of its
-        slowest member."""
+        """The bytes that the hub may still send ahead of the swarm's slowest member; negative if it has overshot."""
         oldest = self._closed[0] if self._closed else self._open
         return WINDOW_BYTES if oldest is None else WINDOW_BYTES - (self._bytes - oldest.offset)
 

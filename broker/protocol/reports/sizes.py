@@ -1,5 +1,4 @@
-"""Computes how many bytes a batch of events would take as separate frames, for delivery reports, without visiting each
-event."""
+"""Computes how many bytes a batch of events would take as separate frames, for delivery reports."""
 
 from __future__ import annotations
 
@@ -32,5 +31,5 @@ def stream_bytes(topic: str, first_seq: int, batch: Sequence[object] | Parts | i
             return parts_bytes(topic, first_seq, (count, text))
         case int():
             return 0
-        case _:
+        case _:  # an item that is not a frame is the hash of a large event, which arrives by stream
             return sum(len(frame) for frame in batch if isinstance(frame, bytes))

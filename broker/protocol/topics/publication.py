@@ -39,7 +39,7 @@ sends those and accepts ``topic.flush``."""
 MAX_UNACKED_EVENTS: Final = 4_096
 """The number of unacknowledged events per topic at which ``publish`` waits.
 
-It is about ten times the hub's acknowledgement interval, so a publisher at full speed never waits for a prompt hub.
+At full speed a publisher sends about a tenth of that between two acknowledgements, so it never waits for a prompt hub.
 """
 MAX_UNACKED_TOPIC_BYTES: Final = 8 * 1024 * 1024
 MAX_RETAINED_EVENTS: Final = 65_536

@@ -115,7 +115,8 @@ class SwarmTopic:
         self.waiters: list[asyncio.Future[None]] = []
         self.heads = HeadSchedule()
         self.is_hub_fed = False
-        """Whether the hub has fed the swarm. It marks large events too then, so their hashes are not the originals'."""
+        """Whether the hub has sent into the swarm. Its hash of a large event then covers a mark that the copy by stream
+        lacks, so it cannot verify that copy."""
         self.join_finished = False
         """Whether the attempt to join the topic's gossip swarm is over: this spoke has joined it, or the hub sends it
         the events instead."""
