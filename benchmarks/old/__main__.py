@@ -14,14 +14,12 @@ import typer
 
 from benchmarks.build import warn_of_development_build
 from benchmarks.old.hub import ENGINES, LIMITS
-from benchmarks.old.measure import PARTS, Figure, Plan, measure
+from benchmarks.old.measure import MIN_HISTORY_SECONDS, PARTS, Figure, Plan, measure
 from benchmarks.old.report import tables
 from broker import run
 
 ROOT = Path(__file__).parents[2]
 LOG_TAIL_LINES = 40
-MIN_HISTORY_SECONDS = 300
-"""The least time that the stored readings must span, so that a limit by age does not use them up during a run."""
 
 
 def main(
@@ -33,8 +31,8 @@ def main(
     devices: Annotated[int, typer.Option(min=1, max=90_000, help="Number of devices, each with a topic.")] = 10_000,
     depth: Annotated[int, typer.Option(min=2, help="Stored readings of each device in SQLite.")] = 100,
     redis_depth: Annotated[int, typer.Option(min=2, help="Stored readings of each device in Redis.")] = 20,
-    rate: Annotated[float, typer.Option(min=1, help="Readings a second of all devices together.")] = 167,
-    seconds: Annotated[float, typer.Option(min=1, help="Duration of alone, cpu and overload.")] = 20,
+    rate: Annotated[float, typer.Option(min=1, help="Readings, or batches, a second of all devices together.")] = 167,
+    seconds: Annotated[float, typer.Option(min=1, help="Duration of alone, cpu, overload and writes.")] = 20,
     rounds: Annotated[int, typer.Option(min=1, max=20, help="Number of rounds.")] = 1,
     checkout: Annotated[
         Path, typer.Option(show_default=False, help="Measure the hub of another checkout, with a built extension.")

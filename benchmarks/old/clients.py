@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack
 from datetime import UTC, datetime
 from typing import Any
 
-from benchmarks.old.history import DEEP_TOPIC, reading
+from benchmarks.old.history import DEEP_TOPIC, Batch, payload
 from benchmarks.processes import WorkerIO
 from broker import Spoke, connect
 
@@ -22,15 +22,16 @@ __all__ = ["TIMEOUT", "Fleet", "backend", "replayer"]
 TIMEOUT = 900.0
 """Seconds for any one step of the benchmark."""
 GATEWAYS = 100
-BATCH_READINGS = 20
+FLUSH_EVERY = 20
 """The readings for whose confirmations a gateway waits together when it sends at full speed."""
 SALES = "sales.*"
 
 
 class Fleet:
-    """Sends the readings of all ``topics`` through a few spokes, the *gateways*."""
+    """Sends the readings of all ``topics`` through a few spokes, the *gateways*, one ``batch`` at a time."""
 
-    def __init__(self, topics: Sequence[str]) -> None:
+    def __init__(self, topics: Sequence[str], batch: Batch) -> None:
+        self._batch = batch
         self._shares = [topics[first::GATEWAYS] for first in range(min(GATEWAYS, len(topics)))]
         self._gateways: dict[str, Spoke] = {}
         # Half a period away from the topics whose readings are too old, or both would change the same pages.
@@ -42,17 +43,19 @@ class Fleet:
         for share in self._shares:
             gateway = await stack.enter_async_context(connect(url, timeout=TIMEOUT))
             self._gateways |= dict.fromkeys(share, gateway)
-        await asyncio.gather(*(self._send_batches(share, math.inf) for share in self._shares))
+        await asyncio.gather(*(self._send_at_full_speed(share, math.inf) for share in self._shares))
 
     async def flood(self, seconds: float) -> None:
         """Send readings as fast as the hub confirms them."""
         deadline = time.monotonic() + seconds
-        await asyncio.gather(*(self._send_batches(itertools.cycle(share), deadline) for share in self._shares))
+        await asyncio.gather(*(self._send_at_full_speed(itertools.cycle(share), deadline) for share in self._shares))
 
     async def pace(self, rate: float, until: asyncio.Future[Any]) -> list[float]:
-        """Send ``rate`` readings a second, and return the seconds from when each was due to its confirmation."""
+        """Send ``rate`` batches a second, and return the seconds from when each was due to its confirmation."""
 
         async def send(topic: str, due: float) -> float:
+            for _ in range(self._batch.events - 1):
+                await self._publish(topic, confirm=False)
             await self._publish(topic, confirm=True)
             return time.monotonic() - due
 
@@ -64,15 +67,15 @@ class Fleet:
             await asyncio.sleep(due - time.monotonic())
         return await asyncio.gather(*tasks)
 
-    async def _send_batches(self, topics: Iterable[str], deadline: float) -> None:
+    async def _send_at_full_speed(self, topics: Iterable[str], deadline: float) -> None:
         topics = iter(topics)
-        while time.monotonic() < deadline and (batch := list(itertools.islice(topics, BATCH_READINGS))):
-            for topic in batch:
+        while time.monotonic() < deadline and (some := list(itertools.islice(topics, FLUSH_EVERY))):
+            for topic in some:
                 await self._publish(topic, confirm=False)
-            await self._gateways[batch[0]].flush(TIMEOUT)
+            await self._gateways[some[0]].flush(TIMEOUT)
 
     async def _publish(self, topic: str, *, confirm: bool) -> None:
-        detail = reading(self.sent)
+        detail = payload(self.sent, self._batch.readings)
         self.sent += 1
         await self._gateways[topic].publish(topic, detail, id=uuid.uuid4().hex, confirm=confirm, timeout=TIMEOUT)
 

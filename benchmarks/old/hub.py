@@ -21,11 +21,13 @@ from benchmarks.servers import free_port
 from broker.hub.store import WriteBatch
 from broker.hub.store.sqlite import FILE, SqliteStore
 
-__all__ = ["ENGINES", "LIMITS", "NO_LIMIT", "OldHub", "OldStore"]
+__all__ = ["ENGINES", "LIMITS", "NOT_STORED", "NO_LIMIT", "OldHub", "OldStore"]
 
 ENGINES = ("sqlite", "redis")
 LIMITS = ("age", "bytes")
 NO_LIMIT = "none"
+NOT_STORED = "not stored"
+"""In place of a limit: the readings have the retention rule ``false``."""
 DISTANT_AGE = 365 * 86_400
 DISTANT_BYTES = 1 << 40
 POLL_SECONDS = 0.1
@@ -34,8 +36,9 @@ data = "{directory}/data"
 ticket_file = "{directory}/ticket"
 http = "127.0.0.1:{port}"
 store = {{engine = "{engine}", bytes = {bytes}}}
-topics.retention = {{"sales.*" = {{age = {age}}}}}
+topics.retention = {{"sales.*" = {rule}}}
 """
+RULE = "{{age = {age}}}"
 
 
 async def _wait_for_file(path: Path, process: Process) -> None:
@@ -68,10 +71,9 @@ class OldStore:
         self.history = history
         self.directory = directory
         self.log = directory / "log"
-        self._original = directory / engine
+        self._original = Path(tempfile.mkdtemp(prefix=engine, dir=directory))
 
     async def build(self) -> None:
-        self._original.mkdir(0o700)
         if self.engine == "sqlite":
             self.history.write_sqlite(self._original / FILE, has_deep_topic=True)
         else:
@@ -130,8 +132,10 @@ class OldHub:
         self._aging_since = time.time()
         age = self._aging_since - store.history.began if self.limit == "age" else DISTANT_AGE
         size = store.history.size if self.limit == "bytes" else DISTANT_BYTES
+        rule = "false" if self.limit == NOT_STORED else RULE.format(age=age)
+        text = CONFIG.format(directory=self.directory, port=self._port, engine=engine, bytes=size, rule=rule)
         config = self.directory / "hub.toml"
-        config.write_text(CONFIG.format(directory=self.directory, port=self._port, engine=engine, bytes=size, age=age))
+        config.write_text(text)
         self.servers["hub"] = await self._launch("hub", "--open", "--config", str(config))
         await _wait_for_file(self.directory / "ticket", self.servers["hub"])
 
@@ -161,6 +165,7 @@ class OldHub:
         history = self._store.history
         samples = await asyncio.to_thread(self._scrape)
         deleted = sum(value for name, value in samples.items() if name.startswith("broker_store_removed_total"))
+        deleted /= history.batch.events
         overdue = 0.0
         if self.limit == "age":
             overdue = (time.time() - self._aging_since) * self._aging_rate - deleted

@@ -3,24 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks.delivery import count_errors, describe_errors, percentile
-from benchmarks.old.clients import TIMEOUT, Fleet
-from benchmarks.old.history import DEEP_EVERY, History
-from benchmarks.old.hub import NO_LIMIT, OldHub, OldStore
+from benchmarks.old.clients import GATEWAYS, TIMEOUT, Fleet
+from benchmarks.old.history import DEEP_EVERY, Batch, History
+from benchmarks.old.hub import LIMITS, NO_LIMIT, NOT_STORED, OldHub, OldStore
 from benchmarks.processes import CpuMeter, Worker
 
-__all__ = ["PARTS", "Figure", "Plan", "measure"]
+__all__ = ["MIN_HISTORY_SECONDS", "PARTS", "Figure", "Plan", "measure"]
 
 WAITS = ("alone", "since", "device", "backup", "check")
 """The parts that time confirmations. They share one hub on SQLite, which is limited by age."""
-PARTS = (*WAITS, "cpu", "overload")
+PARTS = (*WAITS, "cpu", "overload", "writes")
+BATCHES = (Batch(readings=10), Batch(readings=60), Batch(events=10))
+"""What the part ``writes`` compares with single readings."""
+SHALLOW_DEPTH = 10
+"""The stored batches of each device, because the usual depth would take many gigabytes."""
+MIN_HISTORY_SECONDS = 300
+"""The least time that the stored readings must span, so that a limit by age does not use them up during a run."""
 POLL_SECONDS = 1.0
 SLACK_SECONDS = 2.0
 """Retention works in steps, so it is up to date if no more than the readings of this time are overdue."""
@@ -69,6 +76,26 @@ async def measure(plan: Plan, directory: Path, emit: Callable[[Figure], None]) -
                         emit(await turn.measure_readings("cpu"))
                     if "overload" in plan.parts and limit != NO_LIMIT:
                         emit(await turn.measure_overload())
+    if "writes" in plan.parts and "sqlite" in plan.depths:
+        for history, limit in _ways_to_send(plan):
+            store = OldStore("sqlite", history, directory)
+            await store.build()
+            for _ in range(plan.rounds):
+                async with _running(plan, store, limit, has_deep_topic=False) as turn:
+                    emit(await turn.measure_writes())
+
+
+def _ways_to_send(plan: Plan) -> Iterator[tuple[History, str]]:
+    """Yield the history and the limit of each hub of the part ``writes``."""
+    depth = plan.depths["sqlite"]
+    yield History(plan.devices, depth, plan.rate), "age"
+    # A small fleet needs more depth, or the limit by age would use up its history during the run.
+    shallow = max(min(depth, SHALLOW_DEPTH), math.ceil(MIN_HISTORY_SECONDS * plan.rate / plan.devices))
+    for batch in BATCHES:
+        yield History(plan.devices, shallow, plan.rate, batch), "age"
+    if plan.devices > GATEWAYS:
+        yield History(GATEWAYS, depth * plan.devices // GATEWAYS, plan.rate), "age"
+    yield History(plan.devices, shallow, plan.rate), NOT_STORED
 
 
 @asynccontextmanager
@@ -91,7 +118,7 @@ class _Turn:
         self._store = store
         self._hub = hub
         self._stack = stack
-        self._fleet = Fleet(store.history.topics)
+        self._fleet = Fleet(store.history.topics, store.history.batch)
         self._slack = SLACK_SECONDS * plan.rate
 
     async def start(self) -> None:
@@ -136,12 +163,42 @@ class _Turn:
             "p99_ms": percentile(delays, 99) * 1e3,
             "longest_ms": max(delays) * 1e3,
         }
-        failures = []
-        expected = 0 if hub.limit == NO_LIMIT else readings
-        is_steady = part in ("alone", "cpu")
-        if is_steady and abs(deletions - expected) > MAX_MISMATCH * expected + self._slack:
-            failures.append(f"{readings:,} readings were matched by {deletions:,} deletions")
+        failures = self._check_deletions(readings, deletions) if part in ("alone", "cpu") else []
         return await self._complete(part, result | task.result(), failures)
+
+    async def measure_writes(self) -> Figure:
+        """Measure the disk writes for a reading. The volume only counts, because waiting readings share commits."""
+        hub = self._hub
+        history = self._store.history
+        await self._catch_up()
+        before = await hub.progress()
+        hub.volume.lap()
+
+        end = asyncio.create_task(asyncio.sleep(self._plan.seconds))
+        batches = len(await self._fleet.pace(self._plan.rate, end))
+
+        usage = hub.volume.lap()
+        after = await hub.progress()
+        deletions = after.deleted - before.deleted
+        readings = batches * history.batch.events * history.batch.readings
+        result = {
+            "topics": len(history.topics),
+            "batch_events": history.batch.events,
+            "event_readings": history.batch.readings,
+            "batches": batches,
+            "deletions": deletions,
+            "commits": after.commits - before.commits,
+            "written_kb": usage.written_bytes / readings / 1e3,
+            "writes": usage.writes / readings,
+        }
+        return await self._complete("writes", result, self._check_deletions(batches, deletions))
+
+    def _check_deletions(self, readings: int, deletions: int) -> list[str]:
+        """Return a failure unless a hub at its limit has deleted as much as it got, and any other nothing."""
+        expected = readings if self._hub.limit in LIMITS else 0
+        if abs(deletions - expected) > MAX_MISMATCH * expected + self._slack:
+            return [f"{readings:,} readings were matched by {deletions:,} deletions"]
+        return []
 
     async def _prepare(self, part: str) -> Awaitable[Figure]:
         """Return the work of a part, which has not begun."""

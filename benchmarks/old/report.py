@@ -42,22 +42,34 @@ OVERLOAD_COLUMNS = {
     "Overdue: halfway; at the end": "{overdue_halfway:,.0f}; {overdue_at_end:,.0f}",
     "Caught up after": "{catch_up_seconds:.0f} s",
 }
+WRITE_COLUMNS = {
+    "Topics": "{topics:,.0f}",
+    "A batch: events; readings in each": "{batch_events:.0f}; {event_readings:.0f}",
+    "Limit": "{limit}",
+    "Batches; deletions; commits": "{batches:,.0f}; {deletions:,.0f}; {commits:,.0f}",
+    "Written for a reading": "{written_kb:.1f} kB",
+    "Write operations for a reading": "{writes:.2f}",
+}
+IDENTITY = ("part", "engine", "limit", "topics", "batch_events", "event_readings")
+"""The keys in which the rounds of one measurement agree."""
 
 
 def tables(figures: Sequence[Figure]) -> Iterator[Table]:
     """Yield the tables of the parts that have run."""
-    rounds: dict[tuple[str, str, str], list[Figure]] = {}
+    rounds: dict[tuple[object, ...], list[Figure]] = {}
     for one in figures:
-        rounds.setdefault((one["part"], one["engine"], one["limit"]), []).append(one)
+        rounds.setdefault(tuple(one.get(key) for key in IDENTITY), []).append(one)
     results = [_reduce(same) for same in rounds.values()]
     baselines = {one["engine"]: one for one in results if one["limit"] == NO_LIMIT}
     waits = [one | {"reader": READERS[one["part"]]} for one in results if one["part"] in READERS]
     costs = [one | _ratios(one, baselines[one["engine"]]) for one in results if one["part"] == "cpu"]
     overloads = [one for one in results if one["part"] == "overload"]
+    writes = [one for one in results if one["part"] == "writes"]
     for title, columns, rows in (
         ("Confirmations beside readers", WAIT_COLUMNS, waits),
         ("The cost of a reading", CPU_COLUMNS, costs),
         ("Retention under overload", OVERLOAD_COLUMNS, overloads),
+        ("Disk writes", WRITE_COLUMNS, writes),
     ):
         if rows:
             yield Table(title, list(columns), [[format_cell(cell, row) for cell in columns.values()] for row in rows])

@@ -21,7 +21,7 @@ if "broker" not in sys.orig_argv:
     from benchmarks.many import measure as many, server
     from benchmarks.old import hub, measure as old
     server.HUB = server.HUB.replace("{depth}", "0")
-    hub.CONFIG = hub.CONFIG.replace("{age}", "0")
+    hub.RULE = hub.RULE.replace("{age}", "0")
     many.DELETION_SECONDS = old.CATCH_UP_TIMEOUT = 0
 """
 LOSES_A_MESSAGE = """
@@ -96,7 +96,8 @@ def test_a_fleet_s_run_fails_if_retention_deletes_nothing(tmp_path):
 
 
 def test_an_old_hub_is_measured_beside_each_reader_and_at_each_limit():
-    done = subprocess.run([*OLD_HUB, "--seconds", "2"], cwd=ROOT, capture_output=True, text=True)
+    parts = ["alone", "since", "device", "backup", "check", "cpu", "overload"]
+    done = subprocess.run([*OLD_HUB, *parts, "--seconds", "2"], cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     figures = [json.loads(line) for line in done.stdout.splitlines()]
     assert [one["part"] for one in figures if "reader_seconds" in one] == ["since", "device", "backup", "check"]
@@ -104,6 +105,17 @@ def test_an_old_hub_is_measured_beside_each_reader_and_at_each_limit():
         (engine, limit) for engine in ("sqlite", "redis") for limit in ("age", "bytes")
     ]
     assert "### Retention under overload" in done.stderr
+
+
+def test_batches_and_a_topic_that_is_not_stored_write_less_for_a_reading():
+    command = [*OLD_HUB, "writes", "--devices", "120", "--seconds", "3"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    single, ten, sixty, ten_events, few_topics, not_stored = map(json.loads, done.stdout.splitlines())
+    assert single["written_kb"] / 3 > ten["written_kb"] > sixty["written_kb"] > not_stored["written_kb"]
+    assert single["written_kb"] / 2 > ten_events["written_kb"]
+    assert (few_topics["topics"], not_stored["deletions"]) == (100, 0)
+    assert "### Disk writes" in done.stderr
 
 
 def test_the_peak_memory_of_sending_and_receiving_a_file_is_measured():
