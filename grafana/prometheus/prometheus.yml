@@ -57,8 +57,11 @@ scrape_configs:
     label_name_length_limit: 256
     label_value_length_limit: 2048
     metric_relabel_configs:
-      # Drop the names of hubs, relays, recording rules and Prometheus itself.
+      # Put exported_ before the names of hubs, relays, their recording rules and Prometheus itself.
       - {source_labels: [__name__], target_label: __tmp_name}
       - {source_labels: [__name__], regex: "broker_(spoke_.*|build_info|loop_lag_.*|memory_limit_bytes)", target_label: __tmp_name, replacement: allowed}
-      - {source_labels: [__tmp_name], regex: "broker_.*|.*:.*|ALERTS.*|up|scrape_(duration_seconds|samples_scraped|samples_post_metric_relabeling|series_added)", action: drop}
+      - source_labels: [__tmp_name]
+        regex: "(broker_.*|broker:.*|(job|instance):broker_.*|instance:process_cpu:rate30s|node:up:gone|ALERTS.*|up|scrape_(duration_seconds|samples_scraped|samples_post_metric_relabeling|series_added))"
+        target_label: __name__
+        replacement: exported_$1
       - {regex: __tmp_name, action: labeldrop}
