@@ -42,8 +42,8 @@ SEND_SECONDS: Final = 30.0
 DEFAULT_TIMEOUT: Final = "10"
 ANSWER_MARGIN: Final = 0.5
 """Seconds by which the hub gives up before Prometheus does, so that Prometheus shows the hub's status."""
-TRAVEL_SECONDS: Final = 1.0
-"""Seconds by which an exporter must finish before the hub gives up: a round trip on a satellite or mobile line."""
+TRAVEL_SECONDS: Final = 2.0
+"""Seconds by which an exporter must finish before the hub gives up: a round trip on a slow line that is in use."""
 OPENMETRICS_CONTENT_TYPE: Final = f"{OPENMETRICS_TYPE}; version=1.0.0; charset=utf-8"
 MAX_QUOTED_ERROR: Final = 300
 LIST_RIGHT: Final = "hub.spokes"
@@ -125,7 +125,8 @@ class ScrapeRoutes(Collector):
             raise errors.CallTimeout(f"{name} was the slowest of {self._max_waiting} waiting scrapes") from None
         except errors.CallTimeout:
             self._count("timeout")
-            raise errors.CallTimeout(f"{name} did not answer within {timeout:g} s") from None
+            subject = name if source == OWN else f"{name} or its exporter {source}"
+            raise errors.CallTimeout(f"{subject} did not answer within {timeout:g} s") from None
         except (errors.CallError, ValueError) as error:  # a device must not choose a status such as 403
             self._count("failed")
             raise errors.ExecutionFailed(f"{name}: {error!s:.{MAX_QUOTED_ERROR}}") from None

@@ -49,7 +49,7 @@ def description(selector: str) -> str:
     """Return the template that says where the errors of the failed devices are. It is empty without any."""
     return _if_failed(
         selector,
-        "For each device's error, run `broker receipts TICKET {{ $topic }} --key DATA/admin.key`, "
+        "For the errors of the failed devices, run `broker receipts TICKET {{ $topic }} --key DATA/admin.key`, "
         "or open the console's Rollouts page as an administrator.",
     )
 

@@ -209,10 +209,10 @@ _PROCESS_RULES: Final = (
         wait=60,
         summary=f"{{instance}} lost {{value:connection}} in {in_words(CHURN_WINDOW)}",
         runbook=f"""
-            Connections keep breaking. Within {in_words(CHURN_WINDOW)}, either a scraped spoke reconnected more than
-            {MAX_DISCONNECTS} times, or a hub lost more than {MAX_DISCONNECTS} connections and more than
-            {MAX_DISCONNECTS_EACH} for each connected spoke. The hub does not count connections that close in an orderly
-            way.
+            Connections keep breaking, or most broke at once, which also raises FleetOutage. Within
+            {in_words(CHURN_WINDOW)}, either a scraped spoke reconnected more than {MAX_DISCONNECTS} times, or a hub
+            lost more than {MAX_DISCONNECTS} connections and more than {MAX_DISCONNECTS_EACH} for each connected spoke.
+            The hub does not count connections that close in an orderly way.
 
             The hub's log names each spoke that disconnects, and `broker_disconnects_total` has the reasons. With
             `path_lost`, look for an unreliable network, or for a spoke that crashes or blocks its event loop. With
@@ -976,7 +976,10 @@ _DEVICE_RULES: Final = (
             {_named_by("exporter")}
 
             Prometheus's Targets page has the error. With the status 502, check that the exporter runs at the URL of
-            the device's `--exporter`. If it is too slow or has too many series, turn some of its collectors off.
+            the device's `--exporter`. With 504, the exporter or the device's line is too slow. If that exporter is a
+            probe, its service probably hangs, and it needs
+            [a shorter timeout](uses/device-metrics.md#alert-on-a-service-of-a-device).
+            If another is too slow or has too many series, turn some of its collectors off.
             """,
     ),
     Rule(

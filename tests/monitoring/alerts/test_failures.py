@@ -10,8 +10,8 @@ from broker.monitoring.alerts.render import Site, render_alerts, render_rules
 pytestmark = pytest.mark.system
 
 ERRORS = (
-    "For each device's error, run `broker receipts TICKET {} --key DATA/admin.key`, or open the console's Rollouts "
-    "page as an administrator."
+    "For the errors of the failed devices, run `broker receipts TICKET {} --key DATA/admin.key`, "
+    "or open the console's Rollouts page as an administrator."
 )
 
 
