@@ -29,6 +29,12 @@ from tests.ports import free_port
 
 IN_CI = bool(os.environ.get("CI"))
 
+# A failed assertion in a rig then shows its values, as in a test.
+_TESTS = Path(__file__).parent
+pytest.register_assert_rewrite(
+    *(".".join(path.relative_to(_TESTS.parent).with_suffix("").parts) for path in _TESTS.rglob("*rig.py"))
+)
+
 # A background job starts with SIGINT ignored. Child processes would inherit that, and tests could not interrupt them.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -9,15 +9,14 @@ import re
 import subprocess
 import sys
 import tomllib
-from collections.abc import Iterator
 from itertools import chain
-from pathlib import Path
 
 import pytest
 
+from tests.layout_rig import FILES, ROOT
+
 pytestmark = pytest.mark.lint
 
-ROOT = Path(__file__).resolve().parent.parent
 MAX_INIT_LINES = 60
 
 MUST_EXIST = {
@@ -38,26 +37,6 @@ MACHINE_PATHS = re.compile(r"(?<![\w.~$}*-])/(home/\w|Users/\w|root/|work/)")
 GENERATED = {f"{crate}/Cargo.lock" for crate in ("gossip_ext", "gossip_ext/fuzz", "gossip_ext/wasm")}
 
 
-def project_files() -> list[str]:
-    """Return tracked files and new ones that are not ignored. Without git, as in an sdist, walk the tree."""
-    if (ROOT / ".git").exists():
-        command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
-        out = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
-        names = [name for name in out.split("\0") if name]
-    else:
-        names = list(_walk())
-    return [name for name in names if (ROOT / name).is_file()]
-
-
-def _walk() -> Iterator[str]:
-    for folder, folders, files in os.walk(ROOT):
-        folders[:] = [name for name in folders if not re.fullmatch(r"\.(?!ci$).*|__pycache__|target|dist|build", name)]
-        yield from (
-            str((Path(folder) / name).relative_to(ROOT)) for name in files if not name.endswith((".so", ".pyc"))
-        )
-
-
-FILES = project_files()
 PYTHON = [name for name in FILES if name.endswith((".py", ".pyi"))]
 
 
@@ -80,6 +59,32 @@ def test_top_level_is_as_designed() -> None:
     top = {name.partition("/")[0] for name in FILES}
     assert sorted(MUST_EXIST - top) == []
     assert sorted(top - MUST_EXIST - MAY_EXIST) == [], "new at the top level: does it belong in docs/ or tests/?"
+
+
+def imported_tests(source: str) -> list[str]:
+    """Return the test files and conftest files from which a module imports."""
+    names = []
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Import):
+            names += [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            names += [node.module or "", *(f"{node.module}.{alias.name}" for alias in node.names)]
+    paths = (f"{name.replace('.', '/')}.py" for name in names)
+    return [path for path in paths if re.search(r"/(test_\w+|conftest)\.py$", path) and path in PYTHON]
+
+
+def test_tests_import_from_rigs_and_never_from_each_other() -> None:
+    # The fuzzer runs the property tests themselves, and the hooks of conftest.py have a test.
+    exceptions = {"tests/fuzz/targets.py", "tests/test_conftest.py"}
+    found = {name: imported_tests((ROOT / name).read_text()) for name in PYTHON if name not in exceptions}
+    assert {name: tests for name, tests in found.items() if tests} == {}, "move the helper into a rig"
+
+
+@pytest.mark.parametrize(
+    "line", ["import tests.test_keys", "from tests import test_keys", "from tests.test_keys import a"]
+)
+def test_each_form_of_import_is_found(line: str) -> None:
+    assert imported_tests(line) == ["tests/test_keys.py"]
 
 
 def test_the_extension_is_imported_from_the_package_only() -> None:

@@ -14,8 +14,8 @@ import pytest
 
 from broker import Client, Spoke
 from broker.errors import CallError
-from tests.hub.cluster.test_cluster import cluster_invite
-from tests.redis.conftest import server  # noqa: F401 - a fixture
+from tests.hub.cluster.rig import cluster_invite
+from tests.redis.rig import server  # noqa: F401 - a fixture
 from tests.rig import TIMEOUT, a_hub, serving, spokes, take, until
 
 pytestmark = pytest.mark.slow

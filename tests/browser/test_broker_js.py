@@ -2,9 +2,8 @@
 
 import asyncio
 import re
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing
 from itertools import chain, repeat
-from pathlib import Path
 from random import Random
 
 import orjson
@@ -14,52 +13,14 @@ from playwright.async_api import Error
 from broker.errors import CallError
 from broker.protocol.wire import CloseCode
 from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
-from tests.docs.blocks import parse
+from tests.browser.rig import EXAMPLES, READ, hub_for, join, joined, publish, subscribe
+from tests.hub.cluster.leaving_rig import a_cluster, a_load_balancer
 from tests.hub.cluster.rig import hold_greetings, send_away
-from tests.hub.cluster.test_leaving import a_cluster, a_load_balancer
 from tests.rig import MetricValues, a_hub, conn_of, cut, details, serving, spokes, take, until
-from tests.spoke.test_headers import HEADERS, echo, echoes
-from tests.spoke.topics.test_publish_order import numbers
+from tests.spoke.rig import HEADERS, echo, echoes
+from tests.spoke.topics.rig import numbers
 
 pytestmark = IN_A_BROWSER
-
-MANUAL = (Path(__file__).parents[2] / "docs/programs/browser.md").read_text()
-EXAMPLES = [block.text for block in parse("browser.md", MANUAL) if block.tag == "js"]
-READ = (
-    "window.got = []; (async () => { for await (const e of events) got.push(e.detail); })().catch(e => window.end = e);"
-)
-
-
-def hub_for(site, **config):
-    return a_hub(**{"http": "127.0.0.1:0", "web": {"origins": [site]}, **config})
-
-
-async def join(page, site, hub, **options):
-    await page.goto(f"{site}/app")
-    code = """const { connect } = await import(given.script);
-        window.hub = await connect(undefined, { name: "page", ...given });
-        window.errors = [];
-        hub.addEventListener("__error", e => errors.push(e.detail.code));
-        return hub.nodeId;"""
-    return await run(page, code, {"script": f"http://{hub.http_address}/broker.js", **options})
-
-
-@asynccontextmanager
-async def joined(page, site, **config):
-    async with hub_for(site, **config) as hub, spokes(hub.ticket, "python") as (python,):
-        await join(page, site, hub)
-        yield hub, python
-
-
-async def subscribe(page, then=READ):
-    await run(page, f"window.events = hub.subscribe('t.*'); {then}")
-    await wait_for_value(page, "events.verdict", "complete")
-
-
-async def publish(spoke, values, topic="t.a"):
-    for value in values:
-        await spoke.publish(topic, value)
-    await spoke.flush()
 
 
 async def accounted_for(page, count):

@@ -4,7 +4,7 @@ import pytest
 
 from broker.transport.websocket.server import LOGIN_SECONDS
 from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
-from tests.browser.test_broker_js import hub_for, join, joined, publish, subscribe
+from tests.browser.rig import hub_for, join, joined, publish, subscribe
 from tests.rig import TIMEOUT, details, take, until
 
 pytestmark = IN_A_BROWSER

@@ -4,7 +4,7 @@ import os
 import pty
 import re
 import subprocess
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import contextmanager
 from typing import Literal
 from urllib.parse import quote
 
@@ -14,6 +14,7 @@ from playwright.async_api import expect
 
 from tests.browser.crowd import CROWDED, crowd
 from tests.browser.pages import IN_A_BROWSER, run
+from tests.browser.rig import HTML, console, go, press, rows, shows
 from tests.cli.processes import COMMAND, environment
 from tests.hub.cluster.rig import invite_ticket
 from tests.rig import MetricValues, a_hub, a_peer, serving, spokes, until
@@ -21,31 +22,6 @@ from tests.rig import MetricValues, a_hub, a_peer, serving, spokes, until
 pytestmark = IN_A_BROWSER
 
 PAGES = ["Now", "Spokes", "Topics", "Operations", "Tail", "Access", "Rollouts"]
-HTML = """"'><img src=x onerror=alert(1)><i>&amp;"""
-
-
-@asynccontextmanager
-async def console(page, **config):
-    async with a_hub(**{"http": "127.0.0.1:0", **config}) as hub:
-        await page.goto(hub.console_link())
-        await shows(page, "Healthy: the hub is ready")
-        yield hub
-
-
-async def shows(page, text):
-    await expect(page.get_by_text(text).first).to_be_visible()
-
-
-async def go(page, place):
-    await run(page, "location.hash = given; await new Promise(done => addEventListener('hashchange', done));", place)
-
-
-async def press(page, name):
-    await page.get_by_role("button", name=name, exact=True).click()
-
-
-def rows(page, table):
-    return page.locator(f"[aria-label='{table}'] [role=rowgroup] > *")
 
 
 async def test_a_page_offers_what_the_console_and_a_spoke_over_iroh_call(page):

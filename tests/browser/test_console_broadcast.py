@@ -15,7 +15,7 @@ from broker.protocol.reports.message import REPORTS
 from scripts.console_fleet import broadcast, emulated_hub, start_devices, wait_for_swarm
 from tests.browser.crowd import CROWDED, crowd
 from tests.browser.pages import IN_A_BROWSER, run
-from tests.browser.test_console import HTML, console, go, rows, shows
+from tests.browser.rig import HTML, console, go, rows, shows
 from tests.hub.cluster.rig import invite_ticket
 from tests.hub.reports.rig import TOPIC, devices, reaches  # noqa: F401 - devices is a fixture
 from tests.rig import MetricValues, a_hub, a_peer, spokes, until

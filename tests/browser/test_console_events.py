@@ -5,8 +5,7 @@ import re
 from playwright.async_api import expect
 
 from tests.browser.pages import IN_A_BROWSER
-from tests.browser.test_console import HTML, console, go, press, rows, shows
-from tests.browser.test_console_forms import ID
+from tests.browser.rig import HTML, ID, console, go, press, rows, shows
 from tests.hub.cluster.rig import invite_ticket
 from tests.rig import a_hub, a_peer, spokes, take, until
 

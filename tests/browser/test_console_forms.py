@@ -7,12 +7,10 @@ from playwright.async_api import expect
 from pydantic import BaseModel
 
 from tests.browser.pages import IN_A_BROWSER
-from tests.browser.test_console import console, go, press, rows, shows
+from tests.browser.rig import ID, console, go, press, rows, shows
 from tests.rig import serving, until
 
 pytestmark = IN_A_BROWSER
-
-ID = 1234567890123456789
 
 
 def a_shop(hub, received):

@@ -3,7 +3,7 @@
 from playwright.async_api import expect
 
 from tests.browser.pages import IN_A_BROWSER, run
-from tests.browser.test_console import console, go, rows, shows
+from tests.browser.rig import console, go, rows, shows
 from tests.rig import a_hub
 
 pytestmark = IN_A_BROWSER

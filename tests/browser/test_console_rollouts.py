@@ -20,9 +20,8 @@ from broker.runtime.tasks import in_background
 from broker.version import VERSION
 from tests.browser.crowd import CROWDED, crowd
 from tests.browser.pages import IN_A_BROWSER
-from tests.browser.test_console import HTML, console, go, press, rows, shows
-from tests.hub.access.rig import identity
-from tests.hub.access.test_enrolment import enrol, fleet_invite
+from tests.browser.rig import HTML, console, go, press, rows, shows
+from tests.hub.access.rig import enrol, fleet_invite, identity
 from tests.hub.cluster.rig import invite_ticket
 from tests.rig import TIMEOUT, a_hub, spokes
 

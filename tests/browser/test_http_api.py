@@ -6,8 +6,8 @@ import subprocess
 
 from broker.lab.authority import Authority
 from tests.browser.pages import IN_A_BROWSER, run
-from tests.browser.test_reverse_proxy import proxied
-from tests.hub.test_http_api import CONFIG, NODE_ID, TOKEN, subscribed
+from tests.browser.rig import proxied
+from tests.hub.http_rig import CONFIG, NODE_ID, TOKEN, subscribed
 from tests.rig import MetricValues, a_hub, details, take, until
 
 pytestmark = IN_A_BROWSER

@@ -27,8 +27,8 @@ from broker.relay import RelayConfig, RelayServer
 from scripts.chromium import chromium
 from tests.browser.pages import run, wait_for_value
 from tests.docs.blocks import parse
+from tests.hub.cluster.leaving_rig import a_cluster
 from tests.hub.cluster.rig import invite_ticket
-from tests.hub.cluster.test_leaving import a_cluster
 from tests.relay_server.rig import watch_of
 from tests.rig import FAST, a_hub, serving, take, until
 

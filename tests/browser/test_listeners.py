@@ -1,7 +1,7 @@
 """Listeners of broker.js that are removed and added while events arrive."""
 
 from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
-from tests.browser.test_broker_js import hub_for, join, joined, publish
+from tests.browser.rig import hub_for, join, joined, publish
 from tests.rig import MetricValues, until
 
 pytestmark = IN_A_BROWSER

@@ -11,7 +11,7 @@ import aiohttp
 import pytest_asyncio
 
 from tests.browser.pages import IN_A_BROWSER
-from tests.browser.test_broker_js import hub_for
+from tests.browser.rig import hub_for
 from tests.rig import a_hub
 
 pytestmark = IN_A_BROWSER

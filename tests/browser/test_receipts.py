@@ -8,8 +8,8 @@ from playwright.async_api import Error
 
 from broker.protocol.reports.message import SubscriberReport
 from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
-from tests.browser.test_broker_js import hub_for, join, publish, subscribe
-from tests.browser.test_verdicts import REPLAY, History
+from tests.browser.rig import hub_for, join, publish, subscribe
+from tests.browser.verdicts_rig import REPLAY, History
 from tests.ports import free_port
 from tests.rig import TIMEOUT, MetricValues, spokes, until
 

@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack
 
 from tests.browser.nginx import nginx, reserved_port, web_config
 from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
-from tests.browser.test_broker_js import EXAMPLES, READ, hub_for, join, joined, publish
+from tests.browser.rig import EXAMPLES, READ, hub_for, join, joined, publish
 from tests.rig import a_hub, details, spokes, take
 
 pytestmark = IN_A_BROWSER

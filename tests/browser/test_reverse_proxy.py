@@ -1,30 +1,14 @@
 """The nginx example of docs/operate/websocket.md, and the mistakes that it lists, with real nginx and Chromium."""
 
-from contextlib import asynccontextmanager
-
 import pytest
 from playwright.async_api import expect
 
 from broker import SpokeOptions, connect
 from broker.protocol.url import HubUrl
-from tests.browser.nginx import nginx, reserved_port, web_config
 from tests.browser.pages import IN_A_BROWSER, run
-from tests.browser.test_console import shows
-from tests.rig import a_hub
+from tests.browser.rig import proxied, shows
 
 pytestmark = IN_A_BROWSER
-
-
-@asynccontextmanager
-async def proxied(folder, site, *, without=None, **config):
-    """Yield a hub and the origin of nginx. ``without`` is a key of ``[web]``, or text in a line of nginx's config."""
-    with reserved_port() as port:
-        web = {key: value for key, value in web_config(port).items() if key != without}
-        async with (
-            a_hub(http="127.0.0.1:0", web=web, **config) as hub,
-            nginx(folder, port, hub.http_address, site, without=without) as origin,
-        ):
-            yield hub, origin
 
 
 async def test_the_console_a_page_and_a_python_spoke_work_under_a_path(page, site, tmp_path):

@@ -5,9 +5,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from tests.browser.pages import IN_A_BROWSER, run, wait_for_value
-from tests.browser.test_broker_js import READ, joined, publish
+from tests.browser.rig import READ, joined, publish
 from tests.rig import cut, until
-from tests.spoke.topics.test_settle import throttling
+from tests.spoke.topics.rig import throttling
 
 pytestmark = [*IN_A_BROWSER, pytest.mark.parametrize("carrier", [None, "log"])]
 

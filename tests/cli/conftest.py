@@ -1,31 +1,18 @@
 """Fixtures that start a hub and other ``broker`` commands as processes."""
 
+# ruff: noqa: F811 - fixtures of a rig
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
-from itertools import count
-from pathlib import Path
+from collections.abc import Iterator
 
 import pytest
 
 from tests.cli.processes import Running
-
-Start = Callable[..., Running]
-
-
-@pytest.fixture
-def start(tmp_path: Path) -> Iterator[Start]:
-    """Start long-running commands, and kill them after the test."""
-    numbers = count()
-    with ExitStack() as stack:
-
-        def start(*args: object, cwd: Path | None = None, output: Path | None = None, **env: str) -> Running:
-            errors = tmp_path / f"stderr-{next(numbers)}"
-            return stack.enter_context(Running(*args, errors=errors, cwd=cwd, output=output, **env))
-
-        yield start
+from tests.cli.rig import (
+    Start,
+    start,  # noqa: F401 - a fixture
+)
 
 
 @pytest.fixture

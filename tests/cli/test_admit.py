@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from tests.cli.conftest import Start
 from tests.cli.processes import Running, cli, rows
+from tests.cli.rig import Start
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]  # up to a dozen processes, one after the other
 

@@ -13,8 +13,8 @@ import psutil
 import pytest
 
 from broker.runtime.signals import REPEAT_WINDOW
-from tests.cli.conftest import Start
 from tests.cli.processes import TIMEOUT, Running, broker, cli, rows
+from tests.cli.rig import Start
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]  # up to a dozen processes, one after the other
 

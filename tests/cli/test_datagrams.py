@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.conftest import Start
 from tests.cli.processes import TIMEOUT, Running, cli
-from tests.cli.test_topics import subscribe
+from tests.cli.rig import Start, subscribe
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]  # up to six processes, one after the other
 

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
-import os
-import pty
 import signal
 import socket
 import subprocess
@@ -14,8 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.cli.conftest import Start
-from tests.cli.processes import COMMAND, TIMEOUT, broker, cli, environment, rows
+from tests.cli.processes import broker, cli, environment, rows
+from tests.cli.rig import Start, on_terminal
 
 pytestmark = pytest.mark.slow
 
@@ -102,25 +99,6 @@ def test_a_demo_takes_another_port_when_its_own_is_taken(monkeypatch) -> None:
         assert done.returncode == 0, done.stderr
         assert rows(done.stdout)[0]["http"] not in (address, None)
         assert cli("demo", "--seconds", 1, "--http", address).returncode == 3
-
-
-def on_terminal(*args: object, env: dict[str, str]) -> tuple[int, str]:
-    """What a command shows on a terminal of its own."""
-    controller, terminal = pty.openpty()
-    with subprocess.Popen(
-        [*COMMAND, *map(str, args)],
-        stdin=terminal,
-        stdout=terminal,
-        stderr=terminal,
-        env={**env, "TERM": "xterm-256color"},
-    ) as process:
-        os.close(terminal)
-        shown = b""
-        with contextlib.suppress(OSError):  # EIO: nobody has the other end any more
-            while chunk := os.read(controller, 65_536):
-                shown += chunk
-        os.close(controller)
-        return process.wait(TIMEOUT), shown.decode()
 
 
 def test_a_demo_on_a_terminal() -> None:

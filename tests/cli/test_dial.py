@@ -12,8 +12,8 @@ import pytest
 
 from broker import keys
 from broker.protocol.ticket import Ticket
-from tests.cli.conftest import Start
 from tests.cli.processes import TIMEOUT, Running, cli, rows
+from tests.cli.rig import Start
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]  # up to six processes, one after the other
 

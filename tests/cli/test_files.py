@@ -9,7 +9,7 @@ import pytest
 
 from broker.cli import execute
 from tests.cli.processes import TIMEOUT, broker, cli, environment, eventually, rows
-from tests.cli.test_demo import on_terminal
+from tests.cli.rig import on_terminal
 
 pytestmark = pytest.mark.slow
 

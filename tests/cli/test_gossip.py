@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.conftest import Start
 from tests.cli.processes import Running, broker, rows
-from tests.cli.test_topics import subscribe
+from tests.cli.rig import Start, subscribe
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from broker.cli.options import parse_headers
 from broker.errors import UsageError
 from tests.cli.processes import broker
 from tests.rig import a_hub, serving
-from tests.spoke.test_headers import echo, echoes
+from tests.spoke.rig import echo, echoes
 
 
 @pytest.mark.slow

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import json
 import signal
-import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.cli.conftest import Start
-from tests.cli.processes import TIMEOUT, Running, broker
+from tests.cli.processes import Running, broker
+from tests.cli.rig import Start, until
 
 pytestmark = pytest.mark.slow
 
@@ -35,13 +33,6 @@ def _why_not(address: str) -> str:
         urllib.request.urlopen(f"http://{address}/readyz", timeout=5)
     with caught.value as answer:
         return str(json.load(answer)["reason"])
-
-
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline, "it never came true"
-        time.sleep(0.05)
 
 
 def test_an_observer_counts_what_nodes_publish(start: Start, hub: Running) -> None:

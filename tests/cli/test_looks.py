@@ -7,7 +7,7 @@ import pytest
 
 from broker import _gossip_ext as ext
 from broker import connect, keys
-from tests.hub.cluster.test_cluster import cluster_invite
+from tests.hub.cluster.rig import cluster_invite
 from tests.rig import TIMEOUT, a_hub
 
 pytestmark = pytest.mark.slow

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from broker import connect
-from tests.cli.conftest import Start
 from tests.cli.processes import cli, rows
+from tests.cli.rig import Start
 from tests.hub.access.rig import closed_hub, identity
 
 pytestmark = pytest.mark.slow

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cli.processes import TIMEOUT, broker, cli, environment, eventually, rows
-from tests.cli.test_demo import on_terminal
+from tests.cli.rig import on_terminal
 
 pytestmark = pytest.mark.slow
 

@@ -12,21 +12,12 @@ from pathlib import Path
 import pytest
 
 from broker.spoke.draining import LEAVE_TIMEOUT
-from tests.cli.conftest import Start
 from tests.cli.processes import COMMAND, TIMEOUT, Running, broker, cli, environment, eventually, rows
+from tests.cli.rig import Start, subscribe
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]  # up to a dozen processes, one after the other
 
 LINES = 20_000
-
-
-def subscribe(start: Start, hub: Running, *args: object, output: Path | None = None) -> Running:
-    """Start `broker sub` and wait until it has subscribed, so that it gets everything published from now on."""
-    running = start("sub", hub.ticket, *args, "--log-level", "info", output=output)
-    while "subscribed to" not in running.errors:
-        assert running.process.poll() is None, running.errors
-        time.sleep(0.01)
-    return running
 
 
 @pytest.fixture(scope="module")

@@ -17,8 +17,8 @@ import pytest
 
 from broker import _gossip_ext as ext
 from broker.protocol.ticket import Ticket
-from tests.cli.conftest import Start
 from tests.cli.processes import COMMAND, TIMEOUT, Running, broker, cli, environment, eventually, rows
+from tests.cli.rig import Start
 
 COMMANDS = ("hub", "demo", "serve", "call", "pub", "sub", "ls", "group", "bench", "check", "key", "key new", "key show")
 

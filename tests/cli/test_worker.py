@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from tests.cli.processes import Running, broker, environment
-from tests.groups.test_consumer_groups import publish, row, stage
+from tests.groups.rig import publish, row, stage
 from tests.rig import details, take, until
 
 pytestmark = pytest.mark.slow

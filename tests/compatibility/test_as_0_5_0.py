@@ -14,13 +14,17 @@ from broker.hub.exchange import makers
 from broker.hub.spokes import registrations
 from broker.protocol.exchange.segments import MAX_SEGMENT_BYTES
 from tests.hub.access.rig import admin_of, closed_hub
-from tests.hub.cluster.test_cluster import cluster_invite
-from tests.hub.reports.test_steps import reaches
-from tests.hub.test_device_scrapes import device
+from tests.hub.cluster.rig import cluster_invite
+from tests.hub.scrape_rig import device
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, until
-from tests.spoke.files_rig import TOPIC, a_rig, content, pieces
-from tests.spoke.test_exchange import CHANGED, DATA, a_fleet, always_paced  # noqa: F401
-from tests.spoke.test_patches import segmented  # noqa: F401
+from tests.spoke.files.exchange_rig import (
+    CHANGED,
+    DATA,
+    a_fleet,
+    always_paced,  # noqa: F401
+)
+from tests.spoke.files.patches_rig import segmented  # noqa: F401
+from tests.spoke.files.rig import TOPIC, a_rig, content, pieces, reaches
 
 SINCE_0_6_0 = ("devices/2", "file.exchange/2", "file.progress/1", "scrape/1", "topic.looked", "upload.zstd/1")
 """The capabilities that a hub of 0.5.0 lacks."""

@@ -13,9 +13,8 @@ from broker.errors import ExecutionFailed, OperationNotFound
 from broker.protocol.ticket import Ticket
 from tests import releases
 from tests.faults.hub_process import hub_process
-from tests.hub.calls.test_call_targets import assert_reaches, becomes, kiosk
-from tests.hub.cluster.rig import invite_ticket
-from tests.hub.cluster.test_cluster_calls import echo, knows, only
+from tests.hub.calls.rig import assert_reaches, becomes, kiosk
+from tests.hub.cluster.rig import echo, invite_ticket, knows, only
 from tests.rig import a_hub, serving, spokes, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]  # the first run on a machine builds the release

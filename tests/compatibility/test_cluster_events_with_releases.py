@@ -7,9 +7,8 @@ import pytest
 from broker import connect
 from tests import releases
 from tests.faults.hub_process import hub_process
-from tests.hub.cluster.rig import invite_ticket
-from tests.hub.cluster.test_cluster_calls import only
-from tests.hub.gossip.test_unshared import publish
+from tests.hub.cluster.rig import invite_ticket, only
+from tests.hub.gossip.rig import publish
 from tests.rig import TIMEOUT, a_hub, details, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]  # the first run on a machine builds the release

@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from tests import releases
-from tests.compatibility.test_headers import first_row
+from tests.compatibility.rig import first_row
 from tests.faults.gossip_rig import START_TIMEOUT, ProcessLauncher
+from tests.hub.cluster.administration_rig import admin_of, reasons
 from tests.hub.cluster.rig import invite_ticket
-from tests.hub.cluster.test_administration import admin_of, reasons
 from tests.rig import MetricValues, a_hub, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]  # the first run on a machine builds the release

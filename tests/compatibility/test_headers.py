@@ -8,17 +8,12 @@ import pytest
 
 from broker.errors import ExecutionFailed
 from tests import releases
-from tests.faults.gossip_rig import START_TIMEOUT, ProcessLauncher
-from tests.rig import a_hub, serving, spokes, take, until
-from tests.spoke.test_headers import HEADERS, Tracing, echo, traced
+from tests.compatibility.rig import first_row
+from tests.faults.gossip_rig import ProcessLauncher
+from tests.rig import a_hub, serving, spokes, take
+from tests.spoke.rig import HEADERS, Tracing, echo, traced
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]  # the first run on a machine builds the release
-
-
-async def first_row(program):
-    await until(lambda: program.rows() or not program.running, START_TIMEOUT)
-    assert program.rows(), program.errors
-    return program.rows()[0]
 
 
 @pytest.mark.parametrize("commit", releases.peers())

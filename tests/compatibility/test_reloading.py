@@ -8,9 +8,9 @@ import pytest
 
 from broker.errors import OperationNotFound
 from tests import releases
-from tests.compatibility.test_headers import first_row
+from tests.compatibility.rig import first_row
 from tests.faults.gossip_rig import START_TIMEOUT, ProcessLauncher
-from tests.hub.access.test_reload import ALL, NODE, SECRET, reload, spoke
+from tests.hub.access.rig import ALL, NODE, SECRET, reload, spoke
 from tests.rig import TIMEOUT, MetricValues, a_hub, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]  # the first run on a machine builds the release

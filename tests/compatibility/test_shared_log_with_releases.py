@@ -10,8 +10,7 @@ import pytest
 from broker.protocol.ticket import Ticket
 from tests import releases
 from tests.faults.hub_process import hub_process
-from tests.hub.cluster.rig import invite_ticket
-from tests.hub.cluster.test_cluster_calls import only
+from tests.hub.cluster.rig import invite_ticket, only
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import TIMEOUT, a_hub, details, spokes, take
 

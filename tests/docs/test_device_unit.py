@@ -8,8 +8,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.cli.conftest import start  # noqa: F401 - a fixture
 from tests.cli.processes import ROOT, eventually
+from tests.cli.rig import start  # noqa: F401 - a fixture
 from tests.docs.device import DAY, NIGHT, Device
 from tests.docs.rig import FAILED, FELL_BACK, OUTSIDE, Office, program
 

@@ -10,8 +10,8 @@ import pytest
 
 from broker import Spoke, connect, keys
 from broker.errors import AccessDenied
-from tests.cli.conftest import start  # noqa: F401 - a fixture
 from tests.cli.processes import ROOT, broker, eventually, rows
+from tests.cli.rig import start  # noqa: F401 - a fixture
 from tests.docs.blocks import parse
 from tests.docs.rig import HUB_CONFIG, PATIENCE, command, program
 from tests.docs.runner import run

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.test_layout import FILES, ROOT
+from tests.layout_rig import FILES, ROOT
 
 pytestmark = pytest.mark.lint
 

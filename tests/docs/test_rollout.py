@@ -11,10 +11,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.cli.conftest import start  # noqa: F401
 from tests.cli.processes import Running, cli, eventually, rows
+from tests.cli.rig import start  # noqa: F401
 from tests.docs.rig import HUB_CONFIG, Pipeline, command
-from tests.monitoring.alerts.test_broadcast import first_result, start_prometheus
+from tests.monitoring.alerts.rig import first_result, start_prometheus
 from tests.ports import free_port
 
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(300)]

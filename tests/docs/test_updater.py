@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.cli.conftest import start  # noqa: F401 - a fixture
 from tests.cli.processes import Running, eventually, rows
+from tests.cli.rig import start  # noqa: F401 - a fixture
 from tests.docs.device import DAY, NIGHT, Device
 from tests.docs.rig import (
     ALTERED,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from broker import _gossip_ext as ext
-from tests.ext.test_batches import AUTHOR, EPOCH, TOPIC, Event, batch, u
+from tests.ext.rig import AUTHOR, EPOCH, TOPIC, Event, batch, u
 
 
 def chunk(

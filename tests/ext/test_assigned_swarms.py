@@ -5,19 +5,8 @@ import os
 import pytest
 
 from tests.ext.pair import wait_until
+from tests.ext.rig import link
 from tests.ext.swarms import ID, TOPIC, events, join, peers, publish, receive_events
-
-
-def link(nodes, swarms, parents, spares=()):
-    """Assign each node the parent with this index, and wait until all have exactly their links."""
-    ids, expected = [node.node_id for node in nodes], []
-    for index, (swarm, parent) in enumerate(zip(swarms, parents, strict=True)):
-        above = None if parent is None else ids[parent]
-        children = [ids[child] for child, its in enumerate(parents) if its == index]
-        beside = [ids[other] for other in spares if index in spares and other != index]
-        swarm.assign(above, children, beside, 10.0)
-        expected.append({above, *children, *beside} - {None})
-    wait_until(lambda: [set(swarm.neighbours()) for swarm in swarms] == expected)
 
 
 def assigned(nodes):

@@ -5,22 +5,30 @@ The builders here repeat the wire layout of a batch, so that tests notice if the
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from broker import _gossip_ext as ext
-from broker.protocol.gossip.references import Frame
-from broker.protocol.topics.publication import Publication, PublicationLimits
 from tests.ext.pair import node, wait_until
+from tests.ext.rig import (
+    AUTHOR,
+    EPOCH,
+    HUB,
+    MAX_SEQ,
+    OTHER,
+    TOPIC,
+    Event,
+    batch,
+    publication,
+    raw,
+    signed,
+    templated,
+    u,
+)
 from tests.ext.swarms import reference_to
-
-TOPIC = "plant.line-3.temperature"
-EPOCH = "0123456789abcdef"
-AUTHOR, HUB, OTHER = (bytes([number]) * 32 for number in (1, 2, 3))
-MAX_SEQ = (1 << 53) - 1
 
 details = st.recursive(
     st.none()
@@ -33,54 +41,8 @@ details = st.recursive(
 )
 
 
-class Event(NamedTuple):
-    """An event as Python should receive it, and its encoding in one of a batch's three forms."""
-
-    message: Frame
-    item: bytes
-
-
-def u(size: int, number: int) -> bytes:
-    return number.to_bytes(size, "big")
-
-
-def raw(message: bytes) -> Event:
-    return Event(message, u(1, 0) + u(4, len(message)) + message)
-
-
-def templated(message: bytes, seq: int, topic: str = TOPIC) -> Event:
-    before = b'{"type":"%s","detail":' % topic.encode()
-    between = b',"meta":{"author":"%s","epoch":"%s","seq":%d' % (ext.node_id(AUTHOR).encode(), EPOCH.encode(), seq)
-    rest, tail = message.rsplit(between, 1)
-    assert rest.startswith(before)
-    detail = rest.removeprefix(before)
-    return Event(message, u(1, 1) + u(4, len(detail)) + detail + u(2, len(tail)) + tail)
-
-
 def reference(size: int) -> Event:
     return Event((size, bytes(32)), u(1, 2) + u(4, size) + bytes(32))
-
-
-def publication(first: int = 1) -> Publication:
-    limits = PublicationLimits(unacked_events=1 << 60, unacked_bytes=1 << 30)
-    author = Publication(TOPIC, ext.node_id(AUTHOR), EPOCH, limits)
-    author.next_seq = first
-    return author
-
-
-def batch(
-    *events: Event, first: int = 1, topic: str = TOPIC, signer: bytes = AUTHOR, kind: int = 0, author: bytes = AUTHOR
-) -> bytes:
-    keys = bytes.fromhex(ext.node_id(signer)) + bytes.fromhex(ext.node_id(author))
-    numbers = bytes.fromhex(EPOCH) + u(8, first) + u(8, 1_790_000_000_000)
-    name = topic.encode()
-    items = b"".join(event.item for event in events)
-    body = u(1, 1) + u(1, kind) + keys + numbers + bytes(32) + u(1, len(name)) + name + u(2, len(events)) + items
-    return signed(body, signer)
-
-
-def signed(body: bytes, signer: bytes = AUTHOR) -> bytes:
-    return body + ext.sign(signer, b"iroh-broker batch v1\0" + body)
 
 
 def refused(data: bytes, *hubs: str, topic: str = TOPIC) -> str:

@@ -9,9 +9,8 @@ from broker.protocol.gossip.references import Frame
 from tests.ext import swarms
 from tests.ext.chunks import announcement, chunk
 from tests.ext.pair import Node, wait_until
+from tests.ext.rig import EPOCH, HONEST, OTHER, assert_rejected, publication, swarm_with_forger
 from tests.ext.swarms import join, peers, receive_events, reference_to, sized
-from tests.ext.test_batches import EPOCH, OTHER, publication
-from tests.ext.test_invalid_batches import HONEST, assert_rejected, swarm_with_forger
 
 pytestmark = pytest.mark.timeout(120)
 

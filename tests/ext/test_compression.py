@@ -8,10 +8,18 @@ import pytest
 
 from broker import _gossip_ext as ext
 from tests.ext.pair import wait_until
+from tests.ext.rig import (
+    HONEST,
+    assert_rejected,
+    batch,
+    delivered,
+    link,
+    publication,
+    raw,
+    swarm_with_forger,
+    valid_batch,
+)
 from tests.ext.swarms import EPOCH, ID, TOPIC, compressed, event, events, join, peers, publish, receive_events, sized
-from tests.ext.test_assigned_swarms import link
-from tests.ext.test_batches import batch, publication, raw
-from tests.ext.test_invalid_batches import HONEST, assert_rejected, delivered, swarm_with_forger, valid_batch
 
 pytestmark = pytest.mark.timeout(120)
 

@@ -7,22 +7,33 @@ also unit-tested in gossip_ext/tests/pure/chains.rs and faults.rs.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import pytest
 
 from broker import _gossip_ext as ext
 from broker.hub.gossip.context import SwarmTotals
 from broker.hub.gossip.metrics import swarm_families
-from broker.monitoring.swarms import BAD_BATCH_REASONS
-from tests.ext.pair import Node, node, wait_until
-from tests.ext.swarms import ID, introduce_peers, join
-from tests.ext.test_batches import AUTHOR, EPOCH, OTHER, TOPIC, Event, batch, publication, raw, signed, templated, u
+from tests.ext.pair import wait_until
+from tests.ext.rig import (
+    AUTHOR,
+    EPOCH,
+    HONEST,
+    OTHER,
+    Event,
+    assert_rejected,
+    batch,
+    delivered,
+    publication,
+    raw,
+    signed,
+    swarm_with_forger,
+    templated,
+    u,
+    valid_batch,
+)
 
 pytestmark = pytest.mark.timeout(120)
 
-HONEST = ext.node_id(AUTHOR)
 STARTED = slice(82, 90)
 """The position of ``started`` in a batch, after the version, kind, two keys, epoch and sequence number."""
 PREVIOUS = slice(90, 122)
@@ -33,46 +44,12 @@ MANY = 6_400
 """Events of 10 bytes that fill a message: 6,408 points."""
 
 
-@contextmanager
-def swarm_with_forger() -> Iterator[tuple[Node, ext.Swarm, ext.Swarm]]:
-    """Yield an honest node, its swarm, and the forger's swarm."""
-    options = {"accept": True, "open": True, "gossip_message_bytes": 65_536}
-    with node(**options) as a, node(secret=OTHER, **options) as forger:
-        introduce_peers([a, forger])
-        at_a, at_forger = join([a, forger], TOPIC, ID)
-        yield a, at_a, at_forger
-
-
-def valid_batch(first: int, count: int = 3) -> bytes:
-    """Build a valid batch of the honest publisher."""
-    author = publication(first)
-    return batch(*(templated(author.publish(seq), seq) for seq in range(first, first + count)), first=first)
-
-
 def altered(data: bytes, index: slice, value: bytes) -> bytes:
     """Replace some bytes of a batch, and sign it again as its publisher."""
     body = bytearray(data[:-64])
     assert len(body[index]) == len(value)
     body[index] = value
     return signed(bytes(body))
-
-
-def delivered(a: Node, at_a: ext.Swarm) -> list[int]:
-    """Return the sequence numbers delivered from the honest publisher, in order of arrival."""
-    a.collect(0)
-    batches = [item for item in a.items if item[0] == ext.BATCH and item[1] == at_a.id]
-    assert {item[2] for item in batches} <= {HONEST}
-    return [seq for item in batches for seq in range(item[4], item[4] + len(item[5]))]
-
-
-def assert_rejected(a: Node, at_a: ext.Swarm, forger: ext.Swarm, message: bytes, counter: str) -> None:
-    """Broadcast a message, and assert that only this fault counter rises and nothing is delivered."""
-    before, had = at_a.counters(), delivered(a, at_a)
-    forger.relay(message)
-    wait_until(lambda: at_a.counters()[counter] == before[counter] + 1)
-    after = at_a.counters()
-    assert {name for name in BAD_BATCH_REASONS if after[name] != before[name]} == {counter}
-    assert (after["batches_in"], delivered(a, at_a)) == (before["batches_in"], had)
 
 
 def test_a_valid_batch_is_delivered_whoever_forwards_it() -> None:

@@ -1,16 +1,11 @@
 """Compressed uploads between two endpoints: who may send them, and the limits on what they expand to."""
 
-from base64 import b64encode
-
 import pytest
 
 from broker import _gossip_ext as ext
-from broker.protocol.codec import encode
 from broker.protocol.wire import CloseCode
 from tests.ext.pair import connect, hub, node, wait_until
-
-MESSAGE = encode("files.image", {"note": "." * 250, "data": b64encode(bytes(23_040)).decode()})
-UPLOAD = ext.compress_upload(MESSAGE)
+from tests.ext.rig import MESSAGE, UPLOAD
 
 
 def test_uploads_are_decompressed_in_order_once_the_connection_may_send_them() -> None:

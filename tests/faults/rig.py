@@ -1,6 +1,8 @@
-"""Access to the private state of hubs and spokes that the flood tests inspect."""
+"""Access to the private state of hubs and spokes that the fault tests inspect or fake."""
 
 from __future__ import annotations
+
+from pathlib import Path
 
 from broker import Hub, Spoke
 
@@ -24,3 +26,11 @@ def inject_head(spoke: Spoke, publisher: str, epoch: str, seq: int) -> None:
 def swarm_sequences(spoke: Spoke, topic: str) -> int:
     """Return how many sequences a spoke remembers for the swarm of a topic."""
     return len(spoke._swarms._topics[topic].sequences)
+
+
+def faked(clock: str) -> dict[str, str]:
+    """Return environment variables that shift a process's wall clock and leave its monotonic clock unchanged."""
+    if not clock:
+        return {}
+    (library,) = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
+    return {"LD_PRELOAD": str(library), "FAKETIME": clock, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}

@@ -13,6 +13,7 @@ import pytest
 
 from tests.cli.processes import COMMAND, environment
 from tests.faults.gossip_rig import ProcessLauncher, metric, numbers, published, until
+from tests.faults.rig import faked
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(240)]
 
@@ -94,14 +95,6 @@ def test_a_publisher_restarted_with_its_key_and_a_clock_that_is_a_day_off(place:
         assert sub.verdict(publishers, TIMEOUT) == [0, 0, 0, 0], "no false gap"
         stamps = [row["meta"]["ts"] / 1000 - time.time() for row in sub.program.rows() if "meta" in row]
         assert (min(stamps) < -80_000, max(stamps) > 80_000) == (True, True), "the clocks were off"
-
-
-def faked(clock: str) -> dict[str, str]:
-    """Return environment variables that shift a process's wall clock and leave its monotonic clock unchanged."""
-    if not clock:
-        return {}
-    (library,) = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
-    return {"LD_PRELOAD": str(library), "FAKETIME": clock, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
 
 
 @pytest.mark.extended

@@ -1,6 +1,6 @@
 """A till records sales in an outbox through kills, power cuts and outages. The log has each once, and in order."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import asyncio
 import signal
 import sys
@@ -10,12 +10,16 @@ from random import Random
 import pytest
 
 from broker import keys
-from tests.cli.conftest import start  # noqa: F401 - a fixture
 from tests.cli.processes import Running, eventually
+from tests.cli.rig import start  # noqa: F401 - a fixture
 from tests.disks import until_power_cut
 from tests.faults import till
-from tests.redis.conftest import server  # noqa: F401 - a fixture
-from tests.redis.test_failover import replicas, sentinel, url_of  # noqa: F401 - fixtures
+from tests.redis.failover_rig import (
+    replicas,  # noqa: F401 - fixtures
+    sentinel,  # noqa: F401 - fixtures
+    url_of,
+)
+from tests.redis.rig import server  # noqa: F401 - a fixture
 from tests.rig import details
 from tests.spoke.outboxes.rig import logged, online
 

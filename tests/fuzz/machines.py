@@ -11,13 +11,13 @@ from typing import Any, Final
 
 from broker.protocol.calls.table import HUB
 from tests.fuzz.script import Drawn, Script, run_script
+from tests.protocol.calls.calls_model_rig import VERBS, CallTableMachine
+from tests.protocol.calls.result_cache_model_rig import Calling
 from tests.protocol.calls.rig import ANN, BOB, CARL, NOW_MS
-from tests.protocol.calls.test_caller_through_a_hub import Streams
-from tests.protocol.calls.test_calls_model import VERBS, CallTableMachine
-from tests.protocol.calls.test_result_cache_model import Calling
-from tests.protocol.topics.test_ring_model import BLOCK, CUT, DROP
-from tests.protocol.topics.test_ring_model import Against as RingMachine
-from tests.protocol.topics.test_sequence_model import Against as SequenceMachine
+from tests.protocol.calls.streams_rig import Streams
+from tests.protocol.topics.ring_model_rig import BLOCK, CUT, DROP
+from tests.protocol.topics.ring_model_rig import Against as RingMachine
+from tests.protocol.topics.sequence_model_rig import Against as SequenceMachine
 
 __all__ = ["calls", "resumption", "ring", "sequence", "streams"]
 

@@ -24,15 +24,17 @@ from broker.protocol.ticket import Ticket
 from broker.protocol.topics import patterns, positions
 from broker.protocol.topics.patterns import check_pattern, check_topic, is_reserved, matches
 from broker.protocol.wire import CloseCode
-from tests.ext.test_batches import AUTHOR, EPOCH, MAX_SEQ, signed, u
+from tests.ext.rig import AUTHOR, EPOCH, MAX_SEQ, signed, u
 from tests.fuzz import machines
 from tests.fuzz.exchange import exchange
 from tests.fuzz.groups import groups
 from tests.fuzz.hub import hub
 from tests.fuzz.script import Script
-from tests.protocol import test_codec, test_registration, test_ticket
+from tests.protocol import test_codec, test_registration
 from tests.protocol.access import test_policy
 from tests.protocol.calls import test_answering, test_caller, test_calls_model
+from tests.protocol.rig import cut, encode_payload
+from tests.protocol.rig import read as read_frames
 from tests.protocol.topics import test_patterns
 
 __all__ = ["TARGETS", "Target"]
@@ -102,10 +104,10 @@ def frames(data: bytes) -> None:
     stream = script.rest()
     body(test_codec.test_chunks_do_not_matter_for_faults_either)(stream, cuts, limit)
     expected, fault = _split(stream, limit)
-    assert test_codec.read(test_codec.cut(stream, cuts), limit) == (expected, fault)
+    assert read_frames(cut(stream, cuts), limit) == (expected, fault)
     reader = FrameReader(limit)
     with suppress(FrameError):
-        for chunk in test_codec.cut(stream, cuts):
+        for chunk in cut(stream, cuts):
             reader.feed(chunk)
             assert len(reader._buffer) < codec.HEADER_BYTES + limit
 
@@ -262,7 +264,7 @@ def _refusal(check: Callable[[object], None], name: object) -> str | None:
 
 def tickets(data: bytes) -> None:
     """Check that any text, also with a valid checksum, raises TicketError or is the only spelling of a ticket."""
-    for text in (data.decode(errors="replace"), test_ticket.encode_payload(b"\x01" + data), _digits(data)):
+    for text in (data.decode(errors="replace"), encode_payload(b"\x01" + data), _digits(data)):
         try:
             ticket = Ticket.decode(text)
         except TicketError:

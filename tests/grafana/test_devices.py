@@ -7,7 +7,7 @@ import pytest
 from broker.monitoring.boards.devices import DEVICES, MAX_ROWS
 from grafana.stage import run_prometheus
 from tests.grafana.reader import Reader
-from tests.grafana.test_site import backfill
+from tests.grafana.rig import backfill
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 

@@ -24,6 +24,7 @@ from broker.protocol.reports.receipts import PRECEDENCE
 from grafana.boards import fill
 from grafana.stage import RULES, run_prometheus
 from tests.grafana.reader import Reader, eventually
+from tests.grafana.rig import Scrape, backfill
 from tests.rig import TIMEOUT, MetricValues, a_hub, serving, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
@@ -33,9 +34,6 @@ UNKNOWN = ("No data from hubs", "orange")
 NO_ALERT = ("No alert is firing, or alerts.yml is not loaded", "text")
 HEALTHY = [(1, "green"), (0, "green"), NO_ALERT]
 COVERAGE = "Who has the newest event"
-
-Scrape = dict[str, float]
-"""The value of each series, whose name is followed by ``{`` and its labels, each with a comma."""
 
 
 def health(shown: Reader) -> list[tuple[float | str, str]]:
@@ -139,21 +137,6 @@ async def scrape(hub: Hub) -> Scrape:
         one.name + "{" + "".join(f"{name}={json.dumps(value)}," for name, value in one.labels.items()): one.value
         for one in samples
     } | {"up{": 1}
-
-
-def backfill(folder: Path, start: int, **hubs: list[Scrape]) -> None:
-    """Store each hub's scrapes in the data directory of a Prometheus, one a minute."""
-    lines = [
-        f'{series}job="bus",instance="{hub}:9464"}} {one[series]} {start + 60 * minute}'
-        for hub, scrapes in hubs.items()
-        for series in sorted({series for one in scrapes for series in one})
-        for minute, one in enumerate(scrapes)
-        if series in one
-    ]
-    folder.mkdir()
-    (folder / "scrapes").write_text("\n".join([*lines, "# EOF\n"]))
-    command = ["promtool", "tsdb", "create-blocks-from", "openmetrics", folder / "scrapes", folder / "data"]
-    subprocess.run(command, check=True, capture_output=True)
 
 
 async def test_one_scrape_a_minute_without_rules(tmp_path: Path) -> None:

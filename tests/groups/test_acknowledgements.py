@@ -1,14 +1,13 @@
 """A consumer group's job is acknowledged only when it succeeded, and occupies its member until it has ended."""
 
 import asyncio
-import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
 
 from broker import Spoke
-from tests.groups.test_consumer_groups import handle, idle, publish, row, stage, working
+from tests.groups.rig import BlockingWrite, handle, idle, publish, row, stage, working
 from tests.rig import FAST, TIMEOUT, take, until
 
 
@@ -96,19 +95,6 @@ async def test_a_handler_may_acknowledge_and_then_drain_its_own_spoke():
     async with stage() as (hub, admin), working(hub, work) as app:
         await publish(admin, [1])
         await until(lambda: unfinished == [0])
-
-
-class BlockingWrite:
-    """A function for a thread. Its first call blocks until ``go`` is set."""
-
-    def __init__(self):
-        self.begun, self.go, self.written = threading.Event(), threading.Event(), []
-
-    def __call__(self, value):
-        if not self.begun.is_set():
-            self.begun.set()
-            self.go.wait(2 * TIMEOUT)
-        self.written.append(value)
 
 
 @pytest.mark.parametrize("style", ["to_thread", "own executor", "loop"])

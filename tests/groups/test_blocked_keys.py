@@ -7,9 +7,7 @@ import pytest
 
 from broker import Postpone, Reject
 from broker.protocol.groups import dispatcher
-from tests.groups.rig import payload_bytes
-from tests.groups.test_consumer_groups import idle, publish, row, stage, working
-from tests.groups.test_policy import dead_letters
+from tests.groups.rig import dead_letters, idle, payload_bytes, publish, row, stage, working
 from tests.rig import until
 
 pytestmark = pytest.mark.slow

@@ -8,8 +8,7 @@ from broker.errors import CallTimeout, ValidationFailed
 from broker.hub.groups.coordinator_proxy import CoordinatorProxy
 from broker.protocol.groups.durability import hides_events
 from tests.cli.processes import broker
-from tests.groups.test_consumer_groups import handle, publish, stage
-from tests.groups.test_store_loss import verdict
+from tests.groups.rig import handle, publish, stage, verdict
 from tests.rig import TIMEOUT, details, until
 
 MEMORY = {"engine": "memory"}

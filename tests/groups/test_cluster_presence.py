@@ -8,9 +8,8 @@ from broker import _gossip_ext as ext
 from broker import connect
 from broker.hub.spokes import registrations
 from broker.protocol.wire import SHARED_PRESENCE
-from tests.groups.test_presence import all_of, crashing_peer, watching
-from tests.groups.test_restarts import device, presence, stored
-from tests.hub.cluster.test_cluster import cluster_invite, two_hubs
+from tests.groups.rig import all_of, crashing_peer, device, presence, stored, watching
+from tests.hub.cluster.rig import cluster_invite, two_hubs
 from tests.rig import a_hub, a_peer, details, take, until
 
 

@@ -9,7 +9,7 @@ from broker import Spoke, Will, connect
 from broker.errors import TopicError
 from broker.hub.spokes import registrations
 from broker.protocol.wire import GROUPS_CAPABILITY
-from tests.groups.test_consumer_groups import handle, publish, row, stage
+from tests.groups.rig import handle, publish, row, stage
 from tests.rig import FAST, TIMEOUT, details, spokes, take
 
 

@@ -3,7 +3,6 @@
 import asyncio
 import time
 from collections import defaultdict
-from contextlib import asynccontextmanager
 
 import pytest
 
@@ -13,57 +12,9 @@ from broker.errors import AccessDenied, BrokerError, TopicError, ValidationFaile
 from broker.hub.store import StoreError
 from broker.hub.store.sqlite import SqliteStore
 from broker.protocol.wire import CloseCode
-from tests.hub.cluster.test_cluster import cluster_invite, two_hubs
-from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, cut, details, spokes, take, until
-
-ADMIN = ext.generate_secret()
-
-
-@asynccontextmanager
-async def stage(groups=(), **config):
-    """Yield a hub that retries failed events immediately, and a spoke of its administrator."""
-    admission = {"admins": [ext.node_id(ADMIN)]}
-    async with (
-        a_hub(groups={"delay": 0.001, "max_attempts": 3, **dict(groups)}, admission=admission, **config) as hub,
-        connect(hub.ticket, secret=ADMIN, name="admin", options=FAST) as admin,
-    ):
-        yield hub, admin
-
-
-@asynccontextmanager
-async def working(hub, function, who="worker", pattern="jobs", **options):
-    app = Spoke(who, options=FAST)
-    app.on(pattern, group="w", **options)(function)
-    app.start(hub.ticket)
-    try:
-        await until(lambda: who in row(hub).get("members", ()))
-        yield app
-    finally:
-        await app.close()
-
-
-def row(hub):
-    return hub.router.groups.rows().get("w", {})
-
-
-async def idle(hub):
-    await until(lambda: row(hub)["waiting"] == row(hub)["out"] == 0)
-
-
-async def publish(spoke, values, topic="jobs", **options):
-    for value in values:
-        await spoke.publish(topic, value, **options)
-    await spoke.flush()
-
-
-async def handle(spoke, count, pattern="jobs", **options):
-    """Acknowledge and return ``count`` events of the group ``w``, and check that no more are waiting."""
-    async with spoke.subscribe(pattern, group="w", **options) as events:
-        taken = await take(events, count)
-        if taken:
-            await taken[-1].ack()
-        assert await events.settle(TIMEOUT) != "pending"
-        return taken
+from tests.groups.rig import handle, idle, publish, row, stage, working
+from tests.hub.cluster.rig import cluster_invite, two_hubs
+from tests.rig import FAST, MetricValues, a_hub, a_peer, cut, details, spokes, take, until
 
 
 async def test_a_group_resumes_after_a_restart(tmp_path):

@@ -9,8 +9,7 @@ import pytest
 from broker import Retry, Spoke
 from broker.spoke.groups import subscription
 from broker.testing import in_memory
-from tests.groups.test_acknowledgements import BlockingWrite
-from tests.groups.test_consumer_groups import idle, publish, row, stage, working
+from tests.groups.rig import BlockingWrite, idle, publish, row, stage, working
 from tests.rig import TIMEOUT, take, until
 
 HOLDING = "holding their keys"

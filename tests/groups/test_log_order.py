@@ -9,7 +9,7 @@ import pytest
 from broker import connect
 from broker.errors import TopicError, ValidationFailed
 from broker.hub.store.sqlite import SqliteStore
-from tests.groups.test_consumer_groups import handle, publish, stage
+from tests.groups.rig import handle, publish, stage
 from tests.rig import FAST, TIMEOUT, details, take, until
 
 STEPS = ("jobs.created", "jobs.paid", "jobs.cancelled")

@@ -9,8 +9,7 @@ import pytest
 from broker.protocol import pauses
 from broker.protocol.timeouts import RECONNECT_TIME
 from broker.runtime.clock import SystemClock
-from tests.groups.test_consumer_groups import idle, publish, row, stage, working
-from tests.groups.test_restarts import device, is_connected, stored
+from tests.groups.rig import device, idle, is_connected, publish, row, stage, stored, working
 from tests.rig import cut, details, not_reading, take, until
 
 REMOVED = "the hub removed this member"

@@ -12,20 +12,8 @@ from broker.errors import TopicError
 from broker.hub.spokes import registrations
 from broker.protocol.groups.dispatcher import Dispatcher
 from broker.protocol.wire import GROUP_POLICY, SINCE_TIME
-from tests.groups.rig import drop_connection
-from tests.groups.test_consumer_groups import handle, idle, publish, row, stage, working
-from tests.rig import FAST, details, take, until
-
-
-async def dead_letters(spoke, count):
-    """Return the payload, the number of attempts and the reason of the first dead letters of the group ``w``."""
-    async with spoke.subscribe("hub.dead.w", since="start") as letters:
-        return [(one.detail, one.meta["dead"]["tries"], one.meta["dead"]["why"]) for one in await take(letters, count)]
-
-
-async def join(spoke, **options):
-    async with spoke.subscribe("jobs", group="w", **options):
-        pass
+from tests.groups.rig import dead_letters, drop_connection, handle, idle, join, publish, row, stage, working
+from tests.rig import FAST, details, until
 
 
 async def test_a_group_has_its_own_attempts_and_backoff():

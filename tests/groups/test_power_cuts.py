@@ -7,8 +7,7 @@ import pytest
 
 from broker import connect
 from tests.faults.hub_process import hub_process
-from tests.groups.rig import drop_connection
-from tests.groups.test_consumer_groups import publish, row, stage
+from tests.groups.rig import drop_connection, publish, row, stage
 from tests.hub.store.disk import cut_power, failing_disk
 from tests.rig import FAST, TIMEOUT, details, take
 

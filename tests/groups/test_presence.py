@@ -1,39 +1,15 @@
 """Presence and wills."""
 
-import json
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import nullcontext
 
 import pytest
 
 from broker import Will, connect
 from broker import _gossip_ext as ext
 from broker.errors import EventTooLarge, NotJson, TopicError
-from tests.hub.cluster.test_cluster import two_hubs
-from tests.rig import FAST, a_hub, a_peer, cut, details, take, until
-
-
-@asynccontextmanager
-async def watching(hub):
-    async with connect(hub.ticket) as spoke, spoke.subscribe("state", "hub.presence.*", since="last") as events:
-        await events.settle()
-        yield events
-
-
-@asynccontextmanager
-async def crashing_peer(hub, after=0.0, detail="gone", topic="state", **options):
-    """Yield a peer with a will, which disconnects without a goodbye."""
-    async with a_peer(hub.ticket, **options) as peer:
-        peer.send("hub.presence", {"after": after, "will": json.dumps({"type": topic, "detail": detail})})
-        peer.send("call.requested", {"requestId": "r", "operationId": "hub.names"})
-        await peer.receive("call.responded")
-        yield peer
-
-
-async def all_of(events, count):
-    """Return ``count`` events' online flags or details, and check that no more were published."""
-    taken = await take(events, count)
-    assert (await events.settle(), events.queued) == ("complete", 0)
-    return [one["online"] if isinstance(one, dict) else one for one in details(taken)]
+from tests.groups.rig import all_of, crashing_peer, watching
+from tests.hub.cluster.rig import two_hubs
+from tests.rig import FAST, a_hub, cut, details, take, until
 
 
 async def test_a_reconnect_is_not_published_and_a_goodbye_leaves_no_will():

@@ -1,7 +1,6 @@
 """A restart, of the hub or of a program, fires no will of a live spoke and gives no running key to a second worker."""
 
 import asyncio
-import json
 import signal
 import sys
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -11,6 +10,7 @@ import pytest
 from broker import SpokeOptions, Will, connect
 from broker import _gossip_ext as ext
 from broker.protocol.timeouts import RECONNECT_TIME
+from tests.groups.rig import device, is_connected, presence, stored
 from tests.rig import FAST, TIMEOUT, a_hub, a_peer, details, take, until
 
 SENSOR = """
@@ -41,34 +41,6 @@ async def sensor_process(hub, name):
         yield (await asyncio.wait_for(process.stdout.readline(), TIMEOUT)).decode().strip(), kill
     finally:
         await kill()
-
-
-@asynccontextmanager
-async def device(hub, name, detail="gone", after=0.0):
-    """A spoke with a will on the topic ``state`` that leaves without a goodbye."""
-    async with a_peer(hub.ticket, name=name) as peer:
-        peer.send("hub.presence", {"after": after, "will": json.dumps({"type": "state", "detail": detail})})
-        peer.send("hub.ping", {"n": 1})
-        await peer.receive("hub.pong", n=1)
-        yield peer.endpoint.node_id
-
-
-async def stored(hub, pattern, since):
-    """Return all events that a new subscriber gets, once the hub has committed what it has done so far."""
-    async with connect(hub.ticket) as spoke:
-        await spoke.publish("barrier")
-        await spoke.flush()
-        async with spoke.subscribe(pattern, since=since) as events:
-            assert await events.settle(TIMEOUT) == "complete"
-            return await take(events, events.queued)
-
-
-async def presence(hub):
-    return {one["id"]: one["online"] for one in details(await stored(hub, "hub.presence.*", "last"))}
-
-
-def is_connected(hub, node_id):
-    return node_id in hub.router.sessions.by_node
 
 
 def test_the_hub_waits_longer_than_a_default_spoke_can_stay_away():

@@ -7,8 +7,7 @@ import pytest
 
 from broker.errors import TopicError
 from broker.protocol.groups import group as consumer_group
-from tests.groups.test_consumer_groups import handle, publish, stage
-from tests.groups.test_store_loss import command
+from tests.groups.rig import command, handle, publish, stage
 from tests.rig import TIMEOUT, details, take
 
 

@@ -1,42 +1,16 @@
 """After the hub's store was lost or restored, consumer groups report `unknown` until an operator accepts the loss."""
 
-import asyncio
 import shutil
 
 import pytest
 
 from broker import Spoke
 from broker.admin import Admin
-from broker.cli.app import main
 from broker.hub.topics.watermarks import Watermarks
-from tests.cli.processes import broker
-from tests.groups.test_consumer_groups import handle, publish, stage
+from tests.groups.rig import command, handle, publish, replace_store, stage, store_command, verdict
 from tests.rig import FAST, TIMEOUT, details, take, until
 
 pytestmark = pytest.mark.slow
-
-
-async def command(*arguments):
-    """Run a client command in a process of its own, since it configures logging, and return its output."""
-    ended = await asyncio.to_thread(broker, *arguments)
-    assert ended.returncode == 0, ended.stderr
-    return ended.stdout
-
-
-def store_command(*arguments):
-    return main(["store", *map(str, arguments)])
-
-
-async def verdict(spoke, group="w", pattern="jobs"):
-    async with spoke.subscribe(pattern, group=group) as events:
-        return await events.settle(TIMEOUT)
-
-
-def replace_store(data, source=None):
-    for path in data.glob("topics.db*"):
-        path.unlink()
-    if source is not None:
-        shutil.copy(source, data / "topics.db")
 
 
 @pytest.mark.parametrize("fault", ["removed", "truncated", "bypassed"])

@@ -10,8 +10,7 @@ from broker import Spoke
 from broker.runtime.clock import SystemClock
 from broker.spoke.groups import subscription
 from tests.clock import ManualClock
-from tests.groups.test_consumer_groups import idle, publish, row, stage, working
-from tests.groups.test_policy import dead_letters, join
+from tests.groups.rig import dead_letters, idle, join, publish, row, stage, working
 from tests.rig import TIMEOUT, until
 
 HOUR = 3_600

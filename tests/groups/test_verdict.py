@@ -7,7 +7,7 @@ import pytest
 
 from broker import Spoke
 from broker.cli.app import main
-from tests.groups.test_consumer_groups import handle, publish, row, stage
+from tests.groups.rig import handle, publish, row, stage
 from tests.rig import FAST, TIMEOUT, details, take, until
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import gzip
-import io
 from base64 import b64encode
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from unittest import mock
@@ -18,34 +17,11 @@ from broker.hub import http_api, http_connection
 from broker.hub.hub import Hub
 from tests.cli.processes import Running
 from tests.hub.cluster.rig import invite_ticket
+from tests.hub.http_rig import CONFIG, NODE_ID, STRANGER, TOKEN, post, status, subscribed
 from tests.ports import free_port
 from tests.rig import MetricValues, a_hub, details, serving, spokes, take, until
 
-TOKEN, STRANGER = "tok_" + "1" * 64, "tok_" + "2" * 64
-NODE_ID = ext.node_id(keys.secret_of(TOKEN))
-CONFIG = {"open": True, "http": "127.0.0.1:0", "admission": {"allow": [NODE_ID]}}
 FULL_AFTER_ONE = {"retention": {"jobs": {"until_acked": True, "events": 1}}}
-
-
-async def post(hub, path, body=b"1", **headers):
-    """Return the status and the JSON of a request to a hub, or to its HTTP address."""
-    url, headers = f"http://{getattr(hub, 'http_address', hub)}/{path}", {"Authorization": f"Bearer {TOKEN}", **headers}
-    async with aiohttp.request("POST", url, data=io.BytesIO(body), headers=headers) as response:
-        assert not any(name.startswith("Access-Control") for name in response.headers)
-        assert response.headers.get("WWW-Authenticate") == ("Bearer" if response.status == 401 else None)
-        assert ("Retry-After" in response.headers) == (response.status == 429)
-        return response.status, await response.json()
-
-
-async def status(*args, **headers):
-    return (await post(*args, **headers))[0]
-
-
-@asynccontextmanager
-async def subscribed(hub, name="display", pattern="t.>"):
-    async with spokes(hub.ticket, name) as (spoke,), spoke.subscribe(pattern) as events:
-        await events.settle()
-        yield events
 
 
 @asynccontextmanager

@@ -5,7 +5,6 @@ import json
 import time
 from contextlib import asynccontextmanager
 
-import aiohttp
 import pytest
 
 from broker import _gossip_ext as ext
@@ -13,16 +12,23 @@ from broker import connect, keys
 from broker.http_server import server as http
 from broker.hub import http_api, http_connection, http_receipts
 from broker.runtime.tasks import cancel_and_wait, in_background
-from tests.hub.test_http_api import CONFIG, NODE_ID, STRANGER, TOKEN, post, status, subscribed
+from tests.hub.http_rig import (
+    CONFIG,
+    NODE_ID,
+    STRANGER,
+    TOKEN,
+    client,
+    post,
+    publish_twice_to_each,
+    status,
+    subscribed,
+    waiting,
+)
 from tests.rig import TIMEOUT, MetricValues, a_hub, details, take, until
 
 TWO_TOKENS = CONFIG | {"admission": {"allow": [NODE_ID, ext.node_id(keys.secret_of(STRANGER))]}}
 OTHER = {"Authorization": f"Bearer {STRANGER}"}
 DEVICE_KEY = ext.generate_secret()
-
-
-def client(hub):
-    return aiohttp.ClientSession(f"http://{hub.http_address}", headers={"Authorization": f"Bearer {TOKEN}"})
 
 
 @asynccontextmanager
@@ -42,19 +48,6 @@ async def one_device_off(**config):
         async with device(hub):
             pass
         yield hub, events
-
-
-@asynccontextmanager
-async def waiting(hub, events, topics, seconds=60):
-    """Yield the tasks of requests for receipts, whose events have been published."""
-    tasks = []
-    try:
-        for topic in topics:
-            tasks.append(asyncio.create_task(post(hub, f"publish/{topic}?receipts={seconds}")))
-            await take(events, 1)
-        yield tasks
-    finally:
-        await cancel_and_wait(*tasks)
 
 
 async def receipts(hub, seconds, **headers):
@@ -141,27 +134,6 @@ async def test_waits_for_events_that_nobody_got_delay_no_later_one():
         async with subscribed(hub), asyncio.timeout(TIMEOUT):
             assert (await receipts(hub, 60))["complete"]
         await cancel_and_wait(*early)
-
-
-async def publish_twice_to_each(hub, count):
-    """Publish to ``count`` topics in turn, and check that each keeps its sequence, also at a subscriber of all."""
-
-    async def publish(numbers, seq):
-        for number in numbers:
-            async with session.post(f"/publish/t.{number}", json=seq) as response:
-                assert (await response.json())["seq"] == seq
-
-    async def read():
-        return {(await anext(events)).seq for _ in range(count)}
-
-    async with client(hub) as session, subscribed(hub) as events:
-        for seq in 1, 2:
-            numbers = iter(range(count))
-            received, *_ = await asyncio.gather(read(), *(publish(numbers, seq) for _ in range(40)))
-            assert received == {seq}
-        assert (await post(hub, f"publish/t.{count - 1}?receipts=60"))[1]["receipts"]["complete"]
-        assert events.verdict == "complete"
-        assert MetricValues(hub)("limited_total") == 0
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 from aiohttp import http_parser, web
 
 from broker.http_server.server import serve_http
-from tests.hub.test_http_api import CONFIG, NODE_ID, TOKEN
+from tests.hub.http_rig import CONFIG, NODE_ID, TOKEN
 from tests.rig import TIMEOUT, a_hub
 
 SECRET = TOKEN[4:20]

@@ -13,10 +13,9 @@ from broker.hub.access.admissions_file import AdmissionsFile
 from broker.hub.reports.roster import Roster, RosterFile, Subscriber
 from broker.keys import load
 from broker.runtime.journal import Journal
-from tests.cli.conftest import start  # noqa: F401 - a fixture
 from tests.cli.processes import cli
-from tests.hub.access.rig import admin_of, closed_hub, identity
-from tests.hub.access.test_enrolment import device, enrol, fleet_invite, listed
+from tests.cli.rig import start  # noqa: F401 - a fixture
+from tests.hub.access.rig import admin_of, closed_hub, device, enrol, fleet_invite, identity, listed
 from tests.hub.reports.rig import saved_in
 from tests.rig import TIMEOUT, until
 

@@ -1,8 +1,8 @@
 """A hub with a large enrolled fleet: its limits, and what invites, links and receipts cost beside that fleet."""
 
+# ruff: noqa: F811 - fixtures of a rig
 import json
 import shutil
-from collections import Counter
 from unittest.mock import Mock, patch
 
 import pytest
@@ -14,34 +14,23 @@ from broker import connect
 from broker.errors import Refused
 from broker.hub.access import admission as admission_module
 from broker.hub.access.admissions_file import AdmissionsFile
-from broker.hub.reports import receipts, snapshots
-from broker.protocol.access.admissions import SMALL_FLEET, AdmissionState
+from broker.hub.reports import snapshots
+from broker.protocol.access.admissions import AdmissionState
 from broker.protocol.reports import summaries
 from broker.relay import RelayConfig, RelayServer
 from tests.hub.access.rig import admin_of, closed_hub, identity
+from tests.hub.large_fleet_rig import (
+    DEVICES,
+    TOPIC,
+    built_rows,  # noqa: F401 - a fixture
+)
 from tests.rig import TIMEOUT, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
-DEVICES = SMALL_FLEET + 1
-TOPIC = "fleet.config"
-
 
 def unspent(state):
     return sorted(one.scopes[0] for one in state.invites)
-
-
-@pytest.fixture
-def built_rows(monkeypatch):
-    """The number of rows of receipts that hubs have built, by NodeId."""
-    built, build = Counter(), receipts._row  # noqa: SLF001 - no metric counts rows
-
-    def counting(node_id, *fields):
-        built[node_id] += 1
-        return build(node_id, *fields)
-
-    monkeypatch.setattr(receipts, "_row", counting)
-    return built
 
 
 async def test_invites_are_made_and_spent_without_the_fleet_and_survive_a_kill(tmp_path, monkeypatch):

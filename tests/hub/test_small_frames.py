@@ -11,7 +11,7 @@ import pytest
 
 from broker import Hub
 from broker.config import HubConfig
-from tests.hub.cluster.test_cluster import cluster_invite
+from tests.hub.cluster.rig import cluster_invite
 from tests.hub.gossip.rig import GossipPeer, a_gossip_peer
 from tests.hub.rig import full_peer_list_frames, set_swarm_generations
 from tests.rig import MetricValues, Peer, a_hub, a_peer, until

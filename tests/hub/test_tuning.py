@@ -19,7 +19,7 @@ from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, UPLINK, Fleet, node
 from tests.hub.gossip.rig import event
 from tests.hub.metrics.rig import HTTP, scrape, shows
 from tests.rig import TIMEOUT, MetricValues, a_hub, details, spokes, take, until
-from tests.spoke.files_rig import STEP, TOPIC, content, pieces, publish
+from tests.spoke.files.rig import STEP, TOPIC, content, pieces, publish
 
 NODE_ID = "ab" * 32
 

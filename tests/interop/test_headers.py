@@ -5,8 +5,8 @@ import pytest
 from broker import Spoke
 from broker.errors import ExecutionFailed, TopicError
 from tests.interop.foreign import TIMEOUT, foreign_hub
-from tests.interop.test_our_spoke import ticket
-from tests.spoke.test_headers import HEADERS, Tracing
+from tests.interop.rig import ticket
+from tests.spoke.rig import HEADERS, Tracing
 
 
 @pytest.mark.parametrize("confirm", [False, True])

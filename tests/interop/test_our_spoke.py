@@ -14,8 +14,8 @@ import pytest
 
 from broker import Spoke, connect
 from broker.errors import ExecutionFailed, OperationNotFound
-from broker.protocol.ticket import Ticket
 from tests.interop.foreign import TIMEOUT, ForeignHub, foreign_hub
+from tests.interop.rig import ticket
 
 BURST = 6_000
 """More events than a publisher may leave unacknowledged."""
@@ -31,10 +31,6 @@ async def hub() -> AsyncIterator[ForeignHub]:
 
     async with foreign_hub({"hub.greet": greet, "hub.refuse": refuse}) as hub:
         yield hub
-
-
-def ticket(hub: ForeignHub) -> str:
-    return Ticket(hub.node_id, tuple(hub.addrs)).encode()
 
 
 @pytest.fixture

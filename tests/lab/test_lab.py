@@ -21,7 +21,7 @@ from broker.lab.network import Network
 from broker.lab.process_lab import LabProcess, ProcessLab
 from broker.lab.scenario import scenarios
 from tests.cli.processes import broker, environment, rows
-from tests.cli.test_lab import until
+from tests.cli.rig import until
 
 pytestmark = pytest.mark.timeout(180)
 """A test starts a lab and up to five commands, each as a process."""

@@ -7,18 +7,18 @@ import pytest
 
 from broker import connect, keys
 from tests.cli.processes import broker
-from tests.hub.store.test_released_stores import (  # noqa: F401 - fixtures
+from tests.hub.store.released_stores_rig import (
     assert_yields_exactly,
-    engine,
-    expected,
-    fixture,
-    kind,
+    engine,  # noqa: F401 - fixtures
+    expected,  # noqa: F401 - fixtures
+    fixture,  # noqa: F401 - fixtures
+    kind,  # noqa: F401 - fixtures
     matching,
-    release,
-    spoke,
-    start_hub,
+    release,  # noqa: F401 - fixtures
+    spoke,  # noqa: F401 - fixtures
+    start_hub,  # noqa: F401 - fixtures
 )
-from tests.log.test_log_subscription import publish, read_all, stage
+from tests.log.rig import publish, read_all, stage
 from tests.rig import FAST, TIMEOUT, a_hub, details, take, until
 
 

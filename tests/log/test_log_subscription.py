@@ -3,7 +3,6 @@
 import asyncio
 import json
 import shutil
-from contextlib import asynccontextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
@@ -18,29 +17,10 @@ from broker.protocol.codec import MAX_NESTING
 from broker.protocol.log.messages import LOG_CAPABILITY
 from broker.protocol.log.token import Token
 from broker.protocol.wire import CloseCode
+from tests.log.rig import publish, read_all, stage
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, cut, details, take, until
 
 SMALL_WINDOW = replace(FAST, subscription_bytes=20_000)
-
-
-@asynccontextmanager
-async def stage(options=FAST, **config):
-    async with a_hub(**config) as hub, connect(hub.ticket, name="app", options=options) as app:
-        yield hub, app
-
-
-async def publish(app, values, topics=("a.x", "a.y", "a.z")):
-    """Publish numbers on alternating topics, each after the one before is acknowledged."""
-    for value in values:
-        await app.publish(topics[value % len(topics)], value)
-        await app.flush()
-
-
-async def read_all(app, since, *patterns):
-    """Return the payloads from ``since`` to the end of the log, the verdict, and the positions after a trip as JSON."""
-    async with app.subscribe(*patterns or ["a.*"], carrier="log", since=since) as events:
-        verdict = await events.settle(TIMEOUT)
-        return details(await take(events, events.queued)), verdict, json.loads(json.dumps(events.positions()))
 
 
 @pytest.fixture(params=["disk", "memory"])

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.cli.processes import broker, rows
-from tests.log.test_log_subscription import publish, stage
+from tests.log.rig import publish, stage
 
 pytestmark = pytest.mark.slow
 

@@ -1,6 +1,6 @@
 """Commands with ``--allow-scrape``, scraped by real Prometheus with the job of docs/uses/device-metrics.md."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import asyncio
 import re
 import signal
@@ -12,20 +12,10 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from tests import releases
-from tests.cli.conftest import start  # noqa: F401 - a fixture
 from tests.cli.processes import ROOT, Running, cli
-from tests.hub.test_device_scrapes import (
-    CONFIG,
-    NODE_ID,
-    TOKEN,
-    administer,
-    device,
-    fleet_invite,
-    get,
-    packed,
-    until_listed,
-    until_status,
-)
+from tests.cli.rig import start  # noqa: F401 - a fixture
+from tests.hub.http_rig import NODE_ID, TOKEN
+from tests.hub.scrape_rig import CONFIG, administer, device, fleet_invite, get, packed, until_listed, until_status
 from tests.ports import free_port
 from tests.rig import MetricValues, a_hub, serving, until
 

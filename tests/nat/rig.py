@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+import pty
+import re
 import signal
+import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -34,6 +37,7 @@ __all__ = [
 RATE = 100
 """The number of calls, and of events, per second."""
 RELAY = 3340
+WITHIN = 30.0
 
 
 class RelayNetwork(ProcessLauncher):
@@ -223,3 +227,43 @@ def nat_network(
             yield wan
     finally:
         internet.down()
+
+
+class Terminal:
+    """A command that runs on a terminal, as when a user types it. Some commands print secrets only there."""
+
+    def __init__(self, command: list[str], cwd: Path, variables: dict[str, str]) -> None:
+        self._screen, keyboard = pty.openpty()
+        os.set_blocking(self._screen, False)
+        self._output = b""
+        self.process = subprocess.Popen(
+            command, cwd=cwd, env=variables, stdin=subprocess.DEVNULL, stdout=keyboard, stderr=keyboard
+        )
+        os.close(keyboard)
+
+    def text(self) -> str:
+        """Return all that the command has printed, without colours."""
+        with contextlib.suppress(OSError):  # there is nothing new, or the command has ended
+            while chunk := os.read(self._screen, 65_536):
+                self._output += chunk
+        return re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", self._output.decode(errors="replace"))
+
+    def find(self, pattern: str) -> str:
+        """Wait until the command has printed a match of a regular expression, and return it."""
+        until(lambda: re.search(pattern, self.text()), WITHIN, self.text)
+        return str(re.findall(pattern, self.text())[0])
+
+    def result(self) -> str:
+        """Wait until the command has succeeded, and return what it printed."""
+        until(lambda: self.text() is not None and self.process.poll() is not None, WITHIN, self.text)
+        assert self.process.returncode == 0, self.text()
+        return self.text()
+
+    def stop(self) -> None:
+        self.process.terminate()
+        self.result()
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.wait()
+        os.close(self._screen)

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-import pty
 import re
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,58 +15,18 @@ from broker.lab.internet import Internet
 from broker.lab.network import check_privileges
 from tests.cli.processes import ROOT, environment, rows
 from tests.faults.gossip_rig import until
+from tests.nat.rig import WITHIN, Terminal
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
 TITLE = "## Run a hub at home behind NAT"
 LINE = re.compile(r"^(server|home|away)\$ +(.+?)(?: &)?$", re.MULTILINE)
-WITHIN = 30.0
 
 
 def _lines() -> list[tuple[str, str]]:
     """Return the host and the text of each documented command."""
     section = (ROOT / "docs/operate/relays.md").read_text().partition(f"{TITLE}\n")[2].partition("\n## ")[0]
     return LINE.findall(section)
-
-
-class Terminal:
-    """A command that runs on a terminal, as when a user types it. Some commands print secrets only there."""
-
-    def __init__(self, command: list[str], cwd: Path, variables: dict[str, str]) -> None:
-        self._screen, keyboard = pty.openpty()
-        os.set_blocking(self._screen, False)
-        self._output = b""
-        self.process = subprocess.Popen(
-            command, cwd=cwd, env=variables, stdin=subprocess.DEVNULL, stdout=keyboard, stderr=keyboard
-        )
-        os.close(keyboard)
-
-    def text(self) -> str:
-        """Return all that the command has printed, without colours."""
-        with contextlib.suppress(OSError):  # there is nothing new, or the command has ended
-            while chunk := os.read(self._screen, 65_536):
-                self._output += chunk
-        return re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", self._output.decode(errors="replace"))
-
-    def find(self, pattern: str) -> str:
-        """Wait until the command has printed a match of a regular expression, and return it."""
-        until(lambda: re.search(pattern, self.text()), WITHIN, self.text)
-        return str(re.findall(pattern, self.text())[0])
-
-    def result(self) -> str:
-        """Wait until the command has succeeded, and return what it printed."""
-        until(lambda: self.text() is not None and self.process.poll() is not None, WITHIN, self.text)
-        assert self.process.returncode == 0, self.text()
-        return self.text()
-
-    def stop(self) -> None:
-        self.process.terminate()
-        self.result()
-
-    def close(self) -> None:
-        self.process.kill()
-        self.process.wait()
-        os.close(self._screen)
 
 
 class Hosts:

@@ -17,7 +17,7 @@ from broker.lab.internet import Internet
 from broker.lab.network import GATEWAY, check_privileges, run_command
 from grafana.stage import new_token, run_prometheus
 from scripts.chromium import chromium
-from tests.browser.test_console import rows
+from tests.browser.rig import rows
 from tests.cli.processes import broker
 from tests.faults.gossip_rig import ProcessLauncher, Program, until
 from tests.grafana.reader import Reader, eventually

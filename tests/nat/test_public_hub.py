@@ -17,7 +17,7 @@ from broker.lab.internet import Internet
 from broker.lab.network import TABLE, check_privileges, run_command
 from tests.cli.processes import ROOT, environment, rows
 from tests.docs.blocks import parse
-from tests.nat.test_documented_setup import Terminal
+from tests.nat.rig import Terminal
 
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(500)]
 

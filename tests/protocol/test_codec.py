@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
 from typing import Any
 
 import orjson
@@ -26,26 +25,10 @@ from broker.protocol.codec import (
     frame,
     request_id_of,
 )
+from tests.protocol.rig import cut, json, nested, read
 from tests.protocol.topics.internals_rig import buffered_bytes
 
 READABLE = {16, 19, 20, 21, 22}
-
-scalars = (
-    st.none()
-    | st.booleans()
-    | st.integers(-(2**63), 2**64 - 1)
-    | st.floats(allow_nan=False, allow_infinity=False)
-    | st.text()
-)
-json = st.recursive(
-    scalars, lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(), inner, max_size=4), max_leaves=20
-)
-
-
-def nested(levels: int, value: Any = 1) -> Any:
-    for _ in range(levels):
-        value = [value]
-    return value
 
 
 def try_decode(data: bytes) -> tuple[int | None, Message | None]:
@@ -156,23 +139,6 @@ def test_a_request_id_has_a_maximum_length() -> None:
 
 
 # The reader of streams
-
-
-def cut(data: bytes, at: list[int]) -> list[bytes]:
-    edges = [0, *sorted(min(place, len(data)) for place in at), len(data)]
-    return [data[a:b] for a, b in pairwise(edges)]
-
-
-def read(chunks: list[bytes], limit: int = 100) -> tuple[list[bytes], int | None]:
-    """Return the frames of a stream, and the close code with which it ended."""
-    reader, frames = FrameReader(limit), []
-    try:
-        for chunk in chunks:
-            frames += reader.feed(chunk)
-        reader.finish()
-    except FrameError as error:
-        return frames, error.close_code
-    return frames, None
 
 
 @given(st.lists(st.binary(min_size=1, max_size=40), max_size=8), st.lists(st.integers(0, 400), max_size=12))

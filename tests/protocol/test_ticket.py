@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-from base64 import b32encode
-from hashlib import blake2b
 from typing import Any
 
 import orjson
@@ -14,6 +12,7 @@ from hypothesis import strategies as st
 
 from broker.errors import TicketError
 from broker.protocol.ticket import MAX_ADDRS, MAX_RELAYS, ClusterAddress, Ticket
+from tests.protocol.rig import encode_payload
 
 ID = "0123456789abcdef" * 4
 PLAIN = Ticket(ID, ("127.0.0.1:4433", "[::1]:4433"), ("https://relay.example/",), "s3cret").encode()
@@ -101,11 +100,6 @@ def test_the_error_names_the_problem(given: Any, expected: str) -> None:
     message = decode_error(given)
     assert expected in message
     assert PLAIN[10:] not in message
-
-
-def encode_payload(payload: bytes) -> str:
-    raw = payload + blake2b(payload, digest_size=8, person=b"hub-ticket").digest()
-    return "hub1" + b32encode(raw).decode().rstrip("=").lower()
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from broker.protocol import values
 from broker.protocol.codec import encode
 from broker.protocol.values import dumps, loads
 from broker.runtime.user_types import convert_to
-from tests.protocol.test_codec import json, nested
+from tests.protocol.rig import json, nested
 
 
 class Order(BaseModel):

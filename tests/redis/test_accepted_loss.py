@@ -1,11 +1,11 @@
 """A loss of Redis's data, and an operator's acceptance of it, hold for every hub that shares that Redis."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import pytest
 
 from broker import connect, keys
-from tests.groups.test_store_loss import verdict
-from tests.redis.test_shared_log import hub_on  # noqa: F401 - a fixture
+from tests.groups.rig import verdict
+from tests.redis.rig import hub_on  # noqa: F401 - a fixture
 from tests.rig import TIMEOUT, spokes
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]

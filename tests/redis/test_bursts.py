@@ -8,8 +8,7 @@ import pytest
 from broker import connect
 from broker.hub.gossip.uplink import Sample
 from broker.protocol.gossip.policy import MIN_SUBSCRIBERS
-from tests.redis.rig import SECRET, place, stop_forwarding
-from tests.redis.test_shared_log import EXACT
+from tests.redis.rig import EXACT, SECRET, place, stop_forwarding
 from tests.rig import TIMEOUT, a_hub, details, take, until
 
 pytestmark = pytest.mark.system

@@ -1,6 +1,6 @@
 """The events of a shared log age by one clock, whatever the dates of the hubs and of Redis do."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import signal
 import time
 from contextlib import aclosing
@@ -12,10 +12,17 @@ from broker.hub.store import redis as engine
 from broker.hub.store.redis_scripts import PREFIX
 from broker.redis import lease
 from broker.redis.server import Server
-from tests.faults.test_gossip_crashes import faked
+from tests.faults.rig import faked
 from tests.hub.store.contract import ALL
-from tests.redis.test_hubs import at, hubs, publish  # noqa: F401 - a fixture
-from tests.redis.test_store import opened, poll  # noqa: F401 - a fixture
+from tests.redis.hubs_rig import (
+    at,
+    hubs,  # noqa: F401 - a fixture
+    publish,
+)
+from tests.redis.rig import (
+    opened,  # noqa: F401 - a fixture
+    poll,
+)
 from tests.rig import TIMEOUT, details, take
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]

@@ -20,7 +20,12 @@ from broker.protocol.member_list import list_path, sign_list
 from broker.protocol.ticket import ClusterAddress, Ticket
 from broker.spoke.link import dialler
 from tests.cli.processes import broker, rows
-from tests.redis.test_membership import ADMIN, DERIVED, ask, hubs  # noqa: F401 - a fixture
+from tests.redis.membership_rig import (
+    ADMIN,
+    DERIVED,
+    ask,
+    hubs,  # noqa: F401 - a fixture
+)
 from tests.rig import FAST, TIMEOUT, a_hub, until
 
 # ruff: noqa: F811 - the fixture

@@ -3,7 +3,11 @@
 import pytest
 
 from tests.hub.reports.rig import TOPIC, devices, missing, reaches  # noqa: F401 - devices is a fixture
-from tests.redis.test_membership import ask, at, hubs  # noqa: F401 - hubs is a fixture
+from tests.redis.membership_rig import (
+    ask,
+    at,
+    hubs,  # noqa: F401 - hubs is a fixture
+)
 from tests.rig import TIMEOUT
 
 # ruff: noqa: F811

@@ -1,41 +1,33 @@
 """An invite's uses and the devices' names hold across the hubs of a cluster on Redis."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import asyncio
 import signal
 
 import pytest
 
-from broker import connect
-from broker.errors import AccessDenied, Refused, ValidationFailed
+from broker.errors import AccessDenied, ValidationFailed
 from broker.protocol.ticket import Ticket
 from tests import releases
 from tests.cli.processes import broker
-from tests.hub import test_fleet_size as fleet_size
 from tests.hub.access.rig import identity
-from tests.hub.calls.test_call_targets import becomes, kiosk
-from tests.hub.cluster.test_cluster_calls import knows, only
-from tests.redis.test_membership import ADMIN, DERIVED, SECRET, ask, hubs  # noqa: F401 - a fixture
-from tests.rig import FAST, TIMEOUT, until
+from tests.hub.calls.rig import becomes, kiosk
+from tests.hub.cluster.rig import knows, only
+from tests.hub.fleet_size_rig import CONFIG as FLEET_CONFIG
+from tests.hub.fleet_size_rig import check_that_no_step_visits_the_fleet
+from tests.redis.enrolment_rig import device, enrol
+from tests.redis.membership_rig import (
+    ADMIN,
+    DERIVED,
+    SECRET,
+    ask,
+    hubs,  # noqa: F401 - a fixture
+)
+from tests.rig import TIMEOUT, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
 CONFIG = {"open": False, "access": {"scopes": {"kiosk": {"publish": ["sales.{name}"]}}}}
-
-
-def device(hub, invite, name, secret=None):
-    ticket = Ticket(hub.node_id, Ticket.decode(hub.ticket).addrs, secret=invite and invite["secret"])
-    return connect(ticket, name=name, secret=secret, options=FAST, timeout=3 * TIMEOUT)
-
-
-async def enrol(hub, invite, name, secret=None):
-    """Return whether a device is admitted. If so, it can publish under its name immediately."""
-    try:
-        async with device(hub, invite, name, secret) as spoke:
-            await spoke.publish(f"sales.{name}", 1, confirm=True)
-    except Refused:
-        return False
-    return True
 
 
 async def fleet_invite(cluster, uses):
@@ -58,7 +50,7 @@ async def test_devices_that_enrol_together_at_three_hubs_get_each_name_and_use_o
 
 
 async def test_no_step_of_a_device_visits_the_fleet_at_either_hub(hubs):
-    await fleet_size.check_that_no_step_visits_the_fleet(*await hubs.cluster(2, **fleet_size.CONFIG))
+    await check_that_no_step_visits_the_fleet(*await hubs.cluster(2, **FLEET_CONFIG))
 
 
 async def test_a_lone_hub_without_a_disk_confirms_only_what_redis_has(hubs, server):

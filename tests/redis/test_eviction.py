@@ -1,6 +1,6 @@
 """The leader evicts and trims the topics of a shared log, and every hub accounts for what is gone."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import orjson
 import pytest
 
@@ -9,10 +9,14 @@ from broker.hub.store import log_history
 from broker.hub.store.redis_scripts import LEASE_KEY
 from broker.hub.store.shared_log import LogChange
 from tests.hub.store.contract import ANN
+from tests.redis.hubs_rig import handle
 from tests.redis.logs import NO_HUB, appending, commit_elsewhere, event
-from tests.redis.rig import place
-from tests.redis.test_hubs import handle
-from tests.redis.test_shared_log import admin_at, hub_on, interchangeable  # noqa: F401 - fixtures
+from tests.redis.rig import (
+    admin_at,
+    hub_on,  # noqa: F401 - fixtures
+    interchangeable,  # noqa: F401 - fixtures
+    place,
+)
 from tests.rig import TIMEOUT, details, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]

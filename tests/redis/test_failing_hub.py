@@ -17,9 +17,15 @@ from broker.hub.cluster import leaving, membership, storing
 from broker.hub.groups import presence
 from broker.protocol.ticket import Ticket
 from broker.spoke import moving
+from tests.redis.membership_rig import (
+    ADMIN,
+    at,
+    hubs,  # noqa: F401 - a fixture
+    linked,
+    others,
+)
 from tests.redis.rig import partitioned
 from tests.redis.servers import DURABLE, RedisServer
-from tests.redis.test_membership import ADMIN, at, hubs, linked, others  # noqa: F401 - a fixture
 from tests.rig import FAST, TIMEOUT, details, take, until
 from tests.spoke.link.rig import hub_link
 

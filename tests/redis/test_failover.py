@@ -1,6 +1,6 @@
 """A Redis primary with two replicas: what a commit waits for, and what survives a failover."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import asyncio
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -17,33 +17,30 @@ from broker.protocol.codec import decode
 from broker.redis.server import Server
 from tests.cli.processes import eventually
 from tests.hub.store.contract import ALL, BOB, RUNS, run
+from tests.redis.failover_rig import (
+    ENGINE,
+    online,
+    replicas,  # noqa: F401 - a fixture
+    sentinel,  # noqa: F401 - a fixture
+    url_of,
+)
+from tests.redis.hubs_rig import (
+    at,
+    hubs,  # noqa: F401 - a fixture
+)
 from tests.redis.logs import appending, frames, stored_frames
-from tests.redis.servers import DURABLE, PASSWORD, RedisServer
-from tests.redis.test_hubs import at, hubs  # noqa: F401 - a fixture
-from tests.redis.test_store import opened, poll  # noqa: F401 - a fixture
+from tests.redis.rig import (
+    opened,  # noqa: F401 - a fixture
+    poll,
+)
+from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import TIMEOUT, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
 COMMITS, REPLICAS = "broker.hub.store.redis_commits", "broker.hub.store.redis_replicas"
-ENGINE = "broker.hub.store.redis"
 LARGE = [run(index, index + 1, 1, size=20_000) for index in range(8)]
 SMALL_TAIL = 60_000
-
-
-def online(server):
-    return str(server.client.info("replication")).count("online")
-
-
-@pytest.fixture
-def replicas(server, tmp_path, monkeypatch):
-    monkeypatch.setattr(f"{ENGINE}.STOP_TIMEOUT", 0)
-    server.client.config_set("repl-diskless-sync", "no")  # after a diskless sync, a replica lags for a second
-    with ExitStack() as stack:
-        settings = *DURABLE, "repl-diskless-sync no", f"replicaof 127.0.0.1 {server.port}"
-        both = [stack.enter_context(RedisServer(tmp_path / name, *settings)) for name in ("one", "other")]
-        eventually(lambda: online(server) == 2)
-        yield both
 
 
 def promote(server, replica):
@@ -232,18 +229,6 @@ def test_a_set_up_that_a_split_can_harm_starts_with_a_warning(
     (store := opened(replicas=configured)).load()
     write_each(store, RUNS)
     assert [named in line for line in caplog.messages if "cut off" in line] == [True] * bool(named)
-
-
-@pytest.fixture
-def sentinel(server, replicas, tmp_path):
-    rules = f"monitor m 127.0.0.1 {server.port} 1", f"auth-pass m {PASSWORD}", "down-after-milliseconds m 3000"
-    with RedisServer(tmp_path / "sentinel", *(f"sentinel {one}" for one in rules), sentinel=True) as sentinel:
-        eventually(lambda: [one["master-link-status"] for one in sentinel.client.sentinel_slaves("m")] == ["ok"] * 2)
-        yield sentinel
-
-
-def url_of(sentinel):
-    return f"redis+sentinel://:{PASSWORD}@127.0.0.1:{sentinel.port}/m?sentinel_password={PASSWORD}"
 
 
 @pytest.mark.parametrize(("priorities", "warnings"), [((10, 100), 1), ((10, 10), 0)])

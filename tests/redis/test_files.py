@@ -2,15 +2,15 @@
 
 import pytest
 
-from tests.hub.store.test_newest_file import (  # noqa: F401 - a fixture, and tests that run again here
-    content,
+from tests.hub.store.newest_file_rig import (
     is_whole,
-    start_hub,
-    test_a_full_store_takes_ordinary_and_awaited_events_before_the_file,
-    test_a_sender_is_warned_if_the_newest_files_exceed_their_half,
-    test_abandoned_transfers_do_not_push_the_file_out_of_its_rule,
-    test_replaced_files_go_before_any_other_topics_events,
+    start_hub,  # noqa: F401 - a fixture, and tests that run again here
+    test_a_full_store_takes_ordinary_and_awaited_events_before_the_file,  # noqa: F401 - a fixture, and tests that run again here
+    test_a_sender_is_warned_if_the_newest_files_exceed_their_half,  # noqa: F401 - a fixture, and tests that run again here
+    test_abandoned_transfers_do_not_push_the_file_out_of_its_rule,  # noqa: F401 - a fixture, and tests that run again here
+    test_replaced_files_go_before_any_other_topics_events,  # noqa: F401 - a fixture, and tests that run again here
 )
+from tests.spoke.files.rig import content
 
 pytestmark = pytest.mark.system
 

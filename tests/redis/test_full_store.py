@@ -3,14 +3,18 @@
 import pytest
 
 from broker.hub.store import retention
-from tests.hub.store.full_store_rig import CAPACITY, check_new_kiosk, forget_a_group, roll_out, send_readings
-from tests.hub.store.test_full_store import (  # noqa: F401 - tests that run again here
-    test_a_full_store_with_a_forgotten_group_serves_a_new_kiosk,
-    test_a_last_value_may_be_larger_than_each_devices_history,
+from tests.hub.store.full_store_rig import (
+    CAPACITY,
+    check_new_kiosk,
+    forget_a_group,
+    roll_out,
+    send_readings,
+    test_a_full_store_with_a_forgotten_group_serves_a_new_kiosk,  # noqa: F401 - tests that run again here
+    test_a_last_value_may_be_larger_than_each_devices_history,  # noqa: F401 - tests that run again here
 )
 from tests.redis.rig import SECRET, place
 from tests.rig import a_hub, spokes, until
-from tests.spoke.files_rig import content
+from tests.spoke.files.rig import content
 
 pytestmark = pytest.mark.system
 

@@ -3,9 +3,9 @@
 import pytest
 
 from broker.targets import Event, create_pubsub, create_redis_event_target
-from tests.redis.test_bridge import scene  # noqa: F401 - a fixture
+from tests.redis.bridge_rig import scene  # noqa: F401 - a fixture
 from tests.rig import a_hub, spokes, take
-from tests.spoke.test_headers import HEADERS
+from tests.spoke.rig import HEADERS
 
 pytestmark = pytest.mark.system
 

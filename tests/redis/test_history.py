@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.hub.console.test_history import details, pages
+from tests.hub.console.rig import details, pages
 from tests.rig import a_hub, spokes
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]

@@ -4,10 +4,9 @@ import asyncio
 
 import pytest
 
-from tests.hub.test_http_api import CONFIG, status
-from tests.hub.test_http_fleet import publish_twice_to_each, waiting
-from tests.redis.test_membership import hubs  # noqa: F401 - a fixture
-from tests.redis.test_receipts import device, visit
+from tests.hub.http_rig import CONFIG, publish_twice_to_each, status, waiting
+from tests.redis.membership_rig import hubs  # noqa: F401 - a fixture
+from tests.redis.rig import device, visit
 
 # ruff: noqa: F811
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]

@@ -1,80 +1,31 @@
 """Hub processes with a Redis store, while a hub or Redis is killed, frozen or replaced."""
 
+# ruff: noqa: F811 - fixtures of a rig
 import asyncio
 import signal
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack
 
 import pytest
 
-from broker import Hub, HubConfig, connect, keys
+from broker import Hub, HubConfig, connect
 from broker.admin import Admin
 from broker.errors import CallTimeout, ConfigError, ValidationFailed
+from tests.redis.hubs_rig import (
+    at,
+    handle,
+    hubs,  # noqa: F401 - a fixture
+    publish,
+)
 from tests.redis.logs import leader
 from tests.redis.servers import DURABLE, PASSWORD, RedisServer
-from tests.rig import FAST, TIMEOUT, details, take, until
+from tests.rig import TIMEOUT, details, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
-
-
-class Hubs:
-    """Starts hubs by the name of their data directory. Their logs must never contain the password."""
-
-    def __init__(self, start, folder, url):
-        self._start, self._folder, self.url, self.all = start, folder, url, []
-
-    def begin(self, name, *flags, **env):
-        flags = "--open", "--http", "off", "--json", "--log-level", "debug", "--data", self._folder / name, *flags
-        hub = self._start("hub", *flags, BROKER_STORE_ENGINE=self.url, BROKER_GROUPS_MAX_ATTEMPTS="1", **env)
-        hub.data = self._folder / name
-        self.all.append(hub)
-        return hub
-
-    async def start(self, name, *, joins=None, **env):
-        flags = []
-        if joins:
-            async with at(joins) as admin:
-                flags = ["--join", (await admin.call("hub.invite", {"scopes": ["realm"]}))["ticket"]]
-        hub = self.begin(name, *flags, **env)
-        hub.ready = await asyncio.to_thread(hub.row)
-        return hub
-
-
-@pytest.fixture
-def hubs(start, tmp_path, server):
-    yield (hubs := Hubs(start, tmp_path, server.url))
-    for hub in hubs.all:
-        print(hub.errors)  # noqa: T201 - shown when the test fails
-        assert PASSWORD not in hub.errors + str(hub.ready)
-        assert not hub.ready or "Traceback" not in hub.errors
-
-
-@asynccontextmanager
-async def at(hub):
-    """Connect to a hub as its administrator."""
-    secret = keys.load(keys.admin_key_path(hub.data))
-    async with connect(hub.ticket, secret=secret, options=FAST, timeout=TIMEOUT) as spoke:
-        assert spoke.hub_node_id == hub.ready["node_id"]
-        yield spoke
-
-
-async def publish(spoke, numbers, timeout=TIMEOUT):
-    for number in numbers:
-        await spoke.publish("jobs", number)
-    await spoke.flush(timeout)
 
 
 async def history(hub, count):
     async with at(hub) as spoke, spoke.subscribe("jobs", since="start") as events:
         return details(await take(events, count)), await events.settle(TIMEOUT)
-
-
-async def handle(events, count):
-    handled = []
-    for _ in range(count):
-        [event] = await take(events, 1)
-        await event.ack()
-        handled.append(event.detail)
-    return handled
 
 
 async def test_redis_killed_nothing_is_acknowledged_and_then_all_is(hubs, server):

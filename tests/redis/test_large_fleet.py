@@ -1,6 +1,6 @@
 """Hubs on Redis with a large enrolled fleet: their leases, their subscribers, and the limit beside an older hub."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import asyncio
 import signal
 import subprocess
@@ -20,9 +20,21 @@ from broker.hub.topics.topics import Topics
 from broker.protocol.ticket import Ticket
 from broker.redis import lease
 from tests import releases
-from tests.hub.test_large_fleet import DEVICES, TOPIC, built_rows  # noqa: F401 - a fixture
-from tests.redis.test_enrolment import enrol
-from tests.redis.test_membership import ADMIN, DERIVED, SECRET, ask, at, hubs, linked  # noqa: F401 - a fixture
+from tests.hub.large_fleet_rig import (
+    DEVICES,
+    TOPIC,
+    built_rows,  # noqa: F401 - a fixture
+)
+from tests.redis.enrolment_rig import enrol
+from tests.redis.membership_rig import (
+    ADMIN,
+    DERIVED,
+    SECRET,
+    ask,
+    at,
+    hubs,  # noqa: F401 - a fixture
+    linked,
+)
 from tests.rig import TIMEOUT, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(180)]

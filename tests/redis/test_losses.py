@@ -1,49 +1,29 @@
 """Redis comes back empty or older, and the only hub that had the events is dead. Whoever can detect that never reports
 `complete`."""
 
-# ruff: noqa: F811 - fixtures of other files
-import shutil
+# ruff: noqa: F811 - fixtures of a rig
 import signal
 from contextlib import AsyncExitStack
 
 import pytest
 
-from broker.hub.store import redis_recovery
 from tests.hub.store.contract import ANN
+from tests.redis.hubs_rig import (
+    at,
+    handle,
+    hubs,  # noqa: F401 - a fixture
+    publish,
+)
 from tests.redis.logs import appending, commit_elsewhere, event, leader
-from tests.redis.test_hubs import at, handle, hubs, publish  # noqa: F401 - a fixture
-from tests.redis.test_shared_log import hub_on  # noqa: F401 - a fixture
+from tests.redis.rig import (
+    backup,
+    hub_on,  # noqa: F401 - a fixture
+    short_wait_for_dead_hubs,  # noqa: F401 - a fixture
+    verdicts,
+)
 from tests.rig import TIMEOUT, spokes, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
-
-
-@pytest.fixture(autouse=True)
-def short_wait_for_dead_hubs(monkeypatch):
-    monkeypatch.setattr(redis_recovery, "VOTE_TIMEOUT", 0.5)
-
-
-def backup(server, *, empty=False):
-    """Copy the server's data, and return a function that restarts the server from that copy."""
-    with server.frozen():
-        copy = shutil.copytree(server.folder, server.folder.with_name("backup"))
-
-    def restore():
-        server.kill()
-        shutil.copytree(copy, server.folder, dirs_exist_ok=True)
-        server.start(empty=empty)
-
-    return restore
-
-
-async def verdict(spoke, **options):
-    async with spoke.subscribe("jobs", **options) as events:
-        return await events.settle(TIMEOUT)
-
-
-async def verdicts(spoke):
-    """Return the verdicts of a consumer group, a replay and a live subscription."""
-    return [await verdict(spoke, group="w"), await verdict(spoke, since="start"), await verdict(spoke)]
 
 
 @pytest.mark.parametrize("empty", [True, False])

@@ -1,6 +1,6 @@
 """All hubs keep Redis within its ``maxmemory``, and what frees memory goes on however full it is."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import asyncio
 import math
 from contextlib import AsyncExitStack
@@ -12,8 +12,11 @@ from broker.admin import Admin
 from broker.errors import CallTimeout
 from broker.hub.store.redis_memory import RedisMemory
 from broker.hub.store.redis_scripts import LEASE_KEY
-from tests.redis.rig import place
-from tests.redis.test_shared_log import admin_at, interchangeable  # noqa: F401 - a fixture
+from tests.redis.rig import (
+    admin_at,
+    interchangeable,  # noqa: F401 - a fixture
+    place,
+)
 from tests.rig import TIMEOUT, MetricValues, a_hub, details, take, until
 
 QUEUE = {"retention": {"jobs.>": {"until_acked": True}}}

@@ -1,14 +1,18 @@
 """What the metrics and /readyz of hubs on Redis say when a peer stops or dies, and when Redis is away or lags."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import asyncio
 
 import aiohttp
 import pytest
 
 from broker.hub.cluster import membership
-from tests.redis.test_failover import replicas  # noqa: F401 - a fixture
-from tests.redis.test_membership import SECRET, at, hubs  # noqa: F401 - a fixture
+from tests.redis.failover_rig import replicas  # noqa: F401 - a fixture
+from tests.redis.membership_rig import (
+    SECRET,
+    at,
+    hubs,  # noqa: F401 - a fixture
+)
 from tests.rig import TIMEOUT, MetricValues, a_hub, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]

@@ -22,10 +22,10 @@ from broker.hub.store.redis_commits import Committer
 from broker.hub.store.sqlite import SqliteStore
 from tests import releases
 from tests.cli.processes import broker, cli, environment, rows
-from tests.hub.store.test_released_stores import NO_AGE_LIMIT, acknowledge, assert_yields_exactly, written_by
+from tests.hub.store.released_stores_rig import NO_AGE_LIMIT, acknowledge, assert_yields_exactly, written_by
+from tests.redis.moved_history_rig import CARRIERS, History, move, read, running
+from tests.redis.rig import a_sentinel, url_of
 from tests.redis.servers import PASSWORD
-from tests.redis.test_moved_history import CARRIERS, History, move, read, running
-from tests.redis.test_server import a_sentinel, url_of
 from tests.rig import TIMEOUT, details
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(180)]

@@ -5,88 +5,28 @@ tests/hub/store/test_released_*.py also move the stores of all releases.
 
 import shutil
 import sqlite3
-from contextlib import asynccontextmanager, closing
-from itertools import count
+from contextlib import closing
 
 import orjson
 import pytest
 
 from broker import Will, connect
-from broker import _gossip_ext as ext
-from broker.config import StoreConfig
 from broker.hub.groups import presence
-from broker.hub.move.steps import move_store
 from broker.hub.restoring import mark_directory_restored
 from broker.hub.store import log_history
 from broker.protocol.log import incarnations
+from tests.hub.http_rig import NODE_ID
+from tests.hub.scrape_rig import device, id_of, listed, until_listed
 from tests.hub.stepped import event
-from tests.hub.test_device_scrapes import NODE_ID, device, id_of, listed, until_listed
+from tests.redis.moved_history_rig import History, move, read, running
 from tests.rig import TIMEOUT, a_hub, details, take
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(180)]
-
-ADMIN = b"administrator".ljust(32)
-CARRIERS = {"stream": {}, "log": {"carrier": "log"}}
-
-
-async def move(data, url):
-    return await move_store(data, url, StoreConfig(), lambda *_: None)
-
-
-@asynccontextmanager
-async def running(data, engine="sqlite", **config):
-    """Run a hub, and yield its administrator."""
-    config |= {"store": {"engine": engine}, "admission": {"admins": [ext.node_id(ADMIN)]}, "bind": ["127.0.0.1:0"]}
-    async with a_hub(data=data, **config) as hub, connect(hub.ticket, secret=ADMIN, timeout=TIMEOUT) as admin:
-        yield admin
-
-
-async def read(spoke, pattern, since, carrier):
-    """Return a subscription's details, its verdict and its positions."""
-    async with spoke.subscribe(pattern, since=since, **CARRIERS[carrier]) as events:
-        verdict = str(await events.settle(TIMEOUT))
-        got = details(await take(events, events.queued))
-        verdict = "complete" if verdict.startswith("repaired") else verdict
-        return got if carrier == "log" else sorted(got), verdict, events.positions()
 
 
 def execute(data, statement, *values):
     with closing(sqlite3.connect(data / "topics.db")) as db, db:
         assert db.execute(statement, values).rowcount
-
-
-class History:
-    """A data directory, and readers that have stopped at various points of its history."""
-
-    PATTERNS = "a.*", "b.*"
-
-    def __init__(self, data):
-        self.data = data
-        self._numbers = count()
-        self._readers = {
-            (since, pattern, carrier): since
-            for since in ("start", "last")
-            for pattern in self.PATTERNS
-            for carrier in CARRIERS
-        }
-
-    async def publish(self, admin, *topics):
-        for topic in topics:
-            await admin.publish(topic, next(self._numbers))
-        await admin.flush(TIMEOUT)
-
-    async def run(self, name, *topics, engine="sqlite", **config):
-        """Run the hub, publish, and leave readers of this name at the end."""
-        async with running(self.data, engine, topics=config) as admin:
-            await self.publish(admin, "a.x", "b.x", "a.y", "a.x")
-            for topic in topics:
-                await self.publish(admin, topic, topic, topic)
-            for pattern in self.PATTERNS:
-                for carrier in CARRIERS:
-                    self._readers[name, pattern, carrier] = (await read(admin, pattern, None, carrier))[2]
-
-    async def results(self, spoke):
-        return {key: (await read(spoke, key[1], since, key[2]))[:2] for key, since in self._readers.items()}
 
 
 async def restarted(history, monkeypatch):

@@ -3,7 +3,7 @@
 import pytest
 
 from broker import connect
-from tests.hub.gossip.test_unshared import NO_GOSSIP, joined, publish
+from tests.hub.gossip.rig import NO_GOSSIP, joined, publish
 from tests.rig import a_hub, details, take
 
 pytestmark = pytest.mark.system

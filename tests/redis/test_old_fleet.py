@@ -6,18 +6,22 @@ import pytest
 
 from broker import connect
 from broker.hub.topics import expired, replies
-from tests.hub.topics.test_age import (  # noqa: F401 - a fixture
+from tests.hub.topics.rig import (
     THREE_EVENTS,
     reboots,
     remembered,
     resume_run,
     resume_without_watermark,
     save,
-    small_table,
+    small_table,  # noqa: F401 - a fixture
     unread,
 )
-from tests.redis.rig import SECRET, place
-from tests.redis.test_losses import backup, short_wait_for_dead_hubs  # noqa: F401 - a fixture
+from tests.redis.rig import (
+    SECRET,
+    backup,
+    place,
+    short_wait_for_dead_hubs,  # noqa: F401 - a fixture
+)
 from tests.rig import TIMEOUT, a_hub, a_peer, details, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]

@@ -19,9 +19,16 @@ from broker.protocol import balance
 from broker.protocol.ticket import Ticket
 from broker.runtime.tasks import in_background
 from tests import releases
-from tests.hub.cluster.test_leaving import THROUGH_HUB, a_cluster, a_load_balancer
+from tests.hub.cluster.leaving_rig import THROUGH_HUB, a_cluster, a_load_balancer
 from tests.hub.reports.rig import counts
-from tests.redis.test_membership import ADMIN, SECRET, at, hubs, linked, peer_series  # noqa: F401 - hubs is a fixture
+from tests.redis.membership_rig import (
+    ADMIN,
+    SECRET,
+    at,
+    hubs,  # noqa: F401 - hubs is a fixture
+    linked,
+    peer_series,
+)
 from tests.rig import TIMEOUT, MetricValues, a_peer, details, not_reading, take, until
 
 # ruff: noqa: F811

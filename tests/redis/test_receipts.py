@@ -2,29 +2,34 @@
 
 import asyncio
 import signal
-from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
 import pytest
 
 from broker import _gossip_ext as ext
-from broker import connect
 from broker.hub.reports import shared_roster
 from broker.protocol.reports.departures import FORGOTTEN, Departures
 from broker.protocol.ticket import Ticket
 from broker.spoke.files import failure
-from tests.hub.reports.test_restored import ADMINS, accept_loss, delivered
-from tests.hub.reports.test_steps import boot, reaches
+from tests.hub.reports.rig import ADMINS, accept_loss, delivered
+from tests.hub.reports.steps_rig import boot
+from tests.redis.membership_rig import (
+    SECRET,
+    ask,
+    at,
+    hubs,  # noqa: F401 - hubs is a fixture
+    linked,
+    others,
+)
+from tests.redis.rig import KEYS, device, visit
 from tests.redis.servers import DURABLE, RedisServer
-from tests.redis.test_membership import SECRET, ask, at, hubs, linked, others  # noqa: F401 - hubs is a fixture
 from tests.rig import TIMEOUT, take, until
-from tests.spoke.test_follow_file import TOPIC, booted, status, until_status
+from tests.spoke.files.rig import TOPIC, booted, reaches, status, until_status
 
 # ruff: noqa: F811
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
 DAY = 86_400
-KEYS = {name: ext.generate_secret() for name in ("near", "far", "new")}
 
 
 @pytest.fixture(autouse=True)
@@ -39,19 +44,6 @@ async def remote(start, server):
     process = start("hub", "--open", "--http", "off", "--json", "--name", "remote", **env)
     ticket = (await asyncio.to_thread(process.row))["ticket"]
     return SimpleNamespace(ticket=ticket, node_id=Ticket.decode(ticket).node_id, signal=process.process.send_signal)
-
-
-@asynccontextmanager
-async def device(hub, name, **options):
-    ticket = Ticket(hub.node_id, Ticket.decode(hub.ticket).addrs).encode()
-    async with connect(ticket, name=name, secret=KEYS[name]) as spoke, spoke.subscribe("config", **options) as events:
-        await events.settle(TIMEOUT)
-        yield events
-
-
-async def visit(hub, name):
-    async with device(hub, name):
-        pass
 
 
 async def incomplete_until(operator, event, unanswered=(), **statuses):

@@ -6,9 +6,9 @@ import pytest
 
 from broker.admin import Admin
 from tests.cli.processes import broker, cli, rows
+from tests.redis.moved_history_rig import CARRIERS, read, running
+from tests.redis.rig import backup, verdicts
 from tests.redis.servers import PASSWORD
-from tests.redis.test_losses import backup, verdicts
-from tests.redis.test_moved_history import CARRIERS, read, running
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 

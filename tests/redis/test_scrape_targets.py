@@ -1,11 +1,16 @@
 """The hubs of a cluster on Redis have one list of the devices that allow scrapes."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import pytest
 
 from broker.protocol.ticket import Ticket
-from tests.hub.test_device_scrapes import NODE_ID, device, id_of, listed, until_listed, until_status
-from tests.redis.test_membership import ask, hubs, linked  # noqa: F401 - a fixture
+from tests.hub.http_rig import NODE_ID
+from tests.hub.scrape_rig import device, id_of, listed, until_listed, until_status
+from tests.redis.membership_rig import (
+    ask,
+    hubs,  # noqa: F401 - a fixture
+    linked,
+)
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 

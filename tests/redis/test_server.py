@@ -7,19 +7,11 @@ import pytest
 
 from broker.redis import RedisFails, Server
 from broker.redis.server import script
+from tests.redis.rig import a_sentinel, url_of
 from tests.redis.servers import PASSWORD, RedisServer
 from tests.rig import TIMEOUT
 
 pytestmark = pytest.mark.system
-
-
-def a_sentinel(folder, primary, *settings):
-    watch = f"sentinel monitor main 127.0.0.1 {primary.port} 1", f"sentinel auth-pass main {PASSWORD}"
-    return RedisServer(folder, *watch, *settings, sentinel=True)
-
-
-def url_of(*sentinels, name="main", login=f"sentinel_password={PASSWORD}"):
-    return f"redis+sentinel://:{PASSWORD}@{','.join(f'127.0.0.1:{one.port}' for one in sentinels)}/{name}?{login}"
 
 
 async def port_of(client):

@@ -1,15 +1,14 @@
 """Hubs on one Redis have one log: events are stored once, go only where they are wanted, and have exact verdicts."""
 
+# ruff: noqa: F811 - fixtures of a rig
 import asyncio
 import random
 from contextlib import AsyncExitStack
-from functools import partial
 
 import pytest
 
 from broker import connect, keys
 from broker.errors import CallTimeout
-from broker.hub.cluster.secret import ClusterSecret
 from broker.hub.groups.coordinator_proxy import WINDOW_BYTES
 from broker.hub.store import redis as engine
 from broker.hub.store import shared_store
@@ -19,22 +18,17 @@ from broker.protocol.wire import CloseCode
 from broker.redis import lease
 from tests.hub.store.contract import ANN, BOB, EPOCH
 from tests.redis.logs import appending, commit_elsewhere, event
-from tests.redis.rig import SECRET, place, stop_forwarding, unsent_proxy_bytes
+from tests.redis.rig import (
+    EXACT,
+    hub_on,  # noqa: F401 - a fixture
+    interchangeable,  # noqa: F401 - a fixture
+    place,
+    stop_forwarding,
+    unsent_proxy_bytes,
+)
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, details, not_reading, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
-
-EXACT = ("complete", "repaired")
-
-
-@pytest.fixture
-def interchangeable(server):
-    """Return a function that runs a hub without a disk. All are of one cluster."""
-    return partial(a_hub, store={"engine": server.url}, cluster={"secret": SECRET})
-
-
-def admin_at(hub):
-    return connect(place(hub), secret=ClusterSecret(bytes.fromhex(SECRET)).admin_key(), timeout=TIMEOUT)
 
 
 @pytest.fixture
@@ -44,11 +38,6 @@ async def three(interchangeable):
         hubs = [await stack.enter_async_context(interchangeable()) for _ in range(3)]
         await until(lambda: all(len(hub.router.sessions.hubs()) == 2 for hub in hubs))
         yield hubs, [await stack.enter_async_context(connect(place(hub))) for hub in hubs]
-
-
-@pytest.fixture
-def hub_on(server, tmp_path):
-    return lambda name="a", **config: a_hub(data=tmp_path / name, store={"engine": server.url}, **config)
 
 
 @pytest.fixture

@@ -1,31 +1,28 @@
 """The shared log on Redis: its reads, what several writers get, the settings that it refuses, and a loss of data."""
 
+# ruff: noqa: F811 - fixtures of a rig
 import random
-from contextlib import ExitStack, closing
 
 import orjson
 import pytest
 
 from broker.hub.store import StoreError, StoreLost, log_history
 from broker.hub.store.blocks import frames_in_order
-from broker.hub.store.redis import RedisStore
 from broker.hub.store.redis_scripts import LEASE_KEY, PREFIX
 from broker.hub.store.shared_log import LogChange, LogSnapshot, Trim
 from tests.cli.processes import eventually
 from tests.hub.store.contract import ALL, ANN, BOB, EPOCH, RUNS, ReadContract, interleaved, run
 from tests.redis.logs import appending, frames, plant, stored_frames
+from tests.redis.rig import (
+    opened,  # noqa: F401 - a fixture
+    poll,
+)
 from tests.redis.servers import DURABLE, PASSWORD, RedisServer
 
 pytestmark = pytest.mark.system
 
 ACL = "~broker:* +@all -@dangerous +info"
 """The rules that docs/operate/redis.md gives for a hub's user."""
-
-
-@pytest.fixture
-def opened(server):
-    with ExitStack() as stack:
-        yield lambda url=server.url, hub="h", **more: stack.enter_context(closing(RedisStore(url, hub=hub, **more)))
 
 
 @pytest.fixture
@@ -38,10 +35,6 @@ def store(opened):
 def other(opened):
     (other := opened(hub="other")).load()
     return other
-
-
-def poll(store):
-    return store.commit(LogChange())
 
 
 class TestReads(ReadContract):

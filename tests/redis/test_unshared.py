@@ -3,7 +3,7 @@
 import pytest
 
 from broker import connect
-from tests.hub.gossip.test_unshared import NO_GOSSIP, joined, publish, verdict
+from tests.hub.gossip.rig import NO_GOSSIP, joined, publish, verdict
 from tests.rig import TIMEOUT, a_hub, details, take, until
 
 pytestmark = pytest.mark.system

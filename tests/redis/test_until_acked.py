@@ -1,15 +1,22 @@
 """No hub on a shared Redis deletes protected work, and each learns what the groups have finished."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import contextlib
 
 import pytest
 
 from broker import connect, keys
 from broker.admin import Admin
-from tests.hub.store.test_no_silent_deletion import prompt_retention, retention_has_run  # noqa: F401 - a fixture
-from tests.hub.store.test_until_acked import publish_apart, retained, rules
-from tests.redis.test_shared_log import admin_at, hub_on, interchangeable  # noqa: F401 - fixtures
+from tests.hub.store.retention_rig import (
+    prompt_retention,  # noqa: F401 - a fixture
+    retention_has_run,
+)
+from tests.hub.store.rig import publish_apart, retained, rules
+from tests.redis.rig import (
+    admin_at,
+    hub_on,  # noqa: F401 - fixtures
+    interchangeable,  # noqa: F401 - fixtures
+)
 from tests.rig import TIMEOUT, details, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]

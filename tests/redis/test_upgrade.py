@@ -1,6 +1,6 @@
 """The upgrade of a cluster on Redis whose hubs are processes of an earlier release."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import asyncio
 import signal
 from contextlib import AsyncExitStack
@@ -9,9 +9,13 @@ from pathlib import Path
 import pytest
 
 from tests import releases
-from tests.redis.test_hubs import at, handle, hubs  # noqa: F401 - a fixture
-from tests.redis.test_rolling_replacement import Hubs, Load
-from tests.redis.test_shared_log import EXACT
+from tests.redis.hubs_rig import (
+    at,
+    handle,
+    hubs,  # noqa: F401 - a fixture
+)
+from tests.redis.rig import EXACT
+from tests.redis.rolling_replacement_rig import Hubs, Load
 from tests.rig import TIMEOUT, details, take
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1800)]  # the first use of a release compiles it

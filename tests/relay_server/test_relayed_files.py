@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from tests.rig import spokes
-from tests.spoke.test_exchange import COUNT, NARROW, Fleet
+from tests.spoke.files.exchange_rig import COUNT, NARROW, Fleet
 
 pytestmark = pytest.mark.slow
 

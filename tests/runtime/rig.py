@@ -1,17 +1,33 @@
-"""Observes whether an event loop keeps running while an endpoint closes or the disk is busy."""
+"""Runs programs that get signals, and observes whether an event loop keeps running."""
+
+from __future__ import annotations
 
 import asyncio
 import hashlib
 import os
+import signal
 import socket
+import sys
 import threading
 import traceback
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
 
 from broker.protocol.address import split_address
 from broker.runtime.tasks import in_background
 from tests.rig import TIMEOUT, until
 
 MIN_TURNS = 2
+ROOT = Path(__file__).parents[2]
+PRELUDE = """
+import asyncio, multiprocessing, os, signal, sys, time
+import broker
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job is started with it ignored
+
+def ready():
+    print("ready", flush=True)
+"""
 
 
 async def runs_beside_the_loop(close, endpoint):
@@ -75,3 +91,39 @@ class WatchedDisk:
 
     def resume(self):
         self._is_free.set()
+
+
+class Program:
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        self.process = process
+
+    async def line(self) -> str:
+        assert self.process.stdout is not None
+        return (await self.process.stdout.readline()).decode().strip()
+
+    def send_signal(self, number: signal.Signals) -> None:
+        self.process.send_signal(number)
+
+    async def end(self) -> tuple[int, str]:
+        """Wait for the program to exit, and return its exit status and its stderr."""
+        _, errors = await self.process.communicate()
+        assert self.process.returncode is not None
+        return self.process.returncode, errors.decode()
+
+
+@asynccontextmanager
+async def program(text: str, *args: str) -> AsyncIterator[Program]:
+    """Start a Python program, and wait until it prints "ready"."""
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-c", PRELUDE + text, *args), stdin=pipe, stdout=pipe, stderr=pipe, cwd=ROOT
+    )
+    try:
+        async with asyncio.timeout(2 * TIMEOUT):
+            started = Program(process)
+            assert await started.line() == "ready", await started.end()
+            yield started
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.communicate()

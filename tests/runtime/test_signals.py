@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,20 +13,12 @@ from broker.runtime import signals
 from broker.runtime.signals import REPEAT_WINDOW
 from tests.faults.hub_process import hub_process
 from tests.rig import TIMEOUT, a_hub, details, spokes, take
+from tests.runtime.rig import program
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).parents[2]
 COUNT = 25
 
-PRELUDE = """
-import asyncio, multiprocessing, os, signal, sys, time
-import broker
-signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job is started with it ignored
-
-def ready():
-    print("ready", flush=True)
-"""
 
 PUBLISHES = f"""
 async def main():
@@ -44,42 +33,6 @@ async def main():
         await asyncio.sleep({TIMEOUT})
 broker.run(main())
 """
-
-
-class Program:
-    def __init__(self, process: asyncio.subprocess.Process) -> None:
-        self.process = process
-
-    async def line(self) -> str:
-        assert self.process.stdout is not None
-        return (await self.process.stdout.readline()).decode().strip()
-
-    def send_signal(self, number: signal.Signals) -> None:
-        self.process.send_signal(number)
-
-    async def end(self) -> tuple[int, str]:
-        """Wait for the program to exit, and return its exit status and its stderr."""
-        _, errors = await self.process.communicate()
-        assert self.process.returncode is not None
-        return self.process.returncode, errors.decode()
-
-
-@asynccontextmanager
-async def program(text: str, *args: str) -> AsyncIterator[Program]:
-    """Start a Python program, and wait until it prints "ready"."""
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-c", PRELUDE + text, *args), stdin=pipe, stdout=pipe, stderr=pipe, cwd=ROOT
-    )
-    try:
-        async with asyncio.timeout(2 * TIMEOUT):
-            started = Program(process)
-            assert await started.line() == "ready", await started.end()
-            yield started
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.communicate()
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)], ids=["TERM", "INT"])

@@ -5,9 +5,9 @@ import pytest
 from tests.sim.mutations import STORE_BUGS
 from tests.sim.network import NetworkProfile
 from tests.sim.regression_rig import play
+from tests.sim.rig import sim
 from tests.sim.scenario import WITH_DISKS, Action, DiskSpec, HubSpec, SpokeSpec, SubSpec, draw
 from tests.sim.shrink import find_failure
-from tests.sim.test_sim import sim
 
 pytestmark = pytest.mark.slow
 

@@ -4,9 +4,9 @@ import pytest
 
 from broker.protocol.groups.group import ConsumerGroup
 from broker.protocol.groups.progress import GroupProgress
+from tests.sim.rig import sim
 from tests.sim.scenario import WITH_GROUPS, draw
 from tests.sim.shrink import find_failure
-from tests.sim.test_sim import sim
 
 pytestmark = pytest.mark.slow
 

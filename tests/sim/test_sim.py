@@ -16,28 +16,13 @@ import pytest
 
 from tests.sim import __main__ as command_line
 from tests.sim import scenario
+from tests.sim.rig import ROOT, sim
 from tests.sim.runner import run
 from tests.sim.scenario import CURRENT_PROTOCOL, KINDS, RARE_SEEDS, draw
 from tests.sim.shrink import find_failure, numbers, ranges
 
 SEEDS = 400
 EXTENDED_SEEDS = (range(25, 150), range(150, 275), range(275, SEEDS))
-ROOT = Path(__file__).resolve().parents[2]
-
-
-def sim(*options: str) -> str:
-    """Run the simulator's command in a new process with a fixed hash seed, and return its output."""
-    done = subprocess.run(
-        [sys.executable, "-m", "tests.sim", *options],
-        cwd=ROOT,
-        env={**os.environ, "PYTHONHASHSEED": "0"},
-        capture_output=True,
-        text=True,
-        timeout=300,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout[-4_000:] + done.stderr[-2_000:]
-    return done.stdout
 
 
 @pytest.mark.timeout(300)

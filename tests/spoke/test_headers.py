@@ -2,37 +2,25 @@
 
 import asyncio
 import threading
-from contextlib import AsyncExitStack, contextmanager
-from contextvars import ContextVar
+from contextlib import AsyncExitStack
 from enum import Enum
 from types import MappingProxyType
 
 import pytest
 
-from broker import Call, Spoke, connect
+from broker import Spoke
 from broker.errors import ExecutionFailed, OperationNotFound
 from broker.hub.spokes import registrations
 from broker.protocol.wire import CALL_HEADERS
 from broker.testing import in_memory
-from tests.groups.test_consumer_groups import idle, stage, working
-from tests.hub.cluster.test_cluster import subscribed, two_hubs
-from tests.rig import FAST, TIMEOUT, a_hub, a_peer, cut, serving, spokes, take, until
+from tests.groups.rig import idle, stage, working
+from tests.hub.cluster.rig import subscribed, two_hubs
+from tests.rig import TIMEOUT, a_hub, a_peer, cut, serving, spokes, take, until
 from tests.spoke.direct import rig as direct
-from tests.spoke.gossip.test_peer_repair import SLOW, deaf
+from tests.spoke.gossip.rig import SLOW, deaf
+from tests.spoke.rig import HEADERS, TRACE, Tracing, echo, echoes, traced
 
-HEADERS = {"Request-Id": "7", "request-id": 'é "}\\\n😀', "seq": "", "author": "x"}
-"""Names that differ only in case or that the metadata has too, and values that JSON must escape."""
 AT_THE_LIMIT = {"k": "é" * 4092}
-TRACE = ContextVar("trace", default="none")
-
-
-async def echo(call: Call):
-    return dict(call.headers)
-
-
-async def echoes(call: Call):
-    for _ in range(2):
-        yield dict(call.headers)
 
 
 def service():
@@ -48,32 +36,6 @@ async def assert_calls_carry(caller, headers, expected):
     assert [one.output for one in (await caller.roll_call("echo", headers=headers, timeout=TIMEOUT)).answers] == [
         expected
     ]
-
-
-class Tracing:
-    """A middleware that sends `TRACE` as a header, sets it for the duration of a message, and logs what it sees."""
-
-    def __init__(self, name="trace", log=None):
-        self.name, self.log = name, [] if log is None else log
-
-    async def __call__(self, message, call_next):
-        return await call_next(message)
-
-    @contextmanager
-    def outgoing(self, message):
-        message.headers[self.name] = TRACE.get()
-        self.log.append((self.name, message.kind, message.name))
-        token = TRACE.set("inner")
-        try:
-            yield
-        except Exception as error:
-            self.log.append(type(error))
-        finally:
-            TRACE.reset(token)
-
-
-def traced(ticket, *middleware):
-    return connect(ticket, middleware=middleware, options=FAST, timeout=TIMEOUT)
 
 
 @pytest.mark.parametrize("address", ["ticket", "url"], ids=["iroh", "websocket"])

@@ -10,7 +10,7 @@ import pytest
 from broker import Spoke
 from broker.runtime.signals import REPEAT_WINDOW
 from tests.rig import a_hub, until
-from tests.runtime.test_signals import program
+from tests.runtime.rig import program
 
 pytestmark = pytest.mark.slow
 

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+import subprocess
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
+
+import pytest
+from redis.asyncio import Redis
 
 from broker.targets import (
     CLOSE,
@@ -150,3 +155,24 @@ def redis_subscriptions(target: Any) -> Any:
 def count_busy_connections(client: Any) -> int:
     """Return the number of connections that a Redis client has taken from its pool."""
     return len(client.connection_pool._in_use_connections)
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The Unix socket of a redis-server without persistence."""
+    folder = tmp_path_factory.mktemp("redis")
+    path = folder / "s"
+    command = ["redis-server", "--port", "0", "--unixsocket", str(path), "--save", "", "--dir", str(folder)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        for line in process.stdout:
+            if b"ready to accept connections" in line.lower():
+                break
+        yield path
+        process.terminate()
+
+
+@asynccontextmanager
+async def a_client(server: Path, **options: Any) -> AsyncIterator[Redis]:
+    async with Redis(unix_socket_path=str(server), **options) as client:
+        yield client

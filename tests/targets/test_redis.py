@@ -1,47 +1,34 @@
 """Runs the event target contract against a real redis-server, and tests what is specific to Redis: several targets on
 one server, globs that match too much, other clients on a channel, and broken connections."""
 
+# ruff: noqa: F811 - fixtures of a rig
 from __future__ import annotations
 
 import asyncio
 import os
 import signal
-import subprocess
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Any, ClassVar
 
 import pytest
-from redis.asyncio import Redis
 
 from broker.errors import ConnectionLost, FrameError
 from broker.protocol.codec import encode
 from broker.targets import CLOSE, ERROR, Event, create_redis_event_target
 from tests.rig import until
 from tests.targets.contract import EventTargetContract
-from tests.targets.rig import TIMEOUT, EventRecorder, TargetPair, count_busy_connections, dispatch, redis_subscriptions
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The Unix socket of a redis-server without persistence."""
-    folder = tmp_path_factory.mktemp("redis")
-    path = folder / "s"
-    command = ["redis-server", "--port", "0", "--unixsocket", str(path), "--save", "", "--dir", str(folder)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
-        assert process.stdout is not None
-        for line in process.stdout:
-            if b"ready to accept connections" in line.lower():
-                break
-        yield path
-        process.terminate()
-
-
-@asynccontextmanager
-async def a_client(server: Path, **options: Any) -> AsyncIterator[Redis]:
-    async with Redis(unix_socket_path=str(server), **options) as client:
-        yield client
+from tests.targets.rig import (
+    TIMEOUT,
+    EventRecorder,
+    TargetPair,
+    a_client,
+    count_busy_connections,
+    dispatch,
+    redis_subscriptions,
+    server,  # noqa: F401 - a fixture
+)
 
 
 @pytest.mark.system

@@ -11,8 +11,11 @@ from broker.targets import connections, create_pubsub, create_redis_event_target
 from broker.targets.memory import create_memory_event_target
 from broker.targets.remote import RemoteEventTarget
 from broker.targets.websocket import create_websocket_client_event_target
-from tests.targets.rig import our_link
-from tests.targets.test_redis import a_client, server  # noqa: F401 - a fixture
+from tests.targets.rig import (
+    a_client,
+    our_link,
+    server,  # noqa: F401 - a fixture
+)
 from tests.transport.websocket.rig import a_server
 
 

@@ -1,6 +1,6 @@
 """The hub config and the nginx site of examples/deploy/cluster, run on loopback."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import secrets
 import ssl
 import subprocess
@@ -16,7 +16,7 @@ from broker.hub.cluster.secret import ClusterSecret
 from broker.lab.authority import Authority
 from broker.protocol.url import HubUrl
 from tests.ports import free_port
-from tests.redis.conftest import server  # noqa: F401 - a fixture
+from tests.redis.rig import server  # noqa: F401 - a fixture
 from tests.rig import TIMEOUT, MetricValues, until
 from tests.testbed.testbed import ROOT
 

@@ -8,7 +8,7 @@ import pytest
 
 from benchmarks.deployment import DeploymentRig
 from broker.lab.wan import HUB, PUBLISHER, RELAY, Firewall, spoke_hosts
-from tests.wan.test_broadcast import GOSSIP, TOPIC, assert_all_have, start, until_carrier
+from tests.wan.rig import GOSSIP, TOPIC, assert_all_have, start, until_carrier
 
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(240)]
 

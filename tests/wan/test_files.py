@@ -13,7 +13,7 @@ from tests import releases
 from tests.rig import until
 from tests.wan import file_receivers
 from tests.wan.file_receivers import TOPIC
-from tests.wan.test_broadcast import until_metric
+from tests.wan.rig import until_metric
 
 pytestmark = pytest.mark.system
 

@@ -18,7 +18,7 @@ from broker.lab.wan import HUB
 from tests import releases
 from tests.rig import until
 from tests.wan import file_receivers
-from tests.wan.test_broadcast import until_metric
+from tests.wan.rig import until_metric
 
 pytestmark = [pytest.mark.system, pytest.mark.extended]
 

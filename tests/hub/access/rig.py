@@ -12,6 +12,9 @@ from broker import _gossip_ext as ext
 from broker.keys import admin_key_path, load
 from tests.rig import FAST, TIMEOUT, Peer, a_hub
 
+KIOSK = {"publish": ["sales.{name}", "news"], "subscribe": ["config.{name}.>"], "offer": ["kiosk.{name}"]}
+ALL = {action: [">"] for action in ("call", "offer", "publish", "subscribe")}
+
 
 def identity() -> tuple[bytes, str]:
     """Return a new secret key and its NodeId."""
@@ -94,3 +97,54 @@ def respond_on_another_connection(spoke: Spoke, detail: dict[str, Any]) -> None:
 async def wait_for_dial(peer: Peer) -> None:
     """Wait until a raw peer's dial has succeeded or failed."""
     await peer._until(lambda: peer.conn is not None or peer.failure is not None)
+
+
+ACCESS = {"scopes": {"kiosk": KIOSK, "reader": {"subscribe": ["news"]}}}
+
+
+async def administer(hub, operation, **input):
+    async with admin_of(hub) as admin:
+        return await admin.call(f"hub.{operation}", input or None)
+
+
+async def fleet_invite(hub, uses=30):
+    return (await administer(hub, "invite", uses=uses, scopes=["kiosk"]))["ticket"]
+
+
+def device(ticket, name, secret=None):
+    return connect(ticket, name=name, secret=secret, options=FAST, timeout=TIMEOUT)
+
+
+async def enrol(ticket, name, secret=None):
+    async with device(ticket, name, secret) as spoke:
+        return spoke.node_id
+
+
+async def listed(hub):
+    """Return the NodeIds by recorded name, and the uses left of each invite."""
+    listing = await administer(hub, "admissions")
+    names = {row["name"]: row["node_id"] for row in listing["admitted"] if "name" in row}
+    return names, [row["uses_left"] for row in listing["invites"]]
+
+
+SECRET, NODE = identity()
+
+
+def access(**changed):
+    """Return rules by which everybody may do everything, except that `NODE` has these patterns."""
+    return {"scopes": {"all": ALL, "own": ALL | changed}, "nodes": {NODE: ["own"]}, "default": ["all"]}
+
+
+def reload(hub, **changed):
+    return hub.reload(HubConfig.model_validate(hub.config.model_dump(exclude_unset=True) | changed))
+
+
+def spoke(hub, secret=None, name="spoke"):
+    return connect(hub.ticket, name=name, secret=secret, options=FAST, timeout=TIMEOUT)
+
+
+@asynccontextmanager
+async def pair(**config):
+    """Yield a hub, the spoke of `NODE`, and one that may do everything."""
+    async with a_hub(access=access(), **config) as hub, spoke(hub, SECRET) as own, spoke(hub, name="other") as other:
+        yield hub, own, other

@@ -5,33 +5,22 @@ import asyncio
 import orjson
 import pytest
 
-from broker import HubConfig, connect
+from broker import HubConfig
 from broker.errors import AccessDenied, CallError, Refused, ValidationFailed
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
-from tests.hub.access.rig import admin_of, closed_hub, identity
-from tests.rig import FAST, TIMEOUT, a_hub, details, take, until
-
-KIOSK = {"publish": ["sales.{name}", "news"], "subscribe": ["config.{name}.>"], "offer": ["kiosk.{name}"]}
-ACCESS = {"scopes": {"kiosk": KIOSK, "reader": {"subscribe": ["news"]}}}
-
-
-async def administer(hub, operation, **input):
-    async with admin_of(hub) as admin:
-        return await admin.call(f"hub.{operation}", input or None)
-
-
-async def fleet_invite(hub, uses=30):
-    return (await administer(hub, "invite", uses=uses, scopes=["kiosk"]))["ticket"]
-
-
-def device(ticket, name, secret=None):
-    return connect(ticket, name=name, secret=secret, options=FAST, timeout=TIMEOUT)
-
-
-async def enrol(ticket, name, secret=None):
-    async with device(ticket, name, secret) as spoke:
-        return spoke.node_id
+from tests.hub.access.rig import (
+    ACCESS,
+    admin_of,
+    administer,
+    closed_hub,
+    device,
+    enrol,
+    fleet_invite,
+    identity,
+    listed,
+)
+from tests.rig import TIMEOUT, a_hub, details, take, until
 
 
 async def may_publish(spoke, topic):
@@ -40,13 +29,6 @@ async def may_publish(spoke, topic):
     except AccessDenied:
         return False
     return True
-
-
-async def listed(hub):
-    """Return the NodeIds by recorded name, and the uses left of each invite."""
-    listing = await administer(hub, "admissions")
-    names = {row["name"]: row["node_id"] for row in listing["admitted"] if "name" in row}
-    return names, [row["uses_left"] for row in listing["invites"]]
 
 
 async def test_a_device_may_use_only_what_has_its_recorded_name(tmp_path, caplog):

@@ -4,8 +4,7 @@ import pytest
 
 from broker.errors import AccessDenied, ValidationFailed
 from broker.protocol.access.admissions import AdmissionState, Device
-from tests.hub.access.rig import admin_of, closed_hub, identity
-from tests.hub.access.test_enrolment import ACCESS, administer, device, enrol, fleet_invite
+from tests.hub.access.rig import ACCESS, admin_of, administer, closed_hub, device, enrol, fleet_invite, identity
 from tests.rig import TIMEOUT, a_hub, until
 
 OPERATIONS = "ban", "unban", "kick", "forget", "assign", "dial", "undial"

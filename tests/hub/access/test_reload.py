@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import ssl
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack
 from itertools import count
 
 import aiohttp
@@ -13,32 +13,21 @@ from broker import Hub, HubConfig, Spoke, Will, connect
 from broker.errors import AccessDenied, CallError, ConfigError, Refused
 from broker.lab.authority import Authority
 from broker.protocol.gossip.overlay import Overlay
-from tests.hub.access.rig import admin_of, closed_hub, identity, introduced_peers
+from tests.hub.access.rig import (
+    NODE,
+    SECRET,
+    access,
+    admin_of,
+    closed_hub,
+    identity,
+    introduced_peers,
+    pair,
+    reload,
+    spoke,
+)
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, details, serving, take, until
 
-ALL = {action: [">"] for action in ("call", "offer", "publish", "subscribe")}
-SECRET, NODE = identity()
 OTHER_SECRET, OTHER = identity()
-
-
-def access(**changed):
-    """Return rules by which everybody may do everything, except that `NODE` has these patterns."""
-    return {"scopes": {"all": ALL, "own": ALL | changed}, "nodes": {NODE: ["own"]}, "default": ["all"]}
-
-
-def reload(hub, **changed):
-    return hub.reload(HubConfig.model_validate(hub.config.model_dump(exclude_unset=True) | changed))
-
-
-def spoke(hub, secret=None, name="spoke"):
-    return connect(hub.ticket, name=name, secret=secret, options=FAST, timeout=TIMEOUT)
-
-
-@asynccontextmanager
-async def pair(**config):
-    """Yield a hub, the spoke of `NODE`, and one that may do everything."""
-    async with a_hub(access=access(), **config) as hub, spoke(hub, SECRET) as own, spoke(hub, name="other") as other:
-        yield hub, own, other
 
 
 async def echo(n: int = 0):

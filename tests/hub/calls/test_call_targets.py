@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
-
 import pytest
 
 from broker import Spoke, connect, keys
@@ -14,45 +11,10 @@ from broker.hub.spokes import registrations
 from broker.protocol.calls.caller import CALL_TARGET
 from broker.spoke.direct.shortcuts import TRIGGER_CALLS
 from broker.testing import in_memory
-from tests.hub.cluster.rig import invite_ticket
-from tests.hub.cluster.test_cluster_calls import cluster, fake_hub, knows, only, request
-from tests.rig import TIMEOUT, a_hub, a_peer, cut, serving, spokes, until
+from tests.hub.calls.rig import assert_reaches, becomes, kiosk, operations, outcome
+from tests.hub.cluster.rig import cluster, fake_hub, invite_ticket, knows, only, request
+from tests.rig import TIMEOUT, a_hub, a_peer, cut, spokes, until
 from tests.spoke.direct.rig import manager_of
-
-
-def operations(label):
-    async def who() -> str:
-        return label
-
-    async def watch() -> AsyncIterator[str]:
-        yield label
-
-    return {"who": who, "watch": watch}
-
-
-def kiosk(ticket, name, label=None, **more):
-    """Run a spoke whose operations ``who`` and ``watch`` answer with ``label``, by default its name."""
-    return serving(ticket, name, **operations(label or name), **more)
-
-
-async def outcome(caller, to, operation="who"):
-    """Return a call's output, or the reason in its error."""
-    try:
-        return await caller.call(operation, to=to)
-    except CallError as error:
-        return error.details.get("reason")
-
-
-async def becomes(expected, caller, to):
-    async with asyncio.timeout(TIMEOUT):
-        while await outcome(caller, to) != expected:  # noqa: ASYNC110 - only a call shows what the hub knows
-            await asyncio.sleep(0.01)
-
-
-async def assert_reaches(caller, spoke):
-    for to in (spoke.name, spoke.node_id, spoke.node_id.upper()):
-        assert await caller.call("who", to=to) == spoke.name
-        assert [one async for one in caller.stream("watch", to=to)] == [spoke.name]
 
 
 @pytest.mark.slow

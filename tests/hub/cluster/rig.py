@@ -1,10 +1,21 @@
-"""Access to hub and spoke internals for the cluster tests."""
+"""Clusters of real and fake hubs, and access to the internals of their hubs and spokes."""
 
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from pathlib import Path
+from typing import Any
 
+from broker import Hub
+from broker.config import HubConfig
 from broker.hub.cluster.history import HistoryExchange
 from broker.hub.spokes.registrations import Registrations
 from broker.protocol.ticket import Ticket
+from tests.rig import Peer, a_hub, a_peer, until
+
+FAST: dict[str, Any] = {"open": True, "http": "off"}
 
 
 def invite_ticket(hub, *scopes):
@@ -67,3 +78,62 @@ def before_history_report(monkeypatch, callback):
         inherit(*arguments)
 
     monkeypatch.setattr(HistoryExchange, "_inherit", observed)
+
+
+def cluster_invite(hub: Hub) -> str:
+    """Return the ticket that an administrator gets from ``broker invite --scopes realm``."""
+    return invite_ticket(hub, "realm").encode()
+
+
+@asynccontextmanager
+async def two_hubs(tmp_path: Path, **second: Any) -> AsyncIterator[tuple[Hub, Hub]]:
+    async with Hub(HubConfig(data=tmp_path / "one", **FAST)) as one:
+        joining = HubConfig(data=tmp_path / "two", join=cluster_invite(one), **{**FAST, **second})
+        async with Hub(joining) as two:
+            await until(lambda: one.router.sessions.hubs() and two.router.sessions.hubs())
+            yield one, two
+
+
+async def subscribed(hub: Hub, count: int) -> None:
+    """Wait until the hub has ``count`` subscriptions, so that they receive what is published next."""
+    await until(lambda: len(hub.router.subscriptions) >= count)
+
+
+@asynccontextmanager
+async def cluster(tmp_path, *configs: dict[str, Any]) -> AsyncIterator[list[Hub]]:
+    """Run one hub for each config, by default two, named hub0, hub1 and so on."""
+    async with AsyncExitStack() as stack:
+        hubs: list[Hub] = []
+        for number, config in enumerate(configs or ({}, {})):
+            join = {"join": invite_ticket(hubs[0], "realm").encode()} if hubs else {}
+            name = f"hub{number}"
+            hubs.append(await stack.enter_async_context(a_hub(name=name, data=tmp_path / name, **join, **config)))
+        await until(lambda: all(len(hub.router.sessions.hubs()) == len(hubs) - 1 for hub in hubs))
+        yield hubs
+
+
+def only(hub: Hub) -> str:
+    """Return a ticket that leads to this hub alone."""
+    return Ticket(hub.node_id, tuple(hub.router.endpoint.addrs())).encode()
+
+
+async def knows(hub: Hub, operation: str, providers: int = 1) -> None:
+    """Wait until a hub knows that many providers of an operation."""
+    await until(lambda: hub.router.calls.count_providers(operation) == providers)
+
+
+@asynccontextmanager
+async def fake_hub(hub: Hub, capabilities=("realm/1", "cluster.calls/1"), **options: Any) -> AsyncIterator[Peer]:
+    """Connect a raw peer that registers as another hub of the cluster."""
+    async with a_peer(only(hub), hello=False, **options) as peer:
+        peer.send("hub.register", {"capabilities": capabilities, "invite": invite_ticket(hub, "realm").secret})
+        await peer.receive("hub.register")
+        yield peer
+
+
+def request(peer: Peer, id: str, operation: str, **more: Any) -> None:
+    peer.send("call.requested", {"requestId": id, "operationId": operation, **more})
+
+
+async def echo(text: str) -> str:
+    return text

@@ -4,32 +4,26 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import replace
 
 import pytest
 
 from broker import _gossip_ext as ext
-from broker import connect, keys
+from broker import connect
 from broker.errors import AccessDenied, ValidationFailed
 from broker.hub import cluster_queries
 from broker.hub.console import watch
 from broker.hub.spokes import registrations
-from broker.protocol.ticket import Ticket
 from broker.protocol.wire import QUERIES, CloseCode
 from tests.cli.processes import broker
+from tests.hub.cluster.administration_rig import admin_of, only, reasons
 from tests.hub.cluster.rig import invite_ticket
-from tests.hub.console.test_console import ask, item
+from tests.hub.console.rig import ask, item
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, until
 
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch):
     monkeypatch.setattr(cluster_queries, "QUERY_TIMEOUT", TIMEOUT)
-
-
-def only(hub):
-    """Return a ticket that names no other hub of the cluster."""
-    return replace(Ticket.decode(hub.ticket), others=()).encode()
 
 
 @asynccontextmanager
@@ -40,14 +34,6 @@ async def east_and_west(tmp_path, **config):
             await until(lambda: MetricValues(east)("cluster_peer_up", peer="west"))
             await until(lambda: MetricValues(west)("cluster_peer_up", peer="east"))
             yield east, west
-
-
-def admin_of(hub, tmp_path):
-    return connect(only(hub), name="admin", secret=keys.load(tmp_path / hub.config.name / "admin.key"))
-
-
-def reasons(output):
-    return {hub["name"]: hub["reason"] for hub in output["unanswered"]}
 
 
 async def test_listings_merge_the_rows_of_all_hubs(tmp_path):

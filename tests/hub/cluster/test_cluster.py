@@ -18,25 +18,19 @@ from broker.hub.cluster_state import Cluster
 from broker.keys import admin_key_path, load
 from broker.protocol.ticket import Ticket
 from broker.spoke.options import SpokeOptions
-from tests.hub.cluster.rig import dial, invite_ticket, knows_hub, send_control
+from tests.hub.cluster.rig import (
+    FAST,
+    cluster_invite,
+    dial,
+    invite_ticket,
+    knows_hub,
+    send_control,
+    subscribed,
+    two_hubs,
+)
 from tests.rig import MetricValues, details, take, until
 
-FAST: dict[str, Any] = {"open": True, "http": "off"}
 STREAM_ONLY = SpokeOptions(gossip=False)
-
-
-def cluster_invite(hub: Hub) -> str:
-    """Return the ticket that an administrator gets from ``broker invite --scopes realm``."""
-    return invite_ticket(hub, "realm").encode()
-
-
-@asynccontextmanager
-async def two_hubs(tmp_path: Path, **second: Any) -> AsyncIterator[tuple[Hub, Hub]]:
-    async with Hub(HubConfig(data=tmp_path / "one", **FAST)) as one:
-        joining = HubConfig(data=tmp_path / "two", join=cluster_invite(one), **{**FAST, **second})
-        async with Hub(joining) as two:
-            await until(lambda: one.router.sessions.hubs() and two.router.sessions.hubs())
-            yield one, two
 
 
 @asynccontextmanager
@@ -52,11 +46,6 @@ async def two_hubs_again(tmp_path: Path) -> AsyncIterator[tuple[Hub, Hub]]:
             lambda: [hub.router.admission.shared_state() for hub in (one, two)] != settled or settled[0] == settled[1]
         )
         yield one, two
-
-
-async def subscribed(hub: Hub, count: int) -> None:
-    """Wait until the hub has ``count`` subscriptions, so that they receive what is published next."""
-    await until(lambda: len(hub.router.subscriptions) >= count)
 
 
 async def test_events_reach_the_spokes_of_either_hub(tmp_path: Path) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 import pytest
@@ -13,42 +12,9 @@ from broker import Hub, keys
 from broker.config import AccessConfig
 from broker.errors import AccessDenied, ExecutionFailed, OperationNotFound
 from broker.protocol.codec import encode
-from broker.protocol.ticket import Ticket
 from tests.faults.hub_process import hub_process
-from tests.hub.cluster.rig import invite_ticket
+from tests.hub.cluster.rig import cluster, echo, fake_hub, invite_ticket, knows, only, request
 from tests.rig import TIMEOUT, MetricValues, Peer, a_hub, a_peer, serving, spokes, until
-
-
-@asynccontextmanager
-async def cluster(tmp_path, *configs: dict[str, Any]) -> AsyncIterator[list[Hub]]:
-    """Run one hub for each config, by default two, named hub0, hub1 and so on."""
-    async with AsyncExitStack() as stack:
-        hubs: list[Hub] = []
-        for number, config in enumerate(configs or ({}, {})):
-            join = {"join": invite_ticket(hubs[0], "realm").encode()} if hubs else {}
-            name = f"hub{number}"
-            hubs.append(await stack.enter_async_context(a_hub(name=name, data=tmp_path / name, **join, **config)))
-        await until(lambda: all(len(hub.router.sessions.hubs()) == len(hubs) - 1 for hub in hubs))
-        yield hubs
-
-
-def only(hub: Hub) -> str:
-    """Return a ticket that leads to this hub alone."""
-    return Ticket(hub.node_id, tuple(hub.router.endpoint.addrs())).encode()
-
-
-async def knows(hub: Hub, operation: str, providers: int = 1) -> None:
-    """Wait until a hub knows that many providers of an operation."""
-    await until(lambda: hub.router.calls.count_providers(operation) == providers)
-
-
-@asynccontextmanager
-async def fake_hub(hub: Hub, capabilities=("realm/1", "cluster.calls/1"), **options: Any) -> AsyncIterator[Peer]:
-    """Connect a raw peer that registers as another hub of the cluster."""
-    async with a_peer(only(hub), hello=False, **options) as peer:
-        peer.send("hub.register", {"capabilities": capabilities, "invite": invite_ticket(hub, "realm").secret})
-        await peer.receive("hub.register")
-        yield peer
 
 
 def offer(link: Peer, operation: str) -> None:
@@ -67,18 +33,10 @@ def count(peer: Peer, type: str) -> int:
     return sum(message["type"] == type for message in peer.received)
 
 
-def request(peer: Peer, id: str, operation: str, **more: Any) -> None:
-    peer.send("call.requested", {"requestId": id, "operationId": operation, **more})
-
-
 async def answer(peer: Peer, output: Any) -> dict[str, Any]:
     asked = await peer.receive("call.requested")
     peer.send("call.responded", {"requestId": asked["requestId"], "output": output})
     return asked
-
-
-async def echo(text: str) -> str:
-    return text
 
 
 async def test_a_provider_at_another_hub_sees_the_real_caller_and_one_hub_counts_the_call(tmp_path):

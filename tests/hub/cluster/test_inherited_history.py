@@ -6,9 +6,9 @@ from broker import connect, keys
 from broker.errors import Refused
 from broker.hub.cluster.history import HistoryExchange
 from broker.hub.spokes import registrations
-from tests.groups.test_store_loss import replace_store, store_command
+from tests.groups.rig import replace_store, store_command
 from tests.hub.cluster.rig import before_history_report, has_history_report, invite_ticket
-from tests.hub.gossip.test_unshared import NO_GOSSIP, joined, publish, verdict
+from tests.hub.gossip.rig import NO_GOSSIP, joined, publish, verdict
 from tests.rig import TIMEOUT, a_hub, a_peer, until
 
 

@@ -3,55 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from random import Random
-from typing import Any
 
 import pytest
 
-from broker import Hub, Spoke, SpokeOptions, Will, connect
+from broker import Spoke, SpokeOptions, Will, connect
 from broker.errors import ExecutionFailed, HubAway, OperationNotFound, ValidationFailed
 from broker.hub.spokes import registrations
 from broker.protocol.calls.remote import CLUSTER_CALLS
 from broker.protocol.exchange.messages import wrap_binary
 from broker.spoke import moving
-from tests.hub.cluster.rig import dial, hold_greetings, hold_pings, invite_ticket, send_away
+from tests.hub.cluster.leaving_rig import THROUGH_HUB, a_cluster, a_load_balancer
+from tests.hub.cluster.rig import dial, hold_greetings, hold_pings, send_away
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, details, serving, take, until
 
-THROUGH_HUB = replace(FAST, direct=False)
 NOTHING_LEFT = {"calls": 0, "queued_bytes": 0}
-
-
-class Cluster:
-    """Hubs that have joined the first one, each of which can be stopped by itself."""
-
-    def __init__(self) -> None:
-        self.hubs: list[Hub] = []
-        self.exits: dict[Hub, AsyncExitStack] = {}
-
-    async def stop(self, hub: Hub, timeout: float = TIMEOUT) -> dict[str, int]:
-        """Stop a hub as SIGTERM does, and return the work that was left."""
-        left = await hub.drain(timeout)
-        await self.exits[hub].aclose()
-        return left
-
-
-@asynccontextmanager
-async def a_cluster(directory: Path, size: int, **config: Any) -> AsyncIterator[Cluster]:
-    cluster = Cluster()
-    async with AsyncExitStack() as stack:
-        for number in range(size):
-            join = {"join": invite_ticket(cluster.hubs[0], "realm").encode()} if number else {}
-            own = await stack.enter_async_context(AsyncExitStack())
-            hub = await own.enter_async_context(a_hub(data=directory / str(number), **join, **config))
-            cluster.hubs.append(hub)
-            cluster.exits[hub] = own
-        await until(lambda: all(len(hub.router.sessions.hubs()) == size - 1 for hub in cluster.hubs))
-        yield cluster
 
 
 @pytest.mark.slow
@@ -323,23 +294,6 @@ async def test_a_spoke_that_moves_stays_online_and_keeps_its_will(tmp_path: Path
                     assert spoke.hub_node_id == new.node_id
                     raise ZeroDivisionError
             assert (await take(events, 1))[0].topic == "wills"
-
-
-@asynccontextmanager
-async def a_load_balancer(port: int, hubs: Iterator[Hub]) -> AsyncIterator[None]:
-    """Pass each TCP connection to the HTTP port of the next of ``hubs``."""
-
-    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer), suppress(ConnectionError):
-            while data := await reader.read(65_536):
-                writer.write(data)
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        hub_reader, hub_writer = await asyncio.open_connection(*next(hubs).http_address.split(":"))
-        await asyncio.gather(copy(reader, hub_writer), copy(hub_reader, writer))
-
-    with closing(await asyncio.start_server(serve, "127.0.0.1", port)):
-        yield
 
 
 async def test_a_spoke_behind_a_load_balancer_dials_until_it_gets_another_hub(

@@ -13,9 +13,8 @@ from broker.hub.cluster import joining, peers
 from broker.hub.cluster_state import MAX_HUBS, Cluster
 from broker.protocol.ticket import Ticket
 from tests.discovery.rig import FakeResolver, address_of, port_of
-from tests.hub.access.test_reload import reload
-from tests.hub.cluster.rig import invite_ticket
-from tests.hub.cluster.test_cluster import two_hubs
+from tests.hub.access.rig import reload
+from tests.hub.cluster.rig import invite_ticket, two_hubs
 from tests.rig import TIMEOUT, MetricValues, a_hub, until
 
 

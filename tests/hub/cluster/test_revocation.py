@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.hub.access.test_reload import SECRET, access, reload, spoke
-from tests.hub.cluster.test_cluster import two_hubs
+from tests.hub.access.rig import SECRET, access, reload, spoke
+from tests.hub.cluster.rig import two_hubs
 from tests.rig import TIMEOUT, details, take, until
 
 pytestmark = pytest.mark.slow

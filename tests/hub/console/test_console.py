@@ -11,6 +11,7 @@ from broker.hub.metrics.groups import FAMILIES, GroupMetrics
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.monitoring.alerts.table import RULES
 from broker.protocol.reports.message import REPORTS, Counts
+from tests.hub.console.rig import ask, item
 from tests.rig import MetricValues, a_hub, a_peer, until
 
 
@@ -18,15 +19,6 @@ from tests.rig import MetricValues, a_hub, a_peer, until
 def _quick(monkeypatch):
     monkeypatch.setattr(watch, "REFRESH_INTERVAL", 0.01)
     monkeypatch.setattr(watch, "IDLE_FACTOR", 0)
-
-
-def ask(peer, list, id="w", topic=None, **more):
-    input = {"list": list, "topic": topic}
-    peer.send("call.requested", {"requestId": id, "operationId": "hub.watch", "input": input, **more})
-
-
-async def item(peer, id="w"):
-    return (await peer.receive("call.responded", requestId=id))["output"]
 
 
 async def test_files():

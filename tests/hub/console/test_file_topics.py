@@ -1,7 +1,7 @@
 """The list of topics from which the console's Rollouts page chooses."""
 
 from tests.hub.access.rig import admin_of
-from tests.hub.console.test_console import ask, item
+from tests.hub.console.rig import ask, item
 from tests.rig import a_hub, a_peer
 
 

@@ -5,18 +5,8 @@ import pytest
 from broker.errors import AccessDenied, ValidationFailed
 from broker.hub.console.history import MAX_PENDING_READS
 from broker.protocol.codec import MAX_NESTING, encode
+from tests.hub.console.rig import details, pages
 from tests.rig import a_hub, a_peer, spokes
-
-
-async def pages(spoke, topic="t"):
-    found = [await spoke.call("hub.events", {"topic": topic})]
-    while found[-1]["next"] is not None:
-        found.append(await spoke.call("hub.events", {"topic": topic, "before": found[-1]["next"]}))
-    return found
-
-
-def details(pages):
-    return [row["event"] and row["event"]["detail"] for page in pages for row in page["rows"]]
 
 
 @pytest.mark.parametrize("stored", [True, False])

@@ -13,7 +13,7 @@ from unittest.mock import patch
 import orjson
 import pytest
 
-from broker import Hub, SpokeOptions
+from broker import Hub, SpokeOptions, connect, keys
 from broker import _gossip_ext as ext
 from broker.config import GossipConfig
 from broker.hub.gossip.swarm import TopicSwarm
@@ -22,13 +22,14 @@ from broker.hub.gossip.uplink import HubUplink
 from broker.hub.topics.lagging import LaggingSubscribers
 from broker.protocol.gossip import overlay, progress
 from broker.protocol.gossip.membership import GossipRequested
+from broker.protocol.gossip.pacing import MIN_LEAD
 from broker.protocol.registration import Registration
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import attach
 from broker.spoke.component import ConnectedHub
 from broker.spoke.gossip.swarms import SpokeSwarms
 from broker.spoke.runtime import GOSSIP_CAPABILITIES
-from tests.rig import Peer, until
+from tests.rig import TIMEOUT, Peer, a_hub, until
 
 EPOCH = "0123456789abcdef"
 MESSAGE_BYTES = GossipConfig().message_bytes
@@ -39,6 +40,10 @@ every_version = pytest.mark.parametrize("version", range(1, CURRENT + 1))
 
 EventId = tuple[str, str, int]
 """An event's publisher, epoch and sequence number."""
+FAR = MIN_LEAD + 2
+"""More events than a publisher may lead a member that has received one."""
+GOSSIP: dict[str, Any] = {"topics": {"carrier": "gossip"}}
+NO_GOSSIP = {"gossip": {"enabled": False}}
 
 
 def capabilities_of(version: int) -> tuple[str, ...]:
@@ -304,3 +309,45 @@ def mark_requested(swarm: TopicSwarm, publisher: str) -> None:
 def repair_cache(lagging: LaggingSubscribers) -> dict[Any, Any]:
     """Return the hub's cache of repair responses."""
     return lagging._repair_cache
+
+
+def says(member: GossipPeer, author: GossipPeer, seq: int) -> None:
+    member.send("topic.head", {"topic": "a", "author": author.node_id, "epoch": EPOCH, "seq": seq})
+
+
+def may_send(author: GossipPeer) -> int | None:
+    """Return the highest sequence number that the last acknowledgement allows."""
+    acks = [one["detail"] for one in author.received if one["type"] == "topic.ack"]
+    return acks[-1]["seq"] + acks[-1].get("window", 0) if acks else None
+
+
+async def publishes(author: GossipPeer, swarm: TopicSwarm, last: int) -> None:
+    """Publish into the swarm up to the sequence number ``last``."""
+    first = swarm.state.ring.newest(author.node_id, EPOCH) + 1
+    for begin in range(first, last + 1, 64):
+        await until(lambda begin=begin: author.gossip("a", begin, min(begin + 63, last)))  # type: ignore[misc]
+    await until(lambda: swarm.state.ring.newest(author.node_id, EPOCH) == last)
+
+
+@asynccontextmanager
+async def joined(first, tmp_path, **config):
+    """Start a second hub that joins the one with the data directory ``tmp_path / "first"``."""
+    async with connect(first.ticket, secret=keys.load(keys.admin_key_path(tmp_path / "first"))) as admin:
+        invite = await admin.call("hub.invite", {"scopes": ["realm"]})
+    async with a_hub(data=tmp_path / "second", join=invite["ticket"], **config) as second:
+        await until(
+            lambda: all(any(one.registration_sent for one in h.router.sessions.hubs()) for h in (first, second))
+        )
+        yield second
+
+
+async def publish(hub, *topics):
+    async with connect(hub.ticket) as spoke:
+        for topic in topics:
+            await spoke.publish(topic, topic)
+        await spoke.flush()
+
+
+async def verdict(hub, pattern, **options):
+    async with connect(hub.ticket) as spoke, spoke.subscribe(pattern, **options) as events:
+        return await events.settle(TIMEOUT)

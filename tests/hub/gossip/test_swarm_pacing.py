@@ -4,37 +4,25 @@ from __future__ import annotations
 
 import pytest
 
-from broker.hub.gossip.swarm import TopicSwarm
 from broker.protocol.gossip.pacing import MAX_WINDOW, MIN_LEAD
-from tests.hub.gossip.rig import EPOCH, GossipPeer, a_gossip_peer, every_version, gossip_peers, tolerate_lag
+from tests.hub.gossip.rig import (
+    EPOCH,
+    FAR,
+    a_gossip_peer,
+    every_version,
+    gossip_peers,
+    may_send,
+    publishes,
+    says,
+    tolerate_lag,
+)
 from tests.protocol.gossip.rig import member_positions
 from tests.rig import MetricValues, a_hub, until
-
-FAR = MIN_LEAD + 2
-"""More events than a publisher may lead a member that has received one."""
 
 
 @pytest.fixture(autouse=True)
 def _tolerate_lag(monkeypatch: pytest.MonkeyPatch) -> None:
     tolerate_lag(monkeypatch)
-
-
-def says(member: GossipPeer, author: GossipPeer, seq: int) -> None:
-    member.send("topic.head", {"topic": "a", "author": author.node_id, "epoch": EPOCH, "seq": seq})
-
-
-def may_send(author: GossipPeer) -> int | None:
-    """Return the highest sequence number that the last acknowledgement allows."""
-    acks = [one["detail"] for one in author.received if one["type"] == "topic.ack"]
-    return acks[-1]["seq"] + acks[-1].get("window", 0) if acks else None
-
-
-async def publishes(author: GossipPeer, swarm: TopicSwarm, last: int) -> None:
-    """Publish into the swarm up to the sequence number ``last``."""
-    first = swarm.state.ring.newest(author.node_id, EPOCH) + 1
-    for begin in range(first, last + 1, 64):
-        await until(lambda begin=begin: author.gossip("a", begin, min(begin + 63, last)))  # type: ignore[misc]
-    await until(lambda: swarm.state.ring.newest(author.node_id, EPOCH) == last)
 
 
 @every_version

@@ -19,6 +19,7 @@ from broker.protocol.wire import CloseCode
 from tests.hub.gossip.rig import (
     CURRENT,
     EPOCH,
+    GOSSIP,
     GossipPeer,
     a_gossip_peer,
     allow_gossip_again,
@@ -29,8 +30,6 @@ from tests.hub.gossip.rig import (
     streamed_details,
 )
 from tests.rig import INVALID_NODE_ID, MetricValues, a_hub, a_peer, until
-
-GOSSIP: dict[str, Any] = {"topics": {"carrier": "gossip"}}
 
 
 def scoped(**secrets: bytes) -> dict[str, Any]:

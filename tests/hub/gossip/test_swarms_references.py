@@ -9,9 +9,8 @@ import pytest
 from broker import _gossip_ext as ext
 from broker.protocol.wire import CloseCode
 from tests.ext.chunks import announcement
-from tests.ext.test_batches import AUTHOR
-from tests.hub.gossip.rig import EPOCH, event, every_version, gossip_peers, mark_requested, streamed_details
-from tests.hub.gossip.test_swarms_access import GOSSIP
+from tests.ext.rig import AUTHOR
+from tests.hub.gossip.rig import EPOCH, GOSSIP, event, every_version, gossip_peers, mark_requested, streamed_details
 from tests.rig import MetricValues, a_hub, until
 from tests.spoke.gossip.rig import TOPIC, inject_frame, link_of, reading, swarm_of, swarms_of
 

@@ -1,40 +1,13 @@
 """A subscriber's verdict is never ``complete`` while events of its topics stay at a hub that shares topics only by
 gossip, as earlier releases do."""
 
-from contextlib import asynccontextmanager
-
 import pytest
 
-from broker import connect, keys
+from broker import connect
+from tests.hub.gossip.rig import NO_GOSSIP, joined, publish, verdict
 from tests.rig import TIMEOUT, a_hub, a_peer, details, take, until
 
 pytestmark = pytest.mark.usefixtures("only_by_gossip")
-
-NO_GOSSIP = {"gossip": {"enabled": False}}
-
-
-@asynccontextmanager
-async def joined(first, tmp_path, **config):
-    """Start a second hub that joins the one with the data directory ``tmp_path / "first"``."""
-    async with connect(first.ticket, secret=keys.load(keys.admin_key_path(tmp_path / "first"))) as admin:
-        invite = await admin.call("hub.invite", {"scopes": ["realm"]})
-    async with a_hub(data=tmp_path / "second", join=invite["ticket"], **config) as second:
-        await until(
-            lambda: all(any(one.registration_sent for one in h.router.sessions.hubs()) for h in (first, second))
-        )
-        yield second
-
-
-async def publish(hub, *topics):
-    async with connect(hub.ticket) as spoke:
-        for topic in topics:
-            await spoke.publish(topic, topic)
-        await spoke.flush()
-
-
-async def verdict(hub, pattern, **options):
-    async with connect(hub.ticket) as spoke, spoke.subscribe(pattern, **options) as events:
-        return await events.settle(TIMEOUT)
 
 
 @pytest.fixture

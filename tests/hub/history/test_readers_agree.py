@@ -9,8 +9,7 @@ from datetime import timedelta
 import pytest
 
 from broker import connect
-from tests.groups.test_consumer_groups import publish, stage
-from tests.groups.test_store_loss import replace_store, store_command
+from tests.groups.rig import publish, replace_store, stage, store_command
 from tests.rig import FAST, TIMEOUT, details, take, until
 
 pytestmark = pytest.mark.slow

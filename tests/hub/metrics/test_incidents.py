@@ -8,8 +8,8 @@ import pytest
 from broker import Retry, connect
 from broker.errors import AccessDenied, CallError
 from broker.hub.log_limit import MAX_LINES
-from tests.groups.test_consumer_groups import handle, idle, publish, stage, working
-from tests.hub.cluster.test_cluster import cluster_invite, two_hubs
+from tests.groups.rig import handle, idle, publish, stage, working
+from tests.hub.cluster.rig import cluster_invite, two_hubs
 from tests.hub.metrics.rig import HTTP, scrape, shows
 from tests.rig import FAST, TIMEOUT, a_hub, spokes, take, until
 

@@ -8,7 +8,7 @@ import pytest
 
 from broker import Retry, Spoke, connect
 from broker.errors import AccessDenied, CallError
-from tests.hub.cluster.test_cluster import cluster_invite
+from tests.hub.cluster.rig import cluster_invite
 from tests.hub.metrics.rig import HTTP, scrape, shows
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import FAST, TIMEOUT, a_hub, details, serving, take, until

@@ -3,7 +3,7 @@
 import pytest
 
 from broker import connect
-from tests.hub.gossip.test_unshared import joined
+from tests.hub.gossip.rig import joined
 from tests.rig import TIMEOUT, a_hub, details, take, until
 
 

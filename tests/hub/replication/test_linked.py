@@ -5,9 +5,8 @@ from contextlib import AsyncExitStack
 import pytest
 
 from broker import SpokeOptions, connect
-from tests.hub.cluster.rig import invite_ticket
-from tests.hub.cluster.test_cluster_calls import only
-from tests.hub.gossip.test_unshared import NO_GOSSIP, joined, publish, verdict
+from tests.hub.cluster.rig import invite_ticket, only
+from tests.hub.gossip.rig import NO_GOSSIP, joined, publish, verdict
 from tests.rig import TIMEOUT, a_hub, details, take, until
 
 pytestmark = pytest.mark.slow

@@ -9,9 +9,8 @@ from broker import connect
 from broker.hub.ordering.ingress import OrderedIngress
 from broker.hub.store.timeline import Timeline
 from tests.hub.gossip.fleet import PUBLISHER, node
-from tests.hub.gossip.rig import EPOCH, event
-from tests.hub.gossip.test_unshared import joined
-from tests.hub.replication.test_catch_up import FIRST, Linked, P, Q
+from tests.hub.gossip.rig import EPOCH, event, joined
+from tests.hub.replication.rig import FIRST, Linked, P, Q
 from tests.rig import TIMEOUT, a_hub, spokes, until
 
 

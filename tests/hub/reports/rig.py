@@ -11,17 +11,21 @@ import pytest
 
 from broker import SpokeOptions, connect
 from broker import _gossip_ext as ext
+from broker.admin import Admin
 from broker.hub.reports import coverage, handover
 from broker.hub.reports.roster import RosterFile
 from broker.protocol.codec import encode
 from broker.protocol.reports.files import FileReceipt
 from broker.protocol.reports.message import REPORTS
 from broker.protocol.ticket import Ticket
-from tests.hub.stepped import event
+from tests.hub.stepped import event, stepped_hub
 from tests.rig import TIMEOUT, cut, until
-from tests.spoke.files_rig import pieces
+from tests.spoke.files.rig import pieces
 
 TOPIC = "fleet.config"
+CLOSED = {"code": 0, "reason": "closed by the spoke"}
+ADMIN = ext.generate_secret()
+DEVICE = ext.generate_secret()
 
 
 def saved_in(file):
@@ -167,3 +171,46 @@ class Fleet:
     def wait(self, seconds=14):
         for _ in range(seconds):
             self.hub.advance(1)
+
+
+@pytest.fixture
+def hub(tmp_path):
+    with stepped_hub(tmp_path / "topics.db") as hub:
+        yield hub
+
+
+@pytest.fixture
+def fleet(hub):
+    return Fleet(hub)
+
+
+def topics(hub):
+    return {one.labels["topic"] for one in series("missing_seconds", hub)}
+
+
+async def publish(hub, **options):
+    """Publish as `broker pub` does, with a new NodeId and epoch."""
+    async with connect(hub.ticket) as publisher:
+        await publisher.publish(TOPIC, confirm=True, **options)
+
+
+ADMINS = {"admission": {"admins": [ext.node_id(ADMIN)]}}
+
+
+async def delivered(hub, max_offline=None):
+    """Return the receipts of a new event that the only known device has received."""
+    async with (
+        connect(hub.ticket, secret=DEVICE) as device,
+        device.subscribe("config") as events,
+        connect(hub.ticket) as sender,
+    ):
+        await events.settle(TIMEOUT)
+        event = await sender.publish("config", 1)
+        receipts = await sender.receipts("config", event, timeout=TIMEOUT, max_offline=max_offline)
+    assert len(receipts.received) == len(receipts.subscribers) == 1
+    return receipts
+
+
+async def accept_loss(hub):
+    async with connect(hub.ticket, secret=ADMIN) as admin:
+        await Admin(admin).accept_loss()

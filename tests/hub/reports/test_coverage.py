@@ -1,5 +1,6 @@
 """The coverage of broadcast topics at one hub, in virtual time."""
 
+# ruff: noqa: F811 - fixtures of a rig
 from functools import partial
 
 import pytest
@@ -8,26 +9,18 @@ from broker.hub.reports.coverage import MAX_NAMED
 from broker.protocol.codec import encode
 from broker.protocol.reports.coverage import MAX_TOPICS
 from broker.protocol.reports.message import REPORTS
-from tests.hub.reports.rig import TOPIC, Fleet, counts, missing, series
-from tests.hub.stepped import stepped_hub
+from tests.hub.reports.rig import (
+    CLOSED,
+    TOPIC,
+    counts,
+    fleet,  # noqa: F401 - a fixture
+    hub,  # noqa: F401 - a fixture
+    missing,
+    series,
+    topics,
+)
 
 DAY = 86_400
-CLOSED = {"code": 0, "reason": "closed by the spoke"}
-
-
-@pytest.fixture
-def hub(tmp_path):
-    with stepped_hub(tmp_path / "topics.db") as hub:
-        yield hub
-
-
-@pytest.fixture
-def fleet(hub):
-    return Fleet(hub)
-
-
-def topics(hub):
-    return {one.labels["topic"] for one in series("missing_seconds", hub)}
 
 
 def receipts(fleet, **options):

@@ -11,18 +11,12 @@ import pytest
 from broker import _gossip_ext as ext
 from broker import connect
 from broker.hub.topics import replies
-from tests.hub.cluster.test_cluster import two_hubs
-from tests.hub.reports.rig import TOPIC, counts, devices, missing, reaches, saved_in  # noqa: F401 - devices is a fixture
+from tests.hub.cluster.rig import two_hubs
+from tests.hub.reports.rig import TOPIC, counts, devices, missing, publish, reaches, saved_in  # noqa: F401 - devices is a fixture
 from tests.rig import a_hub, until
 
 # ruff: noqa: F811
 pytestmark = pytest.mark.slow
-
-
-async def publish(hub, **options):
-    """Publish as `broker pub` does, with a new NodeId and epoch."""
-    async with connect(hub.ticket) as publisher:
-        await publisher.publish(TOPIC, confirm=True, **options)
 
 
 @pytest.mark.parametrize("carrier", ["stream", "gossip"])

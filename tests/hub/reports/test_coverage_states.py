@@ -12,16 +12,30 @@ from broker.protocol.codec import encode
 from broker.protocol.reports.coverage import MAX_TOPICS
 from broker.protocol.reports.message import CRASHED, REPORTS
 from broker.runtime.tasks import in_background
-from tests.hub.cluster.test_cluster import two_hubs
-from tests.hub.reports.rig import TOPIC, counts, devices, missing, reaches, series, slow_line  # noqa: F401 - a fixture
-from tests.hub.reports.test_coverage import CLOSED, fleet, hub, topics  # noqa: F401 - fixtures
-from tests.hub.reports.test_coverage_hubs import publish
+from tests.hub.cluster.rig import two_hubs
+from tests.hub.reports.rig import (  # noqa: F401 - a fixture
+    CLOSED,
+    TOPIC,
+    counts,
+    devices,
+    fleet,
+    hub,
+    missing,
+    publish,
+    reaches,
+    series,
+    slow_line,
+    topics,
+)
 from tests.ports import free_port
 from tests.rig import MetricValues, a_hub, serving, until
-from tests.spoke.files_rig import TOPIC as FILES
-from tests.spoke.files_rig import a_rig, content, use_events
-from tests.spoke.test_exchange import DATA, a_fleet, withheld  # noqa: F401 - withheld is a fixture
-from tests.spoke.test_follow_file import booted
+from tests.spoke.files.exchange_rig import (
+    DATA,
+    a_fleet,
+    withheld,  # noqa: F401 - withheld is a fixture
+)
+from tests.spoke.files.rig import TOPIC as FILES
+from tests.spoke.files.rig import a_rig, booted, content, use_events
 
 # ruff: noqa: F811
 

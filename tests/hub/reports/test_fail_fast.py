@@ -13,7 +13,7 @@ from tests.cli.processes import Running
 from tests.hub.cluster.rig import invite_ticket
 from tests.releases import environment, peers
 from tests.rig import TIMEOUT, a_hub, until
-from tests.spoke.files_rig import TOPIC, Window, a_rig, content, reaches
+from tests.spoke.files.rig import TOPIC, Window, a_rig, content, reaches
 
 FOREVER = 1_000
 

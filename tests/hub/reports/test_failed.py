@@ -11,8 +11,8 @@ from broker.spoke.files import failure
 from tests.hub.reports.rig import Fleet, devices, missing, series  # noqa: F401 - a fixture
 from tests.hub.stepped import stepped_hub
 from tests.rig import until
-from tests.spoke import files_rig
-from tests.spoke.files_rig import ADMIN, ADMINS, administered, content
+from tests.spoke.files.rig import ADMIN, ADMINS, administered, content
+from tests.spoke.files.rig import TOPIC as FILE_TOPIC
 
 
 @pytest.fixture
@@ -83,7 +83,7 @@ def test_a_purge_stalls_no_device_that_has_postponed_the_file(fleet):
 @pytest.mark.usefixtures("devices")
 async def test_a_restart_after_a_purge_keeps_the_failed_device_in_the_coverage(tmp_path, monkeypatch):
     monkeypatch.setattr(failure, "SHUTDOWN_SECONDS", 0.02)
-    topic = files_rig.TOPIC
+    topic = FILE_TOPIC
     async with (
         administered(tmp_path, data=tmp_path / "data") as rig,
         in_background(rig.other.follow_file(topic, tmp_path / "other")),

@@ -12,13 +12,17 @@ from broker import connect
 from broker.errors import AccessDenied, FileError
 from broker.protocol import files
 from broker.protocol.reports import departures
-from tests.hub.cluster.test_cluster import two_hubs
+from tests.hub.cluster.rig import two_hubs
+from tests.hub.reports.receipts_rig import statuses, subscribed
 from tests.hub.reports.rig import TOPIC, counts, devices, reaches  # noqa: F401 - devices is a fixture
-from tests.hub.reports.test_receipts import statuses, subscribed
 from tests.rig import TIMEOUT, MetricValues, a_hub, spokes, until
-from tests.spoke.files_rig import TOPIC as FILES
-from tests.spoke.files_rig import content, pieces, publish
-from tests.spoke.test_files import rig  # noqa: F401 - rig is a fixture
+from tests.spoke.files.rig import TOPIC as FILES
+from tests.spoke.files.rig import (
+    content,
+    pieces,
+    publish,
+    rig,  # noqa: F401 - rig is a fixture
+)
 
 # ruff: noqa: F811
 

@@ -12,21 +12,9 @@ import pytest
 from broker import Published, connect
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, ValidationFailed
-from broker.protocol.reports.message import REPORTS
+from tests.hub.reports.receipts_rig import TOPIC, barrier, raw_subscriber, row, statuses, subscribed
 from tests.hub.reports.rig import saved_in
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, cut, spokes, take, until
-
-TOPIC = "fleet.config"
-
-
-def statuses(receipts):
-    return {one.name: one.status for one in receipts.subscribers}
-
-
-async def subscribed(stack, spoke, pattern=TOPIC, **options):
-    events = await stack.enter_async_context(spoke.subscribe(pattern, **options))
-    await events.settle()
-    return events
 
 
 async def eventually(spoke, event, wanted, last=None):
@@ -34,21 +22,6 @@ async def eventually(spoke, event, wanted, last=None):
         while statuses(receipts := await spoke.receipts(TOPIC, event, last)) != wanted:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     return receipts
-
-
-async def raw_subscriber(peer, pattern=TOPIC, capabilities=(REPORTS,)):
-    peer.send("hub.register", {"name": "raw", "capabilities": list(capabilities)})
-    peer.send("__subscribe", {"topics": [pattern]})
-    await barrier(peer)
-
-
-async def barrier(peer):
-    peer.send("hub.ping", {})
-    await peer.receive("hub.pong")
-
-
-def row(author, event, topic=TOPIC, counts=(0,) * 7, latency=()):
-    return [topic, author, event.epoch, 1, event.seq, [], counts, latency]
 
 
 @pytest.mark.parametrize("carrier", ["stream", "gossip"])

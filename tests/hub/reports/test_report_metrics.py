@@ -13,8 +13,8 @@ from broker import Spoke, connect
 from broker.hub.console.health import Health
 from broker.hub.reports import savings
 from broker.runtime.clock import SystemClock
-from tests.hub.cluster.test_cluster import two_hubs
-from tests.hub.reports.test_receipts import barrier, raw_subscriber, row
+from tests.hub.cluster.rig import two_hubs
+from tests.hub.reports.receipts_rig import barrier, raw_subscriber, row
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, spokes, take, until
 
 TOPIC = "news"

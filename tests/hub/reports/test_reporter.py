@@ -18,7 +18,7 @@ from broker.spoke.link.network import BoundTransport
 from broker.spoke.reports import reporter
 from tests.clock import ManualClock
 from tests.rig import until
-from tests.spoke.link.test_link import FakeEndpoint
+from tests.spoke.link.link_rig import FakeEndpoint
 
 HUB, AUTHOR, EPOCH = "1" * 64, "a" * 64, "0" * 16
 

@@ -5,36 +5,12 @@ import time
 
 import pytest
 
-from broker import _gossip_ext as ext
-from broker import connect
-from broker.admin import Admin, mark_restored
-from tests.hub.cluster.test_cluster import cluster_invite
-from tests.rig import TIMEOUT, a_hub
+from broker.admin import mark_restored
+from tests.hub.cluster.rig import cluster_invite
+from tests.hub.reports.rig import ADMINS, accept_loss, delivered
+from tests.rig import a_hub
 
 pytestmark = pytest.mark.slow
-
-ADMIN = ext.generate_secret()
-DEVICE = ext.generate_secret()
-ADMINS = {"admission": {"admins": [ext.node_id(ADMIN)]}}
-
-
-async def delivered(hub, max_offline=None):
-    """Return the receipts of a new event that the only known device has received."""
-    async with (
-        connect(hub.ticket, secret=DEVICE) as device,
-        device.subscribe("config") as events,
-        connect(hub.ticket) as sender,
-    ):
-        await events.settle(TIMEOUT)
-        event = await sender.publish("config", 1)
-        receipts = await sender.receipts("config", event, timeout=TIMEOUT, max_offline=max_offline)
-    assert len(receipts.received) == len(receipts.subscribers) == 1
-    return receipts
-
-
-async def accept_loss(hub):
-    async with connect(hub.ticket, secret=ADMIN) as admin:
-        await Admin(admin).accept_loss()
 
 
 @pytest.fixture

@@ -17,24 +17,27 @@ from broker.runtime.tasks import in_background
 from broker.spoke.files import failure, receiving, status
 from tests.cli import processes
 from tests.cli.processes import Running
-from tests.cli.test_demo import on_terminal
-from tests.hub.cluster.test_cluster import cluster_invite
+from tests.cli.rig import on_terminal
+from tests.hub.cluster.rig import cluster_invite
 from tests.hub.reports.rig import counts, devices, series  # noqa: F401
+from tests.hub.reports.steps_rig import boot
 from tests.releases import environment, peers
 from tests.rig import FAST, TIMEOUT, a_hub, cut, until
-from tests.spoke.files_rig import (
+from tests.spoke.files.rig import (
     ADMIN,
     ADMINS,
+    KEY,
     TOPIC,
     a_rig,
     administered,
+    booted,
     content,
     pieces,
     publish,
     reaches,
+    restored,
     use_events,
 )
-from tests.spoke.test_follow_file import KEY, booted, restored
 
 pytestmark = pytest.mark.usefixtures("devices")
 
@@ -45,14 +48,6 @@ NO_LUCK = "ExecutionFailed: no luck"
 def quick_reports(monkeypatch):
     monkeypatch.setattr(failure, "SHUTDOWN_SECONDS", 0.02)
     monkeypatch.setattr(status, "PROGRESS_INTERVAL", 0.02)
-
-
-async def boot(hub, path, asker, *, succeeds):
-    """Run the device until its installer has ended, and return its receipt."""
-    async with booted(hub, path) as installer:
-        await installer.started.get()
-        installer.finish(succeeds=succeeds)
-        return await reaches(asker, "installed" if succeeds else "failed")
 
 
 def steps(hub):

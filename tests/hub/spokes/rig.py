@@ -1,10 +1,14 @@
-"""Access to the hub's dial targets and message handlers."""
+"""Listening spokes, and access to the hub's dial targets and message handlers."""
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
-from broker import Hub
+from broker import Hub, Spoke, SpokeOptions
+from broker.protocol.ticket import Ticket
+from tests.rig import TIMEOUT
 
 
 def dial_targets(hub: Hub) -> list[dict[str, Any]]:
@@ -15,3 +19,27 @@ def dial_targets(hub: Hub) -> list[dict[str, Any]]:
 def message_routes(hub: Hub) -> dict[str, Any]:
     """Return the live table of the hub's (component, handler) for each control message type."""
     return hub.router._routes
+
+
+async def echo(text: str) -> str:
+    return text
+
+
+@asynccontextmanager
+async def listening(
+    secret: bytes | None = None, *, bind: str | None = None, name: str = "dialled"
+) -> AsyncIterator[tuple[Spoke, Ticket]]:
+    app = Spoke(name, secret=secret, options=SpokeOptions(accept=True, bind=bind))
+    app.operation("t.echo")(echo)
+    ticket = app.listen()
+    try:
+        yield app, ticket
+    finally:
+        await app.close()
+
+
+async def registered(app: Spoke) -> None:
+    """Wait until the hub has the spoke's operations. A dialling hub registers first, so `wait_connected` returns
+    earlier."""
+    await app.wait_connected(TIMEOUT)
+    await app.call("hub.topics")

@@ -4,46 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from broker import Spoke, SpokeOptions, connect, keys
 from broker import _gossip_ext as ext
+from broker import connect, keys
 from broker.errors import AccessDenied, ConfigError, TicketError, Unreachable, ValidationFailed
 from broker.hub.hub import ADDRESS_FILE
 from broker.hub.spokes import dialling
 from broker.protocol.ticket import Ticket
 from tests.hub.access.rig import admin_of, closed_hub
-from tests.hub.spokes.rig import dial_targets
+from tests.hub.spokes.rig import dial_targets, listening, registered
 from tests.rig import TIMEOUT, MetricValues, a_hub, details, spokes, take, until
-
-
-async def echo(text: str) -> str:
-    return text
-
-
-@asynccontextmanager
-async def listening(
-    secret: bytes | None = None, *, bind: str | None = None, name: str = "dialled"
-) -> AsyncIterator[tuple[Spoke, Ticket]]:
-    app = Spoke(name, secret=secret, options=SpokeOptions(accept=True, bind=bind))
-    app.operation("t.echo")(echo)
-    ticket = app.listen()
-    try:
-        yield app, ticket
-    finally:
-        await app.close()
-
-
-async def registered(app: Spoke) -> None:
-    """Wait until the hub has the spoke's operations. A dialling hub registers first, so `wait_connected` returns
-    earlier."""
-    await app.wait_connected(TIMEOUT)
-    await app.call("hub.topics")
 
 
 async def test_a_dialled_spoke_serves_calls_publishes_and_subscribes() -> None:

@@ -11,10 +11,8 @@ from broker import _gossip_ext as ext
 from broker import connect
 from broker.errors import ExecutionFailed, ValidationFailed
 from broker.protocol.liveness import Liveness
-from tests.groups.test_consumer_groups import idle, publish, row, stage, working
-from tests.groups.test_restarts import stored
-from tests.hub.gossip.rig import EPOCH, a_gossip_peer, gossip_peers, tolerate_lag
-from tests.hub.gossip.test_swarm_pacing import FAR, may_send, publishes, says
+from tests.groups.rig import idle, publish, row, stage, stored, working
+from tests.hub.gossip.rig import EPOCH, FAR, a_gossip_peer, gossip_peers, may_send, publishes, says, tolerate_lag
 from tests.protocol.gossip.rig import member_positions
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, conn_of, details, not_reading, serving, take, until
 

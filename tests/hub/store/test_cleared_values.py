@@ -7,11 +7,8 @@ from functools import partial
 import pytest
 
 from broker import Spoke
-from tests.hub.store.rig import read
-from tests.hub.store.test_durable_topics import publish_all
-from tests.hub.store.test_last_values import last_values
-from tests.hub.store.test_no_silent_deletion import prompt_retention, retention_has_run, start_hub
-from tests.hub.store.test_until_acked import retained
+from tests.hub.store.retention_rig import prompt_retention, retention_has_run, start_hub
+from tests.hub.store.rig import last_values, publish_all, read, retained
 from tests.rig import FAST, TIMEOUT, a_hub, cut, details, not_reading, spokes, take, until
 
 __all__ = ["prompt_retention", "start_hub"]

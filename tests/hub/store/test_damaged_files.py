@@ -13,17 +13,8 @@ from broker.errors import CallTimeout
 from broker.hub.store import StoreError, TopicRow, WriteBatch
 from broker.hub.store.sqlite import SqliteStore
 from tests.hub.store.contract import ALL, ANN, EPOCH, batch_of, run
-from tests.hub.store.rig import read
-from tests.hub.store.test_durable_topics import publish_all
+from tests.hub.store.rig import PAGE, publish_all, read, zero_page
 from tests.rig import TIMEOUT, MetricValues, a_hub, details, spokes, take, until
-
-PAGE = 4_096
-
-
-def zero_page(path, number):
-    with path.open("r+b") as file:
-        file.seek(number * PAGE)
-        file.write(bytes(PAGE))
 
 
 @pytest.mark.slow

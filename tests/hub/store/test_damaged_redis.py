@@ -8,8 +8,7 @@ import pytest
 from broker.hub.store.redis import RedisStore
 from broker.hub.store.shared_log import LogChange, Trim
 from tests.hub.store.contract import ALL, ANN, EPOCH, batch_of, header, run
-from tests.hub.store.rig import read
-from tests.hub.store.test_durable_topics import publish_all
+from tests.hub.store.rig import publish_all, read
 from tests.redis.logs import plant
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import TIMEOUT, a_hub, details, spokes, take

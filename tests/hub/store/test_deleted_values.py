@@ -7,10 +7,10 @@ import pytest
 
 from broker import Spoke, connect
 from broker import _gossip_ext as ext
-from tests.groups.test_consumer_groups import ADMIN
-from tests.hub.cluster.test_cluster import cluster_invite
-from tests.hub.store.test_no_silent_deletion import prompt_retention, start_hub
-from tests.hub.store.test_until_acked import retained
+from tests.groups.rig import ADMIN
+from tests.hub.cluster.rig import cluster_invite
+from tests.hub.store.retention_rig import prompt_retention, start_hub
+from tests.hub.store.rig import retained
 from tests.rig import TIMEOUT, a_hub, take, until
 
 __all__ = ["prompt_retention", "start_hub"]

@@ -14,7 +14,7 @@ from broker.protocol.codec import encode
 from broker.protocol.topics import sequence_table
 from broker.protocol.wire import GROUPS_CAPABILITY, CloseCode
 from tests.hub.store.contract import EPOCH
-from tests.hub.store.rig import read
+from tests.hub.store.rig import publish_all, read
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, details, not_reading, spokes, take, until
 
 SMALL = {"ring_events": 16}
@@ -23,18 +23,6 @@ SMALL = {"ring_events": 16}
 @pytest.fixture(autouse=True)
 def prompt_retention(monkeypatch):
     monkeypatch.setattr(retention, "CHECK_INTERVAL", 0.01)
-
-
-async def publish_all(hub, topic, values, *, apart=False, **options):
-    """Publish values from a new publisher, and return its sequence. With ``apart``, each is stored in a run
-    of its own."""
-    async with spokes(hub.ticket, "pub") as (pub,):
-        for value in values:
-            published = await pub.publish(topic, value, **options)
-            if apart:
-                await pub.flush(TIMEOUT)
-        await pub.flush(TIMEOUT)
-        return {"topic": topic, "author": pub.node_id, "epoch": published.epoch}
 
 
 async def repair(hub, sequence, first, last):

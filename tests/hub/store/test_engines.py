@@ -12,18 +12,7 @@ from broker.hub.store import StoreError, WriteBatch, sqlite
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.sqlite import SqliteStore
 from tests.hub.store.contract import RUNS, Contract, batch_of, run
-
-
-def count_sqlite_steps(monkeypatch):
-    """Return a list that gets an item for every 100 instructions that SQLite runs on connections opened from now on."""
-    connect, counted = sqlite3.connect, []
-
-    def counting(*args, **options):
-        (db := connect(*args, **options)).set_progress_handler(lambda: counted.append(None), 100)
-        return db
-
-    monkeypatch.setattr(sqlite3, "connect", counting)
-    return counted
+from tests.hub.store.rig import count_sqlite_steps
 
 
 class TestMemory(Contract):

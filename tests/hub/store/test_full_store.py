@@ -2,42 +2,24 @@
 
 import pytest
 
-from broker.hub.console.health import Health
 from broker.hub.store import retention
 from broker.hub.store.memory import MemoryStore
 from tests.hub.stepped import event
-from tests.hub.store.full_store_rig import CAPACITY, check_new_kiosk, forget_a_group, roll_out, send_readings
+from tests.hub.store.full_store_rig import (
+    CAPACITY,
+    send_readings,
+    test_a_full_store_with_a_forgotten_group_serves_a_new_kiosk,  # noqa: F401 - it also runs on Redis
+    test_a_last_value_may_be_larger_than_each_devices_history,  # noqa: F401 - it also runs on Redis
+)
 from tests.hub.store.rig import READING_BYTES, a_fleet, limited, overload, read
-from tests.rig import MetricValues, a_hub, spokes, until
-from tests.spoke.files_rig import content
+from tests.rig import a_hub, spokes
+from tests.spoke.files.rig import content
 
 
 @pytest.fixture
 def config(tmp_path, monkeypatch):
     monkeypatch.setattr(retention, "CHECK_INTERVAL", 0.01)
     return {"data": tmp_path / "data", "store": {"bytes": CAPACITY}}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("pattern", ["sales.*", ">"])
-async def test_a_full_store_with_a_forgotten_group_serves_a_new_kiosk(config, tmp_path, pattern):
-    async with a_hub(**config) as hub, spokes(hub.ticket, "office") as (office,):
-        await forget_a_group(office, pattern)
-        await until(lambda: "forgotten" in hub.router.groups.rows())
-        health = Health(hub.router.metrics.registry.collect, lambda: None)
-        health.evaluate(0, 0)
-        for version in 1, 2:
-            await roll_out(office, tmp_path, version)
-            await send_readings(office, hub, 15)
-        await check_new_kiosk(hub.ticket, tmp_path, 2)
-        prefix = "" if pattern == ">" else "sales."
-        deleted = sum(topic.first for name, topic in hub.router.store.topics.items() if name.startswith(prefix))
-        await until(lambda: MetricValues(hub)("name_lost_total") == deleted > 0)
-        (alert,) = (one for one in health.evaluate(10, 10)["alerts"] if one["name"] == "NameLoses")
-        assert "forgotten" in str(alert)
-    async with a_hub(**config) as hub, spokes(hub.ticket, "office") as (office,):
-        await send_readings(office, hub, 15)
-        await check_new_kiosk(hub.ticket, tmp_path, 2)
 
 
 @pytest.mark.slow
@@ -58,19 +40,6 @@ async def test_a_send_that_breaks_off_costs_no_file_that_fits_into_the_half(conf
         await send_readings(office, hub, 5)
         assert hub.router.store.topics["firmware.canary"].size < CAPACITY * 0.8 - size
         assert hub.router.store.topics["firmware.stable"].first == 0
-
-
-@pytest.mark.slow
-async def test_a_last_value_may_be_larger_than_each_devices_history(config):
-    prices = "p" * (CAPACITY // 12)
-    async with a_hub(**config) as hub, spokes(hub.ticket, "office") as (office,):
-        await office.publish("prices", prices + "1", confirm=True)
-        await send_readings(office, hub, 20)
-        await office.publish("prices", "the same row")
-        await office.publish("prices", prices + "2", confirm=True)
-        await send_readings(office, hub, 5)
-        assert await read(hub, "prices", "last") == ([prices + "2"], "complete")
-        assert hub.router.store.topics["prices"].first >= 1
 
 
 def publish_once(fleet, topic, size):

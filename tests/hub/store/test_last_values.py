@@ -7,23 +7,12 @@ import pytest
 
 from broker.hub.store import retention
 from broker.runtime.clock import SystemClock
-from tests.groups.test_consumer_groups import stage
-from tests.hub.store.rig import read
-from tests.hub.store.test_durable_topics import publish_all
-from tests.hub.store.test_no_silent_deletion import DAY, prompt_retention, retention_has_run, set_clock, start_hub
-from tests.hub.store.test_until_acked import retained
-from tests.rig import TIMEOUT, MetricValues, a_hub, details, spokes, take, until
+from tests.groups.rig import stage
+from tests.hub.store.retention_rig import DAY, prompt_retention, retention_has_run, set_clock, start_hub
+from tests.hub.store.rig import last_values, publish_all, read, retained
+from tests.rig import TIMEOUT, MetricValues, a_hub, spokes, take, until
 
 __all__ = ["prompt_retention", "set_clock", "start_hub"]
-
-
-async def last_values(hub, pattern):
-    """Return the last values, after checking that a log reader gets the same."""
-    values, verdict = await read(hub, pattern, "last")
-    async with spokes(hub.ticket, "log") as (spoke,), spoke.subscribe(pattern, since="last", carrier="log") as events:
-        assert await events.settle(TIMEOUT) == verdict == "complete"
-        assert sorted(details(await take(events, events.queued))) == sorted(values)
-    return sorted(values)
 
 
 async def work(hub, group, pattern="t", since="start"):

@@ -1,5 +1,6 @@
 """Stored events survive a missing config, a jump of the clock and a slow backup, and deletions are logged."""
 
+# ruff: noqa: F811 - fixtures of a rig
 import asyncio
 import contextlib
 import shutil
@@ -13,53 +14,18 @@ from broker.cli.app import main
 from broker.errors import CallTimeout
 from broker.hub.store import retention, sqlite, timeline
 from broker.runtime.clock import SystemClock
-from tests.hub.store.rig import read
-from tests.hub.store.test_durable_topics import publish_all
+from tests.hub.store.retention_rig import (
+    DAY,
+    prompt_retention,  # noqa: F401 - a fixture
+    retention_has_run,
+    set_clock,  # noqa: F401 - a fixture
+    start_hub,  # noqa: F401 - a fixture
+)
+from tests.hub.store.rig import publish_all, read
 from tests.redis.servers import RedisServer
 from tests.rig import TIMEOUT, MetricValues, a_hub, details, spokes, take, until
 
-DAY = 86_400
 FOREVER = {"age": 0, "bytes": 0}
-
-
-@pytest.fixture(autouse=True)
-def prompt_retention(monkeypatch):
-    monkeypatch.setattr(retention, "CHECK_INTERVAL", 0.01)
-
-
-@pytest.fixture
-def set_clock(monkeypatch):
-    """Return a function that sets the clock to some seconds from the true date."""
-    return lambda seconds: monkeypatch.setattr(SystemClock, "time", staticmethod(lambda: time.time() + seconds))
-
-
-@pytest.fixture(params=["sqlite", pytest.param("redis", marks=pytest.mark.system)])
-def start_hub(request, tmp_path):
-    with contextlib.ExitStack() as stack:
-        engine = "sqlite"
-        if request.param == "redis":
-            (tmp_path / "redis").mkdir()
-            server = stack.enter_context(RedisServer(tmp_path / "redis", "appendonly yes", "appendfsync always"))
-            engine = server.url
-
-        def start(keep=(), store=(), topics=(), **config):
-            if request.param == "redis":  # time passes for the log's clock too
-                ahead = max(0, round(SystemClock.time() - time.time())) * 1000
-                server.client.hset("broker:log:head", mapping={"time": int(time.time() * 1000) + ahead, "jump": -ahead})
-            store = {"engine": engine, **dict(store)}
-            return a_hub(
-                data=tmp_path / "data", store=store, topics={"retention": dict(keep), **dict(topics)}, **config
-            )
-
-        yield start
-
-
-async def retention_has_run(hub):
-    """Wait for two events to expire in turn: by then retention has also checked the other topics and the disk."""
-    for _ in range(2):
-        before = MetricValues(hub)("store_removed_total", why="expired")
-        await publish_all(hub, "probe", [0], ttl=0)
-        await until(lambda before=before: MetricValues(hub)("store_removed_total", why="expired") > before)
 
 
 @pytest.mark.slow

@@ -14,8 +14,7 @@ from broker.hub.store.consumers import SizeIndex
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.shortage import Shortage
 from broker.protocol.codec import encode
-from tests.hub.store.rig import READING_BYTES, a_fleet, limited, overload
-from tests.hub.store.test_engines import count_sqlite_steps
+from tests.hub.store.rig import READING_BYTES, a_fleet, count_sqlite_steps, limited, overload
 
 
 @pytest.fixture

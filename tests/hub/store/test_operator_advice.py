@@ -8,7 +8,7 @@ import pytest
 
 from broker.cli.app import main
 from broker.errors import StoreError
-from tests.hub.store.test_durable_topics import publish_all
+from tests.hub.store.rig import publish_all
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import a_hub
 

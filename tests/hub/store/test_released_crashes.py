@@ -1,6 +1,6 @@
 """The current code continues where a release's hub and devices were killed during a rollout. See write_fixtures.py."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import shutil
 
 import pytest
@@ -8,8 +8,15 @@ import pytest
 from broker import connect
 from broker.errors import Refused
 from tests import releases
-from tests.hub.store.test_released_fleets import enrol
-from tests.hub.store.test_released_stores import copy_data, engine, expected, kind, written_by, written_on  # noqa: F401
+from tests.hub.store.released_stores_rig import (
+    copy_data,
+    engine,  # noqa: F401
+    expected,  # noqa: F401
+    kind,  # noqa: F401
+    written_by,
+    written_on,
+)
+from tests.hub.store.rig import enrol
 from tests.hub.store.write_fixtures import (
     BANNED,
     CENTURY,
@@ -24,7 +31,7 @@ from tests.hub.store.write_fixtures import (
     prepare_crash_hub,
 )
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, details, take
-from tests.spoke.files_rig import use_events
+from tests.spoke.files.rig import use_events
 
 pytestmark = pytest.mark.parametrize("release", releases.since("b7ca666"))
 

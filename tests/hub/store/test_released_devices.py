@@ -1,6 +1,6 @@
 """The current code finds the invites, installed versions and outbox that a release left. See write_fixtures.py."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import shutil
 from dataclasses import asdict
 
@@ -9,8 +9,15 @@ import pytest
 from broker import connect
 from broker.errors import Refused
 from tests import releases
-from tests.hub.store.test_released_fleets import enrol
-from tests.hub.store.test_released_stores import copy_data, engine, expected, kind, written_by, written_on  # noqa: F401
+from tests.hub.store.released_stores_rig import (
+    copy_data,
+    engine,  # noqa: F401
+    expected,  # noqa: F401
+    kind,  # noqa: F401
+    written_by,
+    written_on,
+)
+from tests.hub.store.rig import enrol
 from tests.hub.store.write_fixtures import CENTURY, FILE_TOPIC, FLEET_ADMIN, SALES, TILL, prepare_devices_hub
 from tests.rig import TIMEOUT, a_hub, take
 from tests.spoke.outboxes.rig import drain, offline

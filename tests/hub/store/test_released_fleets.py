@@ -1,19 +1,26 @@
 """The current code uses the device names, invites, files and coverage that a release stored. See write_fixtures.py."""
 
-# ruff: noqa: F811 - fixtures of other files
+# ruff: noqa: F811 - fixtures of a rig
 import shutil
-from dataclasses import replace
 
 import pytest
 
 from broker import connect
 from broker.errors import AccessDenied, Refused
-from broker.protocol.ticket import Ticket
 from tests import releases
-from tests.hub.store.test_released_stores import NO_AGE_LIMIT, copy_data, engine, expected, kind, written_by, written_on  # noqa: F401
+from tests.hub.store.released_stores_rig import (
+    NO_AGE_LIMIT,
+    copy_data,
+    engine,  # noqa: F401
+    expected,  # noqa: F401
+    kind,  # noqa: F401
+    written_by,
+    written_on,
+)
+from tests.hub.store.rig import enrol
 from tests.hub.store.write_fixtures import FILE_TOPIC, FIRMWARE, FLEET_ADMIN, KIOSK, REPLACED, SPARE, prepare_fleet_hub
 from tests.rig import TIMEOUT, MetricValues, a_hub, serving, until
-from tests.spoke.files_rig import use_events
+from tests.spoke.files.rig import use_events
 
 pytestmark = pytest.mark.parametrize("release", releases.since("c40fe2a"))
 
@@ -33,12 +40,6 @@ async def hub(fixture, engine, tmp_path):
     config = prepare_fleet_hub(tmp_path / "data", fixture.name) | {"store": {"engine": engine}}
     async with a_hub(**config, topics=NO_AGE_LIMIT) as hub:
         yield hub
-
-
-async def enrol(hub, invite, name, secret=None):
-    invited = replace(Ticket.decode(hub.ticket), secret=invite)
-    async with connect(invited, name=name, secret=secret, timeout=TIMEOUT) as device:
-        await device.publish(f"sales.{name}", confirm=True)
 
 
 async def test_devices_have_their_recorded_names(hub):

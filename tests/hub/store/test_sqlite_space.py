@@ -10,7 +10,7 @@ import pytest
 from broker.hub.store import StoreError, TopicRow, WriteBatch, compaction
 from broker.hub.store.sqlite import SqliteStore
 from tests.hub.store.contract import ALL, batch_of, run
-from tests.hub.store.test_durable_topics import publish_all
+from tests.hub.store.rig import publish_all
 from tests.rig import a_hub, until
 
 pytestmark = pytest.mark.slow

@@ -21,9 +21,8 @@ from tests.hub.store import format_1
 from tests.hub.store.contract import ALL, run
 from tests.hub.store.disk import failing_disk
 from tests.hub.store.format_1 import upgraded_runs, without_offsets
-from tests.hub.store.test_damaged_files import PAGE, zero_page
-from tests.hub.store.test_engines import count_sqlite_steps
-from tests.hub.store.test_released_stores import written_by
+from tests.hub.store.released_stores_rig import written_by
+from tests.hub.store.rig import PAGE, count_sqlite_steps, zero_page
 
 
 @pytest.fixture

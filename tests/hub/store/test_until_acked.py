@@ -13,9 +13,9 @@ from broker.hub.store import retention
 from broker.hub.store.sqlite import SqliteStore
 from broker.protocol.codec import encode
 from broker.protocol.wire import CloseCode
-from tests.groups.test_consumer_groups import handle, publish, row, stage, working
-from tests.hub.store.rig import read
-from tests.hub.store.test_no_silent_deletion import DAY, prompt_retention, retention_has_run, set_clock
+from tests.groups.rig import handle, publish, row, stage, working
+from tests.hub.store.retention_rig import DAY, prompt_retention, retention_has_run, set_clock
+from tests.hub.store.rig import publish_apart, read, retained, rules
 from tests.rig import TIMEOUT, MetricValues, a_peer, conn_of, details, spokes, take, until
 
 __all__ = ["prompt_retention", "set_clock"]
@@ -24,26 +24,12 @@ MIB = 1 << 20
 PAD = "x" * 20_000
 
 
-def rules(**limits):
-    return {"retention": {"jobs.>": {"until_acked": True, **limits}}}
-
-
 def padded(numbers):
     return [[number, PAD] for number in numbers]
 
 
 def numbers(events):
     return [detail[0] for detail in details(events)]
-
-
-def retained(hub, topic):
-    stored = hub.router.store.topics.get(topic)
-    return stored.stored - stored.first if stored else 0
-
-
-async def publish_apart(spoke, values, topic):
-    for value in values:
-        await publish(spoke, [value], topic)
 
 
 async def blocked(hub, count=1):

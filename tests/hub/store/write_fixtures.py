@@ -32,11 +32,11 @@ from broker.hub.cluster.secret import ClusterSecret
 from broker.protocol.exchange.machine import Exchange
 from broker.protocol.exchange.messages import Kind, Packet
 from broker.runtime.tasks import in_background
-from tests.hub.topics.test_age import reboots, remembered
+from tests.hub.topics.rig import reboots, remembered
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import until
-from tests.spoke.files_rig import STEP, pieces
-from tests.spoke.test_exchange import without
+from tests.spoke.files.exchange_rig import without
+from tests.spoke.files.rig import STEP, pieces
 
 HUB, ADMIN, REALM, ANN, BOB, READER, DEVICE = (bytes([number]) * 32 for number in range(1, 8))
 DEAD, FAILED_ONCE = (2, 5), 3

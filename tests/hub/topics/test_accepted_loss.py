@@ -3,8 +3,7 @@
 import pytest
 
 from broker import connect
-from tests.groups.test_consumer_groups import publish, stage
-from tests.groups.test_store_loss import replace_store
+from tests.groups.rig import publish, replace_store, stage
 from tests.rig import TIMEOUT, take
 
 pytestmark = pytest.mark.slow

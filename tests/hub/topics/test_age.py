@@ -1,8 +1,8 @@
 """What a hub remembers and sends does not grow with a fleet's age, and subscribers still get exactly what is due."""
 
+# ruff: noqa: F811 - fixtures of a rig
 import asyncio
 import gc
-import json
 import time
 import weakref
 from contextlib import AsyncExitStack
@@ -12,19 +12,26 @@ import pytest
 from broker import Spoke, connect
 from broker.hub.topics import expired, replies, waiting_heads, watermarks
 from broker.hub.topics import topics as hub_topics
-from broker.protocol.topics import ring, sequence_table, watermark_table
+from broker.protocol.topics import ring, watermark_table
 from broker.protocol.wire import STARTS_AT_LAST, CloseCode
 from broker.spoke import runtime
 from broker.transport.websocket.framing import FramedSocket
-from tests.groups.test_store_loss import replace_store
+from tests.groups.rig import replace_store
 from tests.hub.gossip.rig import event
-from tests.hub.topics.test_compact_positions import back_up
-from tests.hub.topics.test_departed_publishers import unread
+from tests.hub.topics.rig import (
+    KEY,
+    THREE_EVENTS,
+    back_up,
+    reboots,
+    remembered,
+    resume_run,
+    resume_without_watermark,
+    save,
+    small_table,  # noqa: F401 - a fixture
+    unread,
+)
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, cut, details, spokes, take, until
-from tests.spoke.files_rig import TOPIC, a_rig, content
-
-KEY = bytes(range(32))
-THREE_EVENTS = {"retention": {"t": {"events": 3}}}
+from tests.spoke.files.rig import TOPIC, a_rig, content
 
 
 @pytest.fixture(autouse=True)
@@ -33,41 +40,10 @@ def small_bounds(monkeypatch):
     monkeypatch.setattr(expired, "MAX_EXPIRED_SEQUENCES", 0)
 
 
-async def reboots(hub, numbers, secret=KEY, ticket=None):
-    """Publish each number in an epoch of its own, and disconnect."""
-    async with a_peer(ticket or hub.ticket, secret=secret) as peer:
-        node_id = peer.endpoint.node_id
-        for number in numbers:
-            peer.send_frames(event(node_id, 1, number, topic="t", epoch=f"{number:016x}"))
-            await peer.receive("topic.ack", epoch=f"{number:016x}")
-            hub.router.watermarks.advance()
-    await until(lambda: node_id not in hub.router.sessions.by_node)
-
-
-async def resume_run(ticket, number, *, acked, seq):
-    """Reconnect as a run of `reboots` that has ``seq`` events, send what the hub lacks, and return how many it had."""
-    async with a_peer(ticket, secret=KEY) as peer:
-        node_id, epoch = peer.endpoint.node_id, f"{number:016x}"
-        peer.send("topic.head", {"topic": "t", "epoch": epoch, "seq": seq, "first": 1, "acked": acked})
-        had = (await peer.receive("topic.ack"))["seq"]
-        for one in range(had + 1, seq + 1):
-            peer.send_frames(event(node_id, one, f"{number}.{one}", topic="t", epoch=epoch))
-            await peer.receive("topic.ack", seq=one)
-        return had
-
-
 async def age(hub):
     """Leave a topic that retains three events with the runs 7 to 9, and 6 as the successor of the forgotten ones."""
     await reboots(hub, range(10))
     await until(lambda: remembered(hub) == 4)
-
-
-def remembered(hub):
-    return len(hub.router.topics.by_name["t"].ring.sequences)
-
-
-def save(events):
-    return json.loads(json.dumps(events.positions()))
 
 
 async def test_a_closed_websocket_is_freed_without_a_garbage_collection(monkeypatch, request):
@@ -272,14 +248,6 @@ async def test_a_publishers_other_topics_pass_one_that_waits_for_a_failing_store
             await spoke.flush(TIMEOUT)
 
 
-@pytest.fixture
-def small_table(monkeypatch):
-    """Return the config of topics with which 30 runs overflow a topic's table, while the store keeps them all."""
-    for name, limit in ("MAX_CURRENT_SEQUENCES", 2), ("MAX_IDLE_SEQUENCES", 4), ("EVICTION_BATCH", 1):
-        monkeypatch.setattr(sequence_table, name, limit)
-    return {"ring_events": 16}
-
-
 async def test_a_run_that_an_overflowed_topic_has_forgotten_stores_nothing_twice(tmp_path, small_table):
     async with a_hub(data=tmp_path, topics=small_table) as hub:
         await reboots(hub, range(30))
@@ -339,15 +307,6 @@ async def test_the_end_of_a_backlog_covers_no_later_run_and_no_other_pattern(tmp
             saved[""]["backlog"][1] = saved[""][hub.node_id][1] + 1
         async with spoke.subscribe(pattern, since=saved) as events:
             assert await events.settle(TIMEOUT) == "unknown"
-
-
-async def resume_without_watermark(hub, number, seq):
-    """Return the verdict and the events after a position in a run of `reboots`. A loss that is not exact is unknown."""
-    async with connect(hub.ticket, secret=KEY) as spoke:
-        since = {"t": {spoke.node_id: [f"{number:016x}", seq]}}
-        async with spoke.subscribe("t", since=since) as events:
-            verdict = await events.settle(TIMEOUT)
-            return "unknown" if events.why else verdict, details(await take(events, events.queued))
 
 
 @pytest.mark.slow

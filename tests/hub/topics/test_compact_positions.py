@@ -8,9 +8,9 @@ import pytest
 from broker import connect, keys
 from broker.hub.topics import compact_positions
 from broker.protocol.topics import checkpoints
-from tests.cli.processes import broker
-from tests.groups.test_store_loss import replace_store
+from tests.groups.rig import replace_store
 from tests.hub.gossip.rig import EPOCH, event
+from tests.hub.topics.rig import back_up
 from tests.rig import TIMEOUT, a_hub, a_peer, details, take, until
 
 TOPICS = [f"t.{number}" for number in range(10)]
@@ -130,11 +130,6 @@ async def test_another_hub_sends_all_that_it_has_and_reports_unknown(tmp_path):
     async with a_hub(data=tmp_path / "b") as hub, connect(hub.ticket) as publisher:
         await publish(publisher, ["t.0"], "other")
         assert await resume(hub, saved) == ("unknown", [["t.0", "other"]])
-
-
-async def back_up(data, copy):
-    copy.unlink(missing_ok=True)
-    assert (await asyncio.to_thread(broker, "store", data, "--copy", copy)).returncode == 0
 
 
 @pytest.mark.slow

@@ -9,13 +9,12 @@ from broker import connect
 from broker.hub.topics import replies
 from broker.protocol.wire import STARTS
 from broker.spoke import runtime
-from tests.groups.test_store_loss import replace_store
-from tests.hub.topics.test_compact_positions import back_up
+from tests.groups.rig import replace_store
+from tests.hub.topics.rig import back_up, unread
 from tests.rig import TIMEOUT, a_hub, cut, details, spokes, take, until
 
 TOPICS = [f"t.{number}" for number in range(70)]
 """More topics than `MAX_LISTED_DEPARTED`, so that one departed publisher is too many to list."""
-WHOLE = "complete", "repaired"
 
 
 async def publish(spoke, topics, detail):
@@ -34,11 +33,6 @@ def depart(hub):
     """Make the hub regard all publishers as departed, as a broken connection does, although they can go on."""
     for state in hub.router.topics.by_name.values():
         state.publishers.clear()
-
-
-async def unread(events):
-    assert (await events.settle(TIMEOUT)).startswith(WHOLE)
-    return details(await take(events, events.queued))
 
 
 async def test_only_connected_publishers_are_listed(tmp_path):

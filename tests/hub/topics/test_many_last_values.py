@@ -3,7 +3,7 @@
 import pytest
 
 from broker import connect
-from tests.hub.topics.test_departed_publishers import unread
+from tests.hub.topics.rig import unread
 from tests.rig import a_hub
 
 

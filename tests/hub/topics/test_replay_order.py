@@ -3,7 +3,6 @@
 import sqlite3
 from contextlib import closing
 from dataclasses import replace
-from random import Random
 
 import pytest
 
@@ -12,25 +11,12 @@ from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics import backlog
 from broker.protocol.topics import sequence_table
 from broker.protocol.wire import CloseCode
+from tests.hub.topics.rig import SMALL, publish_in_order, shuffled
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, conn_of, details, not_reading, spokes, take, until
 
 pytestmark = pytest.mark.slow
 
-SMALL = {"ring_events": 16}
 PADDING = "x" * 20_000
-
-
-async def publish_in_order(pub, topics, first=0, padding=None, **options):
-    """Publish the numbers from ``first`` on, one to each of the topics in turn."""
-    for number, topic in enumerate(topics, first):
-        await pub.publish(topic, [number, padding] if padding else number, **options)
-        if topics[number - first + 1 : number - first + 2] != [topic]:
-            await pub.flush(TIMEOUT)
-
-
-def shuffled(count, topics=5):
-    rng = Random(count)
-    return [f"t.{rng.randrange(topics)}" for _ in range(count)]
 
 
 async def numbers(events, count):

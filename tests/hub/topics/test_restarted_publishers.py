@@ -7,9 +7,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from broker import connect
-from tests.hub.store.test_durable_topics import publish_all
-from tests.hub.store.test_no_silent_deletion import prompt_retention, start_hub
-from tests.hub.store.test_until_acked import retained
+from tests.hub.store.retention_rig import prompt_retention, start_hub
+from tests.hub.store.rig import publish_all, retained
 from tests.rig import TIMEOUT, a_hub, details, take, until
 
 __all__ = ["prompt_retention", "start_hub"]

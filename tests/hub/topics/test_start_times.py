@@ -12,7 +12,7 @@ from broker.hub.store import retention
 from broker.protocol.topics.positions import parse_since
 from broker.protocol.topics.times import StartTime, parse_start_time
 from broker.protocol.wire import SINCE_TIME
-from tests.hub.topics.test_replay_order import SMALL, publish_in_order, shuffled
+from tests.hub.topics.rig import SMALL, publish_in_order, shuffled
 from tests.rig import TIMEOUT, a_hub, details, spokes, take, until
 
 HOUR = timedelta(hours=1)

@@ -1,22 +1,18 @@
 """`BroadcastIncomplete`, in a real Prometheus that scrapes only the hubs, and in replayed scrapes."""
 
 import asyncio
-import json
-import re
 import signal
 import sys
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack
 
-import aiohttp
 import pytest
 
 from broker import connect
-from broker.monitoring.alerts.render import Site, render_alerts, render_rules
 from tests.cli.processes import Running
-from tests.hub.cluster.test_cluster import cluster_invite
+from tests.hub.cluster.rig import cluster_invite
 from tests.hub.reports.rig import TOPIC, reaches
 from tests.monitoring.alerts import replay
-from tests.ports import free_port
+from tests.monitoring.alerts.rig import first_result, start_prometheus
 from tests.rig import TIMEOUT, a_hub
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
@@ -35,36 +31,6 @@ async def main(site, count, *tickets):
 
 broker.run(main(*sys.argv[1:]))
 """
-
-
-def start_prometheus(folder, hubs):
-    """Run Prometheus with the generated rules, whose waits and medians are cut to seconds."""
-    (folder / "rules.yml").write_text(render_rules(Site()))
-    (folder / "alerts.yml").write_text(
-        re.sub(r"for: \w+", "for: 1s", render_alerts(Site())).replace("}[1m])\n", "}[3s])\n")
-    )
-    targets = [{"targets": [hub.http_address], "labels": {"team": "shop", "pod": hub.node_id}} for hub in hubs]
-    config = {
-        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
-        "rule_files": ["rules.yml", "alerts.yml"],
-        "scrape_configs": [{"job_name": "messaging", "static_configs": targets}],
-    }
-    (folder / "prometheus.yml").write_text(json.dumps(config))
-    address = f"127.0.0.1:{free_port()}"
-    flags = "--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address={address}"
-    server = Running(*flags, command=["prometheus"], cwd=folder, errors=folder / "log")
-    server.ready = {"url": f"http://{address}/api/v1/query"}
-    return server
-
-
-async def first_result(server, query):
-    async with aiohttp.ClientSession() as http, asyncio.timeout(3 * TIMEOUT):
-        while True:
-            with suppress(aiohttp.ClientError):
-                async with http.get(server.ready["url"], params={"query": query}) as answer:
-                    if found := (await answer.json())["data"]["result"]:
-                        return found
-            await asyncio.sleep(0.2)
 
 
 async def test_ten_of_twenty_devices_are_killed_before_a_broadcast(tmp_path):

@@ -15,7 +15,7 @@ from grafana.stage import new_token, run_prometheus
 from tests.cli.processes import ROOT
 from tests.grafana.reader import eventually
 from tests.monitoring.alerts.replay import FAILED, FILTERED, Target, fired, names, query
-from tests.monitoring.alerts.test_thresholds import MINUTES, ROWS, scrape
+from tests.monitoring.alerts.thresholds_rig import MINUTES, ROWS, scrape
 from tests.rig import a_hub
 
 pytestmark = pytest.mark.system

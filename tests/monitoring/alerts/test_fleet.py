@@ -1,20 +1,21 @@
 """The alerts for a fleet, on the scrapes that test_fleet_live.py has recorded and on made-up ones."""
 
 from itertools import groupby
-from pathlib import Path
 
 import pytest
 
 from broker.monitoring.exposition import encode
 from broker.protocol.wire import CloseCode
-from tests.hub.reports.rig import TOPIC
-from tests.hub.reports.test_coverage import fleet, hub  # noqa: F401 - fixtures
+from tests.hub.reports.rig import (
+    TOPIC,
+    fleet,  # noqa: F401 - fixtures
+    hub,  # noqa: F401 - fixtures
+)
 from tests.monitoring.alerts import replay
 from tests.monitoring.alerts.replay import FAILED, Target
+from tests.monitoring.alerts.rig import INTERVAL, RECORDING
 
 pytestmark = pytest.mark.system
-
-RECORDING, INTERVAL = Path(__file__).with_name("fleet_scrapes.jsonl"), 15
 
 
 def notifications(targets, interval=60):

@@ -21,7 +21,7 @@ from broker import connect
 from tests.cli.processes import Running, broker
 from tests.hub.reports.rig import slow_line
 from tests.monitoring.alerts import replay
-from tests.monitoring.alerts.test_fleet import INTERVAL, RECORDING
+from tests.monitoring.alerts.rig import INTERVAL, RECORDING
 from tests.ports import free_port
 
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(1_500)]

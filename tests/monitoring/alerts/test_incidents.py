@@ -22,7 +22,7 @@ from broker.monitoring.alerts.table import RULES
 from broker.monitoring.exposition import encode
 from broker.relay import RelayConfig, RelayServer
 from tests.cli.processes import Running, broker
-from tests.hub.cluster.test_cluster import cluster_invite
+from tests.hub.cluster.rig import cluster_invite
 from tests.monitoring.alerts import replay
 from tests.monitoring.alerts.replay import FAILED, FILTERED, Target, fetch, names, parse, without_lag
 from tests.releases import ROOT

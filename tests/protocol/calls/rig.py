@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from broker.protocol.calls.remote import OffersMessage
 from broker.protocol.calls.table import CallEnded, CallLimits, CallTable, Effect, SendToPeer
 from broker.protocol.registration import Kind, Operation, Registration
 
@@ -14,6 +15,7 @@ ANN, BOB, CARL, DORA = 1, 2, 3, 4
 NAMES = {ANN: "ann", BOB: "bob", CARL: "carl", DORA: "dora"}
 NOW_MS = 1_700_000_000_000.0
 KINDS: dict[str, Kind] = {"get": "query", "put": "mutation", "watch": "subscription", "hub.ls": "query"}
+LINK, SECOND_LINK = 10, 11
 
 
 def offering(*ids: str) -> Registration:
@@ -93,3 +95,17 @@ def remembered_aborts(table: CallTable) -> int:
 def any_peer_has_calls(table: CallTable) -> bool:
     """Return whether any peer still has a call or a leg recorded."""
     return any(peer.calls or peer.legs for peer in table._peers.values())
+
+
+def with_link(rig: TableRig, link: int = LINK, *, is_preferred: bool = True, **offers) -> TableRig:
+    rig.join(ANN)
+    rig.table.register(link, "id-other", None, Registration())
+    rig.table.add_link(link, "other", is_preferred=is_preferred)
+    fields = {"spoke": 7, "id": "id-far", "operations": {"get": "query", "watch": "subscription"}} | offers
+    rig.table.on_offers(link, OffersMessage(**fields), rig.now)
+    rig.table.on_offers(link, OffersMessage(), rig.now)
+    return rig
+
+
+def messages(effects) -> list[tuple[int, str]]:
+    return [(effect.peer, effect.type) for effect in effects if isinstance(effect, SendToPeer)]

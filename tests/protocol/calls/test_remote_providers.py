@@ -2,27 +2,9 @@
 
 from __future__ import annotations
 
-from broker.protocol.calls.remote import OffersMessage
-from broker.protocol.calls.table import MAX_RETURNS, SendToPeer
+from broker.protocol.calls.table import MAX_RETURNS
 from broker.protocol.liveness import Liveness
-from broker.protocol.registration import Registration
-from tests.protocol.calls.rig import ANN, BOB, TableRig, completed, offering
-
-LINK, SECOND_LINK = 10, 11
-
-
-def with_link(rig: TableRig, link: int = LINK, *, is_preferred: bool = True, **offers) -> TableRig:
-    rig.join(ANN)
-    rig.table.register(link, "id-other", None, Registration())
-    rig.table.add_link(link, "other", is_preferred=is_preferred)
-    fields = {"spoke": 7, "id": "id-far", "operations": {"get": "query", "watch": "subscription"}} | offers
-    rig.table.on_offers(link, OffersMessage(**fields), rig.now)
-    rig.table.on_offers(link, OffersMessage(), rig.now)
-    return rig
-
-
-def messages(effects) -> list[tuple[int, str]]:
-    return [(effect.peer, effect.type) for effect in effects if isinstance(effect, SendToPeer)]
+from tests.protocol.calls.rig import ANN, BOB, LINK, SECOND_LINK, TableRig, completed, messages, offering, with_link
 
 
 def test_two_links_to_one_hub_do_not_call_a_provider_twice():

@@ -6,8 +6,7 @@ import pytest
 
 from broker.protocol.calls.remote import OffersMessage
 from broker.protocol.liveness import Liveness
-from tests.protocol.calls.rig import ANN, BOB, CARL, TableRig, code_of, offering
-from tests.protocol.calls.test_remote_providers import LINK, messages, with_link
+from tests.protocol.calls.rig import ANN, BOB, CARL, LINK, TableRig, code_of, messages, offering, with_link
 
 FAR = "f" * 64
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from broker.protocol.topics.sequence import SequenceLimits, Sequences
-from tests.protocol.topics.test_sequence import A, E, T, feed, verdict
+from tests.protocol.topics.rig import A, E, T, feed, verdict
 
 
 def test_parked_sequences_resume_at_their_position() -> None:

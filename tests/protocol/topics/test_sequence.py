@@ -18,28 +18,13 @@ from broker.protocol.topics.sequence import (
     SequenceLimits,
     Sequences,
     Since,
-    Verdict,
 )
 from broker.protocol.topics.tracker import add_range, covers
-
-T, A, E = "t", "a" * 64, "0" * 16
+from tests.protocol.topics.rig import A, E, T, feed, verdict
 
 
 def one(since: Since = None) -> Sequences[int]:
     return Sequences(since)
-
-
-def feed(seqs: Sequences[int], *numbers: int, now: float = 0.0) -> list[int]:
-    out: list[int] = []
-    for number in numbers:
-        out += seqs.on_event(T, A, E, number, number, now)
-    return out
-
-
-def verdict(seqs: Sequences[Any], epoch: str = E) -> Verdict:
-    found = seqs.verdict(T, A, epoch)
-    assert found is not None
-    return found
 
 
 def test_in_order_is_delivered_at_once() -> None:

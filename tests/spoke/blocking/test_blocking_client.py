@@ -16,10 +16,10 @@ from broker import Client, Spoke, SpokeOptions, connect
 from broker.errors import AccessDenied, CallTimeout, Closed, HubAway, OperationNotFound, TicketError, Unreachable
 from broker.spoke import Call
 from broker.testing import in_memory
-from tests.groups.test_consumer_groups import publish, row, stage
+from tests.groups.rig import publish, row, stage
 from tests.rig import FAST, TIMEOUT, a_hub, cut, not_reading, serving, spokes, until
 from tests.spoke.link.rig import hub_link
-from tests.spoke.topics.test_refused_events import ACCESS
+from tests.spoke.topics.rig import ACCESS
 
 
 @asynccontextmanager

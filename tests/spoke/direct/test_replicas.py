@@ -13,7 +13,7 @@ from broker.errors import AccessDenied
 from broker.spoke.direct import shortcuts
 from broker.spoke.direct.shortcuts import TRIGGER_CALLS
 from broker.spoke.link.connections import PeerConnections
-from tests.hub.cluster.test_cluster_calls import cluster, knows, only
+from tests.hub.cluster.rig import cluster, knows, only
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, conn_of, serving, until
 from tests.spoke.direct.rig import Shop, client_of, has_pending_shortcut_request, links, manager_of
 

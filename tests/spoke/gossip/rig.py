@@ -4,8 +4,8 @@ spoke's internals."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -21,6 +21,7 @@ from tests.rig import FAST, TIMEOUT, a_hub, until
 
 TOPIC = "flood"
 NO_GOSSIP = SpokeOptions(backoff_first=0.01, backoff_most=0.05, gossip=False)
+SLOW = SpokeOptions(backoff_first=1.0, backoff_most=2.0)
 
 
 class Reader:
@@ -181,3 +182,14 @@ def capture_repair_responses(
 def exhaust_repair_rate(spoke: Spoke) -> None:
     """Put the spoke 1,000 bytes over its rate limit for repair responses."""
     spoke._repairs._tokens = -1_000.0
+
+
+@contextmanager
+def deaf(spoke: Spoke) -> Iterator[None]:
+    """Drop the batches that a spoke receives by gossip, as in an overrun. Heads still arrive."""
+    take = swarms_of(spoke).accept_batch
+    swarms_of(spoke).accept_batch = lambda *_batch: None  # type: ignore[method-assign]
+    try:
+        yield
+    finally:
+        swarms_of(spoke).accept_batch = take  # type: ignore[method-assign]

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from tests.ext.chunks import announcement, chunk
-from tests.ext.test_batches import AUTHOR, EPOCH
+from tests.ext.rig import AUTHOR, EPOCH
 from tests.hub.gossip.rig import event, gossip_peers
 from tests.rig import TIMEOUT, MetricValues, a_hub, spokes, until
 from tests.spoke.gossip.rig import TOPIC, publish, reading, sent, swarm_of

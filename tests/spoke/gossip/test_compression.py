@@ -7,8 +7,8 @@ import pytest
 from broker import Hub
 from broker.protocol.wire import COMPRESSED_GOSSIP
 from broker.spoke import runtime
+from tests.ext.rig import AUTHOR, batch, raw
 from tests.ext.swarms import compressed
-from tests.ext.test_batches import AUTHOR, batch, raw
 from tests.hub.gossip.rig import event, gossip_peers
 from tests.rig import TIMEOUT, MetricValues, spokes, until
 from tests.spoke.gossip.rig import TOPIC, publish, reading, swarm_of

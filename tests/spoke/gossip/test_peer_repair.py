@@ -9,15 +9,17 @@ from typing import Any
 
 import pytest
 
-from broker import Spoke, SpokeOptions, connect
+from broker import Spoke, connect
 from broker.protocol.codec import encode
 from broker.protocol.topics.sequence import Repair
 from broker.spoke.gossip import peer_repair as members_module
 from broker.spoke.gossip.peer_repair import membership_proof
 from tests.rig import TIMEOUT, a_hub, until
 from tests.spoke.gossip.rig import (
+    SLOW,
     TOPIC,
     Reader,
+    deaf,
     inject_control,
     link_of,
     peer_connection_ids,
@@ -30,19 +32,6 @@ from tests.spoke.gossip.rig import (
 )
 
 pytestmark = pytest.mark.timeout(180)
-
-SLOW = SpokeOptions(backoff_first=1.0, backoff_most=2.0)
-
-
-@contextmanager
-def deaf(spoke: Spoke) -> Iterator[None]:
-    """Drop the batches that a spoke receives by gossip, as in an overrun. Heads still arrive."""
-    take = swarms_of(spoke).accept_batch
-    swarms_of(spoke).accept_batch = lambda *_batch: None  # type: ignore[method-assign]
-    try:
-        yield
-    finally:
-        swarms_of(spoke).accept_batch = take  # type: ignore[method-assign]
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from pydantic import BaseModel
 
 from broker import Call, Event, Spoke
 from broker.testing import in_memory
-from tests.groups.test_consumer_groups import idle, publish, stage
+from tests.groups.rig import idle, publish, stage
 from tests.rig import FAST, take, until
 from tests.spoke.handlers.rig import collect_errors, started
 

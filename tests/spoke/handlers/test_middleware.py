@@ -9,7 +9,7 @@ import pytest
 from broker import Call, Event, Retry, Spoke
 from broker.errors import AccessDenied, ExecutionFailed, ValidationFailed
 from broker.testing import in_memory
-from tests.groups.test_consumer_groups import idle, publish, stage
+from tests.groups.rig import idle, publish, stage
 from tests.rig import FAST, TIMEOUT, until
 from tests.spoke.handlers.rig import collect_errors, started
 

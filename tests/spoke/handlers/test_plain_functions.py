@@ -11,7 +11,7 @@ import pytest
 from broker import Spoke
 from broker.spoke.handlers.threads import MAX_THREADS
 from broker.testing import in_memory
-from tests.groups.test_consumer_groups import idle, publish, row, stage, working
+from tests.groups.rig import idle, publish, row, stage, working
 from tests.rig import FAST, TIMEOUT, until
 from tests.spoke.handlers.rig import started, turns
 

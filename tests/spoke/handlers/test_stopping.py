@@ -10,10 +10,10 @@ import pytest
 from broker import Spoke
 from broker.protocol.groups import member
 from broker.testing import in_memory
-from tests.groups.test_consumer_groups import idle, publish, stage
-from tests.hub.access.test_reload import access, pair, reload
+from tests.groups.rig import idle, publish, stage
+from tests.hub.access.rig import access, pair, reload
 from tests.rig import FAST, TIMEOUT, skip_time, take, until
-from tests.spoke.calls.test_call_server import Rig, offer
+from tests.spoke.calls.call_server_rig import Rig, offer
 from tests.spoke.handlers.rig import collect_errors, handlers, record_backlogs, started
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from broker import Spoke
 from broker.spoke.topics import listeners
-from tests.groups.test_consumer_groups import handle, idle, publish, stage
+from tests.groups.rig import handle, idle, publish, stage
 from tests.rig import FAST, TIMEOUT, until
 from tests.spoke.handlers.rig import handlers, started, turns
 

@@ -23,7 +23,7 @@ from broker.protocol.registration import Registration
 from broker.protocol.ticket import Ticket
 from broker.runtime.tasks import in_background
 from broker.spoke.link.hubs import MAX_HUBS, KnownHubs
-from tests.hub.cluster.test_leaving import a_cluster
+from tests.hub.cluster.leaving_rig import a_cluster
 from tests.rig import FAST, TIMEOUT, Pkarr, a_hub, spokes, until
 from tests.spoke.link.rig import hub_link, hub_message_handlers
 

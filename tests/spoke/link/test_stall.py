@@ -7,8 +7,8 @@ import orjson
 from broker.protocol.stall import POLL_INTERVAL, PROBE_PADDING, Progress
 from broker.spoke.link.health import HealthWatch
 from broker.spoke.link.link import Link
+from tests.spoke.link.link_rig import TICKET, FakeEndpoint, link_to_a_hub
 from tests.spoke.link.rig import listener_of, poll_for_stall
-from tests.spoke.link.test_link import TICKET, FakeEndpoint, link_to_a_hub
 
 STALL_TIMEOUT = 6.0
 HELLO = b'{"type": "hub.register", "detail": {"operations": []}}'

@@ -18,7 +18,7 @@ from broker.protocol.topics.verdict import Repair
 from broker.runtime.clock import SystemClock
 from broker.spoke.outboxes.format import Row
 from tests import releases
-from tests.cli.conftest import start  # noqa: F401 - a fixture
+from tests.cli.rig import start  # noqa: F401 - a fixture
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, cut, details, take, until
 from tests.spoke.outboxes.rig import KEY, OTHER_KEY, a_scripted_hub, drain, fill, logged, offline, online
 

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any
+
+import pytest
 
 from broker import Spoke
 from broker.events import Event
-from broker.protocol.codec import encode
+from broker.hub.store.blocks import frames_in_order
+from broker.protocol.codec import decode, encode
 from broker.protocol.registration import Registration
 from broker.protocol.topics.sequence import SequenceLimits
 from broker.protocol.wire import BEGIN, STARTS
@@ -15,10 +20,15 @@ from broker.runtime.clock import Clock, SystemClock
 from broker.spoke.component import ConnectedHub
 from broker.spoke.topics.manager import SubscriptionManager
 from broker.spoke.topics.subscription import Subscription
+from tests.rig import a_hub, spokes
 
 T, A, E = "t", "a" * 64, "0" * 16
 """The default topic, publisher and epoch."""
 HUB, INCARNATION = "h" * 64, "l"
+ACCESS = {
+    "default": ["app"],
+    "scopes": {"app": {"publish": ["ok.*"], "subscribe": [">"], "call": ["hub.*"]}, "all": {"publish": [">"]}},
+}
 
 
 def events(first: int, last: int) -> list[Event]:
@@ -99,3 +109,51 @@ def retained_bytes(spoke: Spoke, epochs: Mapping[str, str]) -> int:
 def limit_sequences(subscription: Subscription, count: int) -> None:
     """Make a subscription track ``count`` sequences, and remember as many more."""
     subscription._sequences._limits = SequenceLimits(trackers=count, parked=count)
+
+
+@asynccontextmanager
+async def restricted():
+    """Yield a hub and a spoke that may publish on ``ok.*`` only."""
+    async with a_hub(access=ACCESS) as hub, spokes(hub.ticket, "pub") as (spoke,):
+        yield hub, spoke
+
+
+def grant_all(hub, spoke):
+    secret, _ = hub.router.admission.create_invite(("all",), 60)
+    assert hub.router.admission.redeem(spoke.node_id, secret)
+
+
+async def stored(hub):
+    """Return the events in a hub's log, in its order."""
+    store, frames, start = hub.router.store, [], 0
+    while start < store.head:
+        read = asyncio.get_running_loop().create_future()
+        store.read_log(list(store.topics.values()), start, 1 << 20, read.set_result)
+        page = await read
+        frames += frames_in_order(page.runs)
+        start = page.end
+    return [decode(frame) for frame in frames]
+
+
+async def numbers(hub):
+    return [event.detail[0] for event in await stored(hub)]
+
+
+def frame(seq, detail=0, topic=T, **meta):
+    return encode(topic, detail, {"author": A, "epoch": E, "seq": seq, **meta})
+
+
+def take(hub, frames):
+    at = 0
+    while at < len(frames):
+        at += hub.manager.on_event(decode(frames[at], Event), frames, at)
+
+
+@contextmanager
+def throttling(hub, topic):
+    """Make a hub hold a topic's events in its ingress throttle."""
+    hub.router.topics.get_or_open(topic).credit = 0
+    with pytest.MonkeyPatch.context() as patch:
+        for question in ("credit", "capacity"):
+            patch.setattr(hub.router.bursts, question, lambda state, *_: 0 if state.topic == topic else 1 << 20)
+        yield

@@ -7,7 +7,7 @@ import pytest
 from broker import Spoke
 from broker.errors import AccessDenied, CallTimeout, Closed, EventTooLarge
 from tests.rig import FAST, TIMEOUT, a_hub, cut, details, not_reading, spokes, take, until
-from tests.spoke.topics.test_refused_events import grant_all, restricted
+from tests.spoke.topics.rig import grant_all, restricted
 
 
 @pytest.mark.parametrize("carrier", ["auto", "stream", "gossip"])

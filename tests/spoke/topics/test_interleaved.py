@@ -9,8 +9,7 @@ import pytest
 
 from broker.events import Event
 from broker.protocol.codec import decode, encode
-from tests.spoke.topics.rig import FakeHub, read, row
-from tests.spoke.topics.test_runs import frame, take
+from tests.spoke.topics.rig import FakeHub, frame, read, row, take
 
 
 def shuffled_frames(rng):

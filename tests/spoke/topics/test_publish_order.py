@@ -7,28 +7,10 @@ import pytest
 
 from broker import Client, Spoke
 from broker.errors import AccessDenied, CallTimeout
-from broker.hub.store.blocks import frames_in_order
-from broker.protocol.codec import decode
 from tests.rig import FAST, TIMEOUT, a_hub, cut, not_reading, spokes, take, until
-from tests.spoke.topics.test_refused_events import ACCESS
+from tests.spoke.topics.rig import ACCESS, numbers, stored
 
 TOPICS = ("ok.created", "ok.paid", "ok.cancelled")
-
-
-async def stored(hub):
-    """Return the events in a hub's log, in its order."""
-    store, frames, start = hub.router.store, [], 0
-    while start < store.head:
-        read = asyncio.get_running_loop().create_future()
-        store.read_log(list(store.topics.values()), start, 1 << 20, read.set_result)
-        page = await read
-        frames += frames_in_order(page.runs)
-        start = page.end
-    return [decode(frame) for frame in frames]
-
-
-async def numbers(hub):
-    return [event.detail[0] for event in await stored(hub)]
 
 
 async def publish(spoke, values, padding=0, **options):

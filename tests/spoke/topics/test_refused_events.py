@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
 
 import pytest
 
@@ -13,23 +12,7 @@ from broker import Spoke, connect
 from broker.errors import AccessDenied, EventTooLarge
 from broker.spoke.topics import refusals
 from tests.rig import FAST, a_hub, cut, details, spokes, take, until
-
-ACCESS = {
-    "default": ["app"],
-    "scopes": {"app": {"publish": ["ok.*"], "subscribe": [">"], "call": ["hub.*"]}, "all": {"publish": [">"]}},
-}
-
-
-@asynccontextmanager
-async def restricted():
-    """Yield a hub and a spoke that may publish on ``ok.*`` only."""
-    async with a_hub(access=ACCESS) as hub, spokes(hub.ticket, "pub") as (spoke,):
-        yield hub, spoke
-
-
-def grant_all(hub, spoke):
-    secret, _ = hub.router.admission.create_invite(("all",), 60)
-    assert hub.router.admission.redeem(spoke.node_id, secret)
+from tests.spoke.topics.rig import ACCESS, grant_all, restricted
 
 
 async def publish_allowed(spoke):

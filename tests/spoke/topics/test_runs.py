@@ -17,17 +17,7 @@ from broker.protocol.codec import decode, decode_parts, encode
 from broker.runtime.loop import DrivingLoop
 from tests.counting import functions_in
 from tests.rig import until
-from tests.spoke.topics.rig import A, E, FakeHub, T
-
-
-def frame(seq, detail=0, topic=T, **meta):
-    return encode(topic, detail, {"author": A, "epoch": E, "seq": seq, **meta})
-
-
-def take(hub, frames):
-    at = 0
-    while at < len(frames):
-        at += hub.manager.on_event(decode(frames[at], Event), frames, at)
+from tests.spoke.topics.rig import A, E, FakeHub, T, frame, take
 
 
 @pytest.mark.parametrize(

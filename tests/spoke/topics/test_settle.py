@@ -1,29 +1,20 @@
 """``settle()`` covers the spoke's own events, and those that its hub holds back."""
 
 import asyncio
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager
 
 import pytest
 
 from broker.errors import AccessDenied
-from tests.hub.access.test_reload import SECRET, access, spoke
-from tests.hub.cluster.test_cluster import two_hubs
+from tests.hub.access.rig import SECRET, access, spoke
+from tests.hub.cluster.rig import two_hubs
 from tests.rig import TIMEOUT, a_hub, cut, spokes, until
+from tests.spoke.topics.rig import throttling
 
 BRIEFLY = 0.1
 WHOLE = ("complete", "repaired")
 CARRIERS = pytest.mark.parametrize("carrier", ["auto", "log"])
 READERS = pytest.mark.parametrize("kind", [{}, {"carrier": "log"}, {"group": "g"}], ids=str)
-
-
-@contextmanager
-def throttling(hub, topic):
-    """Make a hub hold a topic's events in its ingress throttle."""
-    hub.router.topics.get_or_open(topic).credit = 0
-    with pytest.MonkeyPatch.context() as patch:
-        for question in ("credit", "capacity"):
-            patch.setattr(hub.router.bursts, question, lambda state, *_: 0 if state.topic == topic else 1 << 20)
-        yield
 
 
 @asynccontextmanager

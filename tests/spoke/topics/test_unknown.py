@@ -4,7 +4,7 @@ import pytest
 
 from broker.errors import AccessDenied
 from broker.events import Event
-from tests.hub.access.test_reload import SECRET, access, reload, spoke
+from tests.hub.access.rig import SECRET, access, reload, spoke
 from tests.rig import TIMEOUT, a_hub, take
 from tests.spoke.topics.rig import INCARNATION, FakeHub, T, limit_sequences, row
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from broker.errors import ExecutionFailed
-from tests.protocol.test_codec import nested
+from tests.protocol.rig import nested
 from tests.rig import a_hub, details, serving, spokes, take
 
 UNSENDABLE = [

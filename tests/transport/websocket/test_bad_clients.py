@@ -4,7 +4,7 @@ ours."""
 import asyncio
 import json
 import struct
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack
 
 import aiohttp
 import pytest
@@ -15,23 +15,21 @@ from broker import connect
 from broker.errors import Unreachable
 from broker.keys import secret_of
 from broker.transport.websocket import framing, server
-from tests.rig import TIMEOUT, MetricValues, a_hub, spokes, until
-from tests.transport.websocket.rig import end_ping_interval, has_shown_activity
-
-SECRET = bytes(range(32))
-TOKEN = "tok_" + "ab" * 32
-LIMIT = 65_536
-
-
-@asynccontextmanager
-async def a_web_hub(**web):
-    """Yield a hub. Afterwards, check that it holds no state of its clients and still serves a well-behaved one."""
-    async with a_hub(http="127.0.0.1:0", web=web, limits={"max_frame_bytes": LIMIT}) as hub:
-        yield hub
-        await until(lambda: not hub.web.transport.sockets and not hub.router.sessions)
-        assert (hub.web.transport.connections_by_address, len(hub.web.transport.pending_logins)) == ({}, 0)
-        async with spokes(hub.url, "good") as (good,):
-            assert [row["name"] for row in await good.call("hub.spokes")] == ["good"]
+from tests.rig import TIMEOUT, MetricValues, spokes, until
+from tests.transport.websocket.rig import (
+    LIMIT,
+    SECRET,
+    TOKEN,
+    a_web_hub,
+    dial,
+    end_ping_interval,
+    has_shown_activity,
+    log_in,
+    receive,
+    send,
+    signed,
+    status,
+)
 
 
 @pytest.fixture
@@ -41,47 +39,10 @@ async def hub(caplog):
     assert [record.message for record in caplog.get_records("call") if record.levelname == "ERROR"] == []
 
 
-def dial(hub, forwarded=None, **options):
-    headers = {"X-Forwarded-For": forwarded} if forwarded else {}
-    options = {"subprotocols": ["alkhub.1"], "close_timeout": 0.1, **options}
-    return websockets.connect(hub.url, proxy=None, additional_headers=headers, **options)
-
-
-async def send(client, type, detail):
-    await client.send(json.dumps({"type": type, "detail": detail}))
-
-
-async def receive(client, type):
-    async with asyncio.timeout(TIMEOUT):
-        while (message := json.loads(await client.recv()))["type"] != type:
-            pass
-    return message["detail"]
-
-
-async def log_in(client, login=None):
-    await send(client, "hub.register", {"operations": [], "login": login or {"token": TOKEN}})
-    welcome = await receive(client, "hub.welcome")
-    await receive(client, "hub.register")
-    return welcome["id"]
-
-
-def signed(nonce, host):
-    signature = ext.sign(SECRET, b"iroh-broker websocket v1\0" + nonce.encode() + host.encode())
-    return {"id": ext.node_id(SECRET), "host": host, "signature": signature.hex()}
-
-
 async def wait_closed(client):
     with pytest.raises(websockets.ConnectionClosed):
         await receive(client, None)
     return client.close_code
-
-
-async def status(hub, *args, **options):
-    try:
-        async with dial(hub, *args, **options):
-            return 101
-    except websockets.InvalidStatus as error:
-        return error.response.status_code
 
 
 def frame(first, payload=b""):

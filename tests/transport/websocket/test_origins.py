@@ -6,7 +6,7 @@ import pytest
 from broker import HubConfig
 from broker.errors import ConfigError
 from broker.hub.log_limit import MAX_LINES
-from tests.transport.websocket.test_bad_clients import a_web_hub, dial, log_in, receive, signed, status
+from tests.transport.websocket.rig import a_web_hub, dial, log_in, receive, signed, status
 
 ORIGINS = ["Tauri://localhost/", "moz-extension://*", "http://localhost:*", "https://pr-*.Example.org:443"]
 

@@ -1,4 +1,4 @@
-"""The content of the files that tests send, and a hub with a sender and a device."""
+"""The content of the files that tests send, a hub with a sender and a device, and an installer."""
 
 import asyncio
 import hashlib
@@ -9,10 +9,15 @@ from base64 import b64encode
 from contextlib import asynccontextmanager
 from unittest.mock import patch
 
+import pytest
+
 from broker import Postpone, connect
 from broker import _gossip_ext as ext
+from broker.admin import mark_restored
+from broker.errors import ExecutionFailed
+from broker.runtime.tasks import in_background
 from broker.spoke.files import follower
-from tests.rig import TIMEOUT, MetricValues, a_hub, cut, spokes, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, spokes, until
 
 TOPIC = "fleet.firmware"
 OLD = b"the old file"
@@ -20,6 +25,7 @@ STEP = 1_000
 ADMIN = ext.generate_secret()
 ADMINS = {"admission": {"admins": [ext.node_id(ADMIN)]}}
 NIGHT = "outside the maintenance window"
+KEY = ext.generate_secret()
 
 
 def pieces(data):
@@ -135,3 +141,55 @@ class Window:
     async def runs_again(self, times=1):
         wanted = len(self.runs) + times
         await until(lambda: len(self.runs) >= wanted)
+
+
+@pytest.fixture(params=["stored", "not stored", "by events"])
+async def rig(request, tmp_path, monkeypatch):
+    if request.param == "by events":
+        use_events(monkeypatch)
+    async with a_rig(tmp_path, **({"data": tmp_path / "data"} if request.param != "not stored" else {})) as rig:
+        yield rig
+
+
+BACKUP = content(9)
+
+
+class Installer:
+    """An installer whose runs end when and how the test says."""
+
+    def __init__(self):
+        self.started, self._outcomes = asyncio.Queue(), asyncio.Queue()
+
+    async def __call__(self, file):
+        self.started.put_nowait(file)
+        if not await self._outcomes.get():
+            raise ExecutionFailed("no luck")
+
+    def finish(self, *, succeeds=True):
+        self._outcomes.put_nowait(succeeds)
+
+
+@asynccontextmanager
+async def booted(hub, path):
+    async with (
+        connect(hub.ticket, name="lima", secret=KEY, options=FAST) as spoke,
+        in_background(spoke.follow_file(TOPIC, path, installer := Installer())),
+    ):
+        yield installer
+
+
+async def status(spoke, name="lima"):
+    return {one.name: one.status for one in (await spoke.receipts(TOPIC)).subscribers}.get(name)
+
+
+async def until_status(spoke, wanted, name="lima"):
+    async with asyncio.timeout(TIMEOUT):
+        while await status(spoke, name) != wanted:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+async def restored(directory):
+    async with a_rig(directory, data=(data := directory / "data")) as rig:
+        await rig.send(BACKUP)
+    mark_restored(data)
+    return data

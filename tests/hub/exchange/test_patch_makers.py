@@ -1,6 +1,5 @@
 """The makers of patches, without a hub. Segments are scaled down, so that small files have many."""
 
-import hashlib
 import zlib
 from io import BytesIO
 from random import Random
@@ -8,31 +7,19 @@ from random import Random
 import pytest
 
 from broker import _gossip_ext as ext
-from broker.hub.exchange import makers, resemblance
+from broker.hub.exchange import makers
 from broker.protocol.exchange.segments import MAGIC, Segment
-from broker.protocol.files import Transfer
-from tests.spoke.files_rig import STEP, content
+from tests.hub.exchange.rig import SEGMENT, scale_down, transfer_of
+from tests.spoke.files.rig import STEP, content
 
 SIZE = 1_000_000
-SEGMENT = 32 * STEP
 OLD = content(1, SIZE)
 NOISE = content(2, SIZE)
-
-
-def scale_down(monkeypatch, segment=SEGMENT):
-    monkeypatch.setattr(makers, "MAX_SEGMENT_BYTES", segment)
-    monkeypatch.setattr(makers, "MAX_BASE_BYTES", 2 * segment)
-    monkeypatch.setattr(makers, "COPIED_BLOCKS", 2)
-    monkeypatch.setattr(resemblance, "MIN_BLOCK_BYTES", 2 * STEP)
 
 
 @pytest.fixture(autouse=True)
 def small_segments(monkeypatch):
     scale_down(monkeypatch)
-
-
-def transfer_of(data, step=STEP):
-    return Transfer(hashlib.sha256(data).hexdigest(), len(data), step, "author", "epoch", 1, 1, "finished")
 
 
 def extract(data, extents):

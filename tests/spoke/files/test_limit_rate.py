@@ -18,8 +18,7 @@ from broker.testing import in_memory
 from tests.cli.processes import Running
 from tests.releases import environment, peers, since
 from tests.rig import TIMEOUT, a_hub, cut, spokes
-from tests.spoke.files_rig import OLD, TOPIC, Rig, a_rig, content, pieces, publish, use_events
-from tests.spoke.test_follow_file import Installer, until_status
+from tests.spoke.files.rig import OLD, TOPIC, Installer, Rig, a_rig, content, pieces, publish, until_status, use_events
 
 pytestmark = pytest.mark.slow
 

@@ -7,13 +7,12 @@ import shutil
 import subprocess
 import sys
 import threading
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from contextlib import AsyncExitStack, nullcontext
 from unittest.mock import AsyncMock
 
 import pytest
 
 from broker import Client, Subscription, connect, keys
-from broker import _gossip_ext as ext
 from broker.admin import Admin, mark_restored
 from broker.errors import ExecutionFailed
 from broker.hub.spokes import registrations
@@ -25,14 +24,25 @@ from broker.runtime.tasks import in_background
 from broker.spoke.files import fetcher, receiving
 from broker.spoke.files.events import EventFetcher
 from tests.cli.processes import Running, broker
-from tests.hub.cluster.test_cluster import cluster_invite
+from tests.hub.cluster.rig import cluster_invite
 from tests.hub.reports.rig import counts, devices  # noqa: F401
 from tests.releases import environment, peers, since
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, take, until
-from tests.spoke.files_rig import OLD, TOPIC, a_rig, content, use_events
+from tests.spoke.files.rig import (
+    BACKUP,
+    KEY,
+    OLD,
+    TOPIC,
+    Installer,
+    a_rig,
+    booted,
+    content,
+    restored,
+    status,
+    until_status,
+    use_events,
+)
 
-KEY = ext.generate_secret()
-BACKUP = content(9)
 SUBSCRIBE_AND_SEND = """
 import asyncio, sys, broker
 async def main(ticket, topic):
@@ -41,40 +51,6 @@ async def main(ticket, topic):
         await spoke.send_file(topic, "fix")
 asyncio.run(main(*sys.argv[1:]))
 """
-
-
-class Installer:
-    """An installer whose runs end when and how the test says."""
-
-    def __init__(self):
-        self.started, self._outcomes = asyncio.Queue(), asyncio.Queue()
-
-    async def __call__(self, file):
-        self.started.put_nowait(file)
-        if not await self._outcomes.get():
-            raise ExecutionFailed("no luck")
-
-    def finish(self, *, succeeds=True):
-        self._outcomes.put_nowait(succeeds)
-
-
-@asynccontextmanager
-async def booted(hub, path):
-    async with (
-        connect(hub.ticket, name="lima", secret=KEY, options=FAST) as spoke,
-        in_background(spoke.follow_file(TOPIC, path, installer := Installer())),
-    ):
-        yield installer
-
-
-async def status(spoke, name="lima"):
-    return {one.name: one.status for one in (await spoke.receipts(TOPIC)).subscribers}.get(name)
-
-
-async def until_status(spoke, wanted, name="lima"):
-    async with asyncio.timeout(TIMEOUT):
-        while await status(spoke, name) != wanted:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
 
 
 @pytest.mark.usefixtures("devices")
@@ -336,13 +312,6 @@ async def test_a_follower_warns_at_each_restore(tmp_path, caplog):
         mark_restored(backup)
         async with a_hub(data=backup):
             await until(lambda: caplog.text.count("keeps its file") == 2)
-
-
-async def restored(directory):
-    async with a_rig(directory, data=(data := directory / "data")) as rig:
-        await rig.send(BACKUP)
-    mark_restored(data)
-    return data
 
 
 @pytest.mark.system

@@ -19,8 +19,8 @@ from broker.protocol.exchange.segments import (
 )
 from broker.spoke.files.patching import Patching
 from broker.spoke.files.target import Target
-from tests.hub.test_patch_makers import transfer_of
-from tests.spoke.files_rig import content
+from tests.hub.exchange.rig import transfer_of
+from tests.spoke.files.rig import content
 
 OLD = content(1, 3_000)
 MIDDLE = OLD[2_000:] + b"new" + OLD[:500]

@@ -15,7 +15,7 @@ from broker.protocol.files import MAX_READS
 from broker.runtime.clock import SystemClock
 from broker.runtime.tasks import in_background
 from tests.rig import TIMEOUT
-from tests.spoke.files_rig import TOPIC, a_rig, content, pieces, publish
+from tests.spoke.files.rig import TOPIC, a_rig, content, pieces, publish
 
 pytestmark = pytest.mark.slow
 

@@ -18,8 +18,8 @@ from broker.spoke.files.sending import STEP
 from broker.spoke.link.link import Link
 from broker.spoke.topics import publisher
 from tests.cli.processes import Running
-from tests.ext.test_uploads import UPLOAD
-from tests.hub.spokes.test_dialling import listening, registered
+from tests.ext.rig import UPLOAD
+from tests.hub.spokes.rig import listening, registered
 from tests.releases import environment, peers, since
 from tests.rig import FAST, TIMEOUT, a_hub, a_peer, cut, details, spokes, take, until
 

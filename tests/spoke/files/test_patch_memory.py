@@ -10,8 +10,8 @@ from broker.hub.exchange import makers
 from broker.runtime import memory
 from broker.spoke.files import patching
 from tests.rig import TIMEOUT, until
-from tests.spoke.files_rig import STEP, TOPIC, content, pieces
-from tests.spoke.test_exchange import CHANGED, DATA, a_fleet
+from tests.spoke.files.exchange_rig import CHANGED, DATA, a_fleet
+from tests.spoke.files.rig import STEP, TOPIC, content, pieces
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ import pytest
 from broker.errors import FileError
 from broker.spoke.files import target
 from tests.rig import TIMEOUT, MetricValues, until
-from tests.spoke.files_rig import OLD, TOPIC, a_rig, content, pieces, publish, use_events
+from tests.spoke.files.rig import OLD, TOPIC, a_rig, content, pieces, publish, use_events
 
 DATA = content(1)
 

@@ -27,7 +27,7 @@ from tests.hub.cluster.rig import invite_ticket
 from tests.hub.reports.rig import counts, devices, missing, series  # noqa: F401 - devices is a fixture
 from tests.releases import environment, peers
 from tests.rig import FAST, TIMEOUT, MetricValues, cut, until
-from tests.spoke.files_rig import (
+from tests.spoke.files.rig import (
     NIGHT,
     STEP,
     TOPIC,

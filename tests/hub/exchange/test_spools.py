@@ -13,8 +13,8 @@ from broker.hub.exchange import file_spools, followers, sources, spool
 from broker.hub.files import FileSearch
 from broker.runtime.tasks import cancel_and_wait
 from tests.rig import FAST, MetricValues, until
-from tests.spoke.files_rig import STEP, TOPIC, content, pieces, publish
-from tests.spoke.test_exchange import CHANGED, COUNT, DATA, a_fleet
+from tests.spoke.files.exchange_rig import CHANGED, COUNT, DATA, a_fleet
+from tests.spoke.files.rig import STEP, TOPIC, content, pieces, publish
 
 ALONE = replace(FAST, gossip=False)
 

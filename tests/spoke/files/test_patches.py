@@ -1,5 +1,6 @@
 """A receiver that has an earlier version of a file gets a patch."""
 
+# ruff: noqa: F811 - fixtures of a rig
 import asyncio
 from contextlib import AsyncExitStack
 from unittest.mock import Mock, patch
@@ -17,23 +18,23 @@ from broker.spoke.files import fetcher
 from broker.spoke.files.patching import Patching
 from broker.spoke.files.share import Share
 from tests.cli.processes import Running
-from tests.hub.test_patch_makers import scale_down
 from tests.releases import environment, peers, since
 from tests.rig import FAST, TIMEOUT, MetricValues, until
-from tests.spoke.files_rig import STEP, TOPIC, content, pieces, publish
-from tests.spoke.test_exchange import CHANGED, DATA, Fleet, a_fleet, withheld  # noqa: F401
+from tests.spoke.files.exchange_rig import (
+    CHANGED,
+    DATA,
+    Fleet,
+    a_fleet,
+    withheld,  # noqa: F401
+)
+from tests.spoke.files.patches_rig import segmented  # noqa: F401 - a fixture
+from tests.spoke.files.rig import STEP, TOPIC, content, pieces, publish
 
 
 @pytest.fixture
 async def fleet(tmp_path):
     async with a_fleet(tmp_path) as fleet:
         yield fleet
-
-
-@pytest.fixture
-def segmented(monkeypatch):
-    """Give the patches of small files about ten segments."""
-    scale_down(monkeypatch, 10 * STEP)
 
 
 class BaseReads:
@@ -245,7 +246,7 @@ async def test_a_purge_ends_a_patch_and_the_next_one_is_made(fleet, reads):
 
 
 @pytest.mark.slow
-async def test_a_patch_continues_after_a_restart_of_the_hub(tmp_path, segmented, withheld):  # noqa: F811
+async def test_a_patch_continues_after_a_restart_of_the_hub(tmp_path, segmented, withheld):
     withheld.add(10)
     async with AsyncExitStack() as stack:
         async with a_fleet(tmp_path) as fleet:

@@ -1,5 +1,6 @@
 """``send_file`` and ``receive_file`` against a real hub."""
 
+# ruff: noqa: F811 - fixtures of a rig
 import asyncio
 import errno
 import hashlib
@@ -18,15 +19,17 @@ from broker.protocol import files
 from broker.spoke.files import fetcher
 from broker.testing import in_memory
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, not_reading, until
-from tests.spoke.files_rig import OLD, STEP, TOPIC, Rig, a_rig, content, pieces, publish, use_events
-
-
-@pytest.fixture(params=["stored", "not stored", "by events"])
-async def rig(request, tmp_path, monkeypatch):
-    if request.param == "by events":
-        use_events(monkeypatch)
-    async with a_rig(tmp_path, **({"data": tmp_path / "data"} if request.param != "not stored" else {})) as rig:
-        yield rig
+from tests.spoke.files.rig import (
+    OLD,
+    STEP,
+    TOPIC,
+    Rig,
+    a_rig,
+    content,
+    pieces,
+    publish,
+    rig,  # noqa: F401 - a fixture
+)
 
 
 @pytest.fixture

@@ -1,0 +1,54 @@
+"""Sets a store's clock, and waits until its retention has run."""
+
+import contextlib
+import time
+
+import pytest
+
+from broker.hub.store import retention
+from broker.runtime.clock import SystemClock
+from tests.hub.store.rig import publish_all
+from tests.redis.servers import RedisServer
+from tests.rig import MetricValues, a_hub, until
+
+DAY = 86_400
+
+
+@pytest.fixture(autouse=True)
+def prompt_retention(monkeypatch):
+    monkeypatch.setattr(retention, "CHECK_INTERVAL", 0.01)
+
+
+@pytest.fixture
+def set_clock(monkeypatch):
+    """Return a function that sets the clock to some seconds from the true date."""
+    return lambda seconds: monkeypatch.setattr(SystemClock, "time", staticmethod(lambda: time.time() + seconds))
+
+
+@pytest.fixture(params=["sqlite", pytest.param("redis", marks=pytest.mark.system)])
+def start_hub(request, tmp_path):
+    with contextlib.ExitStack() as stack:
+        engine = "sqlite"
+        if request.param == "redis":
+            (tmp_path / "redis").mkdir()
+            server = stack.enter_context(RedisServer(tmp_path / "redis", "appendonly yes", "appendfsync always"))
+            engine = server.url
+
+        def start(keep=(), store=(), topics=(), **config):
+            if request.param == "redis":  # time passes for the log's clock too
+                ahead = max(0, round(SystemClock.time() - time.time())) * 1000
+                server.client.hset("broker:log:head", mapping={"time": int(time.time() * 1000) + ahead, "jump": -ahead})
+            store = {"engine": engine, **dict(store)}
+            return a_hub(
+                data=tmp_path / "data", store=store, topics={"retention": dict(keep), **dict(topics)}, **config
+            )
+
+        yield start
+
+
+async def retention_has_run(hub):
+    """Wait for two events to expire in turn: by then retention has also checked the other topics and the disk."""
+    for _ in range(2):
+        before = MetricValues(hub)("store_removed_total", why="expired")
+        await publish_all(hub, "probe", [0], ttl=0)
+        await until(lambda before=before: MetricValues(hub)("store_removed_total", why="expired") > before)
