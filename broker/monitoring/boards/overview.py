@@ -49,7 +49,8 @@ def _in_state(state: str) -> str:
 
 
 def _at_step(step: str) -> str:
-    return f'sum by (topic) (broker_coverage_steps{{topic=~"$topic",step="{step}"}})'
+    receivers = f'sum by (topic) (broker_coverage_steps{{topic=~"$topic",step="{step}"}})'
+    return f"{receivers} or 0 * {_covered('received')}"  # a topic without a file has no steps
 
 
 def _absent(status: str, labels: str) -> str:
@@ -123,7 +124,7 @@ BROADCASTS: Final = [
         sort_by="For",
         ascending=True,
         text="Subscribers with a key that closed normally, newest first. A hub names up to 100.",
-        empty="no hub names a subscriber that has shut down",
+        empty="no hub names one",
     ),
 ]
 
