@@ -121,6 +121,7 @@ async def test_a_restart_loses_the_confirmed_events_of_a_topic_that_is_not_store
     assert await page.replay(NOT_STORED) == (["confirmed", "from the outbox"], "complete")
 
     async with connect(page.ticket) as spoke, spoke.subscribe(NOT_STORED) as running:
+        await running.settle(START_TIMEOUT)  # otherwise the subscription may begin only after the restart
         await asyncio.to_thread(page.restart_hub, number)
         await spoke.publish(STORED, "the spoke is back", confirm=True)
         assert await running.settle(START_TIMEOUT) == verdict
