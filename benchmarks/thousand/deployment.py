@@ -51,6 +51,8 @@ DEADLINE_SECONDS = 60
 DEADLINE_SECONDS_PER_MB = 10
 DEADLINE_FACTOR = 2.5
 """How many times longer than a line needs for its copies a burst may take."""
+FAST_UPLINK = 24
+"""The Mbit/s from which a device may get more than three children."""
 TRICKLE_BYTES = 100
 MB_A_DAY = 86_400 / 1e6
 """The megabytes a day of one byte a second."""
@@ -186,7 +188,7 @@ class LockstepDeployment:
         """
         network, payload = self._network, events * size * len(self._hosts)
         counts, meters = _totals(await collect(self._fleets)), self._meters()
-        uploaded = self._traffic("sent")
+        sent_before = self._traffic("sent")
         burst = await self._publisher.publish(*_names(topics), count=events, size=size, flush=False)
         give_up_at = burst.started_at + max(deadline or 0, self._deadline(events * size))
         while network.now < give_up_at and not await self._has_arrived(burst):
@@ -201,11 +203,14 @@ class LockstepDeployment:
         shares = {"seconds": 100, "p50": 50, "p90": 90}
         times = {name: percentile(ends, share) - burst.started_at for name, share in shares.items()}
         ticks = [report.counts["slowest_tick_ms"] for report in reports if report.counts.get("slowest_tick_ms")]
+        uploaded = self._traffic_since(sent_before, "sent")
+        slow = [host for hosts, line in self._lines.items() if 0 < line.up < FAST_UPLINK for host in hosts]
         return {
             **{name: round(seconds, 3) if math.isfinite(seconds) else None for name, seconds in times.items()},
             **({"slowest_tick": max(ticks) / 1_000} if ticks else {}),
             **used,
-            "most_uploaded": round(max(self._traffic_since(uploaded, "sent").values())),
+            "most_uploaded": round(max(uploaded.values())),
+            "most_uploaded_slow": round(max((uploaded.get(host, 0) for host in slow), default=0)),
             "copies_down": round(used["subscriber_bytes"] / payload, 2),
             **changes,
             "neighbours_before": counts["neighbours"],

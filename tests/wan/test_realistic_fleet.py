@@ -9,8 +9,9 @@ from benchmarks.thousand.lines import MOBILE, Line, Nat
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(600)]
 
 SEED = 2
-UPLOADED_COPIES = 5
-"""The documented limit of a member while others fail or are late."""
+SLOW_COPIES = 3 + 2
+FAST_COPIES = 10 + 2
+"""The documented limits on a member's upload, with a slow and a fast uplink, while others fail or are late."""
 
 
 @pytest.mark.parametrize(
@@ -23,7 +24,9 @@ async def test_the_hub_sends_few_copies_and_disconnects_nobody(tmp_path, name, l
     assert describe_errors(burst) == ""
     assert burst["disconnects"] == 0
     assert least <= burst["hub_bytes"] / payload <= most
-    assert burst["most_uploaded"] <= UPLOADED_COPIES * 1.15 * payload  # with packet headers
+    copy = 1.15 * payload  # with packet headers
+    assert 0 < burst["most_uploaded_slow"] <= SLOW_COPIES * copy
+    assert burst["most_uploaded"] <= FAST_COPIES * copy
 
 
 async def test_a_fast_hub_leaves_the_uplinks_of_the_devices_alone(tmp_path):
