@@ -87,6 +87,9 @@ async def test_another_hub_knows_a_run_that_an_overflowed_topic_has_forgotten(se
     async with a_hub(**config) as first, a_hub(**config) as second:
         await until(second.router.sessions.hubs)
         await reboots(first, range(30), ticket=place(first))
+        # A hub learns of the overflow from the log, and with this small table a moment's lag spans every run.
+        topics = second.router.topics.by_name
+        await until(lambda: "t" in topics and topics["t"].ring.sequences.newest_evicted_index >= 0)
         runs = (first, 0, 1), (second, 1, 1), (second, 2, 2), (second, 99, 1)
         assert [await resume_run(place(hub), number, acked=0, seq=seq) for hub, number, seq in runs] == [1, 1, 1, 0]
         assert second.router.store.topics["t"].stored == 32
