@@ -296,6 +296,7 @@ class Endpoint:
         metered: bool = False,
         defer_reports: bool = False,
         relay_grounds: tuple[Sequence[str], str | None, Sequence[bytes]] | None = None,
+        draining: bool = False,
     ) -> Endpoint:
         """Create an iroh endpoint with the secret key ``secret``, and bind its UDP socket. It contacts nobody unless
         relays or a lookup service are given.
@@ -309,6 +310,7 @@ class Endpoint:
                 in addition to the roots that browsers trust.
             accept: Whether to accept incoming connections.
             open: Whether to admit every NodeId that is not denied, and not just those on the allow list.
+            draining: As in :meth:`admit`, until its first call.
             max_frame_bytes: The largest payload that may be sent.
             calls_queue_bytes: The capacity of each connection's CALLS lane.
             topics_queue_bytes: The capacity of each connection's TOPICS lane.

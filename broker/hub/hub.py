@@ -384,7 +384,6 @@ class Hub:
         endpoint = self._bind(secret, self._advertised.for_endpoint())
         addrs = partial(self._advertised.addrs, endpoint)
         self._stack.push_async_callback(close_and_wait, endpoint, CLOSE_TIMEOUT)
-        endpoint.admit(open=False, allow=[], deny=[], draining=True)  # peers retry until there is a router
         self._advertised.warn_if_unbound(endpoint)
         self.node_id = endpoint.node_id
         if not self._stack.enter_context(claim_node_id(self.node_id)):
@@ -646,6 +645,7 @@ class Hub:
             relay_quic_port=self.config.relay_quic_port,
             lookup=self.config.lookup or "",
             accept=True,
+            draining=True,  # peers retry until there is a router
             max_frame_bytes=limits.max_frame_bytes,
             calls_queue_bytes=limits.calls_queue_bytes,
             topics_queue_bytes=limits.topics_queue_bytes,

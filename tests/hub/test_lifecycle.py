@@ -13,6 +13,8 @@ from broker import Event, Hub, HubConfig, Spoke, SpokeOptions, connect, keys
 from broker import _gossip_ext as ext
 from broker.errors import BindError, CallError, ConfigError, ConnectionLost, ExecutionFailed, Refused, Unreachable
 from broker.protocol.wire import CloseCode
+from broker.runtime.binding import bind_exactly
+from tests.ext.pair import node
 from tests.hub.rig import disconnect_from_hub
 from tests.rig import FAST, TIMEOUT, MetricValues, Peer, a_hub, a_peer, conn_of, not_reading, serving, spokes, until
 
@@ -402,3 +404,19 @@ async def test_serve_forever_ends_with_close() -> None:
         hub.close()
         await asyncio.wait_for(serving_task, TIMEOUT)
         assert not hub.ready
+
+
+async def test_a_peer_that_dials_as_the_port_opens_is_told_to_retry(monkeypatch) -> None:
+    codes = []
+
+    def bind_and_dial(*arguments):
+        endpoint = bind_exactly(*arguments)
+        with node() as peer:
+            peer.endpoint.dial(1, endpoint.node_id, endpoint.addrs())
+            item = peer.wait(ext.DIAL_FAILED, ext.CLOSED)
+            codes.append(item[3] if item[0] == ext.DIAL_FAILED else item[2])
+        return endpoint
+
+    monkeypatch.setattr("broker.hub.hub.bind_exactly", bind_and_dial)
+    async with a_hub():
+        assert codes == [CloseCode.GOING_AWAY]

@@ -46,6 +46,8 @@ pub struct Settings {
     pub accept: bool,
     /// Whether to admit every peer that is not denied.
     pub open: bool,
+    /// Whether peers that are not admitted are closed with "going away", so that they try again.
+    pub draining: bool,
     /// Whether traffic is paid for, so that the endpoint sends as little as it can while idle.
     pub metered: bool,
     /// Whether a socket chooses its home relay and discovers its public address only once it has a connection.

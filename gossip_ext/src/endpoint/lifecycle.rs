@@ -48,6 +48,7 @@ pub async fn bind(settings: Settings, grounds: Grounds) -> Result<Arc<EndpointSt
     let inbox = Inbox::new(counters.clone())?;
     let sets = AccessLists {
         open: settings.open,
+        draining: settings.draining,
         ..AccessLists::default()
     };
     let relays = (!settings.relay_urls.is_empty()).then(|| {

@@ -29,7 +29,7 @@ pub struct AccessLists {
     pub allow: HashSet<PublicKey>,
     /// The peers that may neither connect nor be dialled.
     pub deny: HashSet<PublicKey>,
-    /// Whether the node is shutting down. Peers that are not admitted are then closed with "going away".
+    /// Whether the node is starting or stopping. Peers that are not admitted are then closed with "going away".
     pub draining: bool,
 }
 

@@ -118,7 +118,7 @@ impl Endpoint {
         max_frame_bytes=1_048_576, calls_queue_bytes=8_388_608, topics_queue_bytes=1_048_576,
         inbox_bytes=4_194_304, open_timeout=10.0, frame_timeout=30.0, idle_timeout=15.0,
         gossip_message_bytes=0, lookup="", advertise=Vec::new(), relay_quic_port=0, receive_limit=None,
-        outage_timeout=None, metered=false, defer_reports=false, relay_grounds=None,
+        outage_timeout=None, metered=false, defer_reports=false, relay_grounds=None, draining=false,
     ))]
     #[expect(clippy::too_many_arguments, reason = "keyword-only in Python")]
     fn bind(
@@ -145,6 +145,7 @@ impl Endpoint {
         metered: bool,
         defer_reports: bool,
         relay_grounds: Option<GroundsArgument>,
+        draining: bool,
     ) -> Result<Self> {
         if u32::try_from(max_frame_bytes).is_err() || max_frame_bytes == 0 {
             return Err(Error::Value(format!(
@@ -171,6 +172,7 @@ impl Endpoint {
             lookup: Some(lookup.to_owned()).filter(|url| !url.is_empty()),
             accept,
             open,
+            draining,
             metered,
             defer_reports,
             options: Options {
