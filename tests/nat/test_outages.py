@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import signal
+import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 
 from benchmarks.access_link import AccessLink, InternetWithLinks
 from broker.lab.authority import Authority
+from broker.lab.network import run_command
 from tests.faults.gossip_rig import START_TIMEOUT, ProcessLauncher, Program, until
 from tests.nat.rig import NatNetwork, nat_network
 
@@ -68,6 +70,35 @@ def last(spoke: Program) -> dict:
     return json.loads(spoke.out.read_text().rsplit("\n", 2)[-2])
 
 
+def check_recovery(spokes: dict[str, Program], peers: dict[str, list[str]]) -> None:
+    """Stop the traffic of outage_spoke.py just after an outage, and assert that all of it arrives, once."""
+    time.sleep(2)  # calls that are made while the connections recover must not fail either
+    for spoke in spokes.values():
+        spoke.send(signal.SIGUSR1)
+    time.sleep(1)
+    sent = {name: last(spoke)["sent"] for name, spoke in spokes.items()}
+
+    def faults() -> list[str]:
+        found = []
+        for name, spoke in spokes.items():
+            row = last(spoke)
+            found += [f"{name}: {len(row['failures'])} failed, first {one}" for one in row["failures"][:1]]
+            found += [f"{name} reconnected: {spoke.errors}"] * (row["connects"] != 1)
+            for peer in peers[name]:
+                numbers = list(range(1, sent[peer] + 1))
+                checks = {
+                    "every call ended": row["calls"].get(f"to {peer}") == sent[name],
+                    "every call ran once": row["calls"].get(f"from {peer}") == sent[peer],
+                    "calls waited for the outage": row["longest"].get(peer, 0) > OUTAGE - 1,
+                    "every event arrived, and no will": row["events"].get(peer) == numbers,
+                    "every job ran once": row["jobs"].get(peer) == numbers,
+                }
+                found += [f"{name} with {peer}: not true that {what}" for what, holds in checks.items() if not holds]
+        return found
+
+    until(lambda: not faults(), RECOVERY, lambda: "\n".join(faults()))
+
+
 @pytest.mark.extended
 def test_an_outage_of_8_s_fails_no_call_and_loses_no_event(wan: NatNetwork) -> None:
     """Each device is caller and provider, publisher, subscriber and group member, and has a will."""
@@ -103,33 +134,35 @@ def test_an_outage_of_8_s_fails_no_call_and_loses_no_event(wan: NatNetwork) -> N
     time.sleep(OUTAGE)
     for link in links.values():
         link.is_down = False
-    time.sleep(2)  # calls that are made while the connections recover must not fail either
-    for spoke in spokes.values():
-        spoke.send(signal.SIGUSR1)
-    time.sleep(1)
-    sent = {name: last(spoke)["sent"] for name, spoke in spokes.items()}
-
-    def faults() -> list[str]:
-        found = []
-        for name, spoke in spokes.items():
-            row = last(spoke)
-            found += [f"{name}: {len(row['failures'])} failed, first {one}" for one in row["failures"][:1]]
-            found += [f"{name} reconnected: {spoke.errors}"] * (row["connects"] != 1)
-            for peer in peers[name]:
-                numbers = list(range(1, sent[peer] + 1))
-                checks = {
-                    "every call ended": row["calls"].get(f"to {peer}") == sent[name],
-                    "every call ran once": row["calls"].get(f"from {peer}") == sent[peer],
-                    "calls waited for the outage": row["longest"].get(peer, 0) > OUTAGE - 1,
-                    "every event arrived, and no will": row["events"].get(peer) == numbers,
-                    "every job ran once": row["jobs"].get(peer) == numbers,
-                }
-                found += [f"{name} with {peer}: not true that {what}" for what, holds in checks.items() if not holds]
-        return found
-
-    until(lambda: not faults(), RECOVERY, lambda: "\n".join(faults()))
+    check_recovery(spokes, peers)
     log = wan.hub_program.errors
     assert log.count("has sent nothing") == 2, f"a connection fell silent again after the outage: {log}"
+
+
+@pytest.mark.extended
+def test_calls_outlast_an_outage_in_which_the_relay_disconnects_the_device(wan: NatNetwork) -> None:
+    """The relay closes a connection whose socket stays full. A small send buffer makes that independent of TCP's
+    congestion control."""
+    run_command(*wan.internet.command("relay1", "sysctl", "-qw", "net.ipv4.tcp_wmem=4096 16384 32768"))
+    ticket = f"@{wan.folder / 'hub.ticket'}"
+    options = json.dumps({"relay_ca": str(wan.authority.file), "direct": False})
+    links = {f"device{number}": AccessLink(rtt=0.08) for number in range(4)}
+    peers, spokes = {}, {}
+    for device, link in links.items():
+        wan.internet.add_lan(f"nat-{device}", "udp-blocked", device, link=link)
+        backend = f"for-{device}"
+        peers |= {device: [backend], backend: [device]}
+        spokes[device] = wan.start(device, ticket, device, backend, options, script=[str(SPOKE)])
+        spokes[backend] = wan.start("near", ticket, backend, device, options, script=[str(SPOKE)])
+    until(lambda: all(last(spoke)["sent"] > 20 for spoke in spokes.values()), START_TIMEOUT)
+    for link in links.values():
+        link.is_down = True
+    time.sleep(OUTAGE)
+    closing = subprocess.check_output(wan.internet.command("relay1", "ss", "-Htn", "state", "fin-wait-1"))
+    for link in links.values():
+        link.is_down = False
+    assert closing, "the relay has kept all its connections"
+    check_recovery(spokes, peers)
 
 
 BROADCASTER = """

@@ -17,6 +17,9 @@
 //! new path, an acknowledgement for the old one overtakes that frame and inflates the timeout: the stream then stands
 //! still for over three times the outage. So the dialler sends nothing on such a path until an older one works again.
 //!
+//! A relay closes a TCP connection that an outage has blocked, and then both ends' windows are full of lost packets.
+//! QUIC's probes would find that out, but they come ever more rarely. So a hub link's keep-alives pass a full window.
+//!
 //! Cubic takes the packets that an outage has lost for congestion, even if they were only keep-alives. It leaves slow
 //! start with a window of two packets, which does not grow while the path is idle. So such a path gets a new Cubic.
 
@@ -49,6 +52,10 @@ const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
 /// The times since the last acknowledgement and the last sent packet after which a hub's full window lets a packet out.
 const ANSWER_AFTER_ACK: Duration = Duration::from_secs(1);
 const ANSWER_AFTER_PACKET: Duration = Duration::from_millis(200);
+
+/// The time without a sent packet after which a hub link's full window lets one out. It is shorter than the keep-alive
+/// interval (`quic.rs`), whose timer then causes the attempt to send.
+const KEEP_ALIVE_AFTER: Duration = Duration::from_millis(1_500);
 
 /// The time without an acknowledgement from which a path is taken to have an outage, and not merely to be slow.
 const OUTAGE_AFTER: Duration = Duration::from_secs(3);
@@ -172,6 +179,7 @@ impl ControllerFactory for RecoveringCubic {
             may_answer_at: now + ANSWER_AFTER_ACK,
             answers_in_outage: self.answers_in_outage,
             last_ack: now,
+            last_sent: now,
             meter: self.meter.clone(),
             leads_to_hub: self.leads_to_hub,
             path: NEXT_PATH.fetch_add(1, Ordering::Relaxed),
@@ -202,6 +210,7 @@ struct Recovering {
     may_answer_at: Instant,
     answers_in_outage: bool,
     last_ack: Instant,
+    last_sent: Instant,
     mtu: u16,
     acks: Option<Shared<Acks>>,
     has_ack: bool,
@@ -221,6 +230,12 @@ impl Recovering {
             let is_outage = || self.answers_in_outage && now >= self.last_ack + OUTAGE_AFTER;
             now >= self.may_answer_at && (is_outage() || crowd.lock().is_starved(now))
         })
+    }
+
+    /// Returns whether this is a path of a hub link that has sent nothing for about a keep-alive interval.
+    fn is_keep_alive_due(&self) -> bool {
+        let is_hub_link = self.leads_to_hub || self.crowd.is_some();
+        is_hub_link && self.last_sent.elapsed() >= KEEP_ALIVE_AFTER
     }
 
     /// Returns the time to leave between two packets. A path without losses takes no lock.
@@ -341,6 +356,7 @@ impl Controller for Recovering {
 
     fn on_packet_sent(&mut self, now: Instant, bytes: u16, pn: u64) {
         self.may_answer_at = self.may_answer_at.max(now + ANSWER_AFTER_PACKET);
+        self.last_sent = now;
         self.outage.on_sent(now);
         if let Some(mut meter) = self.train_meter() {
             meter.on_sent_to_hub(self.path, bytes.into(), now);
@@ -426,7 +442,7 @@ impl Controller for Recovering {
     fn window(&self) -> u64 {
         match self.is_held() {
             true => 1, // less than a packet
-            false if self.may_answer() => u32::MAX.into(),
+            false if self.may_answer() || self.is_keep_alive_due() => u32::MAX.into(),
             false => {
                 let usual = self.inner.window().min(self.ceiling.bytes());
                 usual.max(self.min_window) + self.waiting_train().unwrap_or(0)
