@@ -110,9 +110,10 @@ def main() -> None:
     for name, called in asyncio.run(count_paths()).items():
         files = {code.co_filename for code in called}
         print(f"{name:7} {len(called):4} functions in {len(files):3} files")
-        for file in sorted(files) if listed else ():
-            names = sorted(code.co_qualname for code in called if code.co_filename == file)
-            print(f"    {Path(file).relative_to(PACKAGE)}: {', '.join(names)}")
+        if listed:
+            for file in sorted(files):
+                names = sorted(code.co_qualname for code in called if code.co_filename == file)
+                print(f"    {Path(file).relative_to(PACKAGE)}: {', '.join(names)}")
 
 
 if __name__ == "__main__":

@@ -11,7 +11,8 @@ import pytest
 
 pytestmark = pytest.mark.lint
 
-PACKAGE = Path(__file__).resolve().parent.parent / "broker"
+ROOT = Path(__file__).resolve().parent.parent
+CODE = ("broker", "tests", "benchmarks", "docs", "examples", "grafana", "scripts")
 EMPTY = {"()", "[]", "{}", "''", "b''", "set()", "frozenset()", "tuple()", "list()", "dict()", "range(0)"}
 
 
@@ -43,8 +44,9 @@ def test_the_search_for_hidden_conditions(source, is_hidden):
 
 def test_no_loop_hides_a_condition_in_its_iterable():
     found = [
-        f"{path.relative_to(PACKAGE)}:{line}"
-        for path in PACKAGE.rglob("*.py")
+        f"{path.relative_to(ROOT)}:{line}"
+        for folder in CODE
+        for path in (ROOT / folder).rglob("*.py")
         for line in hidden_conditions(path.read_text())
     ]
     assert found == [], "put an `if` before the loop"

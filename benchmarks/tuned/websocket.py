@@ -104,9 +104,10 @@ async def bare_picows(context: Context, *, config: dict[str, Any]) -> None:
             transport.send(TEXT, CHALLENGE)
 
         def on_ws_frame(self, transport: picows.WSTransport, frame: picows.WSFrame) -> None:
-            for peers, data in bare.route(transport, frame.get_payload_as_bytes()) if frame.msg_type is TEXT else ():
-                for peer in peers:
-                    peer.send(TEXT, data)
+            if frame.msg_type is TEXT:
+                for peers, data in bare.route(transport, frame.get_payload_as_bytes()):
+                    for peer in peers:
+                        peer.send(TEXT, data)
 
     await picows.ws_create_server(lambda _: Listener(), "127.0.0.1", bare.port, ssl=bare.tls)
     await context.serve_at()

@@ -37,9 +37,10 @@ def _count_here(name: str, by: str | None) -> Counts:
     counts: Counts = {}
     for (role, what), total in sorted(meter.totals.items()):
         counts.setdefault(role, {})[what] = round(total / row.units(role), 3)
-    for role in counts if by else ():
-        for place, total in meter.bytecodes_of(role, by_file=by == "file").most_common(PLACES_SHOWN):
-            print(f"{role:<11}{total / row.units(role):9.1f}  {place}", file=sys.stderr)
+    if by:
+        for role in counts:
+            for place, total in meter.bytecodes_of(role, by_file=by == "file").most_common(PLACES_SHOWN):
+                print(f"{role:<11}{total / row.units(role):9.1f}  {place}", file=sys.stderr)
     return counts
 
 

@@ -71,8 +71,9 @@ async def test_events_are_stored_once_and_forwarded_only_to_hubs_that_subscribe(
 @pytest.mark.parametrize("hindrance", ["none", "no links", "small updates"])
 async def test_publishers_at_three_hubs_give_one_order_everywhere(three, monkeypatch, hindrance):
     hubs, everyone = three
-    for hub in hubs if hindrance == "no links" else ():
-        stop_forwarding(hub)
+    if hindrance == "no links":
+        for hub in hubs:
+            stop_forwarding(hub)
     if hindrance == "small updates":
         monkeypatch.setattr(engine, "MAX_UPDATE_BYTES", 1)
     total = 600

@@ -329,8 +329,9 @@ class Checker:
 
     def check(self, record: SubscriptionRecord) -> None:
         """Check that a subscription's current verdicts are true."""
-        for verdict in record.sequences.verdicts() if not record.small_table else ():
-            self._check_verdict(record, verdict)
+        if not record.small_table:
+            for verdict in record.sequences.verdicts():
+                self._check_verdict(record, verdict)
         self.verdicts.check(record)
 
     def _check_verdict(self, record: SubscriptionRecord, verdict: Verdict) -> None:
@@ -405,9 +406,12 @@ class Checker:
             raise Failure(f"{record.name}: the verdict is still pending at the end")
         if status == "unknown" and final.nothing_forgotten():
             raise Failure(f"{record.name}: the verdict is unknown ({record.sub.why}), but nothing was forgotten")
-        for key, numbers in record.lost.items() if final.no_topic_evicted() else ():
-            if wrong := [seq for seq in sorted(numbers) if self.verdicts.is_history(record, key, seq)]:
-                raise Failure(f"{record.name}: {_describe(key)} {wrong[:5]} are lost, but older than the subscription")
+        if final.no_topic_evicted():
+            for key, numbers in record.lost.items():
+                if wrong := [seq for seq in sorted(numbers) if self.verdicts.is_history(record, key, seq)]:
+                    raise Failure(
+                        f"{record.name}: {_describe(key)} {wrong[:5]} are lost, but older than the subscription"
+                    )
 
     def _check_due(self, record: SubscriptionRecord, final: FinalState) -> None:
         """Check that the verdicts cover every event accepted during the subscription, unless no survivor

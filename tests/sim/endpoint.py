@@ -69,14 +69,15 @@ class SimEndpoint:
             return False
         payloads = [frames] if isinstance(frames, bytes) else list(frames)
         took = connection.out(self.process).send(payloads, TOPICS if lane == real.TOPICS else CALLS)  # type: ignore[arg-type]
-        for payload in payloads if took and lane == real.TOPICS else ():
-            if payload.startswith(LOST):
-                detail = orjson.loads(payload)["detail"]
-                self.reported_lost_events += detail["to"] - detail["from"] + 1
-            elif payload.startswith(LOG_BATCH):  # simulated events are too small for a text to be cut into chunks
-                self.sent_events += len(orjson.loads(orjson.loads(payload)["detail"].get("text", "[[]]"))[0])
-            else:
-                self.sent_events += not payload.startswith(CONTROL)
+        if took and lane == real.TOPICS:
+            for payload in payloads:
+                if payload.startswith(LOST):
+                    detail = orjson.loads(payload)["detail"]
+                    self.reported_lost_events += detail["to"] - detail["from"] + 1
+                elif payload.startswith(LOG_BATCH):  # simulated events are too small for a text to be cut into chunks
+                    self.sent_events += len(orjson.loads(orjson.loads(payload)["detail"].get("text", "[[]]"))[0])
+                else:
+                    self.sent_events += not payload.startswith(CONTROL)
         return took
 
     def pack(self, frames: Sequence[bytes]) -> tuple[bytes, ...]:

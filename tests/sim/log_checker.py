@@ -95,9 +95,12 @@ class LogChecker:
             self._deleted.add(number)
             is_protected = self._protected is not None and matches(self._protected, topic)
             self._count("deleted after its ack" if is_protected else "deleted by retention")
-            for group in self.groups.values() if is_protected else ():
-                if group.covers(topic) and number not in group.finished:
-                    raise Failure(f"until_acked: {self._describe(number)} is deleted before {group.name} finished it")
+            if is_protected:
+                for group in self.groups.values():
+                    if group.covers(topic) and number not in group.finished:
+                        raise Failure(
+                            f"until_acked: {self._describe(number)} is deleted before {group.name} finished it"
+                        )
 
     def stored_without_gaps(self):
         """Return the events that the disk has now, except those behind a gap that a restore left in their sequence."""

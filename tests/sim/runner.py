@@ -156,10 +156,12 @@ class Run:
             dial=self._spoke_dials,
             known_at_hub=self._known_at_hub,
         )
-        for sub in spec.subs if before is None else ():
-            spoke.subscribe(sub)
-        for sub, former in before.wanted() if before is not None else ():
-            spoke.subscribe(sub, former if resume else None)
+        if before is None:
+            for sub in spec.subs:
+                spoke.subscribe(sub)
+        else:
+            for sub, former in before.wanted():
+                spoke.subscribe(sub, former if resume else None)
         if self.groups:
             self.groups.spoke_started(spoke)
         spoke.connect()
@@ -311,9 +313,10 @@ class Run:
         spoke, hub = self.spokes.get(who), self.hubs.get(who)
         if spoke is not None and spoke.link.connection is not None:
             spoke.link.connection.cut(spoke_delay, hub_delay)
-        for connection in self.net.of(hub) if hub is not None else ():
-            if isinstance(connection.spoke, SimHub):
-                connection.cut(spoke_delay, hub_delay)
+        if hub is not None:
+            for connection in self.net.of(hub):
+                if isinstance(connection.spoke, SimHub):
+                    connection.cut(spoke_delay, hub_delay)
 
     def do_join(self, who: str, by: str) -> None:
         """Add the hub ``who`` to the cluster as soon as it can reach the hub ``by``."""
@@ -389,9 +392,10 @@ class Run:
 
     def do_settle(self, who: str) -> None:
         """Send the requests with which `Subscription.settle` asks the hub what exists."""
-        for _, sub in spoke.wanted() if (spoke := self._running(who)) is not None else ():
-            if not sub._ended:
-                spoke.run(spoke.subscriptions.resubscribe, sub)
+        if (spoke := self._running(who)) is not None:
+            for _, sub in spoke.wanted():
+                if not sub._ended:
+                    spoke.run(spoke.subscriptions.resubscribe, sub)
 
     def do_partition(self, _who: str, seconds: float, names: tuple[str, ...]) -> None:
         self.net.partition({name: 1 for name in names if name in self.specs or name in self.hub_ids}, seconds)
@@ -573,9 +577,12 @@ class Run:
             why = one.sub.handshake.lasting_reason if one.ended and one.small_table else one.sub.why
             if why and not one.interrupted and "refused" not in why and not self.checker.doubts_only_unstored(one):
                 raise Failure(f"{one.name}: everything is stored, but it reports that {why}")
-            for key, numbers in one.reported_lost.items() if one.host not in non_blocking else ():
-                if there := (numbers & self.checker.stored.get(key, set())) - self.checker.gone.get(key, set()):
-                    raise Failure(f"{one.name}: was told that {key[0]} {sorted(there)[:5]} are lost, which are stored")
+            if one.host not in non_blocking:
+                for key, numbers in one.reported_lost.items():
+                    if there := (numbers & self.checker.stored.get(key, set())) - self.checker.gone.get(key, set()):
+                        raise Failure(
+                            f"{one.name}: was told that {key[0]} {sorted(there)[:5]} are lost, which are stored"
+                        )
 
     def _check_last_values(self) -> None:
         """Check that each ``since="last"`` subscription has read its events in the hub's order, unless

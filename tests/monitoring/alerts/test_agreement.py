@@ -36,8 +36,9 @@ def random_process(rng, label_names):
             is_counter = name.endswith(("_total", "_count", "_sum", "_bucket"))
             late = is_counter and {"topic", "operation"} & labels.keys() and rng.random() < 0.3
             slope = size if is_counter else size * rng.choice([-0.05, 0, 0.05])
-            for minute in range(MINUTES - 2 if late else 0, MINUTES) if rng.random() < 0.9 else ():
-                scrapes[minute][name, tuple(labels.items())] = round(size + slope * minute, 6)
+            if rng.random() < 0.9:
+                for minute in range(MINUTES - 2 if late else 0, MINUTES):
+                    scrapes[minute][name, tuple(labels.items())] = round(size + slope * minute, 6)
     return scrapes
 
 

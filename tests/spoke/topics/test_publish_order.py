@@ -75,8 +75,9 @@ async def test_a_group_that_starts_after_another_restart_gets_resent_events_as_r
             spoke.start(hub.ticket)
             await publish(spoke, range(3))
             await spoke.flush()
-        for file in tmp_path.glob("topics.db*") if max_topics > 2 else ():
-            file.unlink()
+        if max_topics > 2:
+            for file in tmp_path.glob("topics.db*"):
+                file.unlink()
         await publish(spoke, [5])
         async with a_hub(**config):
             await spoke.flush()
