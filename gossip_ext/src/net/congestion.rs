@@ -18,7 +18,7 @@
 //! still for over three times the outage. So the dialler sends nothing on such a path until an older one works again.
 //!
 //! A relay closes a TCP connection that an outage has blocked, and then both ends' windows are full of lost packets.
-//! QUIC's probes would find that out, but they come ever more rarely. So a hub link's keep-alives pass a full window.
+//! QUIC's probes would find that out, but they come ever more rarely. So a hub link's keep-alives then pass the window.
 //!
 //! Cubic takes the packets that an outage has lost for congestion, even if they were only keep-alives. It leaves slow
 //! start with a window of two packets, which does not grow while the path is idle. So such a path gets a new Cubic.
@@ -53,7 +53,11 @@ const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
 const ANSWER_AFTER_ACK: Duration = Duration::from_secs(1);
 const ANSWER_AFTER_PACKET: Duration = Duration::from_millis(200);
 
-/// The time without a sent packet after which a hub link's full window lets one out. It is shorter than the keep-alive
+/// A path is *cut off* if none of the packets that it sent within this time is acknowledged. A full line is not, so
+/// that it gets no further packets.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(6);
+
+/// The time between the packets that pass the full window of a path that is cut off. It is shorter than the keep-alive
 /// interval (`quic.rs`), whose timer then causes the attempt to send.
 const KEEP_ALIVE_AFTER: Duration = Duration::from_millis(1_500);
 
@@ -180,6 +184,7 @@ impl ControllerFactory for RecoveringCubic {
             answers_in_outage: self.answers_in_outage,
             last_ack: now,
             last_sent: now,
+            newest_acknowledged: now,
             meter: self.meter.clone(),
             leads_to_hub: self.leads_to_hub,
             path: NEXT_PATH.fetch_add(1, Ordering::Relaxed),
@@ -211,6 +216,8 @@ struct Recovering {
     answers_in_outage: bool,
     last_ack: Instant,
     last_sent: Instant,
+    /// When the newest packet that is acknowledged was sent. A late acknowledgement leaves this far in the past.
+    newest_acknowledged: Instant,
     mtu: u16,
     acks: Option<Shared<Acks>>,
     has_ack: bool,
@@ -232,10 +239,12 @@ impl Recovering {
         })
     }
 
-    /// Returns whether this is a path of a hub link that has sent nothing for about a keep-alive interval.
+    /// Returns whether this is a path of a hub link that is cut off, and has not sent a packet lately.
     fn is_keep_alive_due(&self) -> bool {
         let is_hub_link = self.leads_to_hub || self.crowd.is_some();
-        is_hub_link && self.last_sent.elapsed() >= KEEP_ALIVE_AFTER
+        is_hub_link
+            && self.newest_acknowledged.elapsed() >= CUT_OFF_AFTER
+            && self.last_sent.elapsed() >= KEEP_ALIVE_AFTER
     }
 
     /// Returns the time to leave between two packets. A path without losses takes no lock.
@@ -288,6 +297,7 @@ impl Controller for Recovering {
         // The estimate does not include this acknowledgement yet.
         let delay = now.saturating_duration_since(sent);
         (self.last_ack, self.is_ack_late) = (now, delay > limit);
+        self.newest_acknowledged = self.newest_acknowledged.max(sent);
         (self.rtt, self.may_answer_at) = (rtt.get(), now + ANSWER_AFTER_ACK);
         if rtt.min() >= LOCAL_RTT {
             ACKNOWLEDGED_BYTES.fetch_add(bytes, Ordering::Relaxed);
