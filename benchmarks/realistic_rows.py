@@ -71,7 +71,7 @@ class Row(NamedTuple):
     bursts: int = 1
     lines: Sequence[Line] = ()
     idle_seconds: float = 0
-    """The time for which the traffic is measured between the warm-up and the burst."""
+    """The time for which the traffic is measured before each burst."""
     network: str = "mixed"
     """The key in `NETWORKS`."""
     pause_seconds: float = 20
@@ -196,7 +196,7 @@ ROWS = {
     "catalogue": Row(40, 1_000, payload="json"),
     "slow-lines": Row(32, 6, 2_000, 2_000_000, "file", lines=equal_lines(32, 10, 2)),
     "firmware": Row(24, 20, 3_000, 3_000_000, "file"),
-    "standby": Row(40, topics=8, warm_up=True, idle_seconds=180),
+    "standby": Row(40, topics=8, bursts=2, idle_seconds=180),
     "lossy-lines": Row(5, 1_000, 4_000, lines=[Line(25, 6, 38, 400, loss=0.01)] * 5),
     "slow-shop": WITH_CALLS._replace(
         devices=16,
