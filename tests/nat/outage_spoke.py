@@ -2,7 +2,7 @@
 theirs.
 
 Arguments: the ticket, its name, its peers' names with commas, and SpokeOptions as JSON. It prints a JSON line twice a
-second. After SIGUSR1 it starts nothing new.
+second. After SIGUSR1 it starts nothing new, and its lines say `stopped`.
 """
 
 import asyncio
@@ -48,12 +48,13 @@ async def read(subscription, received):
             received[event.type.removeprefix("from.")].append(event.detail)
 
 
-async def report(sent):
+async def report(sent, stopping):
     while True:
         stats = app.stats()
-        row = {"sent": sent(), "calls": calls, "failures": failures, "longest": longest, "events": events, "jobs": jobs}
+        progress = {"sent": sent(), "stopped": stopping.is_set()}
+        row = {"calls": calls, "failures": failures, "longest": longest, "events": events, "jobs": jobs}
         link = {"path": stats and stats.path, "connects": app.counts()["connects"], "direct": app.direct_counts()}
-        print(json.dumps(row | link), flush=True)  # noqa: T201
+        print(json.dumps(progress | row | link), flush=True)  # noqa: T201
         await asyncio.sleep(0.5)
 
 
@@ -64,7 +65,7 @@ async def main():
     await app.wait_connected()
     topics = [f"from.{peer}" for peer in peers]
     async with asyncio.TaskGroup() as group:
-        group.create_task(report(lambda: sent))
+        group.create_task(report(lambda: sent, stopping))
         group.create_task(read(app.subscribe(*topics, since="start"), events))
         group.create_task(read(app.subscribe(*topics, since="start", group=name, in_order=True), jobs))
         while not {f"{peer}.echo" for peer in peers} <= {row["operation"] for row in await app.call("hub.operations")}:  # noqa: ASYNC110

@@ -75,7 +75,7 @@ def check_recovery(spokes: dict[str, Program], peers: dict[str, list[str]]) -> N
     time.sleep(2)  # calls that are made while the connections recover must not fail either
     for spoke in spokes.values():
         spoke.send(signal.SIGUSR1)
-    time.sleep(1)
+    until(lambda: all(last(spoke)["stopped"] for spoke in spokes.values()), START_TIMEOUT)
     sent = {name: last(spoke)["sent"] for name, spoke in spokes.items()}
 
     def faults() -> list[str]:
