@@ -5,4 +5,4 @@ Every spoke tells it to its hub, and reading it with ``importlib.metadata`` woul
 
 __all__ = ["VERSION"]
 
-VERSION = "0.7.0"
+VERSION = "0.8.0"

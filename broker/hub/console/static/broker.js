@@ -1,6 +1,6 @@
 // The JavaScript client: connects a web page to a hub as a spoke. Manual: docs/programs/browser.md. Protocol: docs/reference/protocol.md.
 
-const RELEASE = "0.7.0";
+const RELEASE = "0.8.0";
 const CREDIT = 256; // stream items, or published events of one topic, that may be in flight
 const MAX_UNREAD = 1024; // unread events at which a subscription pauses
 const MAX_BUFFERED_EVENTS = 16384; // events that a subscription buffers; further ones must be repaired later
