@@ -15,8 +15,8 @@ from broker import Postpone, connect
 from broker import _gossip_ext as ext
 from broker.admin import mark_restored
 from broker.errors import ExecutionFailed
+from broker.hub.exchange.followers import Followers
 from broker.runtime.tasks import in_background
-from broker.spoke.files import follower
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, spokes, until
 
 TOPIC = "fleet.firmware"
@@ -85,8 +85,8 @@ async def a_rig(directory, **config):
 
 
 def use_events(monkeypatch):
-    """Have receivers take the hub for one without exchanges."""
-    monkeypatch.setattr(follower, "EXCHANGE", "absent")
+    """Have the hub refuse every exchange, so that files travel as events."""
+    monkeypatch.setattr(Followers, "_can_exchange", lambda *_: False)
 
 
 def content(seed, size=100_000):
