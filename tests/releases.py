@@ -1,13 +1,10 @@
-"""Runnable copies of released versions, for tests that mix them with the current code.
+"""The released commits, and a runnable copy of the last one, for tests that mix it with the current code.
 
-    @pytest.mark.parametrize("commit", peers(since("76e1512")))
-    def test_help(commit):
-        subprocess.run([sys.executable, "-m", "broker", "--help"], env=os.environ | environment(commit), check=True)
+    subprocess.run([sys.executable, "-m", "broker", "--help"], env=os.environ | environment(LAST), check=True)
 
-The first use of a release on a machine compiles its extension, which can take minutes: mark such a test `system`.
-Tests get a development build. `python -m tests.releases [COMMIT ...]` makes release builds, for benchmarks.
-A release runs with the Python packages of the current environment, not with those it was released with.
-Up to 0.5.0, it also reports the installed version as its own.
+The first use on a machine compiles the release's extension, which can take minutes: mark such a test `system`, and give
+it BUILD_TIMEOUT. Tests get a development build. `python -m tests.releases` makes a release build, for benchmarks.
+The release runs with the Python packages of the current environment, not with those it was released with.
 """
 
 from __future__ import annotations
@@ -23,10 +20,9 @@ from typing import Final
 
 import pytest
 
-__all__ = ["RELEASES", "before", "environment", "extract", "peers", "since"]
-
-RELEASES: Final = ("c1526ad", "b985b8f", "76e1512", "c40fe2a", "b7ca666", "8977bde")
-"""The released commits, oldest first."""
+RELEASES: Final = ("c1526ad", "b985b8f", "76e1512", "c40fe2a", "b7ca666", "8977bde", "35998544")
+"""The released commits, oldest first. What each of them stored is in tests/hub/store."""
+LAST: Final = RELEASES[-1]
 ROOT: Final = Path(__file__).resolve().parent.parent
 EXTENSION: Final = "broker/_gossip_ext.abi3.so"
 BUILD_TIMEOUT: Final = 1_800
@@ -59,12 +55,12 @@ def environment(commit: str, profile: str = "quick") -> dict[str, str]:
     """Return the variables with which ``sys.executable`` imports a release as ``broker``. Build it if it is not cached.
 
     Raises:
-        ValueError: The commit is not in RELEASES.
+        ValueError: The commit is not the last release.
         LookupError: This clone does not have the commit.
         subprocess.CalledProcessError: The build failed.
     """
-    if commit not in RELEASES:
-        raise ValueError(f"{commit!r} is not a release; use one of {', '.join(RELEASES)}")
+    if commit != LAST:
+        raise ValueError(f"cannot run {commit!r}: only the last release, {LAST}, runs beside the current code")
     directory = _cache() / "releases" / f"{commit}-{profile}"
     directory.parent.mkdir(parents=True, exist_ok=True)
     with directory.with_suffix(".lock").open("w") as lock:
@@ -115,13 +111,10 @@ def _build_extension(commit: str, directory: Path, profile: str) -> None:
         env["PYO3_PYTHON"] = sys.executable
     # With an rlib beside the cdylib, cargo would leave out link-time optimisation.
     command = ["cargo", "rustc", "--locked", "--lib", "--crate-type=cdylib", "--config=profiles.toml"]
-    # The first two releases lack this feature, which only exposes an API. Without it, iroh would be compiled again.
-    command += [f"--profile={profile}", "--features=iroh/unstable-net-report"]
-    subprocess.run(command, cwd=crate, env=env, check=True)
+    subprocess.run([*command, f"--profile={profile}"], cwd=crate, env=env, check=True)
     copy = shutil.copy(target / profile / f"lib_gossip_ext_{commit}.so", directory / "extension.tmp")
     Path(copy).rename(directory / EXTENSION)
 
 
 if __name__ == "__main__":
-    for release in sys.argv[1:] or RELEASES:
-        sys.stdout.write(" ".join(f"{key}={value}" for key, value in environment(release, "release").items()) + "\n")
+    sys.stdout.write(" ".join(f"{key}={value}" for key, value in environment(LAST, "release").items()) + "\n")
