@@ -7,7 +7,7 @@ It reproduces these properties of the real one, which were measured or read in i
 * A node dials its assigned neighbours until it has them, and takes a few guests. Otherwise it has up to five.
 * A joiner whose bootstrap peers are gone receives nothing, and a split swarm stays split until a peer joins across.
 * Messages overtake each other and arrive by several paths.
-* An event sent in chunks arrives whole, or as its size and hash if a chunk is lost or the spoke speaks ``gossip/1``.
+* An event sent in chunks arrives whole, or as its size and hash if a chunk is lost.
 
 A batch names its signer instead of carrying a signature. Who may sign is checked as in the extension, whose own tests
 cover forged and replayed bytes. Relays and the shape of the broadcast tree are not modelled.
@@ -459,8 +459,6 @@ class SimSwarm:
         """Return what the process receives for an event: its frame, or a reference if its chunks are unusable."""
         if not self._is_chunked(frame):
             return frame
-        if not self.endpoint.reads_chunks:
-            return reference(frame)
         if self._rng.random() < self.gossip.profile.gossip_loss:
             self.gossip.count("chunks lost")
             self._unfinished[origin] = self.gossip.world.now

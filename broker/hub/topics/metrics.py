@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
-from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from broker.config import HubConfig
 from broker.hub.component import Component
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.sessions import Sessions
-from broker.hub.topics.missing import REASONS, MissingTopics
+from broker.hub.topics.missing import NOT_COPIED, MissingTopics
 from broker.hub.topics.state import TopicState
 from broker.monitoring.exposition import OTHER, GaugeTable, Rows
 from broker.protocol.topics.patterns import SubscriptionTable
@@ -68,19 +68,20 @@ class TopicGauges(Collector):
             "only datagrams are left out.",
             lambda: sum(state.counters.totals.label == OTHER for state in self._topics.values()),
         )
-        topics, hubs = self._missing.counts()
-        for name, text, counts in (
-            ("topics", "Topics whose events at another hub of the cluster do not reach this hub", topics),
-            ("hubs", "Other hubs of the cluster whose events may not reach this hub on any topic", hubs),
-        ):
-            family = GaugeMetricFamily(
-                f"broker_{name}_unshared",
-                f"{text}, by reason ({', '.join(REASONS)}). Subscribers here get the verdict unknown.",
-                labels=("reason",),
-            )
-            for reason in REASONS:
-                family.add_metric((reason,), counts[reason])
-            yield family
+        yield GaugeTable(
+            "broker_topics_unshared",
+            f"Topics whose events at another hub of the cluster do not reach this hub, by reason ({NOT_COPIED}). "
+            "Subscribers here get the verdict unknown.",
+            ("reason",),
+            lambda: [((NOT_COPIED,), len(self._missing))],
+        )
+        yield GaugeTable(
+            "broker_hubs_unshared",
+            f"1 if the events of other hubs may not reach this hub on any topic, by reason ({NOT_COPIED}). Subscribers "
+            "here get the verdict unknown.",
+            ("reason",),
+            lambda: [((NOT_COPIED,), int(self._missing.has_overflowed))],
+        )
 
     def _subscribers(self) -> Rows:
         """Count subscribers by delivery mode. Each topic's own sets are used, since matching patterns is slow."""

@@ -25,7 +25,7 @@ class SubscribeRequest:
 
     Attributes:
         tag: Echoed in the reply.
-        supports_begin: The subscriber understands ``topic.begin``. An older one is sent ``topic.head`` instead.
+        supports_begin: The subscriber understands ``topic.begin``. Any other is sent ``topic.head`` instead.
         supports_starts: The subscriber understands ``topic.starts``, so the reply may omit departed publishers.
         from_last: The subscription began at the last values, and can do without departed publishers too.
         overtakes: The request is answered before earlier ones of its connection.

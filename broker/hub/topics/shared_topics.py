@@ -212,7 +212,7 @@ class SharedTopics(Topics, StoreListener):
         state = self.by_name.get(name) or self._open(name, self._new_ring())
         if not isinstance(topic := state.stored, SharedTopic):
             if not any(listener.on_stored_elsewhere(state) for listener in self._listeners):
-                self._missing.add("(any)", [name], "not_copied")
+                self._missing.add(name)
             return None
         ring = _ring(state)
         begin = topic.stored

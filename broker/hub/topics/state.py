@@ -454,7 +454,7 @@ def begin_frame(topic: str, rows: Iterable[SequenceStart], **more: Any) -> bytes
 def head_frames(
     topic: str, rows: Iterable[SequenceStart], *, with_baseline: bool, with_newest: bool, tag: str | None = None
 ) -> list[bytes]:
-    """Encode publishers' first and newest sequence numbers as ``topic.head`` messages, for older spokes that do not
+    """Encode publishers' first and newest sequence numbers as ``topic.head`` messages, for clients that do not
     understand ``topic.begin``.
 
     ``with_baseline`` says where to begin in a sequence that the spoke does not know. ``with_newest`` says how far each

@@ -10,7 +10,7 @@ the events since. A restart does that to topics that are not durable, and so doe
 
 history/losses.py knows what the hub has forgotten, and in which incarnation of its history a watermark is valid.
 
-Older spokes send their position in each sequence instead, and topics.py answers them with ``topic.head``.
+A client without ``topic.begin`` sends its position in each sequence instead, and topics.py answers with ``topic.head``.
 """
 
 from __future__ import annotations

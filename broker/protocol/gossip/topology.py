@@ -89,7 +89,6 @@ class Node:
     id: str
     site: str
     rank: int = 0
-    max_children: int = CHILDREN
     round_trip: float = 0.0
     is_public: bool = False
     changes_ports: bool = False
@@ -369,10 +368,9 @@ class Topology:
 
         def order(one: Node) -> tuple[float, ...]:
             """Prefer members known to link, then those with few children. The last in the chain wins a tie."""
-            lacks_room = one.max_children < len(node.children)
             rank = one.rank + self._strain(one, CHILDREN)
             line = -self.uplink(one.id), one.round_trip
-            return not self._is_linked(one.id), len(one.children), lacks_room, rank, *line, -one.number
+            return not self._is_linked(one.id), len(one.children), rank, *line, -one.number
 
         return min(
             (one for one in candidates if all(child.site != one.site for child in one.children)),
@@ -438,11 +436,9 @@ class Topology:
 
     def _has_room(self, parent: Node, child: Node) -> bool:
         site = self._sites[parent.site]
-        extra = MAX_CHILDREN - CHILDREN if (site.uplink or 0) >= FAST_UPLINK else 0
-        if parent.max_children < CHILDREN or site.size > 1:  # it has few links, or its line has other work
-            extra = 0
-        has_uplink = parent.site == child.site or site.uploads < CHILDREN + extra
-        return has_uplink and len(parent.children) < parent.max_children + extra
+        most = MAX_CHILDREN if self._is_fast_alone(parent) else CHILDREN  # a shared line has other work
+        has_uplink = parent.site == child.site or site.uploads < most
+        return has_uplink and len(parent.children) < most
 
     def _strain(self, node: Node, more_children: int = 1) -> float:
         site = self._sites[node.site]

@@ -68,12 +68,10 @@ UNKNOWN_HISTORY_REASONS: Final = {
     "trimmed": "retention has removed events, and the hub cannot tell which of them the saved positions had passed",
     VALUES_DELETED: "the hub has deleted last values because its store was full or it had too many topics",
     "refused": "the hub has refused a pattern",
-    "no_gossip": "the hubs of this cluster do not exchange events: gossip is disabled at one, or set up differently",
-    "no_swarm": "events at another hub do not reach this hub: one of them has no swarm for a subscribed topic",
     "not_copied": "events at another hub do not reach this hub: its retention rules exclude a subscribed topic",
     "joining": "the hub has not learned yet which earlier events the other hubs of its cluster have",
     "inherited": "the hub got its history from another hub, which cannot tell whether earlier events are missing",
-    "old": "this hub does not report where sequences start",
+    "plain": "this hub does not report where sequences start",
 }
 """Explanations of why a subscription cannot tell whether it missed events (the verdict ``unknown``), keyed by the
 reason code in the ``gap`` field of ``topic.begin``."""
@@ -100,8 +98,8 @@ class Phase(Enum):
     """The subscription's patterns were sent in several subscribe requests, and the hub has answered only
     some of them."""
     ASSUMED = "assumed"
-    """The hub is too old to report where a subscription starts, so each publisher's events are counted from the first
-    one seen."""
+    """The hub has only the base protocol and does not report where a subscription starts, so each publisher's events
+    are counted from the first one seen."""
     CONFIRMED = "confirmed"
     """The hub has confirmed where the subscription starts, for all its patterns."""
 
@@ -357,18 +355,18 @@ class Handshake(Generic[T]):
 
     # Messages from the hub and the swarm.
 
-    def on_legacy_hub(self) -> None:
-        """Record that the hub is too old to report where a subscription starts, so the subscription can never be sure
-        that it missed nothing."""
+    def on_plain_hub(self) -> None:
+        """Record that the hub does not report where a subscription starts, so the subscription can never be sure that
+        it missed nothing."""
         if not self.has_start:
             self.phase = Phase.ASSUMED
         self._sequences.on_hub_caught_up(0.0)  # such a hub never says when a replay has ended
-        self.on_unknown_history("old")
+        self.on_unknown_history("plain")
 
     def on_unknown_history(self, code: str) -> None:
         """Record that the hub cannot tell whether events were missed, so the verdict can no longer be ``complete``.
 
-        ``code`` is a key of `UNKNOWN_HISTORY_REASONS`. Only the first reason is kept.
+        ``code`` is a key of `UNKNOWN_HISTORY_REASONS`; any other counts as "forgot". Only the first reason is kept.
         """
         if code == VALUES_DELETED:
             self._values_reason = UNKNOWN_HISTORY_REASONS[code]

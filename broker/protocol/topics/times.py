@@ -16,14 +16,12 @@ from broker.errors import FrameError
 from broker.protocol.units import parse_duration
 from broker.protocol.wire import CloseCode
 
-__all__ = ["NO_TIMES", "StartTime", "parse_start_time", "unix_time_warning"]
+__all__ = ["StartTime", "parse_start_time", "unix_time_warning"]
 
 MAX_SECONDS: Final = 1e15
 """The largest magnitude of a time on the wire. It is beyond that of every datetime and timedelta."""
 UNIX_TIMES: Final = (10**9, 4 * 10**9)
 """The seconds since 1970 from the year 2001 to 2096. A sequence number in this range is probably a mistake."""
-NO_TIMES: Final = "this hub cannot start a subscription at a time; upgrade it, or use since='start'"
-"""The error message for a hub that lacks the capability `wire.SINCE_TIME`."""
 
 
 @dataclass(frozen=True, slots=True)

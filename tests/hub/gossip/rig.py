@@ -33,10 +33,6 @@ from tests.rig import TIMEOUT, Peer, a_hub, until
 
 EPOCH = "0123456789abcdef"
 MESSAGE_BYTES = GossipConfig().message_bytes
-CURRENT = sum(one.startswith("gossip/") for one in GOSSIP_CAPABILITIES)
-"""The N of the highest capability ``gossip/N`` that a spoke has."""
-
-every_version = pytest.mark.parametrize("version", range(1, CURRENT + 1))
 
 EventId = tuple[str, str, int]
 """An event's publisher, epoch and sequence number."""
@@ -44,11 +40,6 @@ FAR = MIN_LEAD + 2
 """More events than a publisher may lead a member that has received one."""
 GOSSIP: dict[str, Any] = {"topics": {"carrier": "gossip"}}
 NO_GOSSIP = {"gossip": {"enabled": False}}
-
-
-def capabilities_of(version: int) -> tuple[str, ...]:
-    """Return the gossip capabilities of a spoke with this protocol version."""
-    return GOSSIP_CAPABILITIES if version == CURRENT else tuple(f"gossip/{n + 1}" for n in range(version))
 
 
 def event(author: str, seq: int, detail: Any = None, *, topic: str = "a", epoch: str = EPOCH) -> bytes:
@@ -66,13 +57,12 @@ class GossipPeer(Peer):
     """A raw peer that takes part in swarms through a spoke's own `SpokeSwarms`. The test publishes and repairs for it.
 
     Args:
-        version: The gossip protocol that it speaks.
         says: Whether it tells the hub that it has joined; see `report`.
         reports: Whether it tells the hub which events it has received; see `tolerate_lag`.
     """
 
-    def __init__(self, *, version: int = CURRENT, says: bool = True, reports: bool = True, **options: Any) -> None:
-        self.version, self._says, self.reports = version, says, reports
+    def __init__(self, *, says: bool = True, reports: bool = True, **options: Any) -> None:
+        self._says, self.reports = says, reports
         self.follows = True
         """Whether it obeys invitations and dismissals."""
         self.invitations: dict[str, dict[str, Any]] = {}
@@ -120,7 +110,7 @@ class GossipPeer(Peer):
         self.ended = self.conn = None
         await self.dial(ticket)
         place = {"addrs": self.endpoint.addrs(), "relays": [], "max": MESSAGE_BYTES}
-        capabilities = capabilities_of(self.version)
+        capabilities = GOSSIP_CAPABILITIES
         detail = {"name": name, "operations": [], "protocol": 1, "capabilities": capabilities, "gossip": place}
         self.send("hub.register", detail)
         await self.receive("hub.register")
@@ -201,8 +191,7 @@ class GossipPeer(Peer):
             match message["type"]:
                 case "hub.register" if not self._link.up:
                     self._link.up = True
-                    shared = tuple(one for one in detail["capabilities"] if one in capabilities_of(self.version))
-                    self._member.on_hub_connected(ConnectedHub("hub", Registration(capabilities=shared), 1 << 20))
+                    self._member.on_hub_connected(ConnectedHub("hub", Registration(), 1 << 20))
                 case "hub.peers":
                     self._member.on_peers(detail)
                     self.peers = (set() if detail["full"] else self.peers) | set(detail["add"])

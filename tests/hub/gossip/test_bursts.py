@@ -157,7 +157,7 @@ def test_narrow_lines_behind_a_fast_hub_stay_on_streams():
 @pytest.mark.parametrize(
     ("report", "shares_lines"),
     [({"parent_ms": 1}, True), ({}, True), ({"parent_ms": 80}, False), (None, False)],
-    ids=["shops", "shops with older spokes", "strangers that link", "isolated devices"],
+    ids=["shops", "unmeasured links", "strangers that link", "isolated devices"],
 )
 def test_a_fast_hub_gossips_to_a_shared_address_only_if_its_spokes_link_locally(topics, report, shares_lines):
     fleet = Broadcast(FAST, site_size=8, topics=topics)
@@ -193,6 +193,15 @@ def test_once_one_address_has_proved_to_be_a_shop_a_burst_waits_longer_for_the_o
 
 
 def test_a_measurement_leaves_the_line_of_a_slow_shop_free_for_its_links():
+    fleet, shop, others = Broadcast(FAST, site_size=4), MEMBERS[:4], MEMBERS[4:]
+    fleet.send_message(shop[0], "hub.uplink", rate=32_000)
+    fleet.send_burst()
+    fleet.run(0.4)
+    assert max(len(fleet.streamed(conn)) for conn in others) > UNHELD, "they measure the uplink"
+    assert max(len(fleet.streamed(conn)) for conn in shop) <= UNHELD
+
+
+def test_a_measurement_queues_little_on_a_shared_line_that_is_not_known_to_be_slow():
     fleet = Broadcast(FAST, line=8_000, site_size=4)
     fleet.send_burst()
     fleet.run(0.4)

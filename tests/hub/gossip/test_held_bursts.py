@@ -5,13 +5,13 @@ import pytest
 from broker.hub.gossip.forwarding import STREAM_HEAD_DELAYS
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import (
-    ASSIGNED_GOSSIP,
     BEGIN,
     CLUSTER_CAPABILITY,
     GOSSIP,
     LINKED_TOPICS,
     MANAGED_GOSSIP,
     PENDING,
+    SWARM_MEMBER,
 )
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, Fleet, node
 from tests.hub.gossip.rig import EPOCH, event
@@ -90,7 +90,7 @@ def after_exit():
     """Return a fleet whose hub holds a large event, which its publisher announced before it closed."""
     fleet = Fleet()
     fleet.router.closed(MEMBER, 0, "closed by the spoke", True)
-    fleet.connect(MEMBER, ASSIGNED_GOSSIP, GOSSIP, MANAGED_GOSSIP, BEGIN, PENDING)
+    fleet.connect(MEMBER, *SWARM_MEMBER, BEGIN, PENDING)
     fleet.subscribe(MEMBER)
     fleet.publish(size=900_000)
     fleet.send_message(PUBLISHER, "topic.head", topic="a", epoch=EPOCH, seq=1, first=1, acked=0)

@@ -130,7 +130,7 @@ def test_a_sequence_can_begin_where_something_else_ended() -> None:
     assert one.on_event("a", "author", EPOCH, 5, 5, 0.0) == [5]
     one.begin("a", "author", EPOCH, 50, 0.0)
     assert one.on_event("a", "author", EPOCH, 6, 6, 0.0) == [6], "it is known already"
-    assert [verdict.word for verdict in one.verdicts()] == ["complete"]
+    assert [verdict.status for verdict in one.verdicts()] == ["complete"]
 
 
 async def test_publishers_wait_for_acknowledgements_while_gossip_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -215,8 +215,8 @@ async def test_peers_of_another_hub_beyond_the_bound_are_counted(monkeypatch: py
     ids = [ext.node_id(ext.generate_secret()) for _ in range(3)]
     async with a_hub() as hub:
         known = hub.router.swarms.members.peers
-        assert known.on_remote_peers("hub", ids, [], True, 0.0) == 1
-        assert known.on_remote_peers("hub", ids[:2], [], False, 0.0) == 0, "a known peer does not count again"
+        assert known.on_remote_peers("hub", ids, [], True) == 1
+        assert known.on_remote_peers("hub", ids[:2], [], False) == 0, "a known peer does not count again"
         assert set(ids[:2]) <= set(known.node_ids())
         assert ids[2] not in known.node_ids()
 

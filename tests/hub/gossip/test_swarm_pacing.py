@@ -9,7 +9,6 @@ from tests.hub.gossip.rig import (
     EPOCH,
     FAR,
     a_gossip_peer,
-    every_version,
     gossip_peers,
     may_send,
     publishes,
@@ -25,11 +24,10 @@ def _tolerate_lag(monkeypatch: pytest.MonkeyPatch) -> None:
     tolerate_lag(monkeypatch)
 
 
-@every_version
-async def test_a_publisher_waits_for_the_slowest_member_and_goes_on_with_it(version: int) -> None:
+async def test_a_publisher_waits_for_the_slowest_member_and_goes_on_with_it() -> None:
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
-        gossip_peers(hub, "x", "y", "z", want=True, reports=False, version=version) as (x, y, z),
+        gossip_peers(hub, "x", "y", "z", want=True, reports=False) as (x, y, z),
     ):
         swarm = hub.router.swarms.by_topic["a"]
         await publishes(x, swarm, 100)

@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack
 from typing import Any
 
 import orjson
 import pytest
 
-from broker.hub.gossip import peers
 from broker.hub.topics import lagging as readers
 from broker.protocol.codec import encode
 from broker.protocol.gossip import mode as carrier
 from broker.protocol.gossip.references import Frame
 from broker.spoke.gossip.swarms import REPAIR_DELAY_RANGE
 from tests.hub.gossip.rig import (
-    CURRENT,
     EPOCH,
     a_gossip_peer,
     event,
-    every_version,
     gossip_peers,
     out_of_stream,
     repair_cache,
@@ -51,21 +47,10 @@ async def test_members_link_as_assigned_and_confirm_an_event_that_arrives_in_com
             assert out_of_stream(hub, one)
 
 
-async def test_members_of_all_versions_receive_each_others_events() -> None:
-    async with a_hub(**GOSSIP) as hub, AsyncExitStack() as stack:
-        members = []
-        for version in range(1, CURRENT + 1):
-            members += await stack.enter_async_context(gossip_peers(hub, f"v{version}", want=True, version=version))
-        for one in members:
-            one.gossip("a", 1, 1)
-        await until(lambda: all(len(one.events) == len(members) - 1 for one in members))
-
-
-@every_version
-async def test_a_member_gets_no_stream_copy_and_receives_from_stream_publishers(version: int) -> None:
+async def test_a_member_gets_no_stream_copy_and_receives_from_stream_publishers() -> None:
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket, name="old") as old:
         await begin(old)
-        async with gossip_peers(hub, "x", "y", version=version) as (x, y):
+        async with gossip_peers(hub, "x", "y") as (x, y):
             for number in range(1, 4):
                 old.send("a", number)
             await until(lambda: len(x.events) >= 3 and len(y.events) >= 3)
@@ -115,9 +100,8 @@ async def test_a_late_joiner_is_served_from_the_ring_until_it_has_joined() -> No
             assert not missing
 
 
-@every_version
-async def test_a_member_that_leaves_continues_by_stream_from_its_position(version: int) -> None:
-    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True, version=version) as (x, y):
+async def test_a_member_that_leaves_continues_by_stream_from_its_position() -> None:
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 10)
         await until(lambda: len(y.events) >= 10)
         await x.receive("topic.ack", seq=10)  # the hub may get the events later than y does
@@ -131,9 +115,8 @@ async def test_a_member_that_leaves_continues_by_stream_from_its_position(versio
 
 
 @pytest.mark.slow
-@every_version
-async def test_a_member_that_loses_the_swarm_returns_to_the_stream_and_gets_all_heads(version: int) -> None:
-    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True, version=version) as (x, y):
+async def test_a_member_that_loses_the_swarm_returns_to_the_stream_and_gets_all_heads() -> None:
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 10)
         await x.receive("topic.ack", seq=10)
         y.received.clear()
@@ -145,12 +128,11 @@ async def test_a_member_that_loses_the_swarm_returns_to_the_stream_and_gets_all_
         assert told["bootstrap"][1]["addrs"][0] == x.endpoint.addrs()[0]
 
 
-@every_version
-async def test_a_gap_is_requested_from_the_publisher_and_filled_in_order(version: int) -> None:
+async def test_a_gap_is_requested_from_the_publisher_and_filled_in_order() -> None:
     async with (
         a_hub(**GOSSIP) as hub,
         a_peer(hub.ticket) as old,
-        gossip_peers(hub, "x", want=True, version=version) as (x,),
+        gossip_peers(hub, "x", want=True) as (x,),
     ):
         old.send("__subscribe", {"topics": ["a"]})
         x.gossip("a", 1, 5)
@@ -194,12 +176,11 @@ async def test_events_that_the_publisher_no_longer_has_are_reported_as_lost() ->
         assert MetricValues(hub)("swarm_sequences", verdict="lost") == 1
 
 
-@every_version
-async def test_the_hub_sends_heartbeats_in_each_swarm(version: int) -> None:
+async def test_the_hub_sends_heartbeats_in_each_swarm() -> None:
     """Gossip deduplicates messages by content, so heartbeats must differ."""
     async with (
         a_hub(**GOSSIP) as hub,
-        gossip_peers(hub, "x", want=True, waits=False, says=False, version=version) as (x,),
+        gossip_peers(hub, "x", want=True, waits=False, says=False) as (x,),
     ):
         await until(lambda: len([author for author, _, _ in x.heads if author == hub.node_id]) >= 3)
 
@@ -223,11 +204,10 @@ async def test_events_are_not_forwarded_before_any_member_has_joined() -> None:
 
 
 @pytest.mark.slow
-@every_version
-async def test_the_hub_announces_a_head_on_behalf_of_a_stream_publisher(version: int) -> None:
+async def test_the_hub_announces_a_head_on_behalf_of_a_stream_publisher() -> None:
     async with a_hub(**GOSSIP) as hub, a_peer(hub.ticket) as old:
         await begin(old)
-        async with gossip_peers(hub, "x", reports=False, version=version) as (x,):
+        async with gossip_peers(hub, "x", reports=False) as (x,):
             old.send("a", 1)
             await until(lambda: any(author == old.endpoint.node_id and seq == 2 for author, _, seq in x.heads))
 
@@ -422,20 +402,8 @@ async def test_a_batch_with_an_unreadable_event_is_rejected_entirely() -> None:
         await until(lambda: streamed_details(old) == [1])
 
 
-async def test_legacy_peers_learn_of_each_other_and_forget_one_that_stays_disconnected(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(peers, "DISCONNECT_GRACE", 0.1)
-    async with a_hub() as hub, a_gossip_peer(hub, "x", version=1) as x:
-        x.request_peer_list()
-        async with a_gossip_peer(hub, "y", version=1) as y:
-            y.request_peer_list()
-            await until(lambda: y.node_id in x.peers and y.peers == {hub.node_id, x.node_id, y.node_id})
-        await until(lambda: y.node_id not in x.peers)
-
-
 async def test_members_are_sent_the_heads_of_an_evicted_topic() -> None:
-    topics = {**GOSSIP["topics"], "most_topics": 1}
+    topics = {**GOSSIP["topics"], "max_topics": 1}
     async with a_hub(topics=topics) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         x.gossip("a", 1, 3)
         await x.receive("topic.ack", seq=3)

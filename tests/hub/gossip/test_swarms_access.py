@@ -17,14 +17,12 @@ from broker.hub.cluster_state import Cluster
 from broker.hub.gossip import directory, peers
 from broker.protocol.wire import CloseCode
 from tests.hub.gossip.rig import (
-    CURRENT,
     EPOCH,
     GOSSIP,
     GossipPeer,
     a_gossip_peer,
     allow_gossip_again,
     event,
-    every_version,
     gossip_peers,
     out_of_stream,
     streamed_details,
@@ -39,9 +37,8 @@ def scoped(**secrets: bytes) -> dict[str, Any]:
     return {"access": {"scopes": scopes, "nodes": nodes}, **GOSSIP}
 
 
-@every_version
-async def test_a_ban_cuts_the_neighbour_and_gives_the_others_a_new_swarm(version: int) -> None:
-    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", "z", want=True, version=version) as (x, y, z):
+async def test_a_ban_cuts_the_neighbour_and_gives_the_others_a_new_swarm() -> None:
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", "z", want=True) as (x, y, z):
         first = x.invitations["a"]["id"]
         await until(lambda: z.node_id in x.peers | y.peers)
         x.gossip("a", 1, 1)
@@ -108,9 +105,8 @@ async def test_a_ban_accounts_for_the_known_id_of_an_ended_swarm() -> None:
         )
 
 
-@every_version
-async def test_a_kicked_spoke_is_no_peer_until_it_reconnects(version: int) -> None:
-    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True, version=version) as (x, y):
+async def test_a_kicked_spoke_is_no_peer_until_it_reconnects() -> None:
+    async with a_hub(**GOSSIP) as hub, gossip_peers(hub, "x", "y", want=True) as (x, y):
         await until(lambda: y.node_id in x.peers and y.node_id in x.swarms["a"].neighbours())
         x.follows = y.follows = False  # a new place would end the link too
         hub.router.kick(y.node_id, "by a test")
@@ -121,13 +117,12 @@ async def test_a_kicked_spoke_is_no_peer_until_it_reconnects(version: int) -> No
         await until(lambda: y.node_id in x.peers)
 
 
-@every_version
-async def test_a_spoke_that_may_not_subscribe_is_not_invited(version: int) -> None:
+async def test_a_spoke_that_may_not_subscribe_is_not_invited() -> None:
     secrets = {scope: ext.generate_secret() for scope in ("r", "w")}
     async with (
         a_hub(**scoped(**secrets)) as hub,
-        a_gossip_peer(hub, "w", secret=secrets["w"], version=version) as writer,
-        gossip_peers(hub, "r", want=True, secret=secrets["r"], version=version) as (reader,),
+        a_gossip_peer(hub, "w", secret=secrets["w"]) as writer,
+        gossip_peers(hub, "r", want=True, secret=secrets["r"]) as (reader,),
     ):
         writer.publish("a", 1)
         await writer.receive("topic.ack", seq=1)
@@ -137,16 +132,15 @@ async def test_a_spoke_that_may_not_subscribe_is_not_invited(version: int) -> No
         writer.publish("a", 2, 3)
         await until(lambda: (writer.node_id, EPOCH, 3) in reader.events)
         assert "a" not in writer.invitations
-        assert version == 1 or writer.node_id not in reader.peers
+        assert writer.node_id not in reader.peers
 
 
-@every_version
-async def test_gossip_from_a_spoke_that_may_not_publish_is_rejected(version: int) -> None:
+async def test_gossip_from_a_spoke_that_may_not_publish_is_rejected() -> None:
     secrets = {scope: ext.generate_secret() for scope in ("r", "rw")}
     async with (
         a_hub(**scoped(**secrets)) as hub,
-        a_gossip_peer(hub, "rw", secret=secrets["rw"], version=version) as author,
-        gossip_peers(hub, "r", want=True, secret=secrets["r"], version=version) as (reader,),
+        a_gossip_peer(hub, "rw", secret=secrets["rw"]) as author,
+        gossip_peers(hub, "r", want=True, secret=secrets["r"]) as (reader,),
     ):
         author.subscribe("a")
         author.publish("a", 1)
@@ -166,15 +160,12 @@ async def test_gossip_from_a_spoke_that_may_not_publish_is_rejected(version: int
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [1, CURRENT])  # version 2 is made to leave and rejoin, which empties its cache
-async def test_the_swarm_outlives_the_hub_and_fills_it_again(
-    version: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_the_swarm_outlives_the_hub_and_fills_it_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(directory, "RECONNECT_GRACE", 0.5)
     config = {"data": tmp_path, "store": {"engine": "memory"}, **GOSSIP}
-    gone = GossipPeer(version=version)
+    gone = GossipPeer()
     async with a_hub(**config) as hub:
-        x, y = GossipPeer(version=version, reports=False), GossipPeer(version=version)
+        x, y = GossipPeer(reports=False), GossipPeer()
         for one, name in ((x, "x"), (y, "y"), (gone, "gone")):
             await one.hello(hub.ticket, name=name)
             one.subscribe("a")

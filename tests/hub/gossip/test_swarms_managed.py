@@ -9,7 +9,7 @@ from broker.hub.gossip.forwarding import MAX_WAITING_EVENTS
 from broker.hub.gossip.peers import MAX_UNUSED_PEERS
 from broker.protocol.gossip.policy import MAX_SILENCE, MAX_SWARM_FIRST, RETURN_DELAY, STANDBY_TIMEOUT
 from broker.protocol.gossip.progress import WINDOW_BYTES
-from broker.protocol.wire import ASSIGNED_GOSSIP, GOSSIP, MANAGED_GOSSIP
+from broker.protocol.wire import ASSIGNED_GOSSIP, GOSSIP, MANAGED_GOSSIP, SWARM_MEMBER
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, STANDBY_BYTES, Fleet, node
 from tests.hub.gossip.rig import EPOCH
 
@@ -97,17 +97,32 @@ async def test_small_events_after_a_burst_of_large_ones_count_with_their_own_siz
     assert fleet.invitation()["mode"] == "standby"
 
 
-async def test_a_legacy_spoke_is_invited_only_once_gossip_is_asked_for() -> None:
+@pytest.mark.parametrize("lacking", sorted(SWARM_MEMBER - {GOSSIP}))
+async def test_a_spoke_that_lacks_a_gossip_capability_is_told_which_and_gets_every_event_by_stream(lacking) -> None:
     fleet = Fleet()
-    fleet.connect(STREAM, GOSSIP)
+    fleet.connect(STREAM, *SWARM_MEMBER - {lacking})
     fleet.subscribe(STREAM)
-    fleet.stand_by()
-    fleet.burst()
-    assert not fleet.invitation(STREAM)
     fleet.pin()
-    invitation = fleet.invitation(STREAM)
-    assert invitation["bootstrap"][0]["id"] == fleet.endpoint.node_id
-    assert "mode" not in invitation
+    fleet.send_message(STREAM, "topic.swarm", topic="a", generation=0, joined=False, want=True)
+    fleet.publish(3)
+    fleet.run(0.1)
+    assert fleet.gossiped() == fleet.streamed(STREAM) == [1, 2, 3]
+    errors = [message["detail"] for message in fleet.received(STREAM, "hub.error")]
+    assert [(error["code"], error["about"]) for error in errors] == [("NO_SWARM", None), ("NO_SWARM", "a")]
+    assert all(f"does not announce {lacking};" in error["message"] for error in errors)
+    assert [message["detail"]["id"] for message in fleet.received(STREAM, "topic.swarm")] == [None]
+
+
+async def test_such_a_spoke_is_dismissed_from_the_swarm_that_it_was_in_before_the_hub_restarted() -> None:
+    fleet = Fleet()
+    fleet.pin()
+    fleet.connect(STREAM, GOSSIP, MANAGED_GOSSIP)
+    fleet.subscribe(STREAM)
+    fleet.send_message(STREAM, "topic.swarm", topic="a", generation=fleet.invitation()["generation"], joined=True)
+    fleet.run(2.0)
+    fleet.publish()
+    assert fleet.invitation(STREAM)["id"] is None
+    assert fleet.streamed(STREAM) == [1]
 
 
 async def test_the_hub_feeds_three_neighbours_in_a_swarm_that_began_on_standby() -> None:
@@ -132,7 +147,7 @@ async def test_an_unused_standby_swarm_ends() -> None:
 
 
 async def test_a_topic_that_is_evicted_takes_its_standby_swarm_along() -> None:
-    fleet = Fleet(topics=TopicsConfig(most_topics=1))
+    fleet = Fleet(topics=TopicsConfig(max_topics=1))
     fleet.stand_by()
     fleet.send_message(PUBLISHER, "b")
     fleet.run(3.0, step=1.0)

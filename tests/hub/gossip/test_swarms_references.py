@@ -10,7 +10,7 @@ from broker import _gossip_ext as ext
 from broker.protocol.wire import CloseCode
 from tests.ext.chunks import announcement
 from tests.ext.rig import AUTHOR
-from tests.hub.gossip.rig import EPOCH, GOSSIP, event, every_version, gossip_peers, mark_requested, streamed_details
+from tests.hub.gossip.rig import EPOCH, GOSSIP, event, gossip_peers, mark_requested, streamed_details
 from tests.rig import MetricValues, a_hub, until
 from tests.spoke.gossip.rig import TOPIC, inject_frame, link_of, reading, swarm_of, swarms_of
 
@@ -39,19 +39,15 @@ async def test_a_hub_accepts_only_the_event_that_matches_its_reference() -> None
         assert streamed_details(y) == [LARGE], "only the event that matches its reference"
 
 
-@every_version
-async def test_a_spoke_accepts_only_the_event_that_matches_its_reference(version: int) -> None:
+async def test_a_spoke_accepts_only_the_event_that_matches_its_reference() -> None:
     async with (
         swarm_of(1) as (hub, (b,)),
-        gossip_peers(hub, "x", topic=TOPIC, want=True, secret=AUTHOR, version=version) as (x,),
+        gossip_peers(hub, "x", topic=TOPIC, want=True, secret=AUTHOR) as (x,),
         reading(b) as rb,
     ):
         await until(lambda: swarms_of(b).neighbours_of(TOPIC))
         right, wrong = (event(x.node_id, 1, one * 40_000, topic=TOPIC) for one in "xy")
-        if version == 1:  # it sends no chunks
-            assert x.swarms[TOPIC].publish(EPOCH, 1, [right])
-        else:
-            x.swarms[TOPIC].relay(announcement(right, topic=TOPIC))
+        x.swarms[TOPIC].relay(announcement(right, topic=TOPIC))  # as if its chunks were lost
         await until(lambda: link_of(b).references.known)
         inject_frame(b, wrong)
         assert b.gossip_counts()["mismatched"] == 1

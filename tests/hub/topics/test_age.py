@@ -71,32 +71,32 @@ async def test_only_subscribers_of_active_or_unstored_topics_get_frequent_waterm
     ):
 
         async def publish():
-            before = dict(busy.marks)
+            before = dict(busy.handshake.watermarks)
             await one.publish("busy", 0, confirm=True)
-            await until(lambda: before != busy.marks == unstored.marks)
+            await until(lambda: before != busy.handshake.watermarks == unstored.handshake.watermarks)
 
         for events in (busy, idle, unstored):
             await events.settle(TIMEOUT)
         await publish()
-        await until(lambda: idle.marks == busy.marks)
-        first = dict(idle.marks)
+        await until(lambda: idle.handshake.watermarks == busy.handshake.watermarks)
+        first = dict(idle.handshake.watermarks)
         for _ in range(3):
             await publish()
-        assert idle.marks == first
+        assert idle.handshake.watermarks == first
         hub.router.watermarks.tick(hub.router.watermarks.next_deadline())
-        await until(lambda: idle.marks == busy.marks)
+        await until(lambda: idle.handshake.watermarks == busy.handshake.watermarks)
 
 
-@pytest.mark.parametrize("is_older", [False, True])
-async def test_a_start_at_the_last_value_lists_no_earlier_push(tmp_path, monkeypatch, is_older):
-    if is_older:
+@pytest.mark.parametrize("lacks_capability", [False, True])
+async def test_a_start_at_the_last_value_lists_no_earlier_push(tmp_path, monkeypatch, lacks_capability):
+    if lacks_capability:
         monkeypatch.setattr(runtime, "CAPABILITIES", tuple(set(runtime.CAPABILITIES) - {STARTS_AT_LAST}))
     async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "sub") as (spoke,):
         await reboots(hub, range(10))
         async with spoke.subscribe("t", since="last") as events:
             await until(lambda: events.queued)
             before = save(events)
-            assert (await unread(events), len(events.verdicts)) == ([9], 10 if is_older else 1)
+            assert (await unread(events), len(events.verdicts)) == ([9], 10 if lacks_capability else 1)
             cut(hub, "sub")
             await reboots(hub, [10, 11])
             assert await unread(events) == [10, 11]

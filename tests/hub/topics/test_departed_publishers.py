@@ -50,10 +50,10 @@ async def test_only_connected_publishers_are_listed(tmp_path):
             assert len(events.verdicts) == 2
 
 
-@pytest.mark.parametrize("case", ["few", "not durable", "earlier release"])
+@pytest.mark.parametrize("case", ["few", "not durable", "no capability"])
 async def test_departed_publishers_are_listed(tmp_path, monkeypatch, case):
     topics = TOPICS[: replies.MAX_LISTED_DEPARTED] if case == "few" else TOPICS
-    if case == "earlier release":
+    if case == "no capability":
         monkeypatch.setattr(runtime, "CAPABILITIES", tuple(one for one in runtime.CAPABILITIES if one != STARTS))
     async with a_hub(data=tmp_path, topics={"retention": {"t.*": False} if case == "not durable" else {}}) as hub:
         await publish_and_leave(hub, topics)

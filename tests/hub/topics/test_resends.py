@@ -12,7 +12,7 @@ from broker.hub.topics.resends import RESEND_TIMEOUT, RETURN_TIMEOUT
 from broker.protocol.codec import decode, encode
 from broker.protocol.registration import Registration
 from broker.protocol.topics.publication import Publication
-from broker.protocol.wire import BEGIN, PENDING, SYNC, CloseCode
+from broker.protocol.wire import BEGIN, HUB_CAPABILITY, PENDING, SYNC, CloseCode
 from broker.spoke.component import ConnectedHub
 from broker.spoke.runtime import CAPABILITIES
 from broker.spoke.topics.manager import SubscriptionManager
@@ -29,13 +29,13 @@ AUTHOR = "a" * 64
 class Scene:
     """A hub and one subscriber of the topic "a". The test plays the publisher."""
 
-    def __init__(self, *, released: bool = False) -> None:
+    def __init__(self, *, lacks_pending: bool = False) -> None:
         self.endpoint, self.clock = FakeEndpoint(), ManualClock()
         self.router = router_on(self.endpoint, HubConfig(open=True, http=""), self.clock)
         self.outgoing: list[bytes] = []
         self.spoke = SubscriptionManager(lambda type, detail: self.outgoing.append(encode(type, detail)), self.clock)
-        self.connect(SUBSCRIBER, "b" * 64, [one for one in CAPABILITIES if not (released and one == PENDING)])
-        hub = Registration(operations=(), capabilities=(BEGIN,) if released else (BEGIN, SYNC))
+        self.connect(SUBSCRIBER, "b" * 64, [one for one in CAPABILITIES if not (lacks_pending and one == PENDING)])
+        hub = Registration(operations=(), capabilities=(BEGIN, SYNC, HUB_CAPABILITY))
         self.spoke.on_hub_connected(ConnectedHub(self.endpoint.node_id, hub, 1 << 20))
         self.connect(PUBLISHER, AUTHOR, [])
 
@@ -84,15 +84,15 @@ class Scene:
                 self.spoke.on_batch()
 
 
-@pytest.mark.parametrize("released", [False, True])
+@pytest.mark.parametrize("lacks_pending", [False, True])
 @pytest.mark.parametrize("subscribes_first", [False, True])
-async def test_an_event_that_is_slow_to_reach_the_hub_is_delivered(released: bool, subscribes_first: bool) -> None:
-    scene = Scene(released=released)
+async def test_an_event_that_is_slow_to_reach_the_hub_is_delivered(lacks_pending: bool, subscribes_first: bool) -> None:
+    scene = Scene(lacks_pending=lacks_pending)
     early = scene.subscribe() if subscribes_first else None
     scene.announce(seq=1)
     events = early or scene.subscribe()
     scene.run(300)
-    assert events.verdict == ("complete" if released else "pending")
+    assert events.verdict == ("complete" if lacks_pending else "pending")
     scene.publish(1)
     assert (events.summary.received, events.summary.lost, events.summary.missing) == (1, 0, 0)
 
@@ -151,10 +151,12 @@ async def test_an_event_that_its_publisher_has_given_up_is_not_waited_for() -> N
     assert events.verdict == "lost([2, 2])"
 
 
-@pytest.mark.parametrize("released", [False, True])
+@pytest.mark.parametrize("lacks_pending", [False, True])
 @pytest.mark.parametrize(("gossip", "verdict"), [(0, "lost([2, 3])"), (3, "pending")])
-async def test_events_that_nobody_has_are_lost_at_the_first_request(released: bool, gossip: int, verdict: str) -> None:
-    scene = Scene(released=released)
+async def test_events_that_nobody_has_are_lost_at_the_first_request(
+    lacks_pending: bool, gossip: int, verdict: str
+) -> None:
+    scene = Scene(lacks_pending=lacks_pending)
     events = scene.subscribe()
     scene.publish(1)
     scene.announce(seq=3, first=4, acked=3, gossip=gossip)

@@ -6,12 +6,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from broker.errors import FrameError, TopicError
-from broker.hub.spokes import registrations
+from broker.errors import FrameError
 from broker.hub.store import retention
 from broker.protocol.topics.positions import parse_since
 from broker.protocol.topics.times import StartTime, parse_start_time
-from broker.protocol.wire import SINCE_TIME
 from tests.hub.topics.rig import SMALL, publish_in_order, shuffled
 from tests.rig import TIMEOUT, a_hub, details, spokes, take, until
 
@@ -89,13 +87,6 @@ async def test_the_verdict_is_unknown_if_a_restart_lost_events_that_were_not_sto
     async with a_hub(**config) as hub:
         assert await read(hub, HOUR) == ([1], "unknown")
         assert await read(hub, await a_moment()) == ([], "complete")
-
-
-async def test_an_old_hub_causes_a_clear_error(monkeypatch):
-    monkeypatch.setattr(registrations, "CAPABILITIES", tuple(set(registrations.CAPABILITIES) - {SINCE_TIME}))
-    async with a_hub() as hub, spokes(hub.ticket, "sub") as (sub,), sub.subscribe("t", since=HOUR) as events:
-        with pytest.raises(TopicError, match="cannot start a subscription at a time; upgrade"):
-            await take(events, 1)
 
 
 async def test_a_unix_time_and_a_negative_timedelta_are_explained(caplog):

@@ -367,7 +367,7 @@ async def test_an_eviction_does_not_affect_unrelated_or_up_to_date_subscribers()
         await sub.call("hub.topics")
         await pub.publish("a", 1)
         assert details(await take(knew, 1)) == [1]
-        await until(lambda: len(knew.marks[hub.node_id]) and knew.marks[hub.node_id][1] > 1)
+        await until(lambda: knew.handshake.watermarks[hub.node_id][1] > 1)
         hub.router.endpoint.admit(open=False, allow=[pub.node_id], deny=[])
         await until(lambda: not sub.connected)
         for topic in ("c", "d", "e"):

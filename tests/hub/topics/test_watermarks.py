@@ -123,9 +123,9 @@ async def test_watermarks_follow_events_and_skip_lagging_subscribers(monkeypatch
         sub.subscribe("a") as events,
     ):
         await sub.call("hub.topics")
-        incarnation, number = events.marks[hub.node_id]
+        incarnation, number = events.handshake.watermarks[hub.node_id]
         await pub.publish("a", 0)
-        await until(lambda: events.marks[hub.node_id] == (incarnation, number + 1))
+        await until(lambda: events.handshake.watermarks[hub.node_id] == (incarnation, number + 1))
         send_watermarks_every(3_600)  # none may reach the subscriber before the hub knows that it lags
         for _ in range(8):
             await pub.publish("a", 1)
@@ -133,11 +133,11 @@ async def test_watermarks_follow_events_and_skip_lagging_subscribers(monkeypatch
         await until(lambda: hub.router.topics.by_name["a"].paused)
         assert hub.router.watermarks.broadcast(swarms=True) == (incarnation, number + 2)
         await sub.call("hub.topics")
-        assert (events.verdict, events.marks[hub.node_id]) == ("pending", (incarnation, number + 1))
+        assert (events.verdict, events.handshake.watermarks[hub.node_id]) == ("pending", (incarnation, number + 1))
         send_watermarks_every(0.01)
         assert len(await take(events, 9)) == 9
         await until(lambda: events.verdict == "complete")
-        await until(lambda: events.marks[hub.node_id] == (incarnation, number + 2))
+        await until(lambda: events.handshake.watermarks[hub.node_id] == (incarnation, number + 2))
 
 
 async def test_many_subscribers_get_their_watermarks_less_often(monkeypatch) -> None:
@@ -165,7 +165,7 @@ async def test_a_gossip_subscriber_gets_its_watermark_after_events_stop() -> Non
         spokes(hub.ticket, "sub") as (sub,),
         sub.subscribe("a") as events,
     ):
-        await until(lambda: events.placed)
+        await until(lambda: events.handshake.has_start)
         await pub.publish("a", 0)
         await pub.flush()
         assert len(await take(events, 1)) == 1

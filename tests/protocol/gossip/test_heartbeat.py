@@ -74,7 +74,7 @@ def test_the_heartbeat_interval_stays_in_bounds_however_many_join(steps: list[tu
         while due(beats) <= end:
             now = max(now, due(beats))
             assert beats.tick(now, members, converging=tells)
-            beats.extend(now)  # as for a member of a released version
+            beats.extend(now)  # as if the members kept changing
             assert now - last >= MIN_INTERVAL - ROUNDING
             last = now
         now = end

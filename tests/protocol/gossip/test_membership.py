@@ -7,18 +7,16 @@ from dataclasses import replace
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from broker.protocol.gossip.heartbeat import HeadSchedule
 from broker.protocol.gossip.membership import (
     BOOTSTRAP_REQUEST_INTERVAL,
-    HEARTBEAT_TIMEOUT,
     HEARTBEATS_TO_JOIN,
     ISOLATION_TIMEOUT,
     MIGRATION_TIMEOUT,
     NEIGHBOUR_RESET_PERIOD,
     OVERRUN_REPORT_INTERVAL,
-    SILENCE_TIMEOUT,
     Assign,
     Dismissed,
     Effect,
@@ -43,62 +41,58 @@ from broker.protocol.messages import Mode, Place
 
 HUB = "hub"
 PLACES = (Place(1, HUB, small=True), Place(1, HUB, ("a",)), Place(2, "a", (), ("b",)))
+SMALL = PLACES[0]
 
 
-def told(id: str = "x", generation: int = 1, *bootstrap: str) -> Invited:
-    return Invited(id, generation, bootstrap or (HUB, "a"), (HUB,))
+def told(id: str = "x", generation: int = 1, place: Place | None = SMALL) -> Invited:
+    return Invited(id, generation, (HUB, "a") if place else (), (HUB,), "gossip", place=place)
+
+
+def invited(place: Place | None = SMALL) -> Membership:
+    machine = Membership(lambda: 0.0)
+    machine.handle(HubUp(), 0.0)
+    machine.handle(told(place=place), 0.0)
+    return machine
+
+
+def joined() -> Membership:
+    """Return the membership of a spoke in a small swarm, whose parent and only neighbour is the hub."""
+    machine = invited()
+    machine.handle(NeighbourChanged("x", HUB, True), 0.0)
+    machine.handle(HeartbeatReceived("x"), 0.0)
+    assert machine.joined
+    return machine
 
 
 def ids(machine: Membership) -> tuple[str, ...]:
     return machine.ids
 
 
-def joined() -> Membership:
-    machine = Membership(lambda: 0.0)
-    machine.handle(HubUp(), 0.0)
-    machine.handle(told(), 0.0)
-    machine.handle(NeighbourChanged("x", HUB, True), 0.0)
-    beats(machine, "x", 0.0)
-    assert machine.joined
-    return machine
-
-
-def beats(machine: Membership, id: str, now: float) -> list[Effect]:
-    """Deliver enough heartbeats to join, and return the effects of the last."""
-    for _ in range(HEARTBEATS_TO_JOIN - 1):
-        assert machine.handle(HeartbeatReceived(id), now) == []
-    return machine.handle(HeartbeatReceived(id), now)
-
-
-def test_an_invited_spoke_joins_and_reports_once_heartbeats_arrive() -> None:
+def test_an_invited_spoke_joins_and_reports_once_a_heartbeat_arrives() -> None:
     machine = Membership(lambda: 0.0)
     assert machine.handle(HubUp(), 0.0) == []
-    assert machine.handle(told(), 0.0) == [JoinSwarm("x", (HUB, "a"))]
-    assert machine.handle(NeighbourChanged("x", "a", True), 0.1) == [], "a neighbour that may be as alone as we are"
+    assert machine.handle(told(), 0.0) == [JoinSwarm("x"), Assign("x", SMALL)]
+    assert machine.handle(NeighbourChanged("x", HUB, True), 0.1) == [SendState(1, False, 1, parent=HUB)]
     assert ids(machine) == ()
-    assert machine.handle(MessageReceived("x"), 0.2) == [], "other messages do not prove that the tree has formed"
-    assert beats(machine, "x", 0.2) == [SendState(1, True, 1)]
+    assert machine.handle(MessageReceived("x"), 0.2) == [], "a publisher's messages do not prove a path to the hub"
+    assert machine.handle(HeartbeatReceived("x"), 0.2) == [SendState(1, True, 1, parent=HUB)]
     assert machine.handle(MessageReceived("x"), 0.3) == []
     assert ids(machine) == ("x",)
 
 
-def test_a_new_neighbour_restarts_the_heartbeat_count() -> None:
-    machine = Membership(lambda: 0.0)
-    machine.handle(HubUp(), 0.0)
-    machine.handle(told(), 0.0)
+def test_without_a_place_a_new_neighbour_restarts_the_heartbeat_count() -> None:
+    machine = invited(place=None)
     for second in range(4):
-        assert machine.handle(NeighbourChanged("x", f"n{second}", True), float(second)) == []
+        machine.handle(NeighbourChanged("x", f"n{second}", True), float(second))
         for _ in range(HEARTBEATS_TO_JOIN - 1):
             assert machine.handle(HeartbeatReceived("x"), float(second)) == []
-    assert machine.handle(HeartbeatReceived("x"), 3.5) == [SendState(1, True, 4)]
+    assert machine.handle(HeartbeatReceived("x"), 3.5) == [SendState(1, True, 4, linked=True)]
     assert machine.handle(NeighbourChanged("x", "late", True), 3.6) == [], "a joined spoke stays joined"
     assert machine.joined
 
 
-def test_a_spoke_finishes_joining_a_swarm_that_many_are_joining() -> None:
-    machine = Membership(lambda: 0.0)
-    machine.handle(HubUp(), 0.0)
-    machine.handle(told(), 0.0)
+def test_without_a_place_a_spoke_finishes_joining_a_swarm_that_many_are_joining() -> None:
+    machine = invited(place=None)
     for beat in range(HEARTBEATS_TO_JOIN):
         assert not machine.joined
         machine.handle(NeighbourChanged("x", f"n{beat}", True), NEIGHBOUR_RESET_PERIOD + beat)
@@ -106,58 +100,42 @@ def test_a_spoke_finishes_joining_a_swarm_that_many_are_joining() -> None:
     assert machine.joined
 
 
-def test_an_overrun_is_reported_once_a_wave_and_only_when_joined() -> None:
+def test_a_spoke_that_has_fallen_back_asks_for_peers_until_a_new_heartbeat_arrives() -> None:
     machine = joined()
-    assert machine.handle(Overrun("x"), 1.0) == [SendState(1, True, 1, lagged=True)]
-    assert machine.handle(Overrun("x"), 1.0 + OVERRUN_REPORT_INTERVAL / 2) == []
-    assert machine.handle(Overrun("y"), 2.0) == []
-    assert machine.handle(Overrun("x"), 2.0) == [SendState(1, True, 1, lagged=True)]
-    machine.handle(HubDown(), 3.0)
-    assert machine.handle(Overrun("x"), 4.0) == []
-    deaf = Membership(lambda: 0.0)
-    deaf.handle(HubUp(), 0.0)
-    deaf.handle(told(), 0.0)
-    assert deaf.handle(Overrun("x"), 1.0) == []
+    machine.handle(NeighbourChanged("x", HUB, False), 0.0)
+    machine.handle(MembershipTick(), ISOLATION_TIMEOUT)
+    due = ISOLATION_TIMEOUT + BOOTSTRAP_REQUEST_INTERVAL
+    assert machine.handle(MembershipTick(), due - 0.01) == []
+    assert machine.handle(MembershipTick(), due) == [SendState(1, False, 0, want=True)]
+    machine.handle(NeighbourChanged("x", HUB, True), 8.0)
+    assert not machine.joined, "the heartbeats from before do not count"
+    assert machine.handle(HeartbeatReceived("x"), 8.1) == [SendState(1, True, 1, parent=HUB)]
+    assert machine.next_due() is None
 
 
-def test_silence_is_reported_before_resubscribing_and_heartbeats_end_it() -> None:
+def test_a_further_invitation_changes_no_link_unless_it_has_another_place() -> None:
     machine = joined()
-    assert machine.next_due() == SILENCE_TIMEOUT
-    assert machine.handle(MembershipTick(), SILENCE_TIMEOUT - 0.01) == []
-    assert machine.handle(MembershipTick(), SILENCE_TIMEOUT) == [SendState(1, False, 1, want=True), Resubscribe()]
-    assert machine.handle(MembershipTick(), SILENCE_TIMEOUT + BOOTSTRAP_REQUEST_INTERVAL - 0.01) == []
-    assert machine.handle(MembershipTick(), SILENCE_TIMEOUT + BOOTSTRAP_REQUEST_INTERVAL) == [
-        SendState(1, False, 1, want=True)
-    ]
-    assert machine.handle(told(), 8.0) == [JoinPeers("x", (HUB, "a"))]
-    assert beats(machine, "x", 8.1) == [SendState(1, True, 1)], "what it heard before does not count"
-
-
-def test_a_joined_spoke_joins_no_more_peers_except_a_reconnected_hub() -> None:
-    """Each join displaces others' neighbours, so every new publisher would otherwise disturb the whole swarm."""
-    machine = joined()
-    assert machine.handle(told(), 1.0) == []
+    assert machine.handle(told(place=None), 1.0) == [Assign("x", SMALL)]
     machine.handle(HubDown(), 2.0)
     machine.handle(HubUp(), 3.0)
-    assert machine.handle(told(), 3.1) == [JoinPeers("x", (HUB, "a"))]
-    assert machine.handle(told(), 3.2) == []
-    machine.handle(NeighbourChanged("x", HUB, False), 4.0)
-    assert machine.neighbours == 0
-    assert machine.handle(told(), 4.1) == [JoinPeers("x", (HUB, "a"))]
+    assert machine.handle(told(place=None), 3.1) == [], "a restarted hub has yet to grant the claims"
+    assert machine.handle(told(place=PLACES[2]), 3.2) == [Assign("x", PLACES[2]), SendState(1, True, 1)]
 
 
-def test_other_messages_do_not_replace_the_hubs_heartbeat() -> None:
+def test_an_overrun_is_reported_once_a_wave_and_only_when_joined() -> None:
     machine = joined()
-    for second in range(1, 7):
-        machine.handle(MessageReceived("x"), float(second))
-        assert machine.handle(MembershipTick(), float(second)) == []
-    assert machine.next_due() == HEARTBEAT_TIMEOUT
-    assert machine.handle(MembershipTick(), HEARTBEAT_TIMEOUT) == [SendState(1, False, 1, want=True), Resubscribe()]
+    assert machine.handle(Overrun("x"), 1.0) == [SendState(1, True, 1, lagged=True, parent=HUB)]
+    assert machine.handle(Overrun("x"), 1.0 + OVERRUN_REPORT_INTERVAL / 2) == []
+    assert machine.handle(Overrun("y"), 2.0) == []
+    assert machine.handle(Overrun("x"), 2.0) == [SendState(1, True, 1, lagged=True, parent=HUB)]
+    machine.handle(HubDown(), 3.0)
+    assert machine.handle(Overrun("x"), 4.0) == []
+    assert invited().handle(Overrun("x"), 1.0) == []
 
 
 def test_a_spoke_without_neighbours_does_not_publish_and_soon_reports_it() -> None:
     machine = joined()
-    assert machine.handle(NeighbourChanged("x", HUB, False), 1.0) == []
+    assert machine.handle(NeighbourChanged("x", HUB, False), 1.0) == [SendState(1, True, 0)]
     assert ids(machine) == ()
     assert machine.next_due() == 1.0 + ISOLATION_TIMEOUT
     assert machine.handle(MembershipTick(), 1.0 + ISOLATION_TIMEOUT) == [
@@ -176,11 +154,11 @@ def test_a_neighbour_that_is_replaced_in_time_is_not_missed() -> None:
 
 def test_a_new_generation_is_joined_before_the_old_one_is_left() -> None:
     machine = joined()
-    assert machine.handle(told("y", 2), 1.0) == [JoinSwarm("y", (HUB, "a"))]
+    assert machine.handle(told("y", 2), 1.0) == [JoinSwarm("y"), Assign("y", SMALL)]
     assert ids(machine) == ("x",)
     machine.handle(NeighbourChanged("y", "a", True), 1.1)
     assert ids(machine) == ("x", "y"), "members that have migrated do not receive the old generation"
-    assert beats(machine, "y", 1.2) == [SendState(2, True, 1), LeaveSwarm("x")]
+    assert machine.handle(HeartbeatReceived("y"), 1.2) == [SendState(2, True, 1, linked=True), LeaveSwarm("x")]
     assert ids(machine) == ("y",)
 
 
@@ -195,15 +173,16 @@ def test_a_spoke_that_misses_a_new_generation_returns_to_the_stream() -> None:
         LeaveSwarm("x"),
     ]
     machine.handle(NeighbourChanged("y", HUB, True), 5.0)
-    assert beats(machine, "y", 5.1) == [SendState(2, True, 1)]
+    assert machine.handle(HeartbeatReceived("y"), 5.1) == [SendState(2, True, 1, parent=HUB)]
     assert ids(machine) == ("y",)
 
 
 def test_a_spoke_already_on_the_stream_does_not_resubscribe() -> None:
     machine = joined()
-    machine.handle(told("y", 2), SILENCE_TIMEOUT - 1)
-    machine.handle(MembershipTick(), SILENCE_TIMEOUT)
-    assert machine.handle(MembershipTick(), SILENCE_TIMEOUT - 1 + MIGRATION_TIMEOUT) == [
+    machine.handle(told("y", 2), 0.0)
+    machine.handle(NeighbourChanged("x", HUB, False), 0.0)
+    assert Resubscribe() in machine.handle(MembershipTick(), ISOLATION_TIMEOUT)
+    assert machine.handle(MembershipTick(), MIGRATION_TIMEOUT) == [
         SendState(2, False, 0, want=True),
         LeaveSwarm("x"),
     ]
@@ -245,20 +224,21 @@ def test_without_a_hub_the_swarm_continues_and_rejoins_known_peers() -> None:
     assert machine.next_due() == due + BOOTSTRAP_REQUEST_INTERVAL
     machine.handle(NeighbourChanged("x", "b", True), 103.0)
     assert ids(machine) == ("x",)
-    assert machine.handle(HubUp(), 200.0) == [SendState(1, True, 1)]
-    assert machine.next_due() == 200.0 + SILENCE_TIMEOUT
+    (report,) = machine.handle(HubUp(), 200.0)
+    assert (report.joined, report.place) == (True, replace(SMALL, spares=("b",)))
+    assert machine.next_due() is None
 
 
-def test_silence_caused_by_a_dead_hub_does_not_end_the_swarm() -> None:
-    """A hub that was killed is silent before its connection is known to be gone."""
-    machine = joined()
+def test_without_a_hub_any_message_counts_as_having_joined() -> None:
+    """A hub that was killed sends no heartbeat, even before its connection is known to be gone."""
+    machine = invited()
     machine.handle(NeighbourChanged("x", "a", True), 1.0)
-    machine.handle(MembershipTick(), SILENCE_TIMEOUT)
     assert ids(machine) == ()
-    machine.handle(HubDown(), SILENCE_TIMEOUT + 1)
+    machine.handle(HubDown(), 2.0)
     assert ids(machine) == ("x",)
-    machine.handle(MessageReceived("x"), SILENCE_TIMEOUT + 2)
-    assert machine.handle(HubUp(), 20.0) == [SendState(1, True, 2)]
+    machine.handle(MessageReceived("x"), 3.0)
+    (report,) = machine.handle(HubUp(), 20.0)
+    assert report.joined
 
 
 def test_an_isolated_spoke_asks_a_reconnected_hub_for_peers() -> None:
@@ -286,10 +266,8 @@ def test_heads_come_soon_and_then_rarely() -> None:
 class AgainstAHub(RuleBasedStateMachine):
     """Applies inputs in any order, and compares the state machine with a model of the hub and the extension."""
 
-    @initialize(version=st.sampled_from([3, 3, 2, 1]))
-    def begin(self, version: int) -> None:
-        self.version = version
-        """The N of the highest ``gossip/N`` that the hub speaks."""
+    def __init__(self) -> None:
+        super().__init__()
         self.machine = Membership(lambda: 0.5)
         self.now = 0.0
         self.up = False
@@ -324,8 +302,7 @@ class AgainstAHub(RuleBasedStateMachine):
                     assert not subscribed, "it is said before the new subscription"
                     assert not (effect.joined and effect.want)
                     if effect.joined:
-                        needed = 1 if self.version == 3 else HEARTBEATS_TO_JOIN
-                        heard = (id for id in self.inside if self.beats[id] >= needed or id in self.by_word)
+                        heard = (id for id in self.inside if self.beats[id] or id in self.by_word)
                         assert any(self.peers[id] for id in heard)
                     self.hub_says_out = effect.joined
                 case Resubscribe():
@@ -347,11 +324,7 @@ class AgainstAHub(RuleBasedStateMachine):
         reserve=st.sampled_from([False, False, False, True]),
     )
     def told(self, id: str, generation: int, mode: Mode, place: Place | None, reserve: bool) -> None:
-        invitation = told(id, generation)
-        if self.version > 1:
-            invitation = replace(invitation, mode=mode, reserve=reserve)
-        if self.version > 2:
-            invitation = replace(invitation, place=None if reserve else place, patience=0.0)
+        invitation = replace(told(id, generation), mode=mode, reserve=reserve, place=None if reserve else place)
         if self.up:
             self.apply(self.machine.handle(invitation, self.now))
 
@@ -412,8 +385,6 @@ class AgainstAHub(RuleBasedStateMachine):
 
     @invariant()
     def holds(self) -> None:
-        if not hasattr(self, "machine"):
-            return
         assert len(self.inside) <= 2
         assert set(self.machine.ids) <= self.inside
         assert all(self.peers[id] for id in self.machine.ids)

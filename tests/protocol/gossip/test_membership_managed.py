@@ -1,4 +1,4 @@
-"""A spoke in a swarm whose hub has ``gossip/2``: no timers on silence, reserve, and the hub's absence."""
+"""A spoke follows the hub's decisions about a swarm: its mode, the spoke's place, and the reserve."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ from broker.protocol.messages import Mode, Place
 HUB = "hub"
 
 
-def told(mode: Mode = "hub", *, bootstrap: tuple[str, ...] = ("a", "b"), reserve: bool = False) -> Invited:
-    return Invited("x", 1, bootstrap, (HUB,), mode, reserve)
+def told(mode: Mode = "hub", *, reserve: bool = False) -> Invited:
+    return Invited("x", 1, ("a", "b"), (HUB,), mode, reserve)
 
 
 def invited(invitation: Invited, *neighbours: str) -> Membership:
@@ -50,11 +50,6 @@ def test_silence_is_no_reason_to_leave() -> None:
     assert machine.next_due() is None
     assert machine.handle(MembershipTick(), 3_600.0) == []
     assert machine.joined
-
-
-def test_the_hub_alone_counts_as_a_neighbour_only_if_it_is_in_the_bootstrap() -> None:
-    assert invited(told(bootstrap=(HUB,)), HUB).joined
-    assert not invited(told(), HUB).joined
 
 
 def test_the_first_other_spoke_is_reported_before_any_heartbeat() -> None:
@@ -94,14 +89,14 @@ def test_a_spoke_in_reserve_subscribes_again_leaves_and_waits_to_be_invited() ->
     machine = invited(told(), "a")
     assert machine.handle(told(reserve=True), 1.0) == [SendState(1, False, 1), Resubscribe(), LeaveSwarm("x")]
     assert (machine.in_reserve, machine.joined, machine.idle, machine.next_due()) == (True, False, False, None)
-    assert machine.handle(told(), 9.0) == [JoinSwarm("x", ("a", "b"))]
+    assert machine.handle(told(), 9.0) == [JoinSwarm("x")]
     assert not machine.in_reserve
 
 
 @pytest.mark.parametrize("mode", ["gossip", "hub"])
 def test_a_spoke_in_reserve_joins_while_the_hub_is_away(mode: Mode) -> None:
     machine = invited(told(mode, reserve=True))
-    assert machine.handle(HubDown(), 1.0) == [JoinSwarm("x", ("a", "b"))]
+    assert machine.handle(HubDown(), 1.0) == [JoinSwarm("x"), Assign("x", None), JoinPeers("x", ("a", "b"))]
     machine.handle(NeighbourChanged("x", "a", True), 1.1)
     assert machine.ids == ("x",)
     machine.handle(HubUp(), 2.0)

@@ -8,7 +8,6 @@ from broker.protocol.gossip import overlay
 from broker.protocol.gossip.overlay import (
     ANSWER_TIMEOUT,
     CLAIM_PAUSE,
-    DISCONNECT_GRACE,
     FULL_LINE_TIMEOUT,
     INVITATIONS_PER_TURN,
     LINK_TIMEOUT,
@@ -56,8 +55,8 @@ class Swarm:
             self.join(*range(count))
             self.run(STREAM_OVERLAP)
 
-    def admit(self, peer, *, subscribes=True, version=3, node=None, site="", **more):
-        self.one.admit(Member(peer, node or str(peer), subscribes, version, site, **more), self.now)
+    def admit(self, peer, *, subscribes=True, node=None, site="", **more):
+        self.one.admit(Member(peer, node or str(peer), subscribes, site, **more), self.now)
         self.run()
 
     def report(self, peer, joined=False, generation=None, **more):
@@ -132,9 +131,8 @@ def test_each_member_is_invited_once_and_allowed_by_the_few_whom_it_may_dial(cou
     assert swarm.one.next_due() is None
 
 
-@pytest.mark.parametrize("version", [1, 2, 3])
-def test_only_a_revoked_publisher_is_invited_out_of_turn(version):
-    swarm = Swarm(200, mode="gossip", version=version)
+def test_only_a_revoked_publisher_is_invited_out_of_turn():
+    swarm = Swarm(200, mode="gossip")
     swarm.invites.clear()
     swarm.one.invite_all(swarm.now)
     swarm.one.stop_publishers("199".__eq__, swarm.now)
@@ -205,20 +203,9 @@ def test_requests_for_an_invitation_are_answered_at_a_limited_rate():
     assert len(swarm.invites) == 2
 
 
-def test_older_spokes_are_named_only_peers_that_expect_them():
-    swarm = Swarm(6, version=2)
-    assert [swarm.last[peer].bootstrap for peer in (0, 1, 4)] == [(HUB,), (HUB, "0"), ("1", "3")]
-    swarm.invites.clear()
-    swarm.one.remove(0, swarm.now)
-    swarm.run(0.1)
-    leave, join = (invite for invite in swarm.invites if invite.peer == 5)
-    assert leave.reserve, "the heir must leave, or it would not dial"
-    assert join.bootstrap == (HUB, "3", "1")
-
-
 def test_the_first_members_of_two_hubs_become_spares():
     swarm = Swarm(4, mode="gossip")
-    swarm.admit(9, version=0)
+    swarm.admit(9, is_hub=True)
     swarm.one.on_hub_invitation(9, ("theirs",))
     swarm.run(0.1)
     assert swarm.last[9].bootstrap == (HUB, "0")
@@ -428,16 +415,6 @@ def test_a_spoke_that_cannot_join_is_in_reserve_for_longer_each_time():
         swarm.run(1 + PLACEMENT_DELAY)
 
 
-def test_a_legacy_spoke_in_reserve_is_left_without_an_answer():
-    swarm = Swarm(1, version=1)
-    swarm.one.on_lagging([Lagging(0, slow=False)], swarm.now)
-    swarm.report(0, want=True)
-    swarm.run(REJOIN_BACKOFF[0] - 0.1)
-    assert len(swarm.invites) == 1
-    swarm.run(0.2)
-    assert swarm.invites == [Invite(0, (HUB,))] * 2
-
-
 @pytest.mark.parametrize(("slow", "backoff"), [(False, REJOIN_BACKOFF[0]), (True, REJOIN_BACKOFF[1])])
 def test_a_lagging_member_returns_to_the_stream_and_cannot_join_from_reserve(slow, backoff):
     swarm = Swarm(5)
@@ -463,7 +440,7 @@ def test_a_slow_member_that_does_not_respond_still_returns_to_the_stream():
 
 
 def test_the_stream_goes_on_for_a_moment_after_a_spoke_has_joined():
-    swarm = Swarm(1, join=False)
+    swarm = Swarm(1, mode="gossip", join=False)
     swarm.run(0.1)
     swarm.report(0, True, generation=7)
     swarm.join(9)
@@ -495,42 +472,6 @@ def test_a_publisher_is_in_reserve_with_live_contacts_until_gossip_is_asked_for(
     swarm.one.on_subscribed(9, swarm.now)
     swarm.run(STREAM_OVERLAP)
     assert 9 in swarm.stopped
-
-
-# -- compression
-
-
-@pytest.mark.parametrize(
-    ("version", "joined", "dismiss", "grace"),
-    [
-        pytest.param(2, True, False, DISCONNECT_GRACE, id="disconnected"),
-        pytest.param(0, True, False, DISCONNECT_GRACE, id="another hub"),
-        pytest.param(2, False, False, 0, id="never joined"),
-        pytest.param(2, True, True, 0, id="dismissed"),
-    ],
-)
-def test_nothing_is_compressed_while_a_member_that_cannot_read_it_may_be_linked(version, joined, dismiss, grace):
-    swarm = Swarm(4, decompresses=True)
-    assert swarm.one.may_compress
-    swarm.admit(9, version=version)
-    assert not swarm.one.may_compress
-    if joined:
-        swarm.join(9)
-    swarm.one.remove(9, swarm.now, dismiss=dismiss)
-    if grace:
-        swarm.run(grace - 0.1)
-        assert not swarm.one.may_compress
-    swarm.run(0.2)
-    assert swarm.one.may_compress
-
-
-def test_nothing_is_compressed_while_members_return_to_a_restarted_hub():
-    swarm = Swarm(inherited=True)
-    swarm.admit(0, decompresses=True)
-    swarm.report(0, True, linked=True, place=Swarm(4).places[0])
-    assert not swarm.one.may_compress
-    swarm.run(CLAIM_PAUSE)
-    assert swarm.one.may_compress
 
 
 # -- generations
@@ -603,9 +544,9 @@ def play(rng):
         peer, now, seen = rng.randrange(12), swarm.now, len(swarm.invites)
         match rng.randrange(14):
             case 0 | 1 | 2 if peer not in one and (node := rng.choice((peer, peer, 1))) not in banned:
-                nodes[peer], version = node, rng.choice((1, 2, 3, 3, 3)) if node else 0
+                nodes[peer] = node
                 swarm.admit(
-                    peer, subscribes=rng.random() < 0.8, version=version, node=str(node), site=rng.choice(("", "a"))
+                    peer, subscribes=rng.random() < 0.8, is_hub=not node, node=str(node), site=rng.choice(("", "a"))
                 )
                 if rng.random() < 0.5:
                     said.add(peer)
@@ -616,9 +557,9 @@ def play(rng):
             case 5:
                 said.discard(peer)
                 swarm.report(peer, want=rng.random() < 0.5, linked=rng.random() < 0.5)
-            case 6 if one.reports_progress(peer) and rng.random() < 0.5:
+            case 6 if peer in one and nodes[peer] and rng.random() < 0.5:
                 one.on_lagging([Lagging(other, True, "place") for other in (peer, peer + 3, peer + 6)], now)
-            case 6 if one.reports_progress(peer):
+            case 6 if peer in one and nodes[peer]:
                 one.on_lagging([Lagging(peer, slow=rng.random() < 0.5)], now)
             case 7:
                 one.remove(peer, now)
@@ -720,19 +661,17 @@ def test_a_full_line_does_not_excuse_a_member_that_dials_through_a_relay_and_has
     assert (swarm.places.get(slow) == place) == is_excused
 
 
-@pytest.mark.parametrize("catches_up", [True, False])
-def test_a_burst_begins_with_half_of_a_new_swarm_if_the_rest_can_catch_up(catches_up):
-    swarm = Swarm(19, mode="standby", join=False, catches_up=True)
-    swarm.admit(19, catches_up=catches_up)
+def test_a_burst_begins_with_half_of_a_new_swarm_because_the_rest_can_catch_up():
+    swarm = Swarm(20, mode="standby", join=False)
     swarm.run(0.5)
     swarm.join(*range(9))
     assert not swarm.one.can_catch_up
     swarm.join(9)
-    assert swarm.one.can_catch_up == catches_up
+    assert swarm.one.can_catch_up
     assert swarm.one.is_forming(swarm.now)
     swarm.one.set_mode("hub", swarm.now)
     swarm.join(10)
-    assert (10 in swarm.stopped) == catches_up
+    assert 10 in swarm.stopped
 
 
 @pytest.mark.parametrize(("mode", "links"), [("hub", 1), ("gossip", 3)])

@@ -48,7 +48,7 @@ def assert_sound(topology):
     depth(topology)
     known = places(topology)
     for node_id, place in known.items():
-        assert len(place.children) <= topology.nodes[node_id].max_children
+        assert len(place.children) <= CHILDREN
         assert len(place.spares) <= 2
         assert all(known[child].parent == node_id for child in place.children)
         assert all(node_id in known[spare].spares for spare in place.spares)
@@ -175,7 +175,7 @@ def test_churn_keeps_the_rules_and_changes_few_places(sites, seed):
     for number in range(300):
         before, topology.changed = places(topology), {}
         topology.remove(rng.choice(list(before)))
-        topology.add(Node(f"m{number}", f"s{rng.randrange(sites)}", max_children=rng.choice((2, 3, 3))))
+        topology.add(Node(f"m{number}", f"s{rng.randrange(sites)}"))
         moved = {one for one, place in places(topology).items() if before.get(one) != place}
         assert moved <= topology.changed.keys()
         assert len(moved) <= 20

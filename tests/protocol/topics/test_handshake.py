@@ -150,14 +150,14 @@ def test_unknown_history_is_permanent_and_keeps_its_first_reason() -> None:
 
 def test_a_hub_that_does_not_report_starts_gives_unknown_also_after_a_move_to_one_that_does() -> None:
     handshake, _ = create()
-    handshake.on_legacy_hub()
+    handshake.on_plain_hub()
     assert (handshake.phase, handshake.accepts("a"), status(handshake)) == (Phase.ASSUMED, True, "unknown")
     handshake.open_request("1", ["a"])
     reply(handshake, "1")
     assert (handshake.phase, status(handshake)) == (Phase.CONFIRMED, "unknown")
 
 
-@given(st.lists(st.sampled_from(["request", "reply", "reconnect", "watermark", "unknown", "legacy"]), max_size=30))
+@given(st.lists(st.sampled_from(["request", "reply", "reconnect", "watermark", "unknown", "plain"]), max_size=30))
 def test_the_verdict_is_complete_exactly_when_the_hub_has_answered_everything_without_doubt(steps: list[str]) -> None:
     handshake, _ = create()
     open_tags, replied, doubted = list[str](), False, False
@@ -176,7 +176,7 @@ def test_the_verdict_is_complete_exactly_when_the_hub_has_answered_everything_wi
         elif step == "unknown":
             handshake.on_unknown_history("forgot")
             doubted = True
-        elif step == "legacy":
-            handshake.on_legacy_hub()
+        elif step == "plain":
+            handshake.on_plain_hub()
             doubted = True
         assert (status(handshake) == "complete") == (replied and not open_tags and not doubted)

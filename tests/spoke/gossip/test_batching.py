@@ -44,7 +44,7 @@ class Swarm:
         return MESSAGE_BYTES
 
     def max_event_bytes(self, topic: str) -> int:
-        """Allow no more than one message, as in a legacy hub's swarm, which carries no chunks."""
+        """Allow no more than one message, so that a small event stands for one that is too large for chunks."""
         return MESSAGE_BYTES
 
 
@@ -63,6 +63,7 @@ class Author:
             rng=Random(1),
             max_frame_bytes=1 << 20,
             node_id="author",
+            hub_is_plain=False,
         )
         self.publisher = Publisher(link, self.swarm)
         self.publisher.on_hub_connected(

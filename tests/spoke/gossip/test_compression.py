@@ -1,17 +1,17 @@
-"""A real hub compresses what it sends into a swarm of real spokes, as long as all members can read that."""
+"""A real hub compresses what it sends into a swarm of real spokes."""
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
-from broker import Hub
-from broker.protocol.wire import COMPRESSED_GOSSIP
-from broker.spoke import runtime
+from broker import Hub, connect
 from tests.ext.rig import AUTHOR, batch, raw
 from tests.ext.swarms import compressed
-from tests.hub.gossip.rig import event, gossip_peers
-from tests.rig import TIMEOUT, MetricValues, spokes, until
-from tests.spoke.gossip.rig import TOPIC, publish, reading, swarm_of
+from tests.hub.gossip.rig import GOSSIP, event, gossip_peers, joined
+from tests.rig import TIMEOUT, MetricValues, a_hub, spokes, until
+from tests.spoke.gossip.rig import NO_GOSSIP, TOPIC, publish, reading, swarm_of, swarms_of
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -23,26 +23,32 @@ def saved(hub: Hub) -> float:
 
 
 @pytest.mark.slow
-async def test_the_hub_compresses_except_while_a_member_lacks_the_capability(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_hub_compresses_what_it_sends_into_a_swarm() -> None:
     async with swarm_of(2) as (hub, (a, b)), reading(b) as rb:
+        await publish(a, [TEXT], carrier="stream")
+        await rb.expect([TEXT])
+        await until(lambda: b.gossip_counts()["events_in"])
+        assert b.gossip_counts()["compression_saved_bytes_in"] == saved(hub) > 0.9 * len(TEXT)
 
-        async def broadcast() -> None:
-            count = len(rb.details) + 1
-            await publish(a, [TEXT], carrier="stream")
-            await rb.expect([TEXT] * count)
-            await until(lambda: b.gossip_counts()["events_in"] == count)
 
-        await broadcast()
-        before = saved(hub)
-        assert b.gossip_counts()["compression_saved_bytes_in"] == before > 0.9 * len(TEXT)
-        monkeypatch.setattr(runtime, "GOSSIP_CAPABILITIES", {*runtime.GOSSIP_CAPABILITIES} - {COMPRESSED_GOSSIP})
-        async with spokes(hub.ticket, "old") as (old,):
-            async with reading(old):
-                await broadcast()
-                await until(lambda: old.gossip_counts()["events_in"])
-                assert saved(hub) == before
-            while saved(hub) == before:
-                await broadcast()
+@pytest.mark.slow
+async def test_a_swarm_that_spans_two_hubs_carries_compressed_events(tmp_path: Path) -> None:
+    async with (
+        a_hub(data=tmp_path / "first", **GOSSIP) as first,
+        joined(first, tmp_path, **GOSSIP) as second,
+        spokes(first.ticket, "near") as (near,),
+        spokes(second.ticket, "far") as (far,),
+        reading(near) as at_near,
+        reading(far) as at_far,
+        connect(first.ticket, options=NO_GOSSIP) as publisher,
+    ):
+        await until(lambda: far.node_id in swarms_of(near).neighbours_of(TOPIC))
+        await publish(publisher, [TEXT], carrier="stream")
+        for spoke, reader in ((near, at_near), (far, at_far)):
+            await reader.expect([TEXT])
+            await until(lambda spoke=spoke: spoke.gossip_counts()["events_in"])
+            assert spoke.gossip_counts()["compression_saved_bytes_in"] == saved(first) > 0.9 * len(TEXT)
+        assert saved(second) == 0, "its member had the first hub's copy"
 
 
 @pytest.mark.slow

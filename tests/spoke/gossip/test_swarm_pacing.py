@@ -42,7 +42,7 @@ async def test_members_report_progress_and_a_flood_stays_within_the_lead() -> No
         assert len(ahead) >= 2 * (EVENTS // (2 * REPORT_EVENTS)), "at least every second report that is due arrives"
         assert max(beyond) <= 0, "as far as it has ever been let"
         for reader in (first, second):
-            assert all(verdict.word == "complete" or verdict.lost == () for verdict in reader.events.verdicts)
+            assert all(verdict.status == "complete" or verdict.lost == () for verdict in reader.events.verdicts)
 
 
 async def test_a_member_that_hangs_is_waited_for_and_then_left_behind_and_gets_all_of_it_in_the_end() -> None:
