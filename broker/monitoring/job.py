@@ -24,7 +24,7 @@ MIN_REFRESH: Final = 15
 MAX_PORT: Final = 65_535
 DEVICE_METRICS: Final = "broker_(spoke_.*|build_info|loop_lag_.*|memory_limit_bytes)"
 """This product's metrics that a device may send."""
-RECORDED_METRICS: Final = "broker:.*|(job|instance):broker_.*|instance:process_cpu:rate30s|node:up:gone"
+RECORDED_METRICS: Final = "broker:.*|(job|instance):broker_.*"
 """The names of this product's recording rules. Sites keep their copy of the job, so a new rule must match too."""
 PROMETHEUS_METRICS: Final = (
     "ALERTS.*|up|scrape_(duration_seconds|samples_scraped|samples_post_metric_relabeling|series_added)"

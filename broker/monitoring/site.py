@@ -40,7 +40,7 @@ MARKERS: Final[dict[Role, str]] = {
     "spoke": "broker_spoke_connected",
     "relay": "broker_relay_server_clients",
 }
-"""For each kind of process, a metric that only this kind exports, from its start and in every release."""
+"""For each kind of process, a metric that only this kind exports, from its start."""
 GROUP_LABELS: Final = ("job", "cluster", "namespace", "environment", "env", "service", "app")
 """Targets of one role can replace each other if they agree in these labels. A site needs none of them but ``job``."""
 PRODUCT: Final = "broker"

@@ -115,15 +115,7 @@ groups:
               > (sum without (transport, path) (broker_spokes_connected{broker_scrape=""}) * 2)
             )
           )
-          or (
-            (
-              increase(broker_spoke_reconnects_total{broker_scrape=""}[5m])
-              or (
-                increase(broker_spoke_connects_total{broker_scrape=""}[5m])
-                unless broker_spoke_reconnects_total{broker_scrape=""}
-              )
-            ) > 10
-          )
+          or (increase(broker_spoke_reconnects_total{broker_scrape=""}[5m]) > 10)
         for: 1m
         labels: {severity: warn, product: broker}
         annotations:
@@ -178,13 +170,7 @@ groups:
           runbook: docs/runbook.md#connectionsrefused
       - alert: AccessDenied
         expr: |-
-          (
-            increase(broker_access_denied_total{broker_scrape="",action!~"call"}[3m])
-            or (
-              sum without (code) (increase(broker_protocol_errors_total{broker_scrape="",code="access_denied"}[3m]))
-              unless sum without (action) (broker_access_denied_total{broker_scrape=""})
-            )
-          ) > 0
+          increase(broker_access_denied_total{broker_scrape="",action!~"call"}[3m]) > 0
         labels: {severity: warn, product: broker}
         annotations:
           summary: "hub {{ $labels.instance }} denied {{ printf \"%.0f\" $value }} request{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }}{{ with $labels.action }} to {{ . }}{{ end }} in the last 3 minutes"
@@ -309,7 +295,7 @@ groups:
         for: 2m
         labels: {severity: page, product: broker}
         annotations:
-          summary: "{{ printf \"%.0f\" $value }} device{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} of job {{ $labels.job }} are gone or have not confirmed a broadcast{{ with printf \"topk(1, sum by (topic) (broker_coverage_steps{broker_scrape=\\\"\\\",step=\\\"failed\\\",topic=~%q,job=%q,cluster=%q,namespace=%q,environment=%q,env=%q,service=%q,app=%q}) > 0)\" (or (reReplaceAll \"[.]\" \"[.]\" $labels.topic) \".+\") $labels.job $labels.cluster $labels.namespace $labels.environment $labels.env $labels.service $labels.app | query }}{{ $topic := first . | label \"topic\" }}{{ $count := first . | value | printf \"%.0f\" }}{{ $names := printf \"bottomk(3, min by (spoke, node_id) (broker_coverage_failed_subscriber_seconds{broker_scrape=\\\"\\\",topic=%q,job=%q,cluster=%q,namespace=%q,environment=%q,env=%q,service=%q,app=%q}))\" $topic $labels.job $labels.cluster $labels.namespace $labels.environment $labels.env $labels.service $labels.app | query | sortByLabel \"spoke\" }}; the file{{ if not $labels.topic }} of topic {{ $topic }}{{ end }} has failed on {{ if $names }}{{ range $index, $one := $names }}{{ if $index }}, {{ end }}\"{{ label \"spoke\" $one | reReplaceAll \"[^\\\\pL\\\\pM\\\\pN _.-]\" \"?\" | printf \"%.64s\" }}\" ({{ label \"node_id\" $one | printf \"%.10s\" }}){{ end }}{{ with printf \"vector(%s - %d) > 0\" $count (len $names) | query }} and {{ first . | value | printf \"%.0f\" }} more{{ end }}{{ else }}{{ $count }} device{{ if ne $count \"1\" }}s{{ end }}{{ end }}{{ end }}"
+          summary: "{{ printf \"%.0f\" $value }} device{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} of job {{ $labels.job }} are gone or have not confirmed a broadcast{{ with printf \"topk(1, sum by (topic) (broker_coverage_steps{broker_scrape=\\\"\\\",step=\\\"failed\\\",topic=~%q,job=%q,cluster=%q,namespace=%q,environment=%q,env=%q,service=%q,app=%q}) > 0)\" (or (reReplaceAll \"[.]\" \"[.]\" $labels.topic) \".+\") $labels.job $labels.cluster $labels.namespace $labels.environment $labels.env $labels.service $labels.app | query }}{{ $topic := first . | label \"topic\" }}{{ $count := first . | value | printf \"%.0f\" }}{{ $names := printf \"bottomk(3, min by (spoke, node_id) (broker_coverage_failed_subscriber_seconds{broker_scrape=\\\"\\\",topic=%q,job=%q,cluster=%q,namespace=%q,environment=%q,env=%q,service=%q,app=%q}))\" $topic $labels.job $labels.cluster $labels.namespace $labels.environment $labels.env $labels.service $labels.app | query | sortByLabel \"spoke\" }}; the file{{ if not $labels.topic }} of topic {{ $topic }}{{ end }} has failed on {{ range $index, $one := $names }}{{ if $index }}, {{ end }}\"{{ label \"spoke\" $one | reReplaceAll \"[^\\\\pL\\\\pM\\\\pN _.-]\" \"?\" | printf \"%.64s\" }}\" ({{ label \"node_id\" $one | printf \"%.10s\" }}){{ end }}{{ with printf \"vector(%s - %d) > 0\" $count (len $names) | query }} and {{ first . | value | printf \"%.0f\" }} more{{ end }}{{ end }}"
           description: "{{ with printf \"topk(1, sum by (topic) (broker_coverage_steps{broker_scrape=\\\"\\\",step=\\\"failed\\\",topic=~%q,job=%q,cluster=%q,namespace=%q,environment=%q,env=%q,service=%q,app=%q}) > 0)\" (or (reReplaceAll \"[.]\" \"[.]\" $labels.topic) \".+\") $labels.job $labels.cluster $labels.namespace $labels.environment $labels.env $labels.service $labels.app | query }}{{ $topic := first . | label \"topic\" }}For the errors of the failed devices, run `broker receipts TICKET {{ $topic }} --key DATA/admin.key`, or open the console's Rollouts page as an administrator.{{ end }}"
           runbook: docs/runbook.md#fleetoutage
       - alert: BroadcastIncomplete
@@ -323,16 +309,12 @@ groups:
           ) + on (job, cluster, namespace, environment, env, service, app, topic) group_left () (
             sum by (job, cluster, namespace, environment, env, service, app, topic) (
               broker_coverage_states{broker_scrape="",state="stalled"}
-              or ignoring (state, status) broker_coverage_subscribers{broker_scrape="",status="behind"}
               or broker_coverage_subscribers{broker_scrape="",status=~"offline|missed"}
             ) > 0
             and on (job, cluster, namespace, environment, env, service, app, topic) broker_coverage_missing_seconds{broker_scrape=""} > 5
             or sum by (job, cluster, namespace, environment, env, service, app, topic) (
               (last_over_time(broker_coverage_states{broker_scrape="",state="stalled"}[2m])
                 or last_over_time(broker_coverage_states{broker_scrape="",state="stalled"}[1h])
-                and on (job, instance) ((broker:target:down{broker_scrape="",broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held{broker_scrape=""}))
-              or ignoring (state, status) (last_over_time(broker_coverage_subscribers{broker_scrape="",status="behind"}[2m])
-                or last_over_time(broker_coverage_subscribers{broker_scrape="",status="behind"}[1h])
                 and on (job, instance) ((broker:target:down{broker_scrape="",broker_role="hub"} == 1) unless on (job, cluster, namespace, environment, env, service, app) broker_cluster_lease_held{broker_scrape=""}))
               or (last_over_time(broker_coverage_subscribers{broker_scrape="",status=~"offline|missed"}[2m])
                 or last_over_time(broker_coverage_subscribers{broker_scrape="",status=~"offline|missed"}[1h])
@@ -346,7 +328,7 @@ groups:
         for: 1m
         labels: {severity: warn, product: broker}
         annotations:
-          summary: "the newest event or file of topic {{ $labels.topic }} is not confirmed by {{ printf \"%.0f\" $value }} subscriber{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }}{{ with printf \"topk(1, sum by (topic) (broker_coverage_steps{broker_scrape=\\\"\\\",step=\\\"failed\\\",topic=~%q,job=%q,cluster=%q,namespace=%q,environment=%q,env=%q,service=%q,app=%q}) > 0)\" (or (reReplaceAll \"[.]\" \"[.]\" $labels.topic) \".+\") $labels.job $labels.cluster $labels.namespace $labels.environment $labels.env $labels.service $labels.app | query }}{{ $topic := first . | label \"topic\" }}{{ $count := first . | value | printf \"%.0f\" }}{{ $names := printf \"bottomk(3, min by (spoke, node_id) (broker_coverage_failed_subscriber_seconds{broker_scrape=\\\"\\\",topic=%q,job=%q,cluster=%q,namespace=%q,environment=%q,env=%q,service=%q,app=%q}))\" $topic $labels.job $labels.cluster $labels.namespace $labels.environment $labels.env $labels.service $labels.app | query | sortByLabel \"spoke\" }}; the file{{ if not $labels.topic }} of topic {{ $topic }}{{ end }} has failed on {{ if $names }}{{ range $index, $one := $names }}{{ if $index }}, {{ end }}\"{{ label \"spoke\" $one | reReplaceAll \"[^\\\\pL\\\\pM\\\\pN _.-]\" \"?\" | printf \"%.64s\" }}\" ({{ label \"node_id\" $one | printf \"%.10s\" }}){{ end }}{{ with printf \"vector(%s - %d) > 0\" $count (len $names) | query }} and {{ first . | value | printf \"%.0f\" }} more{{ end }}{{ else }}{{ $count }} device{{ if ne $count \"1\" }}s{{ end }}{{ end }}{{ end }}"
+          summary: "the newest event or file of topic {{ $labels.topic }} is not confirmed by {{ printf \"%.0f\" $value }} subscriber{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }}{{ with printf \"topk(1, sum by (topic) (broker_coverage_steps{broker_scrape=\\\"\\\",step=\\\"failed\\\",topic=~%q,job=%q,cluster=%q,namespace=%q,environment=%q,env=%q,service=%q,app=%q}) > 0)\" (or (reReplaceAll \"[.]\" \"[.]\" $labels.topic) \".+\") $labels.job $labels.cluster $labels.namespace $labels.environment $labels.env $labels.service $labels.app | query }}{{ $topic := first . | label \"topic\" }}{{ $count := first . | value | printf \"%.0f\" }}{{ $names := printf \"bottomk(3, min by (spoke, node_id) (broker_coverage_failed_subscriber_seconds{broker_scrape=\\\"\\\",topic=%q,job=%q,cluster=%q,namespace=%q,environment=%q,env=%q,service=%q,app=%q}))\" $topic $labels.job $labels.cluster $labels.namespace $labels.environment $labels.env $labels.service $labels.app | query | sortByLabel \"spoke\" }}; the file{{ if not $labels.topic }} of topic {{ $topic }}{{ end }} has failed on {{ range $index, $one := $names }}{{ if $index }}, {{ end }}\"{{ label \"spoke\" $one | reReplaceAll \"[^\\\\pL\\\\pM\\\\pN _.-]\" \"?\" | printf \"%.64s\" }}\" ({{ label \"node_id\" $one | printf \"%.10s\" }}){{ end }}{{ with printf \"vector(%s - %d) > 0\" $count (len $names) | query }} and {{ first . | value | printf \"%.0f\" }} more{{ end }}{{ end }}"
           description: "{{ with printf \"topk(1, sum by (topic) (broker_coverage_steps{broker_scrape=\\\"\\\",step=\\\"failed\\\",topic=~%q,job=%q,cluster=%q,namespace=%q,environment=%q,env=%q,service=%q,app=%q}) > 0)\" (or (reReplaceAll \"[.]\" \"[.]\" $labels.topic) \".+\") $labels.job $labels.cluster $labels.namespace $labels.environment $labels.env $labels.service $labels.app | query }}{{ $topic := first . | label \"topic\" }}For the errors of the failed devices, run `broker receipts TICKET {{ $topic }} --key DATA/admin.key`, or open the console's Rollouts page as an administrator.{{ end }}"
           runbook: docs/runbook.md#broadcastincomplete
       - alert: InstallPostponed
@@ -366,10 +348,7 @@ groups:
           runbook: docs/runbook.md#verdictpending
       - alert: SlowConsumer
         expr: |-
-          (
-            (broker_slow_consumers{broker_scrape=""} - broker_slow_consumers_downloading{broker_scrape=""})
-            or broker_slow_consumers{broker_scrape=""}
-          ) > 0
+          (broker_slow_consumers{broker_scrape=""} - broker_slow_consumers_downloading{broker_scrape=""}) > 0
         for: 30s
         labels: {severity: warn, product: broker}
         annotations:
@@ -461,22 +440,15 @@ groups:
           (
             (
               (
-                (
-                  sum without (code) (
-                    broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} unless broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} offset 3m
-                    and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
-                    or increase(broker_calls_total{broker_scrape="",code!~"OK|ABORTED"}[3m])
-                  )
-                  - (
-                    broker_calls_target_absent_total{broker_scrape=""} unless broker_calls_target_absent_total{broker_scrape=""} offset 3m
-                    and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
-                    or increase(broker_calls_target_absent_total{broker_scrape=""}[3m])
-                  )
-                )
-                or sum without (code) (
+                sum without (code) (
                   broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} unless broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} offset 3m
                   and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
                   or increase(broker_calls_total{broker_scrape="",code!~"OK|ABORTED"}[3m])
+                )
+                - (
+                  broker_calls_target_absent_total{broker_scrape=""} unless broker_calls_target_absent_total{broker_scrape=""} offset 3m
+                  and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                  or increase(broker_calls_target_absent_total{broker_scrape=""}[3m])
                 )
               )
               / sum without (code) (
@@ -489,43 +461,29 @@ groups:
           and (
             (
               (
-                (
-                  sum without (code) (
-                    broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} unless broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} offset 3m
-                    and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
-                    or increase(broker_calls_total{broker_scrape="",code!~"OK|ABORTED"}[3m])
-                  )
-                  - (
-                    broker_calls_target_absent_total{broker_scrape=""} unless broker_calls_target_absent_total{broker_scrape=""} offset 3m
-                    and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
-                    or increase(broker_calls_target_absent_total{broker_scrape=""}[3m])
-                  )
-                )
-                or sum without (code) (
+                sum without (code) (
                   broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} unless broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} offset 3m
                   and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
                   or increase(broker_calls_total{broker_scrape="",code!~"OK|ABORTED"}[3m])
+                )
+                - (
+                  broker_calls_target_absent_total{broker_scrape=""} unless broker_calls_target_absent_total{broker_scrape=""} offset 3m
+                  and on (job, instance) (broker_build_info{broker_scrape=""} offset 3m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 180)
+                  or increase(broker_calls_target_absent_total{broker_scrape=""}[3m])
                 )
               ) > 5
             )
             or (
               (
-                (
-                  sum without (code) (
-                    broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} unless broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} offset 10m
-                    and on (job, instance) (broker_build_info{broker_scrape=""} offset 10m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 600)
-                    or increase(broker_calls_total{broker_scrape="",code!~"OK|ABORTED"}[10m])
-                  )
-                  - (
-                    broker_calls_target_absent_total{broker_scrape=""} unless broker_calls_target_absent_total{broker_scrape=""} offset 10m
-                    and on (job, instance) (broker_build_info{broker_scrape=""} offset 10m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 600)
-                    or increase(broker_calls_target_absent_total{broker_scrape=""}[10m])
-                  )
-                )
-                or sum without (code) (
+                sum without (code) (
                   broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} unless broker_calls_total{broker_scrape="",code!~"OK|ABORTED"} offset 10m
                   and on (job, instance) (broker_build_info{broker_scrape=""} offset 10m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 600)
                   or increase(broker_calls_total{broker_scrape="",code!~"OK|ABORTED"}[10m])
+                )
+                - (
+                  broker_calls_target_absent_total{broker_scrape=""} unless broker_calls_target_absent_total{broker_scrape=""} offset 10m
+                  and on (job, instance) (broker_build_info{broker_scrape=""} offset 10m or abs(time() - process_start_time_seconds{broker_scrape=""}) < 600)
+                  or increase(broker_calls_target_absent_total{broker_scrape=""}[10m])
                 )
               ) > 5
             )
@@ -657,10 +615,7 @@ groups:
           runbook: docs/runbook.md#namenearloss
       - alert: NameBacklog
         expr: |-
-          (
-            ((broker_name_due_seconds{broker_scrape=""} or broker_name_oldest_seconds{broker_scrape=""}) > 300)
-            and (broker_name_members{broker_scrape=""} > 0)
-          )
+          ((broker_name_due_seconds{broker_scrape=""} > 300) and (broker_name_members{broker_scrape=""} > 0))
           and ((delta(broker_name_waiting{broker_scrape=""}[3m]) + delta(broker_name_out{broker_scrape=""}[3m])) >= 0)
         for: 1m
         labels: {severity: warn, product: broker}

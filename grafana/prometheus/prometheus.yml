@@ -61,7 +61,7 @@ scrape_configs:
       - {source_labels: [__name__], target_label: __tmp_name}
       - {source_labels: [__name__], regex: "broker_(spoke_.*|build_info|loop_lag_.*|memory_limit_bytes)", target_label: __tmp_name, replacement: allowed}
       - source_labels: [__tmp_name]
-        regex: "(broker_.*|broker:.*|(job|instance):broker_.*|instance:process_cpu:rate30s|node:up:gone|ALERTS.*|up|scrape_(duration_seconds|samples_scraped|samples_post_metric_relabeling|series_added))"
+        regex: "(broker_.*|broker:.*|(job|instance):broker_.*|ALERTS.*|up|scrape_(duration_seconds|samples_scraped|samples_post_metric_relabeling|series_added))"
         target_label: __name__
         replacement: exported_$1
       - {regex: __tmp_name, action: labeldrop}

@@ -94,19 +94,12 @@ groups:
       - record: job:broker_fleet_size:max
         expr: |-
           max by (job, cluster, namespace, environment, env, service, app) (sum by (job, cluster, namespace, environment, env, service, app, topic) (broker_coverage_subscribers{broker_scrape=""}))
-      - record: node:up:gone
-        expr: |-
-          sum by (job, cluster, namespace, environment, env, service, app, node) (broker:target:down{broker_scrape=""} unless broker:target:up{broker_scrape=""} unless broker:target:presumed{broker_scrape=""} or 0 * broker:target:up{broker_scrape=""})
       - record: job:broker_call_seconds:p99
         expr: |-
           histogram_quantile(0.99, sum by (job, cluster, namespace, environment, env, service, app, le) (rate(broker_call_seconds_bucket{broker_scrape=""}[3m])))
       - record: instance:broker_loop_lag_seconds:p99
         expr: |-
           histogram_quantile(0.99, rate(broker_loop_lag_seconds_bucket{broker_scrape=""}[3m]))
-      # Older dashboards query this name.
-      - record: instance:process_cpu:rate30s
-        expr: |-
-          (rate(process_cpu_seconds_total{broker_scrape=""}[3m]) and on (job, instance) broker_build_info{broker_scrape=""})
       - record: broker:device:fault
         expr: |-
           group without (broker_scrape) (up{broker_scrape="spoke"} and on (job, instance) (

@@ -302,7 +302,7 @@ def test_dead_letters_count_once_whichever_hub_coordinates(tmp_path: Path, first
 
 
 def test_a_postponed_event_is_not_the_oldest(tmp_path: Path) -> None:
-    ages = {'oldest_seconds{name="mail"}': 900, 'due_seconds{name="mail"}': 0, 'oldest_seconds{name="old_hub"}': 40}
+    ages = {'oldest_seconds{name="mail"}': 900, 'due_seconds{name="mail"}': 0, 'due_seconds{name="jobs"}': 40}
     series = [{"series": f"broker_name_{name}", "values": f"{age}x30"} for name, age in ages.items()]
     expect_panels(tmp_path, series, {"Oldest event": 40})
 

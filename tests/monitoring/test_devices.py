@@ -8,18 +8,14 @@ from contextlib import suppress
 
 import aiohttp
 import pytest
-from aiohttp import web
-from aiohttp.test_utils import RawTestServer
 
-from tests import releases
 from tests.cli.processes import ROOT, Running, cli
 from tests.cli.rig import start  # noqa: F401 - a fixture
-from tests.hub.http_rig import NODE_ID, TOKEN
-from tests.hub.scrape_rig import CONFIG, administer, device, fleet_invite, get, packed, until_listed, until_status
+from tests.hub.http_rig import TOKEN
+from tests.hub.scrape_rig import CONFIG, administer, device, fleet_invite, get, packed, until_listed
 from tests.ports import free_port
 from tests.rig import MetricValues, a_hub, serving, until
 
-RELEASE_0_5 = "b7ca666"
 OTHER_COMMANDS = [pytest.param(words, marks=pytest.mark.extended) for words in ("sub news", "pub news")]
 
 
@@ -114,39 +110,3 @@ def test_a_bad_exporter_is_a_usage_error(flags, problem):
     for command in ["serve", "@none"], ["bridge", "@none", "none"]:
         done = cli(*command, *flags.split())
         assert (done.returncode, problem in done.stderr) == (2, True), done.stderr
-
-
-@pytest.mark.system
-@pytest.mark.timeout(releases.BUILD_TIMEOUT)
-@pytest.mark.parametrize("commit", releases.peers([RELEASE_0_5]))
-async def test_a_device_at_an_older_hub_works_and_says_why_it_is_not_scraped(start, commit, caplog):
-    ticket = start("hub", "--open", "--http", "off", "--json", **releases.environment(commit)).row()["ticket"]
-    async with device(ticket) as app:
-        await app.publish("news", 1, confirm=True)
-        assert (app.ready, caplog.text.count("upgrade the hub")) == (True, 1)
-
-
-@pytest.mark.system
-@pytest.mark.parametrize("commit", releases.peers(releases.since("8977bde")))
-async def test_a_released_device_is_scraped(start, commit, tmp_path):
-    async with a_hub(**CONFIG) as hub:
-        exporter = f"--exporter=hub=http://{hub.http_address}/metrics"
-        flags = "--key", tmp_path / "key", "--name", "kiosk", "--allow-scrape", exporter, "--json"
-        kiosk = start("serve", await fleet_invite(hub), *flags, **releases.environment(commit))
-        await asyncio.to_thread(kiosk.row)
-        await until_listed(hub, "kiosk", "kiosk/hub")
-        assert "broker_spoke_connected 1.0" in (await get(hub, "kiosk")).text
-        assert "broker_connects_total" in (await get(hub, "kiosk/hub")).text
-
-
-@pytest.mark.system
-@pytest.mark.parametrize("commit", releases.peers(releases.since("8977bde")))
-async def test_a_released_hub_passes_on_an_exporter_of_openmetrics(start, commit, tmp_path):
-    async def export(_):
-        return web.Response(body=b"a 1\n# EOF\n", content_type="application/openmetrics-text")
-
-    (config := tmp_path / "hub.toml").write_text(f'admission.allow = ["{NODE_ID}"]')
-    address = f"127.0.0.1:{free_port()}"
-    hub = start("hub", "--open", "--config", config, "--http", address, "--json", **releases.environment(commit))
-    async with RawTestServer(export) as server, device(hub.row()["ticket"], mail=str(server.make_url("/"))) as app:
-        assert (await until_status(address, f"{app.node_id}/mail", 200)).text == "a 1\n# EOF\n"

@@ -7,7 +7,7 @@ import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
-from tests.compatibility.surface import servers
+from tests.monitoring.servers_rig import servers
 
 
 async def scrape_all(accept="text/plain", parse=parse_text):

@@ -34,14 +34,12 @@ def summary(selector: str) -> str:
         '{{ with printf "vector(%s - %d) > 0" $count (len $names) | query }}'
         ' and {{ first . | value | printf "%.0f" }} more{{ end }}'
     )
-    # A hub of 0.6.0 counts its failed devices, but does not name them.
-    only_count = '{{ $count }} device{{ if ne $count "1" }}s{{ end }}'
     return _if_failed(
         selector,
         '{{ $count := first . | value | printf "%.0f" }}'
         f'{{{{ $names := {newest} | sortByLabel "spoke" }}}}'
         "; the file{{ if not $labels.topic }} of topic {{ $topic }}{{ end }} has failed on "
-        f"{{{{ if $names }}}}{names}{more}{{{{ else }}}}{only_count}{{{{ end }}}}",
+        f"{names}{more}",
     )
 
 

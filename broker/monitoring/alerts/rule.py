@@ -28,7 +28,7 @@ class Rule:
     """An alert.
 
     Attributes:
-        name: The alert's name. Like the severity, it never changes after a release.
+        name: The alert's name. Sites route and silence alerts by it and by the severity, so keep both.
         severity: ``page`` if somebody must act now, otherwise the default, ``warn``.
         condition: An expression over one process, or a function that returns PromQL for a selector.
         wait: Seconds for which the condition must hold before the alert fires.

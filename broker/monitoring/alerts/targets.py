@@ -21,7 +21,6 @@ from broker.monitoring.site import (
     TARGET_UP,
     Role,
     down_targets,
-    only_ours,
     select,
     targets,
 )
@@ -64,7 +63,7 @@ MAX_RESTARTS = 2
 RESTART_WINDOW = 900
 """The seconds in which restarts are counted."""
 TESTBED_JOBS: Final[dict[Role, str]] = {"hub": "hub", "spoke": "spoke|observer", "relay": "relay"}
-"""The job names that suggest a role, as regular expressions. The testbed uses them, and earlier rules required them."""
+"""The job names that suggest a role, as regular expressions. The testbed uses them."""
 
 FLEET_SIZE: Final = "job:broker_fleet_size:max"
 _GROUP_SIZE: Final = "job:broker_targets_up:sum"
@@ -123,22 +122,11 @@ def records(selector: str) -> list[Record]:
             "The subscribers of each group's largest broadcast topic, except those that have shut down.",
         ),
         Record(
-            "node:up:gone",
-            f"sum by ({_GROUP}, node) ({select(TARGET_DOWN, selector)} unless {up} unless {presumed} or 0 * {up})",
-            copy,
-        ),
-        Record(
             "job:broker_call_seconds:p99",
             f"histogram_quantile(0.99, sum by ({_GROUP}, le) (rate({calls}[{window}])))",
             copy,
         ),
         Record("instance:broker_loop_lag_seconds:p99", f"histogram_quantile(0.99, rate({lag}[{window}]))", {}),
-        Record(
-            "instance:process_cpu:rate30s",
-            only_ours(f"rate({select('process_cpu_seconds_total', selector)}[{window}])", selector),
-            {},
-            "Older dashboards query this name.",
-        ),
     ]
 
 

@@ -145,7 +145,6 @@ NODES: Final = Board(
                     "{{instance}} {{outcome}}": sum_rate("broker_relay_probes_total", "instance, outcome"),
                     "{{instance}} moves": rate("broker_relay_moves_total"),
                     "{{instance}} renewals": rate("broker_relay_renewals_total"),
-                    "{{instance}} rebuilds": rate("broker_relay_rebuilds_total"),
                 },
             ),
             _probe_panel(

@@ -211,7 +211,7 @@ WORK: Final = [
         title="Oldest event",
         unit="s",
         warn=300,
-        queries={"age": _of_groups("max(broker_name_due_seconds or broker_name_oldest_seconds)")},
+        queries={"age": _of_groups("max(broker_name_due_seconds)")},
         text="The longest time for which an event has been due. A postponed one is due from the end of its delay.",
     ),
     _stat(

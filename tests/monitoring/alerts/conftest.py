@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from scripts.reference import all_metrics
-from tests.compatibility.surface import servers
 from tests.monitoring.alerts.replay import FAILED, Target, fetch, parse, without_lag
+from tests.monitoring.servers_rig import servers
 
 
 @pytest.fixture(scope="session")

@@ -195,7 +195,6 @@ def test_a_target_that_never_answered_has_the_role_of_its_group(healthy, sites):
     ]
     expected = [("HubDown", "hubs-0"), ("RelayDown", "relays-0"), ("SpokeDown", "spokes-0")]
     assert subjects(fired(targets, sites=sites)) == expected
-    assert query(targets, ["node:up:gone > 0"], sites=sites) == [[]]
 
 
 def test_the_job_names_of_the_testbed_suggest_a_role(healthy):
@@ -231,12 +230,8 @@ def test_a_selector_stays_text(healthy):
 @COPIES
 def test_records_cover_only_our_targets(healthy, neighbours, sites):
     targets = [pod("hub", [healthy["hub"]] * 8), pod("spoke", [healthy["spoke"]] * 6 + [None] * 2), *neighbours(8)]
-    cpu, down, gone = query(
-        targets, ["instance:process_cpu:rate30s", "broker:target:down", "node:up:gone > 0"], sites=sites
-    )
+    (down,) = query(targets, ["broker:target:down"], sites=sites)
     ours = {"hub", "staging-hub", "staging-spoke"}
-    assert ours <= {labels["instance"] for labels, _ in cpu} <= {*ours, "staging-relay"}
     assert {labels["instance"]: value for labels, value in down} == dict.fromkeys([*ours, "staging-relay"], 0) | {
         "spoke": 1
     }
-    assert [(labels["node"], value) for labels, value in gone] == [("machine-spoke", 1)]

@@ -29,7 +29,7 @@ export function access({ hub, about, listing, whileOpen }) {
     try {
       const { rows, open, durable, scopes } = await listing("hub.admissions");
       all.show(rows.map((row, at) => [`${row.list} ${row.node_id ?? at}`, row]));
-      if (scopes) invites.offer(scopes); // an older hub does not list them
+      invites.offer(scopes);
       tools.hidden = false;
       set(policy, (open ? "This hub is open: every NodeId that is not banned may connect." : "Only admitted NodeIds may connect.") +
         (durable ? "" : " The hub has no data directory, so invites and bans are lost when it stops."));

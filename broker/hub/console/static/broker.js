@@ -588,7 +588,6 @@ class LogSubscription {
     this.#link.recheck();
   }
   _onConnect() {
-    if (!this.#link.hubHas("log/1")) return this.#onRefused(failure("NOT_KEPT", 'this hub is too old for carrier "log"; upgrade it'));
     const log = this.#newest.position(), since = log === "now" ? null : ["start", "last"].includes(log) ? log : { log };
     [this.#text, this.#head, this.#sync, this.#used, this.#freed] = ["", undefined, 0, this.#used - this.#freed, 0];
     this.#link.send("topic.log.open", { id: this.#id, topics: this.patterns, credit: LOG_WINDOW - this.#used, since });
@@ -631,12 +630,11 @@ class Hub extends EventTarget {
   #formerHubs = new Set(); #movedCalls = new Map(); // what ends each connection to a hub that was left; its socket by request id
   #endpoint = 0; #unexplained = 0; #startedAt = Date.now(); // of the search for the first connection
   #maxSilence = MIN_SILENCE; #pingedAt = 0; #syncDeadline = 0;
-  #failedAttempts = 0; #route; #options; #key; #socket; #lastReceivedAt; #waitingSince; #retryTimer; #maxFrameBytes; #capabilities; #hasWarned;
+  #failedAttempts = 0; #route; #options; #key; #socket; #lastReceivedAt; #waitingSince; #retryTimer; #maxFrameBytes; #hasWarned;
   #link = {
     live: () => this.state === "open" && Date.now() - this.#lastReceivedAt < TIMEOUT,
     send: (type, detail) => this.#send(type, detail),
     parse: text => (this.#options.parse ?? JSON.parse)(text),
-    hubHas: capability => this.#capabilities?.includes(capability),
     reportError: error => this.#emit("__error", error),
     until: (isDone, deadline) => new Promise(resolve => { // resolves at the deadline too
       const finish = () => { clearTimeout(timer); this.#conditions.delete(check); resolve(); }, check = () => isDone() && finish();
@@ -658,7 +656,7 @@ class Hub extends EventTarget {
       if (this.#subscriptions.delete(one)) this.#sendUnwanted("__unsubscribe", one.patterns, [...this.#subscriptions]);
       this.#link.pause();
     },
-    leaveLog: (one, id) => this.#logSubscriptions.delete(one) && this.#link.hubHas("log/1") && this.#send("topic.log.close", { id }),
+    leaveLog: (one, id) => this.#logSubscriptions.delete(one) && this.#send("topic.log.close", { id }),
   };
   constructor(route, options, identity) {
     super();
@@ -687,8 +685,6 @@ class Hub extends EventTarget {
     headers = checkHeaders(headers);
     if (to !== undefined && (typeof to !== "string" || !to)) throw new TypeError("to must be a spoke's name or NodeId");
     if (this.state !== "open") throw this.error;
-    if (to && !this.#link.hubHas("call.target")) throw failure("EXECUTION_ERROR", "this hub cannot call one spoke; upgrade it");
-    if (headers && !this.#link.hubHas("call.headers")) throw failure("EXECUTION_ERROR", "this hub cannot carry the headers of calls; upgrade the hub, or omit headers");
     if (this.#socket.bufferedAmount > MAX_SEND_BUFFER) throw retryable("the send buffer is full; retry later");
     const requestId = random(), queue = new Queue(), abort = () => queue.end(signal.reason);
     this.#send("call.requested", { requestId, operationId, input, stream, timeoutMs: timeout, credit, headers, target: to });
@@ -875,7 +871,7 @@ class Hub extends EventTarget {
       : !answer.reason && (retry || ++this.#unexplained < UNEXPLAINED_ATTEMPTS);
     if (isTemporary) return this.#dialLater();
     if (!this.#route.host) return this.close(error ?? failure("UNREACHABLE", message));
-    const advice = answer?.message ?? "no hub answers there, or it is of an earlier release and its web.origins lacks this page's origin";
+    const advice = answer?.message ?? "no hub answers there";
     this.close(failure("UNREACHABLE", closedByHub ? message : `${message}: ${advice}`, { reason: answer?.reason ?? null }));
   }
   #dialLater() {
@@ -985,7 +981,7 @@ class Hub extends EventTarget {
     const round = { aged: 0, requests: 0 };
     for (const one of this.#subscriptions) one._tick(round);
     this.#link.recheck();
-    if (!round.aged || !this.#link.hubHas("topic.sync")) return;
+    if (!round.aged) return;
     this.#syncDeadline = Date.now() + SYNC_TIMEOUT;
     this.#send("topic.sync", {});
   }
@@ -1000,9 +996,9 @@ class Hub extends EventTarget {
     const login = host && (token ? { token } : { id: this.nodeId, host, signature: hex(await crypto.subtle.sign("Ed25519", this.#key, text)) });
     this.#write(this.#encode("hub.register", { ...this.#registration(), login, invite, ...fields }), socket);
   }
-  #onConnect({ maxFrameBytes, capabilities }) {
+  #onConnect({ maxFrameBytes }) {
     const hasMoved = this.state === "open";
-    [this.#capabilities, this.#syncDeadline] = [capabilities, 0];
+    this.#syncDeadline = 0;
     [this.state, this.error, this.#maxFrameBytes, this.#failedAttempts] = ["open", null, maxFrameBytes, 0];
     if (this.#operations.size) this.#send("hub.register", this.#registration());
     [this.#unsent, this.#resuming, this.#waiting] = [[], new Set(this.#outboxes.keys()), new Set()];
@@ -1080,7 +1076,7 @@ class Hub extends EventTarget {
   }
   #sendReport(rows) {
     const count = Math.min(MAX_MESSAGE_ROWS, Math.floor(this.#maxFrameBytes / MAX_ROW_BYTES) || 1);
-    while (rows.length && this.#link.hubHas("reports/1")) this.#send("topic.report", { clock: Date.now(), sequences: rows.splice(0, count) });
+    while (rows.length) this.#send("topic.report", { clock: Date.now(), sequences: rows.splice(0, count) });
   }
   #sendUnwanted(type, patterns, others) {
     const topics = patterns.filter(pattern => !others.some(one => one.patterns.includes(pattern)));
