@@ -26,7 +26,7 @@ from prometheus_client import CollectorRegistry
 from broker.config.values import join_address, split_address
 from broker.errors import BindError
 from broker.http_server.certificate import Certificate
-from broker.monitoring.exposition import content_type, encode
+from broker.monitoring.exposition import encode
 from broker.runtime.container import health_endpoint
 from broker.runtime.system import open_file_limit
 
@@ -65,7 +65,6 @@ TLS_OPTIONS: Final = {
 
 The server uses aiofastnet because asyncio's own TLS allocates 256 KiB per connection.
 """
-OPENMETRICS: Final = "application/openmetrics-text"
 GZIP_FROM_BYTES: Final = 4_096
 GZIP_IN_THREAD_FROM_BYTES: Final = 262_144
 """The size of a ``/metrics`` response from which its gzip compression runs in a thread.
@@ -261,9 +260,8 @@ def _application(
     routes: Sequence[web.RouteDef],
 ) -> web.Application:
     async def metrics(registry: CollectorRegistry, request: web.Request) -> web.Response:
-        openmetrics = OPENMETRICS in request.headers.get("Accept", "")
-        body = encode(registry, openmetrics=openmetrics)
-        headers = {"Content-Type": content_type(openmetrics), **NO_STORE}
+        body, content_type = encode(registry, request.headers.get("Accept", ""))
+        headers = {"Content-Type": content_type, **NO_STORE}
         response = web.Response(body=body, headers=headers, zlib_executor_size=GZIP_IN_THREAD_FROM_BYTES)
         if len(body) >= GZIP_FROM_BYTES:
             response.enable_compression()

@@ -11,16 +11,15 @@ from abc import abstractmethod
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property, lru_cache
-from inspect import signature
 from itertools import accumulate
-from typing import Final
+from typing import Final, NamedTuple
 
-from prometheus_client import CollectorRegistry
 from prometheus_client.core import Exemplar, Metric
-from prometheus_client.exposition import generate_latest
-from prometheus_client.openmetrics import exposition as openmetrics_exposition
+from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 from prometheus_client.samples import Sample
+
+from broker.protocol.scrape import OPENMETRICS_TYPE
 
 __all__ = [
     "OTHER",
@@ -30,8 +29,8 @@ __all__ = [
     "Histogram",
     "HistogramTable",
     "Rows",
+    "Scrape",
     "TracedHistogram",
-    "content_type",
     "encode",
     "read_series",
 ]
@@ -49,11 +48,6 @@ MAX_TRACE_ID: Final = 120
 """The longest trace id, in characters, that is exported as a histogram exemplar. OpenMetrics allows 128 for the label's
 name and value."""
 PLAIN_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
-NO_ESCAPING: Final = {"escaping": "allow-utf-8"} if "escaping" in signature(generate_latest).parameters else {}
-"""The arguments that make prometheus_client leave names unchanged. Its versions before 0.23 have none.
-
-With any other scheme it inspects every character of every name, which takes most of its time.
-"""
 
 
 class Histogram:
@@ -270,18 +264,26 @@ class Collected(Collector):
         return self._families
 
 
-def content_type(openmetrics: bool) -> str:
-    return openmetrics_exposition.CONTENT_TYPE_LATEST if openmetrics else PLAIN_CONTENT_TYPE
+class Scrape(NamedTuple):
+    """The answer to a scrape."""
+
+    body: bytes
+    content_type: str
 
 
-def encode(registry: CollectorRegistry, *, openmetrics: bool) -> bytes:
-    """Encode all metrics of a registry, in OpenMetrics or in the Prometheus text format."""
+def encode(registry: Collector, accept: str = "") -> Scrape:
+    """Encode all metrics of a registry for a scraper with this ``Accept`` header.
+
+    prometheus_client chooses the format, and escapes a name such as ``till.paper`` unless the scraper accepts UTF-8.
+    """
+    # The scheme `dots` also doubles every underscore, so that the rules and dashboards would find none of our names.
+    accept = accept.replace("escaping=dots", "escaping=underscores")
+    try:
+        write, content_type = choose_encoder(accept)
+    except TypeError:  # prometheus_client before 0.27 raises it for a version that is no number
+        write, content_type = choose_encoder("")
+    openmetrics = content_type.startswith(OPENMETRICS_TYPE)
     families = list(registry.collect())
     lines = [line for table in families if isinstance(table, FastFamily) for line in table.lines(openmetrics)]
     small = Collected([family for family in families if not isinstance(family, FastFamily)])
-    rest: bytes
-    if openmetrics:
-        rest = openmetrics_exposition.generate_latest(small, **NO_ESCAPING)  # type: ignore[no-untyped-call]
-    else:
-        rest = generate_latest(small, **NO_ESCAPING)
-    return "".join(lines).encode() + rest
+    return Scrape("".join(lines).encode() + write(small), content_type)

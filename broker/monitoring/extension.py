@@ -66,7 +66,7 @@ COUNTERS: Final = {
     "relay_disconnects": ("relay_disconnects", "Connections to relay servers that have ended."),
     "relay_cut_connections": (
         "relay_cut",
-        "Relayed connections that were closed because their relay was lost or the local endpoint was rebuilt.",
+        "Relayed connections that were closed because their relay was lost or the local socket was replaced.",
     ),
     "gossip_dials_failed": ("gossip_dials_failed", "Failed attempts to connect to a gossip peer."),
 }

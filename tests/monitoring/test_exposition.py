@@ -9,13 +9,14 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.core import GaugeHistogramMetricFamily, Metric
+from prometheus_client.core import GaugeHistogramMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.openmetrics.exposition import generate_latest as openmetrics_latest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 from prometheus_client.registry import Collector
 
 from broker.hub.metrics.metrics import HubMetrics
+from broker.monitoring.device_series import device_text
 from broker.monitoring.exposition import MAX_TRACE_ID, CounterTable, HistogramTable, TracedHistogram, encode
 
 BOUNDS = (0.001, 0.1, 1.0)
@@ -34,6 +35,10 @@ def registry(*families: Metric) -> CollectorRegistry:
     made = CollectorRegistry(auto_describe=False)
     made.register(Families(*families))
     return made
+
+
+def page(source: CollectorRegistry, *, openmetrics: bool) -> bytes:
+    return encode(source, "application/openmetrics-text" if openmetrics else "").body
 
 
 def timed(*calls: tuple[float, str]) -> TracedHistogram:
@@ -69,7 +74,7 @@ def test_tables_read_as_what_the_library_writes(names: list[str], traces: list[s
             HistogramTable("t_seconds", "Seconds.", "operation", [(name, calls) for name in dict.fromkeys(names)]),
         )
         library = openmetrics_latest(ours) if openmetrics else generate_latest(ours)  # type: ignore[no-untyped-call]
-        return encode(ours, openmetrics=openmetrics), library
+        return page(ours, openmetrics=openmetrics), library
 
     mine, library = written(traces)
     assert sorted(EXEMPLAR.findall(mine)) == sorted(EXEMPLAR.findall(library))
@@ -87,7 +92,7 @@ def test_all_of_a_hub_reads_as_what_the_library_writes() -> None:
     stop.register(Families(*metrics.collect()))
     for openmetrics in (False, True):
         library = openmetrics_latest(stop) if openmetrics else generate_latest(stop)  # type: ignore[no-untyped-call]
-        mine = encode(stop, openmetrics=openmetrics)
+        mine = page(stop, openmetrics=openmetrics)
         assert parsed(mine, openmetrics=openmetrics) == parsed(library, openmetrics=openmetrics)
 
 
@@ -95,7 +100,7 @@ def test_an_exemplar_is_the_last_of_its_bucket_and_only_in_openmetrics() -> None
     table = HistogramTable(
         "t_seconds", "Seconds.", "operation", [("get", timed((0.0005, "a-1"), (0.05, "a-2"), (0.07, "a-3")))]
     )
-    text = encode(registry(table), openmetrics=True).decode()
+    text = page(registry(table), openmetrics=True).decode()
     assert 't_seconds_bucket{le="0.001",operation="get"} 1.0 # {trace_id="a-1"} 0.0005\n' in text
     assert 't_seconds_bucket{le="0.1",operation="get"} 3.0 # {trace_id="a-3"} 0.07\n' in text
     assert 't_seconds_bucket{le="1.0",operation="get"} 3.0\n' in text
@@ -105,12 +110,12 @@ def test_an_exemplar_is_the_last_of_its_bucket_and_only_in_openmetrics() -> None
         "0.001": ({"trace_id": "a-1"}, 0.0005),
         "0.1": ({"trace_id": "a-3"}, 0.07),
     }
-    assert "#" not in encode(registry(table), openmetrics=False).decode().partition("histogram\n")[2]
+    assert "#" not in page(registry(table), openmetrics=False).decode().partition("histogram\n")[2]
 
 
 def test_an_id_that_is_too_long_for_openmetrics_is_left_out() -> None:
     rows = [("fits", timed((0.5, "x" * MAX_TRACE_ID))), ("not", timed((0.5, "y" * (MAX_TRACE_ID + 1))))]
-    text = encode(registry(HistogramTable("t_seconds", "Seconds.", "operation", rows)), openmetrics=True).decode()
+    text = page(registry(HistogramTable("t_seconds", "Seconds.", "operation", rows)), openmetrics=True).decode()
     assert text.count(" # {") == 1
     assert "y" * 10 not in text
     parsed(text.encode(), openmetrics=True)  # the library refuses a longer one
@@ -119,5 +124,39 @@ def test_an_id_that_is_too_long_for_openmetrics_is_left_out() -> None:
 def test_small_families_go_through_the_library() -> None:
     family = GaugeHistogramMetricFamily("t_rtt", "RTT.", labels=("path",))
     family.add_metric(("direct",), [("0.1", 1.0), ("+Inf", 3.0)], 2.5)
-    assert 't_rtt_bucket{le="+Inf",path="direct"} 3.0' in encode(registry(family), openmetrics=False).decode()
-    assert 't_rtt_gcount{path="direct"} 3.0' in encode(registry(family), openmetrics=True).decode()
+    assert 't_rtt_bucket{le="+Inf",path="direct"} 3.0' in page(registry(family), openmetrics=False).decode()
+    assert 't_rtt_gcount{path="direct"} 3.0' in page(registry(family), openmetrics=True).decode()
+
+
+OPENMETRICS_1 = "application/openmetrics-text; version=1.0.0"
+ESCAPED = 'till_paper{roll_size="a.b"} 40.0'
+QUOTED = '{"till.paper","roll.size"="a.b"} 40.0'
+
+
+@pytest.mark.parametrize(
+    ("accept", "content_type", "line"),
+    [
+        ("", "text/plain; version=0.0.4; charset=utf-8", ESCAPED),
+        ("*/*", "text/plain; version=0.0.4; charset=utf-8", ESCAPED),
+        (f"{OPENMETRICS_1},text/plain;q=0.5", f"{OPENMETRICS_1}; charset=utf-8; escaping=underscores", ESCAPED),
+        (f"{OPENMETRICS_1};escaping=allow-utf-8", f"{OPENMETRICS_1}; charset=utf-8; escaping=allow-utf-8", QUOTED),
+        (f"{OPENMETRICS_1};escaping=dots", f"{OPENMETRICS_1}; charset=utf-8; escaping=underscores", ESCAPED),
+        (
+            "text/plain;version=1.0.0;escaping=allow-utf-8",
+            "text/plain; version=1.0.0; charset=utf-8; escaping=allow-utf-8",
+            QUOTED,
+        ),
+    ],
+)
+def test_names_are_escaped_unless_the_scraper_accepts_utf_8(accept: str, content_type: str, line: str) -> None:
+    paper = GaugeMetricFamily("till.paper", "Paper.", labels=["roll.size"])
+    paper.add_metric(["a.b"], 40)
+    scrape = encode(registry(paper, CounterTable("t_events", "Events.", (), [((), 1)])), accept)
+    lines = scrape.body.decode().splitlines()
+    assert scrape.content_type == content_type
+    assert {line, "t_events_total 1.0"} <= set(lines)
+    assert ("# EOF" in lines, "# TYPE t_events counter" in lines) == (accept.startswith(OPENMETRICS_1),) * 2
+
+
+def test_a_device_escapes_the_names_that_it_sends_through_its_hub() -> None:
+    assert b"\ntill_paper 40.0\n" in device_text([registry(GaugeMetricFamily("till.paper", "Paper.", 40))], ())

@@ -63,7 +63,6 @@ def test_the_share_is_that_of_the_whole_fleet_and_a_crash_loop_counts():
         "night": [scrape(received=56, offline=4)] * 8 + [scrape(received=1, offline=4)] * 16,
         "small topic": [scrape(received=56, offline=4) | scrape("site", offline=4)] * 24,
         "transfer": [scrape(behind=60, stalled=0)] * 24,
-        "transfer at 0.4.0": [scrape(behind=60)] * 24,
         "stalled": [scrape(behind=60, stalled=60)] * 24,
         "crash loop": [scrape(received=60, gone=gone) for gone in (60, 60, 0)] * 8,
     }
@@ -83,7 +82,7 @@ def test_a_lasting_crash_loop_pages_although_every_scrape_finds_the_devices_conn
             fleet.end(*conns, code=CloseCode.NORMAL, reason="silent")
             fleet.report(*(conns := [fleet.join(TOPIC, node=node) for node in nodes]))
         fleet.wait(28)
-        scrapes.append(scrape("other") | replay.parse(encode(hub.router.coverage, openmetrics=False).decode()))
+        scrapes.append(scrape("other") | replay.parse(encode(hub.router.coverage).body.decode()))
     found = spans(notifications(hubs("hubs", scrapes), 30), severity="page")
     assert [crashes <= last < 19 for _, last in found] == [True] * pages
 

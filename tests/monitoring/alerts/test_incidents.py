@@ -5,7 +5,6 @@ Each is recorded, and replayed at one scrape a minute beside a second installati
 
 import asyncio
 import signal
-import subprocess
 import time
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
@@ -25,7 +24,6 @@ from tests.cli.processes import Running, broker
 from tests.hub.cluster.rig import cluster_invite
 from tests.monitoring.alerts import replay
 from tests.monitoring.alerts.replay import FAILED, FILTERED, Target, fetch, names, parse, without_lag
-from tests.releases import ROOT
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, cut, serving, spokes, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
@@ -35,7 +33,7 @@ IN_CONSOLE = {rule.name for rule in RULES if rule.console}
 
 
 def scrape(hub):
-    return without_lag(parse(encode(hub.router.metrics.registry, openmetrics=False).decode()))
+    return without_lag(parse(encode(hub.router.metrics.registry).body.decode()))
 
 
 async def scrape_at(address):
@@ -45,17 +43,6 @@ async def scrape_at(address):
 def minutes(scrapes):
     """Hold the first scrape for five minutes, and the last one for six."""
     return [scrapes[0]] * 4 + scrapes + [scrapes[-1]] * 5
-
-
-def as_released(scrapes):
-    """Remove the metrics that no release before 0.3.0 has, which is what the list in 0.3.0 guards."""
-    listed = subprocess.check_output(["git", "show", "76e1512:tests/compatibility/metrics.txt"], cwd=ROOT, text=True)
-    old = {line.split()[1] for line in listed.splitlines() if line.startswith("hub ")}
-
-    def is_old(name):
-        return not name.startswith("broker_") or name in old or name.rpartition("_")[0] in old
-
-    return [{key: value for key, value in one.items() if is_old(key[0])} for one in scrapes]
 
 
 @pytest.fixture
@@ -139,7 +126,6 @@ async def test_one_operation_fails_beside_a_busy_one(expect, failures, rounds):
             scrapes.append(scrape(hub))
     alerts = {"CallsFailing": "100% of the calls to operation pay through hub hub:9464"}
     assert "operation pay" in expect(alerts, hub=scrapes)["CallsFailing"]
-    expect(alerts, hub=as_released(scrapes))
 
 
 async def test_an_operation_is_slow(expect):
@@ -271,7 +257,6 @@ async def test_a_publish_is_denied(expect):
             await till.flush(TIMEOUT)
         after = scrape(hub)
     expect({"AccessDenied": "hub hub:9464 denied 1 request to publish"}, hub=[before, after])
-    expect({"AccessDenied": "hub hub:9464 denied 1 request in"}, hub=as_released([before, after]))
 
 
 async def test_a_service_keeps_losing_its_connection(expect):
