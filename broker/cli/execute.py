@@ -26,6 +26,7 @@ import orjson
 from broker import Call, Spoke
 from broker.errors import ExecutionFailed, UsageError
 from broker.protocol.groups.policy import MAX_DELAY
+from broker.protocol.text import NotUtf8
 from broker.protocol.units import parse_duration
 from broker.protocol.values import loads
 from broker.runtime.tasks import cancel_and_wait
@@ -174,6 +175,8 @@ class Command:
     def _parse_output(self, text: bytes) -> Any:
         try:
             return loads(text)
+        except NotUtf8:
+            raise ExecutionFailed(f"{self.operation}: the output of {self.program} is not UTF-8 text") from None
         except ValueError as error:
             start = text[:80].decode("utf-8", "replace")
             raise ExecutionFailed(

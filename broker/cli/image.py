@@ -6,6 +6,7 @@ compete neither for its ports nor for ``/data``. A default that cannot be used i
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Mapping
 from contextlib import nullcontext, suppress
@@ -15,6 +16,7 @@ from typing import Any, Final
 from broker.cli.parsing import BaseCommand
 from broker.errors import ConfigError
 from broker.runtime.container import is_main_process, no_health_endpoint, on_host_network
+from broker.runtime.variables import refuse_removed
 
 __all__ = ["Command", "ImageDefaults", "data_default"]
 
@@ -35,6 +37,7 @@ class Command(BaseCommand):
     it is healthy while it runs."""
 
     def invoke(self, ctx: Any) -> Any:
+        refuse_removed(ctx.info_name, os.environ)
         source = ctx.get_parameter_source("drain_timeout")
         if source is not None and source.name == "DEFAULT" and is_main_process():
             ctx.params["drain_timeout"] = DRAIN_TIMEOUT

@@ -1,4 +1,4 @@
-"""Reads newline-delimited JSON from a file or stdin as it arrives, in UTF-8 or UTF-16 and with any line endings.
+"""Reads newline-delimited JSON from a file or stdin as it arrives, in UTF-8 and with any line endings.
 
 An invalid line is reported with its file, its line number and the cause.
 """
@@ -21,6 +21,7 @@ from rich.progress import Progress as RichProgress
 
 from broker.cli.output import read_chunks
 from broker.errors import EventTooLarge, UsageError
+from broker.protocol.text import NotUtf8
 from broker.protocol.values import loads
 from broker.protocol.wire import MAX_HUB_FRAME_BYTES
 from broker.runtime import system
@@ -98,7 +99,7 @@ async def _values(fd: int, name: str, progress: ProgressBar, *, close: bool) -> 
     size = 0  # their total length
     try:
         with progress.shown():
-            async for text in _text(fd, name, progress):
+            async for text in _text(fd, progress):
                 first, *others = text.split("\n")
                 parts.append(first)
                 size += len(first)
@@ -120,39 +121,15 @@ async def _values(fd: int, name: str, progress: ProgressBar, *, close: bool) -> 
             os.close(fd)
 
 
-async def _text(fd: int, name: str, progress: ProgressBar) -> AsyncIterator[str]:
+async def _text(fd: int, progress: ProgressBar) -> AsyncIterator[str]:
     """Yield the decoded text of a file as it arrives, with all line endings converted to newlines."""
-    decoder: io.IncrementalNewlineDecoder | None = None
-    held = b""
-    try:
-        async for chunk in read_chunks(fd):
-            held += chunk
-            if decoder is None and len(held) > 1:
-                decoder = _decoder(held)
-            if decoder is not None:
-                yield decoder.decode(held)
-                held = b""
-            progress.advance(len(chunk))
-        yield (decoder or _decoder(held)).decode(held, final=True)
-    except UnicodeDecodeError as error:
-        raise UsageError(f"{name}: starts as UTF-16 but continues in another encoding: {error.reason}") from None
-
-
-def _decoder(begin: bytes) -> io.IncrementalNewlineDecoder:
-    """Choose a UTF-8 or UTF-16 decoder from the first bytes of a file.
-
-    JSON starts with ASCII, so a zero in the first two bytes means UTF-16 even without a byte order mark. Invalid UTF-8
-    is passed through, so that the error is reported with its line.
-    """
-    encoding = "utf-8-sig"
-    errors = "surrogateescape"
-    if begin.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        encoding = "utf-16"
-        errors = "surrogatepass"
-    elif b"\0" in begin[:2]:
-        encoding = "utf-16-be" if begin[0] == 0 else "utf-16-le"
-        errors = "surrogatepass"
-    return io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(errors), translate=True)
+    # Invalid bytes pass as surrogates, which `loads` refuses. So the lines before them count, wherever a chunk ends.
+    utf8 = codecs.getincrementaldecoder("utf-8-sig")("surrogateescape")
+    decoder = io.IncrementalNewlineDecoder(utf8, translate=True)
+    async for chunk in read_chunks(fd):
+        yield decoder.decode(chunk)
+        progress.advance(len(chunk))
+    yield decoder.decode(b"", final=True)
 
 
 async def _parsed(lines: list[str], name: str, before: int) -> Lines:
@@ -166,7 +143,11 @@ async def _parsed(lines: list[str], name: str, before: int) -> Lines:
         except (ValueError, RecursionError) as error:
             if values:
                 yield values
-            raise UsageError(f"{name}:{number}: not JSON: {_explain(line, error)}\n{EARLIER_LINES_PUBLISHED}") from None
+            if isinstance(error, NotUtf8):
+                problem = f"{name} cannot be read: {NotUtf8(number)}"
+            else:
+                problem = f"{name}:{number}: not JSON: {_explain(line, error)}"
+            raise UsageError(f"{problem}\n{EARLIER_LINES_PUBLISHED}") from None
     if values:
         yield values
 
@@ -175,8 +156,6 @@ def _explain(line: str, error: Exception) -> str:
     if not isinstance(error, orjson.JSONDecodeError):
         return str(error)
     rest = line[error.pos :].lstrip("-")
-    if not line.isprintable() and any("\ud800" <= letter <= "\udfff" for letter in line):
-        return "the text is not UTF-8; save the file as UTF-8"
     if rest.startswith(("NaN", "Infinity")):
         return "JSON has no NaN and no Infinity; use null for an unknown value"
     if not rest:

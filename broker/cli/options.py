@@ -13,7 +13,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import IO, Annotated, Any, Literal
 
 import typer
 
@@ -24,11 +24,12 @@ from broker.cli.parsing import any_path, duration_option, readable_path
 from broker.discovery.ticket_file import read_ticket
 from broker.errors import TicketError, UsageError
 from broker.protocol.headers import check_headers
+from broker.protocol.text import NotUtf8
 from broker.protocol.ticket import Ticket
 from broker.protocol.timeouts import CONNECT_TIMEOUT
 from broker.protocol.units import parse_duration
 from broker.protocol.values import loads
-from broker.runtime.files import read_whole
+from broker.runtime.files import read_text
 from broker.spoke.draining import LEAVE_TIMEOUT
 from broker.spoke.options import SpokeOptions
 
@@ -311,19 +312,27 @@ def read_json(argument: str | None, what: str) -> Any:
     """Parse a JSON argument, reading ``@FILE`` from that file and ``-`` from stdin. ``what`` names it in errors."""
     if argument is None:
         return None
+    if argument == "-":
+        return _read_json_file(sys.stdin.buffer, "stdin", what)
+    if argument.startswith("@"):
+        return _read_json_file(argument[1:], argument[1:], what)
     try:
-        if argument == "-":
-            return loads(read_whole(sys.stdin.buffer))
-        if argument.startswith("@"):
-            with Path(argument[1:]).open("rb") as file:
-                return loads(read_whole(file))
         return loads(argument)
-    except OSError as error:
-        raise UsageError(f"{what} cannot be read from {argument[1:] or 'stdin'}: {error.strerror}") from None
+    except NotUtf8:
+        raise UsageError(f"{what} is not UTF-8 text; use a UTF-8 locale") from None
     except ValueError as error:
         raise UsageError(
             f"{what} is not JSON: {error}\ntext needs its own quotes inside the shell's, as in '\"hello\"'"
         ) from None
+
+
+def _read_json_file(source: str | IO[bytes], name: str, what: str) -> Any:
+    try:
+        return loads(read_text(source))
+    except OSError as error:
+        raise UsageError(f"{what} cannot be read from {name}: {error.strerror}") from None
+    except ValueError as error:
+        raise UsageError(f"{what} from {name} is not JSON: {error}") from None
 
 
 def parse_headers(options: list[str] | None) -> dict[str, str] | None:

@@ -167,7 +167,6 @@ def warn_unanswered(hubs: Iterable[dict[str, Any]], consequence: str) -> None:
     reasons = {
         "unreachable": "is unreachable",
         "timeout": "did not answer in time",
-        "unsupported": "is too old to answer",
         "busy": "is too busy to answer",
     }
     for hub in hubs:

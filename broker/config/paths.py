@@ -1,7 +1,7 @@
 """Expands ``~`` in the paths of a config, and treats an empty variable for a path as unset.
 
-Earlier releases took both literally. Where that has left a hub's or relay's files in the working directory, they stay
-in use, with a warning: a new place would mean a new identity and an empty store.
+A hub or relay that has its files in a directory named ``~``, or in the working directory, keeps them there, with a
+warning: a new place would mean a new identity and an empty store.
 """
 
 from __future__ import annotations

@@ -23,8 +23,9 @@ from broker.protocol.address import NODE_ID, bind_addresses, dial_address, join_
 from broker.protocol.relay_ticket import UrlWithSecret, decode_relay_ticket, is_relay_ticket
 from broker.protocol.ticket import MAX_TEXT
 from broker.protocol.topics.patterns import check_pattern
-from broker.protocol.url import HubUrl
+from broker.protocol.url import HubUrl, ascii_host
 from broker.protocol.wire import CLUSTER_SCOPE
+from broker.runtime.files import MAX_SHORT_FILE_BYTES, read_text
 
 __all__ = [
     "KIB",
@@ -71,10 +72,6 @@ def _http_address(text: str) -> str:
     return text
 
 
-MAX_RELAY_FILE: Final = 4_096
-"""The characters that are read of a file with a relay ticket."""
-
-
 def relay_url(text: str) -> str:
     """Normalise a relay's URL, so that all spellings of one relay compare equal.
 
@@ -106,8 +103,7 @@ def relay_setting(text: str) -> str:
     if not text.startswith("@"):
         return relay_url(text)
     try:
-        with open(expand_home(Path(text[1:])), encoding="utf-8", errors="replace") as file:
-            content = file.read(MAX_RELAY_FILE).strip()
+        content = read_text(expand_home(Path(text[1:])), MAX_SHORT_FILE_BYTES).strip()
     except OSError as error:
         raise ValueError(f"the file {text[1:]} cannot be read: {error.strerror}") from None
     if not is_relay_ticket(content) and not re.fullmatch(r"https?://\S+", content, re.IGNORECASE):
@@ -133,10 +129,13 @@ def _normalize_relay_url(text: str) -> str:
     host = match[3].lower()
     if pin is None and NODE_ID.fullmatch(host):
         raise ValueError(f"{text!r} ends after the pin: a pinned relay's URL is https://PIN@HOST:PORT")
-    host = host.removesuffix(":443" if scheme == "https" else ":80")
+    default_port = ":443" if scheme == "https" else ":80"
+    host = host.removesuffix(default_port)
     if (address := re.fullmatch(r"\[([0-9a-f:.]+)\](:\d+)?", host)) is not None:
         host = f"[{ipaddress.IPv6Address(address[1])}]{address[2] or ''}"
-    host = host if host.isascii() else host.encode("idna").decode()
+    if not host.isascii():
+        name, colon, port = match[3].partition(":")
+        host = f"{ascii_host(name)}{colon}{port}".removesuffix(default_port)
     if pin is None:
         return f"{scheme}://{host}"
     if NODE_ID.fullmatch(pin) and not ext.is_node_id(pin.lower()):

@@ -26,7 +26,7 @@ import orjson
 from broker.errors import TicketError
 from broker.protocol.ticket import MAX_ADDRS, MAX_HOSTS, MAX_RELAYS, Ticket
 from broker.runtime import system
-from broker.runtime.files import write_atomically
+from broker.runtime.files import read_text, write_atomically
 from broker.runtime.off_loop import BackgroundWriter
 
 __all__ = ["MAX_ADDRESSES", "MAX_PEERS", "AddressBook", "combine"]
@@ -37,8 +37,6 @@ MAX_PEERS: Final = 1_000
 """Maximum number of address book entries. Beyond it, the least recently updated one is evicted."""
 MAX_ADDRESSES: Final = 8
 """Maximum number of addresses that the address book stores for one peer, current and former ones together."""
-MAX_FILE_BYTES: Final = 4 * 1024 * 1024
-"""Largest address book file that is read. A full address book is smaller."""
 SAVE_DELAY: Final = 1.0
 """Seconds to wait before saving a change of the address book, so that spokes that connect together cause one write."""
 
@@ -159,10 +157,8 @@ class AddressBook:
     def _read(self, path: Path) -> None:
         try:
             with path.open("rb") as file:
-                content, mode = file.read(MAX_FILE_BYTES + 1), stat.S_IMODE(os.fstat(file.fileno()).st_mode)
-            if len(content) > MAX_FILE_BYTES:
-                raise ValueError(f"it is longer than {MAX_FILE_BYTES} bytes")
-            fields = orjson.loads(content)
+                fields = orjson.loads(read_text(file))
+                mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
             for row in _rows(fields):
                 place = replace(Ticket.at(row), secret=_secret(row))
                 self._entries[place.node_id] = _Entry(place, pinned=row.get("kept") is True)

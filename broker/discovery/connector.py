@@ -5,7 +5,7 @@ The known addresses are dialled immediately, and those of the host names are add
 iroh sends one handshake to every address that its socket has ever had for a NodeId, and the first answer decides. A
 former address where another node answers can therefore fail every dial. The remedy is a *search*: move to a new socket,
 which knows no addresses, add the candidates one at a time, and rule out the one that brings the wrong answer. A new
-socket interrupts other connections (`ext.Endpoint.rebuild`), so what a search has found is kept for a growing time.
+socket interrupts other connections (see `ext.Endpoint.dial`), so what a search has found is kept for a growing time.
 
 Whenever something has changed for a dial, `Connector._try_candidates` takes the first step that applies:
 

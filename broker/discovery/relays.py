@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from broker.discovery.address_book import combine
 from broker.errors import ConfigError
 from broker.protocol.ticket import MAX_RELAYS, Ticket
-from broker.runtime.files import read_whole
+from broker.runtime.files import read_text
 
 __all__ = [
     "all_on_loopback",
@@ -31,11 +31,10 @@ def read_authorities(path: Path | str | None, *, key: str = "relay_ca") -> bytes
     if path is None:
         return None
     try:
-        with Path(path).open("rb") as file:
-            content = read_whole(file)
+        content = read_text(path).encode()
     except OSError as error:
         raise ConfigError(
-            f"the file of certificate authorities cannot be read: {error.strerror}: {path}", key=key
+            f"the file of certificate authorities {path} cannot be read: {error.strerror}", key=key
         ) from None
     if b"-----BEGIN CERTIFICATE-----" not in content:
         raise ConfigError(f"{path} has no PEM certificate in it: it must contain a BEGIN CERTIFICATE block", key=key)

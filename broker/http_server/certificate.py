@@ -11,7 +11,7 @@ from typing import Final
 
 from broker.errors import ConfigError
 from broker.monitoring.certificates import CertificateExpiry
-from broker.runtime.files import FileWatcher
+from broker.runtime.files import FileWatcher, read_text
 
 __all__ = ["Certificate", "check_certificate"]
 
@@ -66,10 +66,18 @@ def check_certificate(cert: Path, key: Path, config_key: str = "web.cert") -> No
 
 def _load_into(context: ssl.SSLContext, cert: Path, key: Path, config_key: str) -> bytes:
     """Load a certificate and its key into a context, and return the content of the certificate's file."""
+    pem = _read(cert, config_key)
+    _read(key, config_key)  # OpenSSL reads it again, but its errors name neither the file nor the cause
     try:
-        pem = cert.read_bytes()
         context.load_cert_chain(cert, key, password="")
     except OSError as error:
         problem = f"{cert} and {key} must be a PEM certificate and its key without a password"
         raise ConfigError(f"{problem}: {error.strerror}", key=config_key) from None
-    return pem
+    return pem.encode()
+
+
+def _read(path: Path, config_key: str) -> str:
+    try:
+        return read_text(path)
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be read: {error.strerror}", key=config_key) from None

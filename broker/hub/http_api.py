@@ -29,6 +29,7 @@ from broker.hub.http_shares import Shares
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.web import Refusal, Web
 from broker.protocol.access.login import secret_of
+from broker.protocol.text import NotUtf8
 from broker.protocol.topics.retention import MAX_KEY_CHARS, MAX_TTL
 from broker.protocol.units import DURATION_FORMS, parse_duration
 from broker.protocol.values import loads
@@ -285,6 +286,8 @@ def _seconds(name: str, text: str) -> float:
 def _parse(body: bytearray) -> Any:
     try:
         return loads(bytes(body))
+    except NotUtf8 as error:
+        raise errors.NotJson(f"the body cannot be read: {error}") from None
     except (ValueError, RecursionError) as error:
         raise errors.NotJson(f"the body must be one JSON value: {error}") from None
 

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import difflib
-import tomllib
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, model_validator
 
+from broker.config.toml_file import read_toml
 from broker.errors import UsageError
 from broker.lab.quantity import parse_line
-from broker.protocol.values import as_utf8
 
 __all__ = ["ACTIONS", "GUEST", "GUEST_FILE", "Scenario", "Step", "scenarios"]
 
 FILE: Final = Path(__file__).with_name("scenarios.toml")
 GUEST_FILE: Final = Path(__file__).with_name("guest_scenarios.toml")
-MAX_FILE_BYTES: Final = 8 << 20
-"""The size limit of a scenario file. The built-in one has 12 kB."""
 GUEST: Final = "guest"
 """The name by which scenarios, DNS and Prometheus's label ``node`` refer to a user's service in the Compose testbed."""
 ACTIONS: Final = {
@@ -159,16 +156,10 @@ def scenarios(file: Path = FILE) -> dict[str, Scenario]:
     """Load the fault scenarios of a TOML file, keyed by name and in file order. Raise UsageError, naming the scenario,
     if one is invalid or the file cannot be read."""
     try:
-        with file.open("rb") as stream:
-            content = stream.read(MAX_FILE_BYTES + 1)
-        if len(content) > MAX_FILE_BYTES:
-            raise UsageError(f"the scenario file {file} is larger than {MAX_FILE_BYTES >> 20} MiB; split it up")
-        tables = tomllib.loads(b"\n".join(as_utf8(content).splitlines()).decode())
+        _, tables = read_toml(file)
     except OSError as error:
         hint = "; Docker makes one if the file that it should mount is missing" if file.is_dir() else ""
         raise UsageError(f"the scenario file {file} cannot be read: {error.strerror}{hint}") from None
-    except (ValueError, RecursionError) as error:
-        raise UsageError(f"the scenario file {file} is not valid TOML: {error}") from None
     found = {}
     for name, row in tables.items():
         if not isinstance(row, dict):

@@ -1,16 +1,35 @@
-"""Text for a terminal or a log: escaping of untrusted text, and counts with their noun."""
+"""Text: decoding it, escaping untrusted text for a terminal or a log, and counts with their noun."""
 
 from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["escape_unprintable", "format_count"]
+__all__ = ["NotUtf8", "decode_text", "escape_unprintable", "format_count"]
 
 SAFE_UNPRINTABLE: Final = "\u00a0\u00ad\u2007\u200c\u200d\u200e\u200f\u202f\u3000"
 """Characters that Python considers unprintable, but that Persian, emoji, French, Hebrew and Japanese text needs.
 
 They are not escaped because, unlike other control and format characters, they do not move other characters.
 """
+
+
+class NotUtf8(ValueError):
+    """A file or body is in another encoding, or is not text. ``line`` is the first one that shows it."""
+
+    def __init__(self, line: int) -> None:
+        super().__init__(f"it is not UTF-8 text (line {line}); save it as UTF-8")
+
+
+def decode_text(content: bytes) -> str:
+    """Decode a text file or a body, which is UTF-8 with or without a byte order mark. Raises NotUtf8."""
+    try:
+        text = content.decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        raise NotUtf8(error.object.count(b"\n", 0, error.start) + 1) from None
+    # ASCII text in UTF-16 without a byte order mark is valid UTF-8, but has zeros, which none of our formats allows.
+    if (zero := text.find("\0")) >= 0:
+        raise NotUtf8(text.count("\n", 0, zero) + 1)
+    return text
 
 
 def escape_unprintable(text: str, keep: str = "", *, json: bool = False) -> str:

@@ -7,11 +7,23 @@ import re
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-__all__ = ["HubUrl", "is_url"]
+__all__ = ["HubUrl", "ascii_host", "is_url"]
 
 
 def is_url(text: object) -> bool:
     return isinstance(text, str) and "://" in text
+
+
+def ascii_host(name: str) -> str:
+    """Return a host name as browsers look it up, by UTS 46 and IDNA 2008. Raise ValueError if it is invalid."""
+    try:
+        if name.isascii():  # the standard codec checks the labels' lengths, and allows the underscores that DNS does
+            return name.encode("idna").decode().lower()
+        import idna  # few programs need its tables
+
+        return idna.encode(name, uts46=True).decode()
+    except UnicodeError:
+        raise ValueError(f"{name[:80]!r} is not a valid host name") from None
 
 
 class HubUrl(NamedTuple):
@@ -34,7 +46,8 @@ class HubUrl(NamedTuple):
             raise ValueError("it must not have a user or a query; never put a token in a URL")
         if ":" in url.hostname:
             host = f"[{ipaddress.IPv6Address(url.hostname)}]"
-        elif not re.fullmatch(r"[a-z0-9._-]+", host := url.hostname.encode("idna").decode()):
+        # `hostname` is in Python's lower case, which differs from that of UTS 46 for a final sigma.
+        elif not re.fullmatch(r"[a-z0-9._-]+", host := ascii_host(url.netloc.partition(":")[0])):
             raise ValueError(f"{url.hostname[:80]!r} is not a valid host name")
         if not re.fullmatch(r"[!-~]*", url.path) or not re.fullmatch(r"(invite=[0-9a-f]{64})?", url.fragment):
             raise ValueError(

@@ -34,10 +34,9 @@ from broker.monitoring.extension import DIRECTIONS, labelled_counter
 from broker.monitoring.process import process_families
 from broker.monitoring.reloads import Reloader
 from broker.protocol.address import NODE_ID
-from broker.protocol.values import as_utf8
 from broker.relay.keys import RelayKeys
 from broker.relay.refusals import RefusalLog
-from broker.runtime.files import FileWatcher
+from broker.runtime.files import FileWatcher, read_text
 from broker.runtime.loop import run_network
 from broker.runtime.off_loop import close_and_wait, finish_in_thread
 from broker.runtime.tasks import in_background
@@ -58,9 +57,6 @@ FAILURE_POLL_INTERVAL: Final = 0.5
 HTTPS_PORT: Final = 443
 ADMISSION_KEYS: Final = ("open", "allow", "allow_file")
 CERTIFICATE_KEYS: Final = ("tls_cert", "tls_key")
-MAX_FILE_BYTES: Final = 64 * 1024 * 1024
-"""The size limit of the relay's file of allowed NodeIds and of its certificate files, in bytes. It fits a list of a
-million NodeIds."""
 
 
 GAUGES: Final = {
@@ -376,7 +372,7 @@ class _CertificateFiles(FileWatcher):
         """Return the contents of the certificate and key files, or ``(None, None)`` if TLS is not configured."""
         if self._cert is None or self._key is None:
             return None, None
-        return _read_file(self._cert, "tls_cert"), _read_file(self._key, "tls_key")
+        return _read_file(self._cert, "tls_cert").encode(), _read_file(self._key, "tls_key").encode()
 
 
 class _AllowList(FileWatcher):
@@ -394,7 +390,7 @@ class _AllowList(FileWatcher):
         line number, for an invalid line of the file."""
         found = list(self._allow)
         if self._file is not None:
-            lines = as_utf8(_read_file(self._file, "allow_file")).decode("utf-8", "replace").splitlines()
+            lines = _read_file(self._file, "allow_file").splitlines()
             found += [node_id for node_id in map(self._parse_line, range(1, len(lines) + 1), lines) if node_id]
         self.count = len(set(found))
         return found
@@ -407,15 +403,11 @@ class _AllowList(FileWatcher):
         return text.lower()
 
 
-def _read_file(path: Path, key: str) -> bytes:
+def _read_file(path: Path, key: str) -> str:
     try:
-        with path.open("rb") as file:
-            content = file.read(MAX_FILE_BYTES + 1)
+        return read_text(path)
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}", key=key) from None
-    if len(content) > MAX_FILE_BYTES:
-        raise ConfigError(f"{path} is longer than {MAX_FILE_BYTES} bytes, the limit for this file", key=key)
-    return content
 
 
 class RelayCollector(Collector):

@@ -1,4 +1,4 @@
-"""File helpers: reading with a size limit, atomic and durable writes, and noticing that a file was replaced."""
+"""File helpers: reading text with a size limit, atomic and durable writes, and noticing that a file was replaced."""
 
 from __future__ import annotations
 
@@ -9,14 +9,17 @@ import secrets
 from pathlib import Path
 from typing import IO, Final
 
+from broker.protocol.text import NotUtf8, decode_text
 from broker.protocol.wire import MAX_HUB_FRAME_BYTES
 from broker.runtime import system
 
 __all__ = [
     "MAX_FILE_BYTES",
+    "MAX_SHORT_FILE_BYTES",
     "FileWatcher",
     "StrPath",
     "describe_error",
+    "read_text",
     "read_whole",
     "write_atomically",
 ]
@@ -26,6 +29,8 @@ MAX_FILE_BYTES: Final = 2 * MAX_HUB_FRAME_BYTES
 
 It is twice the largest frame that a hub can be configured to accept, which leaves room for indentation.
 """
+MAX_SHORT_FILE_BYTES: Final = 2**20
+"""Maximum size of a file with a key or a ticket, so that a wrong path does not use up a small device's memory."""
 CHUNK_BYTES: Final = 2**20
 
 StrPath = str | os.PathLike[str]
@@ -39,18 +44,33 @@ def describe_error(error: OSError, path: StrPath) -> str:
     return error.strerror or str(error)
 
 
-def read_whole(file: IO[bytes]) -> bytes:
+def read_text(source: StrPath | IO[bytes], limit: int = MAX_FILE_BYTES) -> str:
+    """Read the text of a path, or of an open file or pipe. Every line ending becomes a newline.
+
+    Raises:
+        OSError: It cannot be read, is larger than ``limit`` bytes, or is not UTF-8. ``strerror`` has the cause.
+    """
+    if isinstance(source, str | os.PathLike):
+        with open(source, "rb") as file:
+            return read_text(file, limit)
+    try:
+        return decode_text(read_whole(source, limit)).replace("\r\n", "\n").replace("\r", "\n")
+    except NotUtf8 as error:
+        raise OSError(errno.EILSEQ, str(error)) from None
+
+
+def read_whole(file: IO[bytes], limit: int = MAX_FILE_BYTES) -> bytes:
     """Read a file or pipe to its end.
 
     Raises:
-        OSError: It cannot be read, or it is larger than `MAX_FILE_BYTES`.
+        OSError: It cannot be read, or it is larger than ``limit`` bytes.
     """
     chunks: list[bytes] = []
     size = 0
     while chunk := file.read(CHUNK_BYTES):
         size += len(chunk)
-        if size > MAX_FILE_BYTES:
-            raise OSError(errno.EFBIG, f"it is larger than {MAX_FILE_BYTES >> 20} MiB")
+        if size > limit:
+            raise OSError(errno.EFBIG, f"it is larger than {limit >> 20} MiB")
         chunks.append(chunk)
     return b"".join(chunks)
 

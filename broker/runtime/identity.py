@@ -21,17 +21,14 @@ from typing import Final
 from broker import _gossip_ext as ext
 from broker.errors import KeyFileError
 from broker.protocol.access.login import secret_of
-from broker.protocol.values import as_utf8
 from broker.runtime import system
-from broker.runtime.files import StrPath, describe_error, write_atomically
+from broker.runtime.files import MAX_SHORT_FILE_BYTES, StrPath, describe_error, read_text, write_atomically
 
 __all__ = ["check_node_ids", "create", "load", "load_or_create", "load_server_key", "save"]
 
 log = logging.getLogger("broker.keys")
 
 SECRET_BYTES: Final = 32
-MAX_FILE_BYTES: Final = 1_024
-"""The most bytes read from a key file. A valid one has 65, so a wrong path to a large file is detected quickly."""
 
 
 def load(path: StrPath) -> bytes:
@@ -50,15 +47,17 @@ def load(path: StrPath) -> bytes:
     try:
         # O_NONBLOCK: a FIFO would block here before it can be refused.
         fd = os.open(path, os.O_RDONLY | system.O_BINARY | system.O_NONBLOCK)
+        try:
+            _check_mode(path, fd)
+            with open(fd, "rb", closefd=False) as file:
+                text = read_text(file, MAX_SHORT_FILE_BYTES)
+        finally:
+            os.close(fd)
     except FileNotFoundError:
         raise KeyFileError(f"no identity file at {path}\nmake one with `broker key new {path}`") from None
     except OSError as error:
         raise KeyFileError(f"the identity file {path} cannot be read: {describe_error(error, path)}") from None
-    try:
-        _check_mode(path, fd)
-        return _parse(path, os.read(fd, MAX_FILE_BYTES))
-    finally:
-        os.close(fd)
+    return _parse(path, text.strip())
 
 
 def _check_mode(path: StrPath, fd: int) -> None:
@@ -80,15 +79,14 @@ def _check_mode(path: StrPath, fd: int) -> None:
         )
 
 
-def _parse(path: StrPath, content: bytes) -> bytes:
-    text = as_utf8(content).strip()
+def _parse(path: StrPath, text: str) -> bytes:
     if not text:
         raise KeyFileError(f"the identity file {path} is empty\nmake a new one with `broker key new --force {path}`")
     with contextlib.suppress(ValueError):
-        return secret_of(text.split()[0].decode())  # `broker key token` prints the NodeId after it
-    if not re.fullmatch(rb"[0-9a-fA-F]{64}", text):
+        return secret_of(text.split()[0])  # `broker key token` prints the NodeId after it
+    if not re.fullmatch(r"[0-9a-fA-F]{64}", text):
         raise KeyFileError(f"{path} is not an identity file: it must be one line of 64 hex digits, or a token")
-    return bytes.fromhex(text.decode())
+    return bytes.fromhex(text)
 
 
 def create(path: StrPath, overwrite: bool = False) -> bytes:

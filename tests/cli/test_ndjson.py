@@ -1,8 +1,7 @@
-"""NDJSON input in any common encoding: each value is read unchanged, or its line is reported with the cause."""
+"""NDJSON input: each value is read unchanged, or its line is reported with the cause."""
 
 from __future__ import annotations
 
-import codecs
 import json
 from pathlib import Path
 from typing import Any
@@ -34,38 +33,43 @@ async def read(path: Path | str, progress: ProgressBar | None = None) -> list[tu
 
 @pytest.mark.parametrize("chunk", [1, 3, 65_536])
 @pytest.mark.parametrize("ends", ["\n", "\r\n", "\r"], ids=["lf", "crlf", "cr"])
-@pytest.mark.parametrize(
-    ("mark", "encoding"),
-    [
-        (b"", "utf-8"),
-        (codecs.BOM_UTF8, "utf-8"),
-        (codecs.BOM_UTF16_LE, "utf-16-le"),
-        (codecs.BOM_UTF16_BE, "utf-16-be"),
-    ],
-    ids=["utf-8", "utf-8 with mark", "utf-16 of Windows", "utf-16 of others"],
-)
-async def test_any_encoding_and_any_line_ends(
-    mark: bytes, encoding: str, ends: str, chunk: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+async def test_a_byte_order_mark_and_any_line_ends(
+    encoding: str, ends: str, chunk: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also if it comes a little at a time."""
     monkeypatch.setattr(output, "READ_BYTES", chunk)
     path = tmp_path / "f"
-    path.write_bytes(mark + f"{TEXT}\n\n  \n7".replace("\n", ends).encode(encoding))
+    path.write_bytes(f"{TEXT}\n\n  \n7".replace("\n", ends).encode(encoding))
     found = await read(path)
     assert [value for _, value in found] == [*VALUES, 7]
     assert found[-1][0] == f"{path}:{len(VALUES) + 3}"
 
 
-@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
-async def test_utf_16_without_a_byte_order_mark(encoding: str, tmp_path: Path) -> None:
-    (tmp_path / "f").write_bytes(TEXT.encode(encoding))
-    assert [value for _, value in await read(tmp_path / "f")] == VALUES
+@pytest.mark.parametrize("text", [TEXT, "1\n2\n", "7"])
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+async def test_no_value_is_read_from_a_wide_encoding(encoding: str, text: str, tmp_path: Path) -> None:
+    (path := tmp_path / "f").write_bytes(text.encode(encoding))
+    with pytest.raises(UsageError, match=r"/f cannot be read: it is not UTF-8 text \(line 1\); save it as UTF-8"):
+        await anext(json_lines(str(path), ProgressBar(None)))
+
+
+@pytest.mark.parametrize("chunk", [1, 65_536])
+@pytest.mark.parametrize("rest", [b'"Zo\xeb"\n4\n', b'"Zo\xc3'], ids=["latin-1", "cut off"])
+async def test_the_lines_before_one_that_is_not_utf_8_are_read(
+    rest: bytes, chunk: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(output, "READ_BYTES", chunk)
+    (path := tmp_path / "f").write_bytes(b"1\n" + rest)
+    lines = json_lines(str(path), ProgressBar(None))
+    assert await anext(lines) == [(f"{path}:1", 1)]
+    with pytest.raises(UsageError, match=r"it is not UTF-8 text \(line 2\)"):
+        await anext(lines)
 
 
 @pytest.mark.parametrize(
     ("line", "why"),
     [
-        (b'"Zo\xeb"', "the text is not UTF-8"),
         (b'{"a": NaN}', "no NaN"),
         (b"-Infinity", "no Infinity"),
         (b'{"a": 18446744073709551616}', "18446744073709551616 is a whole number over 64 bits"),
@@ -84,12 +88,6 @@ async def test_an_invalid_line_is_reported_with_its_cause(line: bytes, why: str,
         await anext(lines)
     assert str(raised.value).startswith(f"{path}:3: not JSON: ")
     assert why in str(raised.value)
-
-
-async def test_truncated_utf_16_is_an_error(tmp_path: Path) -> None:
-    (tmp_path / "f").write_bytes("12".encode("utf-16")[:-1])
-    with pytest.raises(UsageError, match="starts as UTF-16 but continues in another encoding"):
-        await read(tmp_path / "f")
 
 
 @pytest.mark.slow

@@ -56,8 +56,8 @@ def test_a_file_that_cannot_be_read_is_a_usage_error(monkeypatch, tmp_path):
     [
         ("call x op --timeout 0s", {}, "'--timeout': must be a number of seconds, at least 0.001; got '0'"),
         ("call x op --timeout nan", {}, "'--timeout': must be a number of seconds, at least 0.001; got 'nan'"),
-        ("sub x t --patience 1M", {}, "'--patience': '1M' could mean minutes or months"),
-        ("sub x t", {"BROKER_SUB_PATIENCE": "-1"}, "'--max-block' (from BROKER_SUB_PATIENCE): must be a number"),
+        ("sub x t --max-block 1M", {}, "'--max-block': '1M' could mean minutes or months"),
+        ("sub x t", {"BROKER_SUB_MAX_BLOCK": "-1"}, "'--max-block' (from BROKER_SUB_MAX_BLOCK): must be a number"),
         ("lab node x --size 1MB", {}, "'--size': must be a whole number from 0 to 900000; got '1000000'"),
         ("lab node x --size -1", {}, "'--size': must be a whole number from 0 to 900000; got '-1'"),
     ],

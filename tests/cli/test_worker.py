@@ -10,7 +10,7 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from tests.cli.processes import Running, broker, environment
+from tests.cli.processes import Running, broker, cli, environment, rows
 from tests.groups.rig import publish, row, stage
 from tests.rig import details, take, until
 
@@ -153,3 +153,15 @@ async def test_since_takes_a_duration(group):
         await publish(admin, ["stored"])
         ended = await asyncio.to_thread(broker, "sub", hub.ticket, "jobs", *group, "--since", "1h", "--count", 1)
         assert "stored" in ended.stdout
+
+
+def test_a_consumer_group_is_used_listed_and_deleted(start, tmp_path):
+    ticket = start("hub", "--open", "--http", "off", "--data", tmp_path / "data", "--json").row()["ticket"]
+    assert cli("pub", ticket, "jobs", "1").returncode == 0
+    done = cli("sub", ticket, "jobs", "--since", "start", "--count", "1", BROKER_SUB_GROUP="workers")
+    assert [row["detail"] for row in rows(done.stdout)] == [1]
+    assert [row["name"] for row in rows(cli("ls", ticket, "groups", "--json").stdout)] == ["workers"]
+    assert "workers" in cli("ls", ticket, "groups").stdout
+    done = cli("group", ticket, "workers", "--key", tmp_path / "data/admin.key", BROKER_GROUP_FORGET="1")
+    assert [(row["event"], row["name"]) for row in rows(done.stdout)] == [("name", "workers")], done.stderr
+    assert cli("ls", ticket, "groups", "--json").stdout == ""

@@ -18,10 +18,10 @@ from broker.config import (
     ScopeConfig,
     Table,
     describe_keys,
-    key_lines,
     load_config,
     split_address,
 )
+from broker.config.toml_file import key_lines
 from broker.errors import ConfigError
 from broker.protocol.access.policy import MAX_ENTRIES
 from broker.relay import RelayConfig
@@ -96,7 +96,7 @@ def test_variables_have_the_types_of_their_keys() -> None:
     [
         ("\nbnid = 'x'", "bnid", 2, "did you mean bind?"),
         ("[topics]\n\n# a comment = 1\nring_event = 5", "topics.ring_event", 4, "did you mean topics.ring_events?"),
-        ("patience = 2", "patience", 1, "did you mean topics.max_block?"),
+        ("max_block = 2", "max_block", 1, "did you mean topics.max_block?"),
         ("open = 'yes'", "open", 1, 'not "yes"'),
         ("open = true\nbind = 'nowhere'", "bind", 2, "HOST:PORT"),
         ("bind = 'example.org:1'", "bind", 1, "IP address"),
@@ -119,7 +119,7 @@ def test_variables_have_the_types_of_their_keys() -> None:
 )
 def test_a_mistake_is_named_with_its_key_and_line(tmp_path: Path, text: str, key: str, line: int, says: str) -> None:
     text = text.replace("ID", NODE_ID).replace("MANY", ",".join([f"'{NODE_ID}'"] * (MAX_ENTRIES + 1)))
-    error = mistake(tmp_path, text.replace("note = ", "realm = 'r'\nname = ") if "note" in text else text)
+    error = mistake(tmp_path, text.replace("note = ", "log_level = 'info'\nname = ") if "note" in text else text)
     if "note" in text:
         line += 1
     assert (error.key, error.line) == (key, line)
@@ -314,6 +314,8 @@ def test_carriers_are_read(tmp_path: Path) -> None:
         ("HTTPS://Relay.Example.org:443/", "https://relay.example.org"),
         ("https://[2001:DB8:0::1]:3340", "https://[2001:db8::1]:3340"),
         ("https://b\u00fccher.example", "https://xn--bcher-kva.example"),
+        ("https://Stra\u00dfe.example:8443", "https://xn--strae-oqa.example:8443"),
+        ("https://stra\u00dfe.example:443", "https://xn--strae-oqa.example"),
     ],
 )
 def test_relay_urls_are_normalised(written: str, url: str) -> None:

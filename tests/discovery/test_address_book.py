@@ -87,8 +87,7 @@ def row(node_id: object) -> dict[str, object]:
         (orjson.dumps({"version": 1, "peers": [row("x")]}), "NodeId"),
         (orjson.dumps({"version": 1, "peers": [7]}), "not an object"),
         (orjson.dumps({"version": 1, "peers": [row("0" * 64)] * (MAX_PEERS + 1)}), "at most"),
-        (b" " * (address_book.MAX_FILE_BYTES + 1), "longer than"),
-        (b"\xff\xfe", "cannot be read"),
+        (b"\xff\xfe", "not UTF-8"),
     ],
 )
 async def test_a_broken_file_is_logged_and_the_book_starts_empty(

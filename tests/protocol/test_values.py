@@ -95,11 +95,16 @@ def test_other_long_runs_of_digits_are_read(text: str) -> None:
     assert loads(text) == loads(text.encode()) == orjson.loads(text)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
-def test_files_of_other_systems_are_read(encoding: str) -> None:
-    text = '{"name": "\u0645"}'
-    mark = "\ufeff" if encoding.endswith("-be") else ""
-    assert loads((mark + text).encode(encoding)) == orjson.loads(text)
+def test_a_byte_order_mark_is_skipped() -> None:
+    assert loads('{"name": "\u0645"}'.encode("utf-8-sig")) == {"name": "\u0645"}
+    with pytest.raises(ValueError, match="over 64 bits"):
+        loads(str(2**64).encode("utf-8-sig"))
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "latin-1"])
+def test_another_encoding_is_named_as_the_cause(encoding: str) -> None:
+    with pytest.raises(ValueError, match="it is not UTF-8 text"):
+        loads('{"name": "Zoë"}'.encode(encoding))
 
 
 def test_json_too_deep_for_a_message_is_not_parsed() -> None:

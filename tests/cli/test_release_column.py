@@ -7,17 +7,12 @@ import pytest
 
 from broker.hub.console.files import STATIC
 from broker.version import VERSION
-from tests import releases
-from tests.cli.processes import ROOT, cli, eventually, rows
+from tests.cli.processes import ROOT, cli
 from tests.rig import a_hub, a_peer, spokes
 
 
-def version_in(folder):
-    return tomllib.loads((folder / "pyproject.toml").read_text())["project"]["version"]
-
-
 def test_both_clients_announce_the_version_of_the_package():
-    assert version_in(ROOT) == VERSION
+    assert tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"] == VERSION
     assert f'const RELEASE = "{VERSION}";' in (STATIC / "broker.js").read_text()
 
 
@@ -35,15 +30,3 @@ async def test_a_client_without_a_usable_release_is_listed_without_one(release):
         peer.send("call.requested", {"requestId": "1", "operationId": "hub.spokes"})
         (row,) = (await peer.receive("call.responded"))["output"]
     assert (row["name"], row["release"]) == ("other", None)
-
-
-@pytest.mark.system
-@pytest.mark.parametrize("commit", releases.peers())
-def test_a_spoke_of_an_earlier_release_is_recognised(start, tmp_path, commit):
-    def listed():
-        return [row["release"] for row in rows(cli("ls", ticket, "spokes", "--json").stdout)]
-
-    releases.extract(commit, tmp_path, "pyproject.toml")
-    ticket = start("hub", "--open", "--http", "off", "--json").row()["ticket"]
-    start("sub", ticket, "news", **releases.environment(commit))
-    eventually(lambda: listed() == [version_in(tmp_path)])
