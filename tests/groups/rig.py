@@ -9,6 +9,8 @@ from contextlib import asynccontextmanager
 from broker import Spoke, connect
 from broker import _gossip_ext as ext
 from broker.cli.app import main
+from broker.hub.groups.stored_presence import RECORDS
+from broker.protocol.presence.records import Status
 from tests.cli.processes import broker
 from tests.rig import FAST, TIMEOUT, a_hub, a_peer, details, take, until
 
@@ -47,6 +49,21 @@ async def stored(hub, pattern, since):
 
 async def presence(hub):
     return {one["id"]: one["online"] for one in details(await stored(hub, "hub.presence.*", "last"))}
+
+
+def online_in_store(hub):
+    """Return the NodeIds that a hub has stored as online at itself."""
+    records = hub.router.store.records(RECORDS).items()
+    return [one for one, (_, claimant, status, *_) in records if claimant == hub.node_id and status < Status.OFFLINE]
+
+
+async def store_announcement(data, node_id, will, *, was_in_cluster=False):
+    """Write a data directory in which a spoke is online with a will, in the form of the releases up to 0.7.0."""
+    async with a_hub(data=data) as hub:
+        hub.router.store.put("presence", node_id, ["door", 0.0, will])
+        if was_in_cluster:
+            hub.router.store.put("cluster_presence", node_id, [7, hub.node_id, 0, 1.5e9, "door", 0.0, will])
+        await stored(hub, "state", "start")
 
 
 def is_connected(hub, node_id):

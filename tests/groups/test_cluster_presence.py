@@ -6,9 +6,7 @@ import pytest
 
 from broker import _gossip_ext as ext
 from broker import connect
-from broker.hub.spokes import registrations
-from broker.protocol.wire import SHARED_PRESENCE
-from tests.groups.rig import all_of, crashing_peer, device, presence, stored, watching
+from tests.groups.rig import crashing_peer, device, online_in_store, presence, stored, watching
 from tests.hub.cluster.rig import cluster_invite, two_hubs
 from tests.rig import a_hub, a_peer, details, take, until
 
@@ -50,7 +48,7 @@ async def test_a_goodbye_cancels_the_will_at_a_hub_that_was_down(tmp_path):
             moved.send("hub.presence", {"online": False})
             assert not (await take(events, 1))[0].detail["online"]
         async with a_hub(**config) as two:
-            await until(lambda: not two.router.store.records("presence"))
+            await until(lambda: not online_in_store(two))
             async with connect(two.ticket) as spoke, spoke.subscribe("hub.presence.*", since="last") as last:
                 while (await take(last, 1))[0].detail["online"]:  # the stored event may come first
                     pass
@@ -65,16 +63,6 @@ async def test_a_program_that_restarts_at_another_hub_replaces_its_past_run(tmp_
         async with device(two, "door", after=600) as new:
             assert {event["id"]: event["online"] for event in details(await take(events, 2))} == {new: True, old: False}
             assert await presence(one) == await presence(two) == {new: True}
-
-
-async def test_a_spoke_that_moved_to_a_hub_without_shared_presence_leaves_no_will(tmp_path, monkeypatch):
-    capabilities = tuple(set(registrations.CLUSTER_CAPABILITIES) - {SHARED_PRESENCE})
-    monkeypatch.setattr(registrations, "CLUSTER_CAPABILITIES", capabilities)
-    secret = ext.generate_secret()
-    async with two_hubs(tmp_path) as (one, two), watching(one) as events, crashing_peer(two, secret=secret):
-        async with crashing_peer(one, secret=secret):
-            pass
-        assert await all_of(events, 2) == [True, False]
 
 
 @pytest.mark.parametrize("detail", [{}, {"records": "x"}])

@@ -7,7 +7,7 @@ import pytest
 from broker import Will, connect
 from broker import _gossip_ext as ext
 from broker.errors import EventTooLarge, NotJson, TopicError
-from tests.groups.rig import all_of, crashing_peer, watching
+from tests.groups.rig import all_of, crashing_peer, online_in_store, watching
 from tests.hub.cluster.rig import two_hubs
 from tests.rig import FAST, a_hub, cut, details, take, until
 
@@ -51,7 +51,7 @@ async def test_a_will_outlives_the_hub_and_is_published_once(tmp_path, monkeypat
     await sensor.__aexit__(None, None, None)
     for _ in range(2):
         async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as spoke:
-            await until(lambda: not hub.router.store.records("presence"))
+            await until(lambda: not online_in_store(hub))
             async with spoke.subscribe("state", since="start") as events:
                 assert await all_of(events, 1) == ["gone"]
 
@@ -90,7 +90,7 @@ async def test_a_spoke_that_moved_to_another_hub_leaves_no_will(tmp_path):
         async with crashing_peer(two, detail="at two", secret=secret):
             async with crashing_peer(one, detail="at one", secret=secret):
                 pass
-            await until(lambda: not one.router.store.records("presence"))
+            await until(lambda: not online_in_store(one))
             assert await all_of(events, 1) == [True]
         assert "at two" in details(await take(events, 2))
 
@@ -108,7 +108,7 @@ async def test_a_hub_that_was_cut_off_asks_the_others_before_it_publishes_a_will
         for conn in [*(hub.peer for hub in router.sessions.hubs()), *router.sessions.by_node[ext.node_id(secret)]]:
             router.closed(conn, None, "idle timeout", False)
             router.endpoint.close_connection(conn, 0, "")
-        await until(lambda: not router.store.records("presence"))
+        await until(lambda: not online_in_store(one))
         expected = [True] if has_moved else [True, "gone", False]
         taken = details(await take(events, len(expected)))
         assert [one["online"] if isinstance(one, dict) else one for one in taken] == expected

@@ -15,6 +15,7 @@ from broker.hub.groups import presence
 from broker.hub.restoring import mark_directory_restored
 from broker.hub.store import log_history
 from broker.protocol.log import incarnations
+from tests.groups.rig import store_announcement
 from tests.hub.http_rig import NODE_ID
 from tests.hub.scrape_rig import device, id_of, listed, until_listed
 from tests.hub.stepped import event
@@ -190,6 +191,21 @@ async def test_a_will_is_published_once(server, tmp_path, monkeypatch):
     for _ in range(2):
         async with running(data, server.url) as admin, admin.subscribe("state.door", since="start") as events:
             assert details(await take(events, 2)) == ["open", "gone"]
+            await admin.publish("other", confirm=True)
+            assert (await events.settle(TIMEOUT), events.queued) == ("complete", 0)
+
+
+@pytest.mark.parametrize("was_in_cluster", [False, True])
+async def test_a_will_that_was_stored_as_an_announcement_is_published_once(
+    server, tmp_path, monkeypatch, was_in_cluster
+):
+    will = '{"type":"state","detail":"gone"}'
+    await store_announcement(data := tmp_path / "data", NODE_ID, will, was_in_cluster=was_in_cluster)
+    await move(data, server.url)
+    monkeypatch.setattr(presence, "RECONNECT_TIME", 0)
+    for name in "other", "data":
+        async with running(tmp_path / name, server.url) as admin, admin.subscribe("state", since="start") as events:
+            assert details(await take(events, 1)) == ["gone"]
             await admin.publish("other", confirm=True)
             assert (await events.settle(TIMEOUT), events.queued) == ("complete", 0)
 

@@ -1,7 +1,7 @@
 """Turns the state of a single hub's store into that of a shared log, so that every reader keeps its verdict.
 
 Offsets, topic indexes and watermarks stay as they are. So does every record, of whatever kind, except those that
-history/losses.py and groups/presence.py keep in another form on a shared log.
+history/losses.py keeps in another form on a shared log, and those that groups/stored_presence.py migrates.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final
 import orjson
 
 from broker.hub.data_dir import HubState
-from broker.hub.groups.presence import OWN_RECORDS, SHARED_RECORDS
+from broker.hub.groups import stored_presence
 from broker.hub.history.losses import EVICTED_RECORDS, LOG_RECORDS, RESTART_INCREMENT
 from broker.hub.reports.shared_roster import KIND as SUBSCRIBER_RECORDS
 from broker.hub.store import FORMER_INCARNATION_RECORD, INCARNATION_RECORD, StoredRun, StoreState
@@ -26,7 +26,6 @@ from broker.hub.store.sqlite_format import block_end
 from broker.hub.store.timeline import JUMPS_RECORD, Corrections
 from broker.hub.store.topic_store import LOSS_RECORD
 from broker.protocol.log.incarnations import Ended
-from broker.protocol.presence.records import PresenceRecord, Status
 
 __all__ = ["Conversion"]
 
@@ -173,10 +172,9 @@ class Conversion:
         return sorted(tombstones, key=lambda name: tombstones[name].end)
 
     def _convert_presence(self) -> None:
-        """Give the hub's online spokes shared records, so that any hub can publish their wills."""
+        """Migrate announcements now, because only the data directory tells which hub they belong to."""
         hub = self._hub.node_id or UNKNOWN_HUB
-        for node_id, announcement in self._take_all(OWN_RECORDS).items():
-            known = self._get((SHARED_RECORDS, node_id))
-            version = PresenceRecord(node_id, *known).version + 1 if known else 0
-            record = PresenceRecord(node_id, version, hub, Status.DISCONNECTED, self._now, *announcement)
-            self._put((SHARED_RECORDS, node_id), record[1:])
+        for node_id, announcement in self._take_all(stored_presence.ANNOUNCEMENTS).items():
+            key = stored_presence.RECORDS, node_id
+            record = stored_presence.migrate_announcement(node_id, announcement, self._get(key), hub, self._now)
+            self._put(key, record[1:])
