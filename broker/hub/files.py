@@ -79,7 +79,7 @@ class _FilesQuery(Schema):
     positions: bool = False
     after: tuple[Name, Name, Seq] | None = None
     restored: bool = False
-    """Whether the caller heeds `FileList.is_restored`. Other callers are made to wait for such a file."""
+    """Whether the caller heeds `FileList.is_restored`. Other callers are not told of such a file."""
     size: Number | None = None
     """The size of a file that the caller is about to send, for `FileList.warning`."""
 
@@ -217,15 +217,7 @@ class FileSearch:
             self._on_found(query.topic, transfers)
             is_restored = bool(state and state.stored) and self._is_restored(transfers)
             if is_restored and not query.restored:
-                # Only an error makes a receiver of 0.4.0 ask again, but its first query is the same as a sender's.
-                # So the file's last piece is listed as being sent, and the query for positions to replay it fails.
-                sending = [one for one in transfers if one.state == "sending"]
-                finished = (one for one in transfers if one.state == "finished")
-                transfers = sending or [replace(one, state="sending", first=one.last, size=0) for one in finished]
-                if query.positions and not sending:
-                    message = f"the file of {query.topic} is from a restored store; send a new one, or accept the loss"
-                    answer.set_exception(ExecutionFailed(message, retryable=True))
-                    return
+                transfers = [one for one in transfers if one.state == "sending"]
             max_bytes, max_events, text = self._limits(query.topic)
             if is_cut and state and not state.file_search.has_files and is_receiver:
                 text = f"{query.topic} has other events, and the hub looks for a file only among the last {MAX_READS}"

@@ -1,8 +1,8 @@
 """Keeps the hub reachable through its relays, and reports their state to /readyz, the metrics and the log.
 
-The state machine in protocol/reachability.py decides when to probe a relay, switch to another, reconnect or replace the
-socket. This module feeds it from the extension and applies its effects. It also detects changes of the hub's own
-addresses, which relays discover.
+The state machine in protocol/reachability.py decides when to probe a relay, switch to another or reconnect. This module
+feeds it from the extension and applies its effects. It also detects changes of the hub's own addresses,
+which relays discover.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ from broker.protocol.reachability import (
     HomeState,
     Outcome,
     ProbeRelay,
-    RebuildEndpoint,
     ReconnectRelay,
     RelayMonitor,
     RemoveRelay,
@@ -105,7 +104,6 @@ class RelayWatch(Collector):
         counters = {
             "moves": ("Times that the hub switched to another home relay.", self._machine.moves),
             "renewals": ("Times that the hub reconnected to a relay.", self._machine.renewals),
-            "rebuilds": ("Times that the hub replaced its socket for relay traffic.", self._machine.rebuilds),
         }
         for name, (text, count) in counters.items():
             yield CounterMetricFamily(f"broker_relay_{name}", text, value=count)
@@ -117,8 +115,6 @@ class RelayWatch(Collector):
         home = self._endpoint.home_relay()
         effects: list[Effect] = []
         self._machine.on_relays_lost(now, map(relay_url, self._endpoint.lost_relays()))
-        if error := self._endpoint.rebuilt():
-            log.warning("could not replace the socket for relay traffic, so the old one stays in use: %s", error)
         if (probed := self._endpoint.probed()) is not None:
             outcome, self._last_probe_seconds, message = probed
             self._probe_outcomes["unreachable" if outcome == "offline" else outcome] += 1
@@ -149,9 +145,6 @@ class RelayWatch(Collector):
                 level = logging.DEBUG if self._logged_reachability.get(url) is False else logging.WARNING
                 log.log(level, "reconnecting to the relay %s", without_pin(url))
                 self._endpoint.renew_relay(url)
-            case RebuildEndpoint():
-                log.warning("replacing the socket for relay traffic: %s", self._describe_failures())
-                self._endpoint.rebuild()
 
     def _log_changes(self) -> None:
         """Log each relay whose reachability has changed since it was last logged."""

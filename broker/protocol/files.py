@@ -142,7 +142,7 @@ class Transfer(Record):
 
     @property
     def version(self) -> FileVersion:
-        """The file's version. For a sender of 0.5.0 or earlier, its time is that of the arrival."""
+        """The file's version. If its pieces have no ``sent_at``, its time is that of the arrival."""
         return FileVersion(self.sha256, self.label, self.sent_at or self.at or None)
 
     @property

@@ -11,10 +11,6 @@ If no relay can be reached at all, the hub's own link may be down or full. The h
 probes more time, and afterwards lets its connection to the relay recover, because a new one would end all relayed
 connections.
 
-The iroh endpoint itself can also get stuck on data queued for a dead relay, and then no relay delivers anything (see
-decision 0008 in docs/decisions). So if a running relay is silent while another is known to be down, or reconnecting did
-not help, the endpoint is rebuilt first. That drops all relayed connections, so the interval between rebuilds grows.
-
 The extension makes the probes, and hub/relay_watch.py carries out the effects.
 """
 
@@ -29,7 +25,6 @@ __all__ = [
     "HomeState",
     "Outcome",
     "ProbeRelay",
-    "RebuildEndpoint",
     "ReconnectRelay",
     "RelayMonitor",
     "RemoveRelay",
@@ -60,8 +55,7 @@ PROMPT_RECHECKS: Final = 4
 MAX_RECHECK_DELAY: Final = 4.0
 MAX_METERED_RECHECK_DELAY: Final = 120.0
 RECHECK_DELAY: Final = 0.5
-"""Seconds after a hub has reconnected to a relay, changed relays or rebuilt its endpoint before it tests its
-reachability again."""
+"""Seconds after a hub has reconnected to a relay or changed relays before it tests its reachability again."""
 REFUSED_PROBE_INTERVAL: Final = 10.0
 """Seconds between a hub's reachability probes through a relay that refuses the probing endpoint."""
 INITIAL_EXCLUSION: Final = 30.0
@@ -70,18 +64,6 @@ MAX_EXCLUSION: Final = 600.0
 each failure."""
 HEALTHY_AFTER: Final = 120.0
 """Seconds of successful reachability probes after which a relay's earlier failures are forgotten."""
-STUCK_WINDOW: Final = 90.0
-"""Seconds after a relay went down during which the hub suspects that its iroh endpoint is stuck on data queued for that
-relay.
-
-iroh's paths through the relay end after 30 s. Its internal task that has stopped reading the queue ends 60 s later.
-"""
-INITIAL_REBUILD_INTERVAL: Final = 60.0
-MAX_REBUILD_INTERVAL: Final = 600.0
-"""Maximum seconds that a hub waits before it again replaces its iroh endpoint because no relay can reach it.
-
-The wait doubles each time, and resets once the hub has been reachable for HEALTHY_AFTER seconds.
-"""
 UNDELIVERED: Final = "the relay does not deliver packets to this hub"
 PROBE_STEPS: Final = 4
 """The multiple of its timeout after which a probe whose result was never reported counts as failed."""
@@ -119,13 +101,7 @@ class ReconnectRelay:
     url: str
 
 
-@dataclass(frozen=True, slots=True)
-class RebuildEndpoint:
-    """An instruction from `RelayMonitor` to replace the iroh endpoint that holds the hub's relay connections with a new
-    one."""
-
-
-Effect = ProbeRelay | RemoveRelay | RestoreRelay | ReconnectRelay | RebuildEndpoint
+Effect = ProbeRelay | RemoveRelay | RestoreRelay | ReconnectRelay
 Outcome = str
 """The result of a hub's probe through a relay: ``ok``, ``unreachable``, ``offline``, ``silent`` or ``refused`` (see
 ``Endpoint.probed`` in _gossip_ext.pyi)."""
@@ -143,10 +119,8 @@ class _RelayHealth:
     failed_probes: int = 0
     """The number of consecutive failed reachability probes through this relay.
 
-    Successive failures lead to a second probe, a reconnect, an endpoint rebuild, and the relay's exclusion.
+    Successive failures lead to a second probe, a reconnect, and the relay's exclusion.
     """
-    down_at: float | None = None
-    """The time at which the relay was last found to be down."""
     healthy_since: float = 0.0
     """The time since which the hub has been reachable through this relay without interruption."""
     excluded_until: float | None = None
@@ -157,7 +131,7 @@ class _RelayHealth:
 class RelayMonitor:
     """Checks whether a hub is reachable through its relays, and decides when to reconnect or fail over.
 
-    ``moves``, ``renewals`` and ``rebuilds`` count failovers, reconnects and endpoint rebuilds.
+    ``moves`` and ``renewals`` count failovers and reconnects.
     """
 
     def __init__(self, urls: Sequence[str], now: float, *, metered: bool = False) -> None:
@@ -172,9 +146,7 @@ class RelayMonitor:
         self._home_state: HomeState = "connected"
         self.home: str | None = None
         self._home_error: str | None = None
-        self._rebuild_from = now
-        self._rebuild_pause = INITIAL_REBUILD_INTERVAL
-        self.moves = self.renewals = self.rebuilds = 0
+        self.moves = self.renewals = 0
 
     # Inputs.
 
@@ -242,8 +214,7 @@ class RelayMonitor:
     def on_relays_lost(self, now: float, urls: Iterable[str]) -> None:
         """Record that the connections to these relays have ended and they accept no new ones, and make a reachability
         probe due now."""
-        for relay in [self._relays[url] for url in urls if url in self._relays]:
-            relay.down_at = now
+        if any(url in self._relays for url in urls):
             self._next_probe_at = min(self._next_probe_at, now)
 
     # Status.
@@ -280,10 +251,8 @@ class RelayMonitor:
         relay.reachable = True
         relay.message = ""
         relay.failed_probes = 0
-        relay.down_at = None
         if now - relay.healthy_since >= HEALTHY_AFTER:
             relay.next_exclusion = INITIAL_EXCLUSION
-            self._rebuild_pause = INITIAL_REBUILD_INTERVAL
         self._next_probe_at = now + self._interval
         self._recovering_until = now
         return []
@@ -292,17 +261,10 @@ class RelayMonitor:
         self, url: str, relay: _RelayHealth, outcome: Outcome, message: str, now: float
     ) -> list[Effect]:
         if outcome == "unreachable":
-            relay.down_at = now
             relay.failed_probes = 1  # if the relay comes back and stays silent, reconnect without a second probe
             return self._fail_over(url, message, now)
         relay.failed_probes += 1
         problem = self._home_error if outcome == "refused" else f"{UNDELIVERED}: {message}"
-        if (
-            outcome == "silent"
-            and now >= self._rebuild_from
-            and (relay.failed_probes >= 3 or self._may_be_stuck(url, now))
-        ):
-            return self._rebuild(url, str(problem), now)
         if outcome == "silent" and relay.failed_probes == 1:
             self._next_probe_at = now
             return []
@@ -327,17 +289,6 @@ class RelayMonitor:
         self._mark_unreachable(self._relays[url], message, now)
         self.renewals += 1
         return [ReconnectRelay(url)]
-
-    def _may_be_stuck(self, url: str, now: float) -> bool:
-        others = [relay for one, relay in self._relays.items() if one != url]
-        return any(relay.down_at is not None and now - relay.down_at < STUCK_WINDOW for relay in others)
-
-    def _rebuild(self, url: str, message: str, now: float) -> list[Effect]:
-        self._mark_unreachable(self._relays[url], message, now)
-        self.rebuilds += 1
-        self._rebuild_from = now + self._rebuild_pause
-        self._rebuild_pause = min(self._rebuild_pause * 2, MAX_REBUILD_INTERVAL)
-        return [RebuildEndpoint()]
 
     def _fail_over(self, url: str, message: str, now: float) -> list[Effect]:
         """Mark a relay as unreachable and stop using it for a while, unless it is the only one."""

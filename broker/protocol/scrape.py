@@ -4,7 +4,7 @@ A *source* is the program itself (`OWN`) or one of its exporters. Each has the o
 ignores its input, and returns the Prometheus text format in gzip and base64.
 
 The call's header `TIMEOUT_HEADER` says how long the source may take, and that the caller also understands the output
-``{"openmetrics": GZIP_IN_BASE64}``. A hub of 0.6.0 sends no header, and would take that output for malformed.
+``{"openmetrics": GZIP_IN_BASE64}``.
 """
 
 from __future__ import annotations

@@ -7,10 +7,9 @@ Rules:
 BLAKE2b checksum of both. Decoding ignores case and whitespace, and names any other damage in its error.
 2. The base32 must be canonical, so that no changed character goes unnoticed.
 3. A ticket that contains a secret must itself be kept secret. ``repr`` omits the secret.
-4. ``addrs`` holds only IP addresses, because earlier releases dial nothing else. They ignore ``hosts``.
+4. ``addrs`` holds only IP addresses. Host names are in ``hosts``.
 5. ``NODE_ID@HOST:PORT`` is read as a ticket with that one address. It is never written.
-6. A *cluster ticket* also has the cluster's public key and the URLs of its list of hubs (member_list.py). Earlier
-releases ignore both, and dial the hubs that the ticket names.
+6. A *cluster ticket* also has the cluster's public key and the URLs of its list of hubs (member_list.py).
 
 Ticket files (``@FILE``) are read in broker/discovery/ticket_file.py.
 """

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from broker.errors import CallTimeout, ValidationFailed
+from broker.errors import CallTimeout
 from broker.hub.groups.coordinator_proxy import CoordinatorProxy
 from broker.protocol.groups.durability import hides_events
 from tests.cli.processes import broker
@@ -77,19 +77,12 @@ def test_which_changes_of_the_rules_hide_events(old, new, pattern, hides):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("error", "expected"),
-    [
-        (CallTimeout("no answer"), "shows which spokes are slow"),
-        (ValidationFailed("the input has name, and one of forget: true, retryDead: true"), "too old"),
-    ],
-)
-async def test_broker_group_gives_advice_that_applies(tmp_path, monkeypatch, error, expected):
+async def test_broker_group_gives_advice_that_applies(tmp_path, monkeypatch):
     def change(*_):
-        raise error
+        raise CallTimeout("no answer")
 
     monkeypatch.setattr(CoordinatorProxy, "change", change)
     async with stage(data=tmp_path) as (hub, _):
         ended = await asyncio.to_thread(broker, "group", hub.ticket, "--accept-loss", "--key", tmp_path / "admin.key")
-    assert expected in ended.stderr
+    assert "shows which spokes are slow" in ended.stderr
     assert "--timeout" not in ended.stderr

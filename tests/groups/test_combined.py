@@ -1,4 +1,4 @@
-"""Consumer groups and wills combined with WebSocket, gossip, an older hub, and nearly valid arguments."""
+"""Consumer groups and wills combined with WebSocket, gossip, and nearly valid arguments."""
 
 import asyncio
 from fractions import Fraction
@@ -6,9 +6,6 @@ from fractions import Fraction
 import pytest
 
 from broker import Spoke, Will, connect
-from broker.errors import TopicError
-from broker.hub.spokes import registrations
-from broker.protocol.wire import GROUPS_CAPABILITY
 from tests.groups.rig import handle, publish, row, stage
 from tests.rig import FAST, TIMEOUT, details, spokes, take
 
@@ -45,16 +42,6 @@ async def test_on_a_topic_that_goes_by_gossip(tmp_path):
         assert hub.router.swarms.by_topic.keys() == {"jobs"}
     async with stage(data=tmp_path) as (_, admin):
         assert details(await handle(admin, len(values))) == values
-
-
-async def test_an_older_hub_has_no_groups_and_no_wills(monkeypatch, caplog):
-    monkeypatch.setattr(registrations, "CAPABILITIES", tuple(set(registrations.CAPABILITIES) - {GROUPS_CAPABILITY}))
-    async with stage() as (hub, _), connect(hub.ticket, options=FAST, will=Will("gone")) as spoke:
-        with pytest.raises(TopicError, match="too old for consumer groups") as caught:
-            await handle(spoke, 0)
-        assert caught.value.code == "NOT_KEPT"
-        assert "too old for presence and wills" in caplog.text
-        assert await spoke.call("hub.topics") == await spoke.call("hub.names") == []
 
 
 async def test_seconds_are_any_real_number():

@@ -8,10 +8,6 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from broker import Client, Postpone, Reject, Retry, Spoke, connect
-from broker.errors import TopicError
-from broker.hub.spokes import registrations
-from broker.protocol.groups.dispatcher import Dispatcher
-from broker.protocol.wire import GROUP_POLICY, SINCE_TIME
 from tests.groups.rig import dead_letters, drop_connection, handle, idle, join, publish, row, stage, working
 from tests.rig import FAST, details, until
 
@@ -192,35 +188,6 @@ async def test_settings_need_a_group_and_must_agree_within_one():
             await until(lambda: row(hub).get("policy") == {"maxAttempts": 2, "timeout": 9})
         finally:
             await app.close()
-
-
-@pytest.fixture
-def old_hub(monkeypatch):
-    """Make hubs lack policies and start times, as earlier releases do."""
-    capabilities = tuple(one for one in registrations.CAPABILITIES if one not in (GROUP_POLICY, SINCE_TIME))
-    monkeypatch.setattr(registrations, "CAPABILITIES", capabilities)
-    monkeypatch.setattr(Dispatcher, "adopt_policy", lambda *_: None)
-
-
-@pytest.mark.usefixtures("old_hub")
-@pytest.mark.parametrize("options", [{"max_attempts": 2}, {"backoff": 0}, {"timeout": 1}, {"since": timedelta(1)}])
-async def test_an_old_hub_causes_an_error_and_creates_no_group(options):
-    async with stage() as (hub, admin):
-        with pytest.raises(TopicError, match="upgrade it"):
-            await join(admin, **options)
-        assert not row(hub)
-
-
-@pytest.mark.usefixtures("old_hub")
-@pytest.mark.parametrize("request_", [Reject("invalid"), Postpone(0)], ids=["Reject", "Postpone"])
-async def test_at_an_old_hub_reject_and_postpone_log_an_error_and_fail_the_attempt(request_, caplog):
-    async def work(event):
-        raise request_
-
-    async with stage() as (hub, admin), working(hub, work):
-        await publish(admin, ["job"])
-        assert await dead_letters(admin, 1) == [("job", 3, str(request_))]
-    assert f"too old for {type(request_).__name__}" in caplog.text
 
 
 @pytest.mark.parametrize("form", ["aware", "local", "ago"])

@@ -349,7 +349,7 @@ async def test_an_exporter_learns_its_time_and_keeps_its_format():
             reply = await get(hub, "kiosk/local", **{routes.TIMEOUT_HEADER: seconds})
             assert (reply.text, reply.headers["Content-Type"]) == ("a 1\n# EOF\n", routes.OPENMETRICS_CONTENT_TYPE)
         for headers in {}, {routes.TIMEOUT_HEADER: "1\r\nHost: other"}, {routes.TIMEOUT_HEADER: "-1"}:
-            output = await app.call("broker.scrape.local", headers=headers)  # a hub of 0.6.0 sends no header
+            output = await app.call("broker.scrape.local", headers=headers)
             assert gzip.decompress(b64decode(output)) == b"a 1\n# EOF\n"
         assert timeouts == ["7.5", "0.75", None, None, None]
 

@@ -1,7 +1,6 @@
 """A hub with a large enrolled fleet: its limits, and what invites, links and receipts cost beside that fleet."""
 
 # ruff: noqa: F811 - fixtures of a rig
-import json
 import shutil
 from unittest.mock import Mock, patch
 
@@ -69,16 +68,16 @@ async def test_relays_learn_of_invites_without_the_fleet(tmp_path):
             whole_lists.assert_called_once()
 
 
-async def test_the_file_has_no_invite_that_an_earlier_release_would_reject_or_accept_again(tmp_path):
-    write_fleet(tmp_path, DEVICES)
-    async with closed_hub(tmp_path) as hub:
+async def test_an_invite_in_the_file_stays_spent_after_a_kill(tmp_path):
+    write_fleet(data := tmp_path / "data", DEVICES)
+    async with closed_hub(data) as hub:
         secret, _ = hub.router.admission.create_invite(("single",), 600)
         hub.router.admission.create_invite(("fleet",), 600, 50_000)
-    async with closed_hub(tmp_path) as hub:
+    async with closed_hub(data) as hub:
         assert hub.router.admission.redeem(identity()[1], secret)
-        stored = json.loads((tmp_path / "admissions.json").read_text())
-    assert (stored["invites"], stored["naming"][0]["uses"]) == ([], 20_000)
-    assert [one.uses for one in AdmissionState.from_file(stored).invites] == [50_000]
+        for path in data.glob("admissions.*"):
+            shutil.copy(path, tmp_path)
+    assert [(one.scopes, one.uses) for one in AdmissionsFile(tmp_path).load().invites] == [(("fleet",), 50_000)]
 
 
 async def test_a_hub_joins_a_full_fleet_and_later_gets_only_what_it_lacks(tmp_path, monkeypatch):

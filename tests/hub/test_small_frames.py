@@ -26,22 +26,6 @@ MANY = 100
 IDS_PER_FRAME = 4 * KIB // 67
 
 
-@pytest.mark.slow
-async def test_a_hundred_legacy_gossip_peers_learn_of_each_other() -> None:
-    """Each peer list is 6.7 KB. The peers receive it, and their later acknowledgements too."""
-    async with a_hub(**SMALL) as hub, AsyncExitStack() as stack:
-        peers = [await stack.enter_async_context(a_gossip_peer(hub, str(n), version=1)) for n in range(MANY)]
-        for peer in peers:
-            peer.request_peer_list()
-        everybody = {peer.node_id for peer in peers} | {hub.node_id}
-        await until(lambda: all(peer.peers >= everybody - {peer.node_id} for peer in peers))
-        assert all(len(orjson.dumps(one)) <= 4 * KIB for peer in peers for one in peer.received)
-        last = peers[-1]
-        last.publish("a", 1)
-        await last.receive("topic.ack", seq=1)
-        assert not any(one["type"] == "hub.error" for peer in peers for one in peer.received)
-
-
 async def test_only_the_first_chunk_of_a_peer_list_resets_it() -> None:
     async with a_hub(**SMALL) as hub:
         ids = [f"{number:064x}" for number in range(IDS_PER_FRAME + 20)]

@@ -12,9 +12,7 @@ from broker import Client, Spoke, connect, keys
 from broker.admin import Admin
 from broker.errors import AccessDenied, TopicError
 from broker.hub.log import service
-from broker.hub.spokes import registrations
 from broker.protocol.codec import MAX_NESTING
-from broker.protocol.log.messages import LOG_CAPABILITY
 from broker.protocol.log.token import Token
 from broker.protocol.wire import CloseCode
 from tests.log.rig import publish, read_all, stage
@@ -299,13 +297,6 @@ async def test_patterns_count_towards_the_limit_of_subscriptions(first, second):
             with pytest.raises(TopicError, match="subscriptions_per_node"):
                 await take(events, 1)
         assert (await read_all(app, None, "c", "d"))[1] == "complete"
-
-
-async def test_a_hub_without_the_capability_is_an_error(monkeypatch):
-    monkeypatch.setattr(registrations, "CAPABILITIES", tuple(set(registrations.CAPABILITIES) - {LOG_CAPABILITY}))
-    async with stage() as (_, app), app.subscribe("a", carrier="log") as events:
-        with pytest.raises(TopicError, match="too old"):
-            await take(events, 1)
 
 
 TOKEN = Token(1, 2, 3, 4, 5, 6, 7).encode()

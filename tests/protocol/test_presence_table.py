@@ -74,7 +74,7 @@ class Model:
                     self.tables[receiver].on_sync(link, PresenceSync.read(decode(frame).detail), self.now(receiver))
             for hub, table in self.tables.items():
                 if (due := table.next_deadline()) is not None and due <= self.time:
-                    table.tick(self.now(hub), Surroundings(len(self.hubs), 0, hears_anyone=True))
+                    table.tick(self.now(hub), Surroundings(len(self.hubs), hears_anyone=True))
                 while table.changes:
                     spoke, _, record, publishes_will, _ = table.changes.popleft()
                     self.stored[hub][spoke] = record

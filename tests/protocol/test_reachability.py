@@ -4,19 +4,16 @@ outcome."""
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from itertools import pairwise, product
+from itertools import product
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.protocol.reachability import (
-    INITIAL_REBUILD_INTERVAL,
     PROBE_TIMEOUT,
-    STUCK_WINDOW,
     Effect,
     ProbeRelay,
-    RebuildEndpoint,
     ReconnectRelay,
     RelayMonitor,
     RemoveRelay,
@@ -27,12 +24,8 @@ A, B = "https://a.example", "https://b.example"
 TURN = 0.25
 NOTICED = 10.0
 """Seconds within which the hub must have moved to another relay."""
-CONNECTS = 1.0
-"""Seconds that a rebuilt endpoint takes to connect to a relay."""
 SENT = (0.0, 1.0, 3.0)
 """Seconds after which an unanswered dial fails."""
-TOLD = 0.5
-"""Seconds after which the endpoint reports that a relay is down."""
 
 
 @dataclass
@@ -49,12 +42,11 @@ class Relays:
     now: float = 0.0
     home: str | None = None
     stuck: float = 0.0
-    """Until then the endpoint receives nothing from any relay, unless it is rebuilt."""
+    """Until then the endpoint receives nothing from any relay."""
     outage: float = 0.0
     """Until then the hub's own link is down."""
     round_trip: float = 0.0
     """Seconds that a packet needs to a relay and back."""
-    rebuilt: list[float] = field(default_factory=list)
     done: list[object] = field(default_factory=list)
     _ends: tuple[float, str, str] | None = None
 
@@ -76,18 +68,6 @@ class Relays:
         while self.now < until:
             self.turn()
 
-    def dies(self, url: str, *, told: bool = True) -> None:
-        """Stop a relay in a way that also blocks the endpoint."""
-        self.state[url], self.stuck = "down", self.now + STUCK_WINDOW
-        if told:
-            self.run(TOLD)
-            self.watch.on_relays_lost(self.now, [url])
-
-    def until_reachable(self) -> None:
-        """Run until the endpoint receives from relays again."""
-        while self.stuck > self.now:
-            self.turn()
-
     def after(self, effect: object, seconds: float) -> float:
         """Return the time until the effect is carried out."""
         began, count = self.now, len(self.done)
@@ -105,9 +85,6 @@ class Relays:
                     self.out.discard(url)
                 case ReconnectRelay(url) if self.state.get(url) in ("stuck", "backoff"):
                     self.state[url] = "up"
-                case RebuildEndpoint():
-                    self.stuck = self.now + CONNECTS
-                    self.rebuilt.append(self.now)
                 case ProbeRelay(url, limit):
                     assert self._ends is None, "two probes at once"
                     self._ends = self._probe(url, limit)
@@ -237,71 +214,28 @@ def test_a_probe_without_a_result_does_not_stop_the_monitor() -> None:
     assert watch.on_probe_result(31.5, "ok", "") == [], "an answer that nobody waits for"
 
 
-def test_a_relay_that_dies_and_takes_the_endpoint_along_costs_ten_seconds_at_most() -> None:
-    for told in (True, False):
-        for phase in range(8):  # a probe may have begun just now
-            relays = started(A, B)
-            relays.run(phase * TURN)
-            died = relays.now
-            relays.dies(A, told=told)
-            relays.until_reachable()
-            assert relays.now - died <= NOTICED
-            relays.run(3)
-            assert relays.watch.relays()[B] == (True, "")
-            relays.run(600)
-            assert (len(relays.rebuilt), relays.watch.rebuilds, relays.watch.renewals) == (1, 1, 0)
+def test_only_the_loss_of_a_known_relay_makes_a_probe_due() -> None:
+    relays = started(A, B, metered=True)
+    relays.watch.on_relays_lost(relays.now, ["https://never.heard.of"])
+    assert count_probes(relays, 1) == 0
+    relays.watch.on_relays_lost(relays.now, [B])
+    assert count_probes(relays, 1) == 1
 
 
-def test_an_endpoint_stuck_on_another_relay_is_rebuilt_as_quickly() -> None:
+def test_one_lost_probe_causes_no_reconnect() -> None:
     relays = started(A, B)
-    died = relays.now
-    relays.dies(B)
-    relays.until_reachable()
-    assert relays.now - died <= NOTICED
-    relays.run(10)
-    assert (relays.home, relays.watch.moves, relays.watch.rebuilds) == (A, 0, 1)
-    assert relays.watch.reachable is True
-
-
-def test_the_endpoint_is_rebuilt_when_reconnecting_did_not_help() -> None:
-    for urls in ((A,), (A, B)):
-        relays = started(*urls)
-        relays.stuck = relays.now + 600
-        relays.after(ReconnectRelay(A), NOTICED)
-        relays.after(RebuildEndpoint(), NOTICED)
-        relays.run(10)
-        assert (relays.watch.reachable, relays.watch.moves) == (True, 0)
-
-
-def test_relays_that_are_down_do_not_cause_a_rebuild() -> None:
-    for state in ("down", "silent", "closed", "deaf"):
-        relays = started(A, B)
-        relays.state |= {A: state, B: state}
-        relays.watch.on_relays_lost(relays.now, [A, B, "https://never.heard.of"])
-        relays.run(600)
-        assert relays.rebuilt == []
-
-
-def test_one_lost_probe_causes_no_rebuild_unless_another_relay_is_down() -> None:
-    relays = started(A, B)
-    relays.dies(B)
-    relays.stuck = 0.0
-    relays.run(STUCK_WINDOW + 1)  # long ago
     relays.stuck = relays.now + 3
     relays.run(30)
-    assert (relays.rebuilt, relays.watch.renewals, relays.watch.reachable) == ([], 0, True)
+    assert (relays.watch.renewals, relays.watch.reachable) == (0, True)
 
 
-def test_a_relay_that_drops_everything_causes_rebuilds_less_and_less_often() -> None:
-    for urls in ((A,), (A, B)):
-        relays = started(*urls)
-        relays.state |= dict.fromkeys(urls, "swallows")
-        relays.run(3_600)
-        between = [later - sooner for sooner, later in pairwise(relays.rebuilt)]
-        assert len(between) >= 3
-        assert between[0] >= INITIAL_REBUILD_INTERVAL
-        assert all(later >= sooner for sooner, later in pairwise(between[:3]))
-        assert len(between) <= 10
+def test_the_hub_leaves_a_relay_that_delivers_nothing_after_a_reconnect() -> None:
+    relays = started(A, B)
+    relays.state[A] = "swallows"
+    relays.after(ReconnectRelay(A), NOTICED)
+    relays.after(RemoveRelay(A), NOTICED)
+    relays.run(3)
+    assert relays.watch.relays()[B] == (True, "")
 
 
 def count_probes(relays: Relays, seconds: float) -> int:
@@ -362,19 +296,15 @@ STATES = st.sampled_from(["up", "down", "silent", "stuck"])
 
 
 @pytest.mark.slow
-@given(st.lists(st.tuples(st.sampled_from([A, B]), STATES, st.booleans(), st.floats(1, 60)), max_size=12))
+@given(st.lists(st.tuples(st.sampled_from([A, B]), STATES, st.floats(1, 60)), max_size=12))
 def test_a_hub_is_reachable_soon_after_any_relay_is_healthy(
-    changes: list[tuple[str, str, bool, float]],
+    changes: list[tuple[str, str, float]],
 ) -> None:
     relays = started(A, B)
-    for url, state, sticks, seconds in changes:
+    for url, state, seconds in changes:
         relays.state[url] = state
-        if state == "down" and sticks:
-            relays.dies(url)
         relays.run(seconds)
         assert relays.out != {A, B}, "no relay is left to choose"
     relays.state |= {A: "up", B: "up"}
-    # An endpoint that gets stuck right after a rebuild is not rebuilt again yet.
-    relays.run(40 + max(0.0, relays.stuck - relays.now))
+    relays.run(40)
     assert relays.watch.reachable is True
-    assert all(later - sooner >= INITIAL_REBUILD_INTERVAL for sooner, later in pairwise(relays.rebuilt))

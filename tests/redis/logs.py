@@ -5,14 +5,14 @@ from contextlib import closing
 
 import orjson
 
-from broker.hub.store import StoredRun, pack
+from broker.hub.store import SequenceRow, StoredRun, pack
 from broker.hub.store.blocks import assign_offsets
 from broker.hub.store.redis import RedisStore
 from broker.hub.store.redis_history import encode_slots, log_member
 from broker.hub.store.redis_scripts import LEASE_KEY
 from broker.hub.store.shared_log import LogChange
 from broker.protocol.codec import encode
-from tests.hub.store.contract import ALL, EPOCH
+from tests.hub.store.contract import ALL, EPOCH, batch_of
 
 NO_HUB = " nobody"
 """A lease token without a NodeId. It keeps a hub from leading, and is not taken for another cluster's."""
@@ -73,3 +73,14 @@ def plant(server, prefix, batch, *, has_offsets=True):
         for key, value in batch.records.items():
             pipe.hset(f"{prefix}:records", orjson.dumps(key), value)
         pipe.execute()
+
+
+def write_history(server, hub, runs, *, topics=(), sequences=(), records=()):
+    """Write a hub's own history, in format 1."""
+    batch = batch_of(*runs, records={key: orjson.dumps(value) for key, value in dict(records).items()})
+    batch.topics |= dict(topics)
+    batch.sequences = {(one.topic, *one[2:4]): SequenceRow(1, one.last, 0, one.end - 1, one.watermark) for one in runs}
+    batch.sequences |= dict(sequences)
+    plant(server, f"broker:hub:{hub}", batch, has_offsets=False)
+    server.client.hset(f"broker:hub:{hub}:head", mapping={"format": 1, "life": 1, "commit": 1})
+    server.client.sadd("broker:hubs", hub)

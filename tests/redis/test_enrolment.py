@@ -6,10 +6,7 @@ import signal
 
 import pytest
 
-from broker.errors import AccessDenied, ValidationFailed
 from broker.protocol.ticket import Ticket
-from tests import releases
-from tests.cli.processes import broker
 from tests.hub.access.rig import identity
 from tests.hub.calls.rig import becomes, kiosk
 from tests.hub.cluster.rig import knows, only
@@ -70,7 +67,7 @@ async def test_a_write_that_is_not_in_the_list_of_changes_is_read_too(hubs, serv
     await ask(hub, "hub.ban", {"node_id": node_id})
     await ask(hub, "hub.ban", {"node_id": identity()[1]})  # by now it has read its first write back
     write = server.client.pipeline().hset(access, field := f"ban {node_id}", DERIVED.sign(field, 2))
-    write.set(DERIVED.redis_key("revision"), "ab").execute()  # as a hub of 0.4.0 does
+    write.set(DERIVED.redis_key("revision"), "ab").execute()
     await until(lambda: node_id not in hub.router.admission.policy.deny)
 
 
@@ -145,45 +142,9 @@ async def test_a_forgotten_subscriber_leaves_the_receipts_at_every_hub_and_for_g
     assert await listed(await hubs.start()) == ["kept"]
 
 
-@pytest.mark.timeout(1800)  # the first use of a release compiles it
-@pytest.mark.parametrize("commit", releases.peers(["76e1512"]))
-async def test_a_hub_of_an_earlier_release_prevents_uses_and_damages_no_name(commit, hubs, server, start, tmp_path):
-    new, (key, _) = await hubs.start(**CONFIG), identity()
-    invite = await fleet_invite([new], 3)
-    assert await enrol(new, invite, "k1", key)
-    env = await asyncio.to_thread(releases.environment, commit)
-    old = start("hub", "--http", "off", "--json", BROKER_STORE_ENGINE=server.url, BROKER_CLUSTER_SECRET=SECRET, **env)
-    old.ready = await asyncio.to_thread(old.row)
-    old.node_id = Ticket.decode(old.ticket).node_id
-    await until(lambda: list(new.router.sessions.hubs()), 3 * TIMEOUT)
-    with pytest.raises(ValidationFailed, match="cannot count uses"):
-        await fleet_invite([new], 2)
-    (admin_key := tmp_path / "admin.key").touch(0o600)
-    admin_key.write_text(ADMIN.hex())
-    alone = Ticket(old.node_id, Ticket.decode(old.ticket).addrs).encode()
-    done = await asyncio.to_thread(broker, "invite", alone, "--uses", 2, "--key", admin_key)
-    assert (done.returncode != 0, done.stdout, "has no --uses" in done.stderr) == (True, "", True), done.stderr
-    assert not await enrol(old, invite, "k2")
-    assert await enrol(new, invite, "k2")
-    single = await ask(new, "hub.invite")
-    async with device(new, single, "any"):
-        pass
-    assert await asyncio.to_thread(old.end, signal.SIGTERM) == 0, old.errors
-    assert "Traceback" not in old.errors
-    await hubs.stop(new)
-    hub = await hubs.start(**CONFIG)
-    assert await uses_left(hub) == [1, 1], "the fleet's invite, and the one that the command did not print"
-    async with device(hub, None, None, key) as spoke:
-        await spoke.publish("sales.k1", 1, confirm=True)
-        with pytest.raises(AccessDenied):
-            await spoke.publish("sales.k2", 1, confirm=True)
-
-
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("commit", releases.peers(releases.since("c40fe2a")))
-async def test_names_uses_and_bans_hold_while_a_released_hub_is_replaced(commit, hubs, server, start, tmp_path):
-    new, env = await hubs.start(open=False), await asyncio.to_thread(releases.environment, commit)
-    env |= {"BROKER_STORE_ENGINE": server.url, "BROKER_CLUSTER_SECRET": SECRET}
+async def test_names_uses_and_bans_hold_while_a_killed_hub_is_replaced(hubs, server, start, tmp_path):
+    new = await hubs.start(open=False)
+    env = {"BROKER_STORE_ENGINE": server.url, "BROKER_CLUSTER_SECRET": SECRET}
     old = start("hub", "--http", "off", "--json", "--data", tmp_path / "old", **env)
     old.ready = await asyncio.to_thread(old.row)
     old.node_id = Ticket.decode(old.ticket).node_id
@@ -203,3 +164,10 @@ async def test_names_uses_and_bans_hold_while_a_released_hub_is_replaced(commit,
     hub = await hubs.start(open=False, data=tmp_path / "old")
     assert not any([await enrol(hub, invite, "x", key) for key, _ in keys])
     assert [await enrol(hub, invite, name) for name in "ade"] == [False, True, False]
+
+
+async def test_an_invite_that_was_stored_with_capped_uses_has_all_of_them(hubs, server):
+    row = {"scopes": [], "expires": 4e9, "uses": 20_000, "all_uses": 50_000}  # as 0.6.0 and 0.7.0 wrote it
+    field = f"naming {'ab' * 32}"
+    server.client.hset(DERIVED.redis_key("access"), field, DERIVED.sign(field, row))
+    assert await uses_left(await hubs.start(**CONFIG)) == [50_000]

@@ -1,8 +1,7 @@
-"""Hubs on Redis with a large enrolled fleet: their leases, their subscribers, and the limit beside an older hub."""
+"""Hubs on Redis with a large enrolled fleet: their leases and their subscribers."""
 
 # ruff: noqa: F811 - fixtures of a rig
 import asyncio
-import signal
 import subprocess
 import sys
 import time
@@ -10,32 +9,25 @@ import time
 import pytest
 
 from benchmarks.enrolled import write_fleet
-from benchmarks.old.history import device_name, device_secret
-from broker import connect
-from broker.errors import ValidationFailed
 from broker.hub.cluster import membership
 from broker.hub.groups.coordinator_proxy import CoordinatorProxy
 from broker.hub.store.redis_scripts import LEASE_KEY
 from broker.hub.topics.topics import Topics
-from broker.protocol.ticket import Ticket
 from broker.redis import lease
-from tests import releases
 from tests.hub.large_fleet_rig import (
     DEVICES,
     TOPIC,
     built_rows,  # noqa: F401 - a fixture
 )
-from tests.redis.enrolment_rig import enrol
 from tests.redis.membership_rig import (
     ADMIN,
     DERIVED,
-    SECRET,
     ask,
     at,
     hubs,  # noqa: F401 - a fixture
     linked,
 )
-from tests.rig import TIMEOUT, until
+from tests.rig import TIMEOUT
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(180)]
 
@@ -99,24 +91,6 @@ async def test_receipts_are_whole_and_linear_through_a_restart_and_a_takeover(
         assert len(found.subscribers) == DEVICES
 
 
-@pytest.mark.timeout(1800)  # the first use of a release compiles it
-@pytest.mark.parametrize("commit", releases.peers(["b7ca666"]))
-async def test_the_earlier_limit_holds_while_a_released_hub_is_a_member(commit, hubs, server, start, monkeypatch):
-    monkeypatch.setattr("broker.hub.access.admission.EARLIER_MAX_ADMITTED", 4)  # with two other hubs
-    new, other = await hubs.cluster(2, open=False)
-    invite = await ask(new, "hub.invite", {"uses": 50_000})
-    env = await asyncio.to_thread(releases.environment, commit)
-    old = start("hub", "--http", "off", "--json", BROKER_STORE_ENGINE=server.url, BROKER_CLUSTER_SECRET=SECRET, **env)
-    await asyncio.to_thread(old.row)
-    await until(lambda: len({one.node_id for one in new.router.sessions.hubs()}) == 2, 3 * TIMEOUT)
-    with pytest.raises(ValidationFailed, match=r"has connected with 0\.6\.0"):
-        await ask(new, "hub.invite", {"uses": 50_000})
-    assert sum(await asyncio.gather(*(enrol(new, invite, name) for name in "abcd"))) == 2
-    assert await asyncio.to_thread(old.end, signal.SIGTERM) == 0, old.errors
-    await linked(new, other)
-    assert all([await enrol(new, invite, name) for name in "efg"])
-
-
 @pytest.mark.extended
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("engine", ["sqlite", "redis"])
@@ -126,18 +100,3 @@ def test_the_benchmark_finds_no_fault_in_a_smaller_fleet(engine):
         [sys.executable, "-m", "benchmarks.enrolled", engine, *options], capture_output=True, text=True
     )
     assert (done.returncode, done.stdout.count("2,000 listed, 10 received")) == (0, 2), done.stderr
-
-
-@pytest.mark.parametrize("commit", releases.peers(releases.since("8977bde")))
-async def test_a_released_hub_shares_a_large_fleet_and_does_not_lower_the_limit(commit, hubs, server, start, tmp_path):
-    write_fleet(data := tmp_path / "new", DEVICES)
-    await hubs.stop(await hubs.start(data=data))  # Redis now has the whole fleet
-    new = await hubs.start(data=data, open=False)
-    env = await asyncio.to_thread(releases.environment, commit)
-    old = start("hub", "--http", "off", "--json", BROKER_STORE_ENGINE=server.url, BROKER_CLUSTER_SECRET=SECRET, **env)
-    ticket = Ticket.decode((await asyncio.to_thread(old.row))["ticket"])
-    await until(new.router.sessions.hubs, 3 * TIMEOUT)
-    await ask(new, "hub.invite", {"uses": 50_000})
-    secret = device_secret(device_name(0))
-    async with connect(f"{ticket.node_id}@{ticket.addrs[0]}", secret=secret, timeout=TIMEOUT) as device:
-        assert device.hub_node_id != new.node_id

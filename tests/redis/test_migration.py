@@ -3,15 +3,14 @@
 import itertools
 from contextlib import closing, suppress
 
-import orjson
 import pytest
 
 from broker.hub.store import SequenceRow, StoreError, TopicRow
 from broker.hub.store.redis import RedisStore
 from broker.hub.store.redis_scripts import LEASE_KEY
 from broker.redis.server import Server
-from tests.hub.store.contract import ALL, ANN, BOB, EPOCH, batch_of, run
-from tests.redis.logs import frames, plant
+from tests.hub.store.contract import ALL, ANN, BOB, EPOCH, run
+from tests.redis.logs import frames, write_history
 
 pytestmark = pytest.mark.system
 
@@ -27,16 +26,6 @@ EARLY = b'{"type":"a","detail":0}'
 
 class Killed(BaseException):
     pass
-
-
-def write_history(server, hub, runs, *, topics=(), sequences=(), records=()):
-    batch = batch_of(*runs, records={key: orjson.dumps(value) for key, value in dict(records).items()})
-    batch.topics |= dict(topics)
-    batch.sequences = {(one.topic, *one[2:4]): SequenceRow(1, one.last, 0, one.end - 1, one.watermark) for one in runs}
-    batch.sequences |= dict(sequences)
-    plant(server, f"broker:hub:{hub}", batch, has_offsets=False)
-    server.client.hset(f"broker:hub:{hub}:head", mapping={"format": 1, "life": 1, "commit": 1})
-    server.client.sadd("broker:hubs", hub)
 
 
 @pytest.fixture

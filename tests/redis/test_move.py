@@ -21,7 +21,7 @@ from broker.hub.move import source
 from broker.hub.store.redis_commits import Committer
 from broker.hub.store.sqlite import SqliteStore
 from tests import releases
-from tests.cli.processes import broker, cli, environment, rows
+from tests.cli.processes import cli, environment, rows
 from tests.hub.store.released_stores_rig import NO_AGE_LIMIT, acknowledge, assert_yields_exactly, written_by
 from tests.redis.moved_history_rig import CARRIERS, History, move, read, running
 from tests.redis.rig import a_sentinel, url_of
@@ -29,8 +29,6 @@ from tests.redis.servers import PASSWORD
 from tests.rig import TIMEOUT, details
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(180)]
-
-any_release = pytest.mark.parametrize("release", [None, *releases.peers(releases.since("b7ca666"))])
 
 SIGNALLING = """
 import asyncio, os, sys
@@ -119,7 +117,7 @@ def test_the_command_moves_once_and_deletes_nothing(server, data, caplog):
     assert "has been moved" in after.stderr
 
 
-@pytest.mark.parametrize("release", releases.since("b985b8f"))
+@pytest.mark.parametrize("release", releases.RELEASES[1:])  # the first release had no store
 async def test_the_file_of_a_release_moves_and_keeps_its_format(server, tmp_path, release):
     fixture = written_by(release) / "sqlite"
     data = shutil.copytree(fixture / "data", tmp_path / "data")
@@ -195,35 +193,14 @@ async def test_a_move_does_not_begin_if_a_hub_has_come_since_its_check(server, d
         await move_in_steps(data, server.url, 0, lambda: History(tmp_path / "other").run("", engine=server.url))
 
 
-@pytest.mark.parametrize("release", releases.peers(releases.since("b7ca666")))
-def test_a_released_hub_refuses_a_half_copied_log_and_serves_the_whole_one(server, data, start, release):
-    with pytest.raises(Interrupted):
-        asyncio.run(move_in_steps(data, server.url, 3))
-    before = content(server)
-    command = "hub", "--open", "--http", "off", "--bind", "127.0.0.1:0", "--data", data, "--json"
-    env = releases.environment(release) | {"BROKER_STORE_ENGINE": server.url}
-    reason = "newer format" if release in releases.before("8977bde") else "unfinished"
-    assert reason in broker(*command, **env).stderr
-    assert content(server) == before
-
-    async def replay(ticket):
-        async with connect(ticket, timeout=TIMEOUT) as spoke:
-            return (await read(spoke, "a.*", "start", "log"))[:2]
-
-    asyncio.run(move(data, server.url))
-    assert asyncio.run(replay(start(*command, **env).row()["ticket"])) == ([0, 1, 2], "complete")
-
-
-@any_release
-async def test_a_return_to_the_file_is_a_restore(server, data, start, release):
+async def test_a_return_to_the_file_is_a_restore(server, data, start):
     history = History(data)
     await history.run("before")
     await move(data, server.url)
     state = (data / "state.json").read_bytes()
     await history.run("on Redis", engine=server.url)
     (data / "state.json").write_bytes(state)  # as if only other hubs had run, so that only the mark tells
-    env = releases.environment(release) if release else {}
-    hub = start("hub", "--open", "--http", "off", "--bind", "127.0.0.1:0", "--data", data, "--json", **env)
+    hub = start("hub", "--open", "--http", "off", "--bind", "127.0.0.1:0", "--data", data, "--json")
     async with connect(hub.row()["ticket"], timeout=TIMEOUT) as spoke:
         results = await history.results(spoke)
         assert "complete" not in {verdict for _, verdict in results.values()}

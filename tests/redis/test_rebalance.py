@@ -11,23 +11,20 @@ import pytest
 from broker import Spoke, Will, connect, keys
 from broker import _gossip_ext as ext
 from broker.admin import Admin
-from broker.errors import AccessDenied, OperationNotFound, ValidationFailed
+from broker.errors import AccessDenied, ValidationFailed
 from broker.hub import cluster_queries
 from broker.hub.cluster import rebalancing
 from broker.hub.reports import coverage, handover
 from broker.protocol import balance
 from broker.protocol.ticket import Ticket
 from broker.runtime.tasks import in_background
-from tests import releases
 from tests.hub.cluster.leaving_rig import THROUGH_HUB, a_cluster, a_load_balancer
 from tests.hub.reports.rig import counts
 from tests.redis.membership_rig import (
     ADMIN,
-    SECRET,
     at,
     hubs,  # noqa: F401 - hubs is a fixture
     linked,
-    peer_series,
 )
 from tests.rig import TIMEOUT, MetricValues, a_peer, details, not_reading, take, until
 
@@ -291,40 +288,3 @@ async def test_the_command_can_be_interrupted_and_run_again(hubs, stack, start, 
     assert await asyncio.to_thread(again.end) == 0
     assert row_of(full, result)["before"] > 6
     assert shares(spokes, cluster) == [6, 6]
-
-
-@pytest.mark.parametrize("commit", releases.peers(["b7ca666"]))
-async def test_a_released_spoke_moves_and_a_released_hub_is_left_out(commit, hubs, stack, start, server):
-    released = releases.environment(commit)
-    full, empty = await hubs.cluster(2)
-    env = {"BROKER_STORE_ENGINE": server.url, "BROKER_CLUSTER_SECRET": SECRET}
-    old = start("hub", "--open", "--http", "off", "--json", **env, **released)
-    reader = start("sub", own_ticket(full), "config", "--since", "start", "--count", 2, "--json", **released)
-    old.ready = await asyncio.to_thread(old.row)
-    await until(lambda: peer_series(full) == [1, 1])
-    (publisher,) = await fleet(stack, short_form(full), 1)
-    await publisher.publish("config", 1)
-    assert (await asyncio.to_thread(reader.row))["detail"] == 1
-
-    result = await rebalance(full)
-    assert (result["moved"], row_of(empty, result)["spokes"]) == (1, 1)
-    assert [hub["reason"] for hub in result["unanswered"]] == ["unsupported"]
-    await publisher.publish("config", 2)
-    assert (await asyncio.to_thread(reader.row))["detail"] == 2
-    assert await asyncio.to_thread(reader.end) == 0
-    async with connect(short_form(old), secret=ADMIN) as spoke:
-        with pytest.raises(OperationNotFound, match="too old"):
-            await Admin(spoke).rebalance()
-
-
-@pytest.mark.parametrize("commit", releases.peers(releases.since("8977bde")))
-async def test_a_released_hub_takes_its_share_of_the_spokes(commit, hubs, stack, start, server):
-    full = await hubs.start()
-    env = {"BROKER_STORE_ENGINE": server.url, "BROKER_CLUSTER_SECRET": SECRET} | releases.environment(commit)
-    old = start("hub", "--open", "--http", "off", "--json", **env)
-    old.ready = await asyncio.to_thread(old.row)
-    await until(lambda: peer_series(full) == [1])
-    spokes = await fleet(stack, own_ticket(full), 4)
-
-    result = await rebalance(full)
-    assert (result["moved"], result["unanswered"], shares(spokes, [full])) == (2, [], [2])

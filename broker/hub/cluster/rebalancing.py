@@ -30,7 +30,7 @@ from broker.protocol.balance import Route, plan_moves
 from broker.protocol.liveness import Liveness
 from broker.protocol.schema import Field, validator
 from broker.protocol.values import describe_validation_error
-from broker.protocol.wire import LEAVING, MAX_REBALANCE_BATCH, PINNED, REBALANCE, STORING
+from broker.protocol.wire import LEAVING, MAX_REBALANCE_BATCH, PINNED, REBALANCE
 from broker.runtime.clock import Clock
 from broker.transport import Transport
 
@@ -251,7 +251,6 @@ def _reason_to_stay(session: Session) -> str | None:
     capabilities = session.registration.capabilities
     if PINNED in capabilities or not session.incoming:
         return "pinned"
-    # Without STORING a spoke tries only one move on each connection, and needs that for when its hub stops.
-    if LEAVING not in capabilities or STORING not in capabilities:
+    if LEAVING not in capabilities:
         return "unsupported"
     return None if session.liveness is Liveness.RESPONSIVE else "silent"

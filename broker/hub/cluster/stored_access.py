@@ -363,7 +363,6 @@ def _to_state(values: Mapping[str, Any]) -> dict[str, Any]:
         "admissions": {node_id: version for node_id, (version, _) in kinds["admitted"].items() if version},
         "devices": kinds["device"],
         "naming": kinds["naming"],
-        "banned": [],
         "bans": kinds["ban"],
         "invites": {key: invite for key, invite in kinds["invite"].items() if "spent_by" not in invite},
         "spent": [key for key, invite in kinds["invite"].items() if "spent_by" in invite],

@@ -252,7 +252,7 @@ class Losses(StoreListener):
         for name, row in stored.topics.items():
             if name in self.dropped_at_start:
                 self._bury(name, row.next, row.last_offset + 1)
-        if not saved:  # an earlier release has left no tombstones
+        if not saved:  # migration: a store without incarnations has no tombstones either
             for name in store.records(EVICTED_RECORDS):
                 self.record_gap(name)
         if store.head and not alone:

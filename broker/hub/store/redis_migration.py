@@ -228,7 +228,8 @@ class Migration:
         which = f" ({holder[:10].decode()})" if holder else ""
         raise StoreError(
             f"a hub of an earlier release{which} is running on {self._server.name}, whose data must be upgraded\n"
-            "stop all its hubs, and then start the upgraded ones; see docs/reference/older-releases.md"
+            "stop all its hubs, and then start the upgraded ones; "
+            "see docs/operate/upgrading.md#a-redis-store-before-030"
         )
 
     async def _adopt(self) -> bool:

@@ -4,16 +4,15 @@ Rules:
 1. Banning or unbanning raises the NodeId's version by one. Odd means banned, even means not banned, and 0 is omitted.
 2. In a merge the higher version wins. It comes from a hub that knew the lower one, and equal versions mean the same.
    So the result does not depend on the order, the route or the repetition of messages between hubs.
-3. A ban without a version, from an older hub or file, counts as a new ban.
-4. A lifted ban keeps its version, so that no other hub brings it back. The oldest lifted bans are forgotten first.
+3. A lifted ban keeps its version, so that no other hub brings it back. The oldest lifted bans are forgotten first.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
-__all__ = ["MAX_VERSION", "Bans", "banned", "merge", "parse_versions", "received_versions", "set_banned", "trimmed"]
+__all__ = ["MAX_VERSION", "Bans", "banned", "merge", "parse_versions", "set_banned", "trimmed"]
 
 MAX_VERSION: Final = 2**53
 """Exclusive upper limit of the counter (version) of a NodeId's bans and unbans: every JSON parser reads smaller
@@ -59,19 +58,6 @@ def trimmed(bans: Bans, max_entries: int) -> dict[str, int]:
     lifted = [node_id for node_id, version in bans.items() if not version % 2]
     old = set(lifted[: max(len(lifted) - max_entries, 0)])
     return {node_id: version for node_id, version in bans.items() if node_id not in old}
-
-
-def received_versions(bans: Bans, names: Iterable[str], known: Any) -> dict[str, int]:
-    """Read a ban list from another hub or a file, and return each NodeId's version (its count of bans and unbans; odd
-    means banned).
-
-    ``known`` holds the versions that came with the list; ValueError is raised if it is malformed. An older hub or file
-    has none, only the banned ``names``. Each of those then gets the lowest odd version that is not below its version in
-    ``bans``.
-    """
-    if known is None:
-        return {one: bans.get(one, 0) + 1 - bans.get(one, 0) % 2 for one in names}
-    return parse_versions(known)
 
 
 def parse_versions(known: Any) -> dict[str, int]:

@@ -107,9 +107,6 @@ class MemberState:
     The code that uses the `Dispatcher` maintains it.
     """
 
-    knows_policy: bool = False
-    """Whether the member applies the group's policy. One of an earlier release does not, and ignores the timeout."""
-
     @property
     def can_prefetch(self) -> bool:
         """Whether the consumer group member accepts another event that it cannot start yet."""
@@ -266,14 +263,13 @@ class Dispatcher:
         for item in [item for item in self._open.values() if item.id[2] in item.track.attempts]:
             self._close_if_finished(item)
 
-    def adopt_policy(self, member: MemberState, join: GroupJoin) -> str | None:
+    def adopt_policy(self, join: GroupJoin) -> str | None:
         """Apply the settings with which a member joins, and return what the hub should log about that, if anything.
 
         A member that only reconnects fills in missing settings and changes none, or it would undo a later deploy.
         """
-        member.knows_policy = join.policy is not None
         if join.policy is None:
-            return "a member of an earlier release has joined, and ignores the timeout" if self.policy.timeout else None
+            return None
         policy = self.policy.over(join.policy) if join.store else join.policy.over(self.policy)
         if policy == self.policy:
             return None

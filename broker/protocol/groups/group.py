@@ -76,7 +76,7 @@ class ConsumerGroup:
         self.durability_rules: dict[str, bool] | None = None
         """The rules on which topics are durable, as they were when the consumer group last ran, to detect a change.
 
-        They come from `durability.rules_for`, and are None if an earlier release stored the group.
+        They come from `durability.rules_for`, and are None until a group that was stored without them runs.
         """
         self.bypassed = False
         """Whether the consumer group may have missed events because its topics were not durable for some time, or were
@@ -299,6 +299,8 @@ def restore(
 ) -> ConsumerGroup:
     """Rebuild a consumer group from its unfolded records, and bring it up to date with the store.
 
+    The cursor and the fields that have defaults here are missing from the records of early releases.
+
     Args:
         topics: The stored topics that the group consumes, and that of its dead letters.
         head: The offset at which the log ends.
@@ -312,7 +314,7 @@ def restore(
     group.accepted_loss, progress.began = saved["accepted"], saved.get("began", 0.0)
     group.durability_rules, group.bypassed = saved.get("durable"), saved.get("bypassed", False)
     group.has_left_topics = saved.get("left", False)
-    group.dispatcher.set_policy(GroupPolicy.from_json(saved.get("policy")))
+    group.dispatcher.set_policy(GroupPolicy.from_json(saved.get("policy", {})))
     progress.losses.extend(Loss(*loss) for loss in saved["losses"])
     for topic, value in records.items():
         if topic not in ("", CURSOR) and " " not in topic:

@@ -65,7 +65,7 @@ class GroupProgress:
         """The number of the consumer group's unfinished events that have failed at least once."""
         self.lost = 0
         self.began = 0.0
-        """When the consumer group was created or rewound, in seconds since 1970; 0 if an earlier release did that."""
+        """When the consumer group was created or rewound, in seconds since 1970; 0 if it was stored without that."""
         self.losses: deque[Loss] = deque(maxlen=MAX_LOSSES)
         self.advanced: dict[str, None] = {}
         self.changed_attempts: dict[tuple[str, int], None] = {}

@@ -9,8 +9,8 @@ key                         value
 ``GROUP TOPIC INDEX``       the failed attempts of an event
 ==========================  ===========================================================================
 
-Records are *unfolded* when every topic of a group has a complete `TopicRecord`. Earlier releases stored them like that,
-without a cursor. A group is always rebuilt from that form.
+Records are *unfolded* when every topic of a group has a complete `TopicRecord`. A group is always rebuilt from that
+form. That also migrates the records of early releases, which are unfolded and have no cursor.
 """
 
 from __future__ import annotations
@@ -33,8 +33,7 @@ __all__ = [
 ]
 
 CURSOR: Final = ">"
-"""The suffix of the record key of a group's cursor. No topic has this name. The value is an object, on which a
-hub of an earlier release fails to take over, instead of delivering all events again."""
+"""The suffix of the record key of a group's cursor. No topic has this name."""
 
 GroupRecords = dict[str, Any]
 """The records of one consumer group, by what follows the group's name in their key."""
@@ -146,7 +145,7 @@ def forget_deleted(name: str, records: GroupRecords, created: Mapping[str, int],
     """
     tracks = {key: TopicRecord(*one) for key, one in records.items() if key not in ("", CURSOR) and " " not in key}
     if records.get(CURSOR) is None:
-        # An earlier release wrote the records, and so before all deletions that the store remembers.
+        # Migration: records without a cursor were written before all deletions that the store remembers.
         gone = set(deleted.events)
         changed = {"": _lose_unsettled(records[""], tracks, deleted)}
     else:

@@ -35,7 +35,7 @@ __all__ = [
 ]
 
 DEFAULT_MAX_OFFLINE: Final = 86_400.0
-"""Seconds for which receipts list an offline subscriber by default. Hubs of 0.3.0 forget it after that time."""
+"""Seconds for which receipts list an offline subscriber by default."""
 FORGOTTEN: Final = "forgotten"
 """The name and NodeId that stand for all evicted subscribers."""
 MAX_DEPARTURES: Final = 250_000
@@ -71,7 +71,7 @@ class Visit:
 
 
 NO_VISIT: Final = Visit()
-"""The visit of a subscriber that another hub counts, or that a hub of 0.3.0 has saved."""
+"""The visit of a subscriber that another hub counts, or that was saved without one."""
 
 
 class Departure(NamedTuple):

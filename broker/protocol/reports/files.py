@@ -130,7 +130,7 @@ class FileReceipt(_Statement):
     """If it repeats the step of earlier receipts, as after a reconnect, the first one's `at`. The hub sets it too."""
     is_installing: bool = False
     step: Annotated[Step | None, LENIENT] = None
-    """None from a receiver of 0.5.0, and for a step that this release does not know."""
+    """None if the receiver names no step, or an unknown one."""
     is_downloaded: Flag = False
     error: Annotated[Annotated[str, AfterValidator(error_line)] | None, LENIENT] = None
     installed: Annotated[Installed | None, LENIENT] = None

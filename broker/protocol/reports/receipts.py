@@ -26,7 +26,7 @@ def merge_receipts(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         return dict(rows[0])
     rows = [row for row in rows if "is_look" not in row] or rows
     latest = min(rows, key=lambda row: -1 if row["offline_for"] is None else row["offline_for"])
-    # The newest file receipt overrules the other hubs, unless the subscriber now uses a release without them.
+    # The newest file receipt overrules the other hubs, unless the subscriber now uses a client that sends none.
     rank = max(row.get("rank", 0) for row in rows) if "rank" in latest else 0
     statuses = {row["status"] for row in rows if row.get("rank", 0) >= rank}
     if rank and latest["offline_for"] is None:
@@ -35,7 +35,7 @@ def merge_receipts(rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     if statuses == {"offline", "late"}:
         status = "missed"  # it is new only to the second hub, and may have been offline when the event was published
     merged = {**latest, "status": status}
-    # If the latest hub is too old to give details, those of the others may be out of date.
+    # If the latest hub has no details, the subscriber has sent it no file receipt, and the others' may be out of date.
     if "file" in latest and len(rows) > 1:
         merged["file"] = merge_details(rows, status)
         merged["step_since"] = merge_step_since(rows, merged["file"].step)

@@ -68,7 +68,7 @@ async def test_uses_and_names_survive_restarts_and_a_device_spends_one_use(tmp_p
             await enrol(ticket(), "k1", secret)
             assert await listed(hub) == ({"k1": node_id}, [1])
     stored = orjson.loads((tmp_path / "admissions.json").read_bytes())
-    assert stored["invites"] == [], "an earlier release would redeem it without recording a name"
+    assert stored["invites"] == [], "a naming invite has its own field"
     async with closed_hub(tmp_path, access=ACCESS) as hub:
         await enrol(ticket(), "k2")
         with pytest.raises(Refused, match="invite may be spent"):

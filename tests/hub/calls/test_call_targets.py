@@ -8,7 +8,7 @@ from broker import Spoke, connect, keys
 from broker import _gossip_ext as ext
 from broker.errors import AccessDenied, CallError, ExecutionFailed, HubAway, ValidationFailed
 from broker.hub.spokes import registrations
-from broker.protocol.calls.caller import CALL_TARGET
+from broker.protocol.wire import HUB_CAPABILITY
 from broker.spoke.direct.shortcuts import TRIGGER_CALLS
 from broker.testing import in_memory
 from tests.hub.calls.rig import assert_reaches, becomes, kiosk, operations, outcome
@@ -95,17 +95,17 @@ async def test_a_caller_that_may_not_list_spokes_learns_nothing_about_them():
                 await caller.call("who", to="twin")
 
 
-async def test_a_call_is_not_sent_after_a_reconnect_to_a_hub_without_the_capability(monkeypatch):
+async def test_a_call_is_not_sent_after_a_reconnect_to_a_plain_hub(monkeypatch):
     async with a_hub() as hub, kiosk(hub.ticket, "k1"), spokes(hub.ticket, "caller") as (caller,):
         unread = caller.stream("watch", to="k1")
-        without = tuple(one for one in registrations.CAPABILITIES if one != CALL_TARGET)
+        without = tuple(one for one in registrations.CAPABILITIES if one != HUB_CAPABILITY)
         monkeypatch.setattr(registrations, "CAPABILITIES", without)
         cut(hub, "caller")
         with pytest.raises(HubAway):
             await caller.call("who", to="k1")
         await caller.wait_connected(TIMEOUT)
         for attempt in (anext(unread), caller.call("who", to="k1")):
-            with pytest.raises(ExecutionFailed, match=r"not sent to 'k1'.*upgrade") as error:
+            with pytest.raises(ExecutionFailed, match=r"not sent to 'k1'.*base protocol") as error:
                 await attempt
             assert not error.value.retryable
 

@@ -12,7 +12,6 @@ from broker import connect
 from broker.errors import AccessDenied, ValidationFailed
 from broker.hub import cluster_queries
 from broker.hub.console import watch
-from broker.hub.spokes import registrations
 from broker.protocol.wire import QUERIES, CloseCode
 from tests.cli.processes import broker
 from tests.hub.cluster.administration_rig import admin_of, only, reasons
@@ -247,17 +246,6 @@ async def test_a_hub_that_hangs_or_disconnects_is_named(tmp_path, monkeypatch):
         hung.send("hub.answer", {"id": "not a number"})
         assert (await hung.wait_closed())[0] == CloseCode.BAD_MESSAGE
         assert reasons(await listing) == {"hung": "unreachable"}
-
-
-async def test_a_hub_without_the_capability_is_named_and_not_waited_for(tmp_path, monkeypatch):
-    older = tuple(one for one in registrations.CLUSTER_CAPABILITIES if one != QUERIES)
-    monkeypatch.setattr(registrations, "CLUSTER_CAPABILITIES", older)
-    async with east_and_west(tmp_path) as (east, _), connect(only(east)) as spoke, spoke.subscribe("news") as events:
-        assert reasons(await spoke.call("hub.operations", {})) == {"west": "unsupported"}
-        await events.settle()
-        async with asyncio.timeout(TIMEOUT):
-            receipts = await spoke.receipts("news", await spoke.publish("news", 1), timeout=10 * TIMEOUT)
-        assert (len(receipts.received), receipts.complete, receipts.unanswered) == (1, False, ("west",))
 
 
 @pytest.mark.slow

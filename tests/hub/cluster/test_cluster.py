@@ -306,17 +306,6 @@ async def test_a_lifted_ban_does_not_come_back(tmp_path: Path) -> None:
         assert stranger not in one.router.admission.policy.deny | two.router.admission.policy.deny
 
 
-async def test_an_unversioned_ban_applies_again(tmp_path: Path) -> None:
-    """An earlier release sends bans without version numbers, so they cannot be recognised as outdated."""
-    async with Hub(HubConfig(data=tmp_path, **FAST)) as hub:
-        stranger, admission = ext.node_id(ext.generate_secret()), hub.router.admission
-        assert admission.merge({"admitted": {}, "banned": [stranger]})
-        assert not admission.merge({"admitted": {}, "banned": [stranger]})
-        assert admission.unban(stranger)
-        assert admission.merge({"admitted": {}, "banned": [stranger]})
-        assert stranger in admission.policy.deny
-
-
 def invited(hub: Hub, node_id: str, *scopes: str) -> None:
     """Redeem an invite with these scopes for a NodeId."""
     secret, _ = hub.router.admission.create_invite(scopes, 60)
@@ -352,12 +341,13 @@ async def test_hubs_that_granted_scopes_concurrently_agree_on_one_grant() -> Non
 
 
 async def test_unversioned_scopes_replace_no_others() -> None:
-    """An earlier release sends scopes without version numbers, so it is unknown which are newer."""
+    """Of two admissions that were stored without a version, it is unknown which is newer."""
     known, new = (ext.node_id(ext.generate_secret()) for _ in range(2))
     async with Hub(HubConfig(**FAST)) as hub:
         admission = hub.router.admission
-        assert admission.merge({"admitted": {known: ["narrow"]}, "banned": []})
-        assert admission.merge({"admitted": {known: ["wide"], new: ["wide"]}, "banned": []})
+        empty = admission.shared_state()
+        assert admission.merge(empty | {"admitted": {known: ["narrow"]}})
+        assert admission.merge(empty | {"admitted": {known: ["wide"], new: ["wide"]}})
         assert (admission.permissions_of(known).scopes, admission.permissions_of(new).scopes) == (
             ("narrow",),
             ("wide",),

@@ -345,14 +345,6 @@ async def test_a_full_link_refuses_calls_and_stays_open():
         assert count(link, "call.requested") == sent - 1 > 16
 
 
-async def test_spokes_are_told_that_calls_cross_hubs_and_an_older_hub_gets_no_offers():
-    async with a_hub() as hub, fake_hub(hub, ["realm/1"]) as old, a_peer(hub.ticket, hello=False) as spoke:
-        spoke.send("hub.register", {"operations": [{"id": "t.get", "kind": "query"}]})
-        assert "cluster.calls/1" in (await spoke.receive("hub.register"))["capabilities"]
-        await sync(old)
-        assert not count(old, "hub.offers")
-
-
 @pytest.mark.parametrize(
     ("type", "detail"),
     [

@@ -5,10 +5,9 @@ import pytest
 from broker import connect, keys
 from broker.errors import Refused
 from broker.hub.cluster.history import HistoryExchange
-from broker.hub.spokes import registrations
 from tests.groups.rig import replace_store, store_command
-from tests.hub.cluster.rig import before_history_report, has_history_report, invite_ticket
-from tests.hub.gossip.rig import NO_GOSSIP, joined, publish, verdict
+from tests.hub.cluster.rig import before_history_report, has_history_report
+from tests.hub.gossip.rig import joined, publish, verdict
 from tests.rig import TIMEOUT, a_hub, a_peer, until
 
 
@@ -99,33 +98,11 @@ async def test_a_running_hub_takes_over_a_loss_but_not_a_restart(tmp_path, caplo
             assert await verdict(first, "jobs.*", since="start") == "unknown"
 
 
-@pytest.mark.slow
-async def test_a_hub_of_an_earlier_release_does_not_vouch(tmp_path, monkeypatch):
-    monkeypatch.setattr(
-        registrations,
-        "CLUSTER_CAPABILITIES",
-        tuple(set(registrations.CLUSTER_CAPABILITIES) - {"hub.history", "cluster.topics/1"}),
-    )
-    async with a_hub(data=tmp_path / "first") as first, joined(first, tmp_path) as second:
-        assert [await verdict(hub, "jobs.*", since="start") for hub in (first, second)] == ["complete", "unknown"]
-
-
 async def test_a_spoke_cannot_report_history():
     async with a_hub() as hub, a_peer(hub.ticket) as peer:
         peer.send("hub.history", {"step": "told", "own": {"all": True}})
         await peer.receive("hub.error", code="ACCESS_DENIED")
         assert await verdict(hub, ">", since="start") == "complete"
-
-
-async def test_an_earlier_hub_without_gossip_is_warned_of_once(tmp_path, caplog, monkeypatch):
-    caplog.set_level("INFO", "broker.hub")
-    monkeypatch.setattr("broker.hub.spokes.registrations.CLUSTER_CAPABILITIES", ())
-    async with (
-        a_hub(data=tmp_path / "first") as first,
-        a_hub(data=tmp_path / "second", join=invite_ticket(first, "realm").encode(), **NO_GOSSIP),
-    ):
-        await until(lambda: "again in 30.0 s: a hub of an earlier release connects" in caplog.text)
-        assert "closing" not in caplog.text
 
 
 async def test_a_join_that_consumer_groups_prevent_does_not_blame_the_invite(tmp_path):

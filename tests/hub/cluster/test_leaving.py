@@ -14,8 +14,6 @@ import pytest
 
 from broker import Spoke, SpokeOptions, Will, connect
 from broker.errors import ExecutionFailed, HubAway, OperationNotFound, ValidationFailed
-from broker.hub.spokes import registrations
-from broker.protocol.calls.remote import CLUSTER_CALLS
 from broker.protocol.exchange.messages import wrap_binary
 from broker.spoke import moving
 from tests.hub.cluster.leaving_rig import THROUGH_HUB, a_cluster, a_load_balancer
@@ -313,13 +311,7 @@ async def test_a_spoke_behind_a_load_balancer_dials_until_it_gets_another_hub(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("forwards_calls", "hubs_used"), [(True, 2), (False, 1)])
-async def test_spokes_fail_over_to_different_hubs_only_if_all_forward_calls(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forwards_calls: bool, hubs_used: int
-) -> None:
-    if not forwards_calls:
-        released = tuple(one for one in registrations.CLUSTER_CAPABILITIES if one != CLUSTER_CALLS)
-        monkeypatch.setattr(registrations, "CLUSTER_CAPABILITIES", released)
+async def test_spokes_fail_over_to_different_hubs(tmp_path: Path) -> None:
     async with a_cluster(tmp_path, 3) as cluster, AsyncExitStack() as stack:
         first = cluster.hubs[0]
         spokes = [Spoke(chance=Random(seed)) for seed in range(16)]
@@ -331,4 +323,4 @@ async def test_spokes_fail_over_to_different_hubs_only_if_all_forward_calls(
         assert {spoke.hub_node_id for spoke in spokes} == {first.node_id}
         await cluster.exits[first].aclose()
         await until(lambda: all(spoke.connected and spoke.hub_node_id != first.node_id for spoke in spokes))
-        assert len({spoke.hub_node_id for spoke in spokes}) == hubs_used
+        assert len({spoke.hub_node_id for spoke in spokes}) == 2

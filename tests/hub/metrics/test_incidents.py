@@ -9,7 +9,7 @@ from broker import Retry, connect
 from broker.errors import AccessDenied, CallError
 from broker.hub.log_limit import MAX_LINES
 from tests.groups.rig import handle, idle, publish, stage, working
-from tests.hub.cluster.rig import cluster_invite, two_hubs
+from tests.hub.cluster.rig import cluster_invite
 from tests.hub.metrics.rig import HTTP, scrape, shows
 from tests.rig import FAST, TIMEOUT, a_hub, spokes, take, until
 
@@ -191,22 +191,6 @@ async def test_traffic_of_closed_websockets_stays_counted():
             > least
         )
         assert after[f"{query} transport=iroh"] == 0
-
-
-async def test_topics_that_do_not_pass_between_hubs_are_counted(tmp_path, monkeypatch, only_by_gossip):
-    monkeypatch.setattr("broker.hub.gossip.swarms.MAX_SWARMS", 1)
-    async with two_hubs(tmp_path, http=HTTP) as (one, two), connect(one.ticket) as spoke:
-        for topic in "abc":
-            await publish(spoke, [1], topic)
-        await shows([two], {"topics_unshared reason=no_swarm": 2, "topics_unshared": 2, "hubs_unshared": 0})
-
-
-async def test_a_hub_without_gossip_counts_the_hub_whose_events_it_lacks(tmp_path, only_by_gossip):
-    async with (
-        a_hub(data=tmp_path / "one") as one,
-        a_hub(data=tmp_path / "two", http=HTTP, join=cluster_invite(one), gossip={"enabled": False}) as two,
-    ):
-        await shows([two], {"hubs_unshared reason=no_gossip": 1, "hubs_unshared": 1})
 
 
 @pytest.mark.slow

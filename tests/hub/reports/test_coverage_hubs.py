@@ -72,7 +72,7 @@ async def test_a_restart_changes_nobodys_status(devices, tmp_path, is_killed):
         await devices.stop()
 
 
-async def test_the_offline_subscribers_of_an_earlier_release_may_have_closed_and_are_not_counted(devices, tmp_path):
+async def test_offline_subscribers_saved_without_a_visit_may_have_closed_and_are_not_counted(devices, tmp_path):
     saved = [{"node_id": name * 64, "name": name, "patterns": [TOPIC], "offline_since": 1e9} for name in "ab"]
     (tmp_path / "subscribers.json").write_text(json.dumps({"subscribers": saved, "final": True, "version": 1}))
     async with a_hub(data=tmp_path) as hub:

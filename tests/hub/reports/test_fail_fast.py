@@ -9,9 +9,7 @@ from broker import Client, connect
 from broker.receipts import poll_receipts
 from broker.runtime.tasks import in_background
 from broker.spoke.files import failure
-from tests.cli.processes import Running
 from tests.hub.cluster.rig import invite_ticket
-from tests.releases import environment, peers
 from tests.rig import TIMEOUT, a_hub, until
 from tests.spoke.files.rig import TOPIC, Window, a_rig, content, reaches
 
@@ -83,20 +81,3 @@ async def test_a_large_fleet_is_seldom_listed():
 
     await poll_receipts(ask, {"topic": TOPIC, "epoch": "0" * 16, "seq": 1}, 0.2, fail_fast=True)
     assert sum("summary" not in one for one in queries) <= 2  # at the start, and for the result
-
-
-@pytest.mark.system
-@pytest.mark.extended
-@pytest.mark.parametrize("commit", peers(["8977bde"]))
-async def test_it_ends_at_a_hub_of_0_6_0(tmp_path, commit):
-    with Running("hub", "--open", "--http", "off", "--json", errors=tmp_path / "log", **environment(commit)) as hub:
-        ticket = (await asyncio.to_thread(hub.row))["ticket"]
-        async with (
-            connect(ticket) as sender,
-            connect(ticket, name="lima") as lima,
-            in_background(lima.follow_file(TOPIC, tmp_path / "lima", fail)),
-            asyncio.timeout(TIMEOUT),
-        ):
-            sent = await sender.send_file(TOPIC, __file__)
-            receipts = await sender.receipts(TOPIC, sent.first, sent.last, timeout=FOREVER, fail_fast=True)
-            assert steps(receipts) == {"lima": "failed"}

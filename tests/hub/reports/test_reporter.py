@@ -7,8 +7,7 @@ from contextlib import asynccontextmanager
 import orjson
 import pytest
 
-from broker import Published, Spoke, SpokeOptions
-from broker.errors import OperationNotFound
+from broker import Spoke, SpokeOptions
 from broker.protocol.codec import encode
 from broker.protocol.reports.message import MAX_ROWS, REPORTS, SubscriberReport
 from broker.protocol.reports.tally import MAX_CHECK_INTERVAL, MAX_REPORT_BURST, QUIET_DELAY
@@ -138,12 +137,3 @@ async def test_the_backlog_is_bounded_and_the_hub_is_told(monkeypatch):
             hub.events(1, topic=f"t{number}")
         hub.run(1)
         assert [(len(report.sequences), report.skipped) for report in hub.reports()] == [(3, 2)]
-
-
-async def test_an_old_hub_gets_no_reports_and_receipts_give_a_clear_error():
-    async with a_subscriber(capabilities=(BEGIN,)) as hub:
-        hub.events(1)
-        hub.run(1)
-        with pytest.raises(OperationNotFound, match="upgrade the hub"):
-            await hub.spoke.receipts("t", Published(EPOCH, 1))
-    assert hub.heard("topic.report") == []

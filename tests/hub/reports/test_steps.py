@@ -16,13 +16,11 @@ from broker.errors import FileError, UsageError
 from broker.runtime.tasks import in_background
 from broker.spoke.files import failure, receiving, status
 from tests.cli import processes
-from tests.cli.processes import Running
 from tests.cli.rig import on_terminal
 from tests.hub.cluster.rig import cluster_invite
 from tests.hub.reports.rig import counts, devices, series  # noqa: F401
 from tests.hub.reports.steps_rig import boot
-from tests.releases import environment, peers
-from tests.rig import FAST, TIMEOUT, a_hub, cut, until
+from tests.rig import FAST, TIMEOUT, a_hub, a_peer, cut, until
 from tests.spoke.files.rig import (
     ADMIN,
     ADMINS,
@@ -418,29 +416,27 @@ async def test_a_sender_does_not_wait_for_itself_unless_it_follows(tmp_path):
         assert {one.name for one in receipts.received} == {"device", "other"}
 
 
-@pytest.mark.system
-@pytest.mark.extended
-@pytest.mark.parametrize("commit", peers(["b7ca666"]))
-async def test_0_5_0_receives_a_labelled_file_gets_no_error_and_opens_the_saved_state(tmp_path, commit):
-    def old(*args):
-        return Running(*args, errors=tmp_path / f"{args[0]}.log", **environment(commit))
+async def test_a_client_that_names_no_version_does_not_keep_the_one_that_it_has_replaced(tmp_path):
+    async with administered(tmp_path) as rig:
+        await rig.send(content(1), label="one")
+        await boot(rig.hub, rig.path, rig.admin, succeeds=True)
+        sent = await rig.send(content(2), label="two")
+        async with a_peer(rig.hub.ticket, hello=False, secret=KEY) as peer:
+            capabilities = ["reports/1", "file.receipts/1"]
+            peer.send("hub.register", {"name": "lima", "operations": [], "capabilities": capabilities})
+            peer.send("__subscribe", {"topics": [TOPIC]})
+            send = {"author": rig.sender.node_id, "epoch": sent.last.epoch, "first": sent.first.seq}
+            receipt = {"topic": TOPIC, "receiver": "r", "has_installer": True, "is_installed": True}
+            peer.send("topic.file", receipt | send | {"last": sent.last.seq})
+            assert (await reaches(rig.admin, "installed")).installed.label == "two"
+            await rig.send(content(3))
+            assert (await reaches(rig.admin, "waiting")).installed is None
 
-    async def ask_old_hub(*flags):
-        with old("hub", "--open", "--http", "off", "--json", *flags) as hub:
-            async with connect((await asyncio.to_thread(hub.row))["ticket"]) as spoke:
-                await spoke.receive_file(TOPIC, tmp_path / "copy", timeout=TIMEOUT)
-                await reaches(spoke, None, "old", lambda one: one.status == "received")
-                return await spoke.call("hub.receipts", query)
 
-    async with administered(tmp_path, data=tmp_path / "data") as rig:
-        sent = await rig.send(content(1), label="one")
-        query = {"topic": TOPIC, "author": rig.sender.node_id, "epoch": sent.last.epoch, "seq": sent.last.seq}
-        await boot(rig.hub, rig.path, rig.admin, succeeds=False)
-        with old("receive", rig.hub.ticket, TOPIC, tmp_path / "old", "--spoke-name", "old"):
-            assert (await reaches(rig.admin, "installed", "old")).installed.label == "one"
-        with old("receipts", rig.hub.ticket, TOPIC) as command:
-            assert (await asyncio.to_thread(command.row))["counts"] == {"received": 1, "offline": 1}
-        output = str(await ask_old_hub("--join", cluster_invite(rig.hub)))
-        assert "lima" in output
-        assert "luck" not in output
-    assert "lima" in str(await ask_old_hub("--data", tmp_path / "data"))
+async def test_a_caller_that_does_not_heed_a_restore_is_not_told_of_the_file(tmp_path):
+    async with administered(tmp_path, data=await restored(tmp_path)) as rig:
+        query = {"topic": TOPIC, "positions": True}
+        assert len((await rig.sender.call("hub.files", query | {"restored": True}))["transfers"]) == 1
+        assert (await rig.sender.call("hub.files", query))["transfers"] == []
+        await Admin(rig.admin).accept_loss()
+        assert len((await rig.sender.call("hub.files", query))["transfers"]) == 1

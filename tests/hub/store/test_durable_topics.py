@@ -6,13 +6,11 @@ import threading
 import pytest
 
 from broker.cli.app import main
-from broker.errors import TopicError
-from broker.hub.spokes import registrations
 from broker.hub.store import retention
 from broker.hub.store.sqlite import SqliteStore
 from broker.protocol.codec import encode
 from broker.protocol.topics import sequence_table
-from broker.protocol.wire import GROUPS_CAPABILITY, CloseCode
+from broker.protocol.wire import CloseCode
 from tests.hub.store.contract import EPOCH
 from tests.hub.store.rig import publish_all, read
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, details, not_reading, spokes, take, until
@@ -272,15 +270,6 @@ async def test_settle_waits_for_the_events_after_a_loss(tmp_path):
         async with spokes(hub.ticket, "late") as (late,), late.subscribe("t", since="start") as events:
             assert (await events.settle(TIMEOUT), events.queued) == ("lost([1, 1])", 99)
             assert [row["stored"] for row in await late.call("hub.topics") if row["topic"] == "t"] == [99]
-
-
-async def test_an_older_hub_is_not_sent_unsupported_requests(monkeypatch):
-    monkeypatch.setattr(registrations, "CAPABILITIES", tuple(set(registrations.CAPABILITIES) - {GROUPS_CAPABILITY}))
-    async with a_hub() as hub, spokes(hub.ticket, "new") as (new,), new.subscribe("t", since="last") as events:
-        with pytest.raises(TopicError, match="no last values"):
-            await take(events, 1)
-        with pytest.raises(TopicError, match="no ttl"):
-            await new.publish("t", ttl=1)
 
 
 @pytest.mark.parametrize("filled", [False, True])

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.protocol.access.bans import MAX_VERSION, banned, merge, received_versions, set_banned, trimmed
+from broker.protocol.access.bans import MAX_VERSION, banned, merge, parse_versions, set_banned, trimmed
 
 IDS = st.sampled_from("abcdef")
 BANS = st.dictionaries(IDS, st.integers(1, 9))
@@ -50,18 +50,10 @@ def test_a_stale_hub_does_not_restore_a_lifted_ban() -> None:
     assert not banned(merge(heard_one, heard_both, MANY))
 
 
-@given(BANS)
-def test_a_ban_without_a_version_counts_as_new(bans: dict[str, int]) -> None:
-    told = received_versions(bans, ["a"], None)
-    assert "a" in banned(merge(bans, told, MANY))
-    assert merge(merge(bans, told, MANY), told, MANY) == merge(bans, told, MANY)
-    assert received_versions(bans, ["b"], {"a": 2}) == {"a": 2}
-
-
 @pytest.mark.parametrize("known", [[], {"a": 0}, {"a": "1"}, {"a": True}, {"a": MAX_VERSION}])
 def test_malformed_versions_are_refused(known: object) -> None:
     with pytest.raises(ValueError, match="whole numbers"):
-        received_versions({}, [], known)
+        parse_versions(known)
 
 
 def test_the_ban_list_is_bounded() -> None:
