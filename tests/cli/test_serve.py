@@ -120,6 +120,6 @@ def test_a_command_uses_the_variable_unless_it_is_given_a_hub(args, used, tmp_pa
     monkeypatch.setattr("logging.root.handlers", [])
     (tmp_path / "detail.json").write_text("{}")
     for name in ("default.ticket", "other.ticket"):
-        (tmp_path / name).write_text("x" * 100_000)  # too long, so that the error names the file
+        (tmp_path / name).write_bytes(b"\xff")  # not text, so that the error names the file
     assert main(args) != 0
     assert used in capfd.readouterr().err

@@ -88,7 +88,6 @@ def test_commands_take_the_short_form(start, tmp_path):
 
 
 @pytest.mark.slow
-def test_an_earlier_bind_flag_that_cannot_be_bound_does_not_stop_the_hub(start):
-    """Only the last flag used to count."""
-    hub = start("hub", "--http", "off", "--json", "--bind", "[2001:db8::1]:0", "--bind", "127.0.0.1:0")
-    assert [address.rpartition(":")[0] for address in Ticket.decode(hub.row()["ticket"]).addrs] == ["127.0.0.1"]
+def test_each_bind_flag_must_be_usable():
+    done = cli("hub", "--http", "off", "--bind", "[2001:db8::1]:0", "--bind", "127.0.0.1:0")
+    assert (done.returncode, "cannot bind [2001:db8::1]:0" in done.stderr) == (3, True)

@@ -157,7 +157,7 @@ def test_a_ticket_file(tmp_path: Path) -> None:
     file.write_text("\n")
     assert cli("ls", f"@{file}", "--connect-timeout", "0.1").returncode == 2
     file.write_bytes(b"\xff\x00" * 50_000)
-    assert "too long" in cli("ls", f"@{file}").stderr
+    assert "not UTF-8 text" in cli("ls", f"@{file}").stderr
 
 
 def test_an_unreachable_hub_gives_status_3(nobody: str) -> None:

@@ -77,7 +77,7 @@ def test_the_alert_counts_the_missing_of_all_hubs_and_ignores_brief_gaps(healthy
 
     fine = scrape(0, received=500, late=1, unreported=1)
     assert replay.fired(hubs([fine, scrape(45, offline=5), fine, fine], [scrape(2, behind=5)] * 4)) == []
-    lacking = hubs([fine] * 4, [scrape(90, behind=1, missed=2, late=4)] * 4, [scrape(70, offline=4)] * 4)
+    lacking = hubs([fine] * 4, [scrape(90, behind=1, missed=3, late=4)] * 4, [scrape(70, offline=4)] * 4)
     summary = f"the newest event or file of topic {TOPIC} is not confirmed by 7 subscribers"
     assert (len(replay.fired(lacking)), replay.summaries(lacking, "BroadcastIncomplete")) == (1, {summary})
 

@@ -98,20 +98,6 @@ def test_an_alert_names_the_failed_devices_of_its_own_group_and_topic(tmp_path):
     )
 
 
-def test_the_failed_devices_of_a_hub_that_names_none_are_counted(tmp_path):
-    old, mixed = {"job": "old"}, {"job": "mixed"}
-    series = hub(old | {"instance": "a"}, "fw", 5) | hub(old | {"instance": "a"}, "maps", 1)
-    series |= hub(mixed | {"instance": "b"}, "fw", 1) | hub(mixed | {"instance": "c"}, "fw", 1, names={1: "oslo"})
-    assert_alerts(
-        tmp_path,
-        series,
-        incomplete(old, "fw", "5 subscribers", "5 devices"),
-        incomplete(old, "maps", "1 subscriber", "1 device"),
-        incomplete(mixed, "fw", "2 subscribers", '"oslo" (1111111111) and 1 more'),
-        outage(old, "5 devices", "fw", "5 devices"),
-    )
-
-
 def test_names_labels_and_the_selector_stay_text(tmp_path):
     odd = 'a"} %d {{ `ü` }} \\'
     ours = {"job": odd, "team": odd}

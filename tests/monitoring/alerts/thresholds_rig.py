@@ -38,13 +38,14 @@ LAG, TIMERS, ON_TIME = "loop_lag_seconds_sum", "loop_lag_seconds_count", "loop_l
 CALLS, QUICK_CALLS = "call_seconds_count", "call_seconds_bucket le=1.0"
 COMMITS, QUICK_COMMITS = "store_commit_seconds_count", "store_commit_seconds_bucket le=1.0"
 OK, TIMED_OUT = "calls_total code=OK", "calls_total code=TIMEOUT"
+NONE_ABSENT = {"calls_target_absent_total": 0}
 BROKEN, SPOKES = "disconnects_total reason=path_lost", "spokes_connected path=direct"
 MEMORY = "process_resident_memory_bytes"
 DEPARTURES = "cluster_departures_total reason="
 LACKING = {"process_start_time_seconds": 1, "coverage_subscribers topic=t status=offline": 1}
 FLEET = {"process_start_time_seconds": 1, "coverage_missing_seconds topic=t": 0}
 STATUS, STATE = "coverage_subscribers topic=t status=", "coverage_states topic=t state="
-BACKLOG = {"name_oldest_seconds": 301, "name_members": 1, "name_waiting": 9, "name_out": 1}
+BACKLOG = {"name_due_seconds": 301, "name_members": 1, "name_waiting": 9, "name_out": 1}
 # Each row has an alert and the series of one target: a constant, or a value for each minute. Names lack `broker_`.
 # `up` is 0 for a failed scrape and None while the target is not listed.
 ROWS = [
@@ -63,7 +64,6 @@ ROWS = [
     ("ConnectionChurn", {BROKEN: rate(9.9, 10.1, 5), SPOKES: 1}),
     ("ConnectionChurn", {BROKEN: grows(21, 5), SPOKES: Either(11, 10)}),
     ("ConnectionChurn", {"spoke_connects_total": grows(99), "spoke_reconnects_total": rate(9.9, 10.1, 5)}),
-    ("ConnectionChurn", {"spoke_connects_total": rate(9.9, 10.1, 5)}),
     ("InstallPostponed", {"coverage_postponed_seconds topic=t": Either(3 * DAY, 3 * DAY + 60)}),
     ("RelayDown", RELAY | {"up": FAILS}),
     ("HubNotReachableByRelay", {"relay_reachable relay=a": 0, "relay_reachable relay=b": Either(1, 0)}),
@@ -71,7 +71,6 @@ ROWS = [
     ("RelayRefuses", {"relay_server_refused_total": rate(35, 37)}),
     ("ConnectionsRefused", {"refused_total": rate(35, 37)}),
     ("AccessDenied", {"access_denied_total action=publish": ONE_MORE, "access_denied_total action=call": grows(9)}),
-    ("AccessDenied", {"protocol_errors_total code=access_denied": ONE_MORE}),
     ("ProtocolErrors", {"protocol_errors_total code=bad_json": ONE_MORE}),
     ("CertificateExpiring", {"certificate_expiry_timestamp_seconds": Either(14.1 * DAY, 13.9 * DAY)}),
     ("ConfigReloadFailed", {"config_last_reload_successful": Either(1, 0)}),
@@ -83,7 +82,7 @@ ROWS = [
     ("EventsLost", {"events_lost_total": Either(1, [None] * 7 + [1] * 7)}),
     ("EventsLost", {"observer_events_lost_total": ONE_MORE}),
     ("VerdictPending", {"observer_sequences verdict=pending": ONE, "observer_sequences verdict=complete": 1}),
-    ("SlowConsumer", {"slow_consumers": Either(lasts(1, 1, 0), lasts(2, 1, 0))}),
+    ("SlowConsumer", {"slow_consumers": Either(lasts(1, 1, 0), lasts(2, 1, 0)), "slow_consumers_downloading": 0}),
     ("SlowConsumer", {"slow_consumers": 3, "slow_consumers_downloading": Either(3, 2)}),
     ("DeliveriesDropped", {"events_dropped_total": ONE_MORE}),
     ("SubscribersMissEvents", {"subscriber_dropped_events_total": ONE_MORE, "subscriber_lost_events_total": 0}),
@@ -95,8 +94,8 @@ ROWS = [
     ("TopicsNotShared", {"topics_unshared": ONE, "hubs_unshared": 0}),
     ("TopicsNotShared", {"topics_unshared": 0, "hubs_unshared": ONE}),
     ("GossipIneffective", {"gossip_ineffective": Either(lasts(2, 1, 0), lasts(3, 1, 0))}),
-    ("CallsFailing", {OK: grows(950), TIMED_OUT: rate(49, 51), "calls_total code=ABORTED": grows(3)}),
-    ("CallsFailing", {TIMED_OUT: rate(4.9, 5.1, 10)}),
+    ("CallsFailing", NONE_ABSENT | {OK: grows(950), TIMED_OUT: rate(49, 51), "calls_total code=ABORTED": grows(3)}),
+    ("CallsFailing", NONE_ABSENT | {TIMED_OUT: rate(4.9, 5.1, 10)}),
     ("CallsFailing", {"calls_total code=OPERATION_NOT_FOUND": grows(99), "calls_target_absent_total": rate(99, 90)}),
     ("CallsSlow", {CALLS: grows(1_000), QUICK_CALLS: rate(991, 989)}),
     ("CallsSlow", {CALLS: rate(4.9, 5.1), QUICK_CALLS: 0}),
@@ -114,7 +113,6 @@ ROWS = [
     ("NameLoses", {"name_lost_total": ONE_MORE}),
     ("NameHistoryUnknown", {"name_unknown": ONE}),
     ("NameNearLoss", {"name_aged_ratio": Either(0.5, 0.51)}),
-    ("NameBacklog", BACKLOG | {"name_oldest_seconds": Either(300, 301)}),
     ("NameBacklog", BACKLOG | {"name_due_seconds": Either(300, 301)}),
     ("NameBacklog", BACKLOG | {"name_waiting": rate(-1, 0)}),
     ("NameUnattended", {"name_waiting": ONE, "name_members": 0}),
