@@ -51,7 +51,6 @@ FLEET_MODULES = {"fleet": fleet, "brokers": fleet, "transfer": transfer, "thousa
 ALWAYS_SAVED = (HEADLINE, "thousand", "sweep")
 VERIFIED = (*TITLES, "many", *FLEET_MODULES, "files")
 """The results whose delivery errors fail the run."""
-RETIRED_OPTIONS = ("--gossip-spokes", "--gossip-cost", "--gossip-parts")
 LOG_TAIL_CHARS = 6_000
 log = partial(print, file=sys.stderr, flush=True)
 
@@ -102,7 +101,7 @@ def main(
         typer.Option(
             min=2,
             max=19_000,
-            help="Number of spokes for many (default: 10,000, and 5,000 over iroh), and for memory (default: 1,000).",
+            help="Number of spokes for many (default: 10,000, and 5,000 over iroh).",
         ),
     ] = None,
     many_rounds: Annotated[
@@ -136,14 +135,9 @@ def main(
         str, typer.Option(help="Directory of another checkout with a built extension; it is the system `before`.")
     ] = "",
     keep: Annotated[str, typer.Option(help="Save the results under this name in benchmarks/results.")] = "",
-    retired_option: Annotated[str, typer.Option(*RETIRED_OPTIONS, hidden=True)] = "",
 ) -> None:
     """Compare the hub with NATS, JetStream and Redis Streams in the same run. The benchmarks use loopback, except
     fleet, brokers, transfer, files, thousand and sweep, which use an emulated wide-area network and need root."""
-    for warning in selection.describe_retired(figures or ()):
-        log(warning)
-    if retired_option:
-        log(f"The options {', '.join(RETIRED_OPTIONS)} have no effect after 0.5.0.")
     names = systems.split(",")
     try:
         rows = make_rows(_numbers(inflight), _numbers(subscribers or "100"), processes)
@@ -151,16 +145,15 @@ def main(
         rows.update(tuned.transport_rows())
         chosen = selection.select(figures or selection.DEFAULT, rows)
         rows = {name: row for name, row in rows.items() if name in chosen}
-        selection.ordinary_systems(names)  # rejects unknown names
+        selection.check_systems(names)
         plan = ordinary.Plan(rows, names, rounds, scale, loop)
         if loop not in ordinary.LOOPS:
             raise ValueError(f"unknown loop {loop!r}; choose from {', '.join(ordinary.LOOPS)}")
-        if older := transfer.OLD_EVERY.keys() & {*names, *fleet_systems.split(",")}:
+        if "before" in (*names, *fleet_systems.split(",")):
             if not (against and Path(against, "broker").is_dir()):
-                raise ValueError(f"the system `{min(older)}` needs --against with the directory of another checkout")
+                raise ValueError("the system `before` needs --against with the directory of another checkout")
             check_same_build(against)
-        default_clients = {"websocket": 10_000, "iroh": 1_000 if "memory" in (figures or ()) else 5_000}
-        default_clients |= {"mosquitto": 10_000, "jetstream": 10_000}
+        default_clients = {"websocket": 10_000, "iroh": 5_000, "mosquitto": 10_000, "jetstream": 10_000}
         cases = [
             many.Case(name, spokes or count) for name, count in default_clients.items() if f"many-{name}" in chosen
         ]

@@ -153,7 +153,7 @@ def environment(system: str) -> dict[str, str]:
 
 
 def hub_config(system: str) -> str:
-    return '[topics]\ncarrier = "stream"\n' if system == "stream" else ""
+    return f'[topics]\ncarrier = "{system}"\n' if system in ("stream", "gossip") else ""
 
 
 def _cases(plan: Plan) -> list[Case]:

@@ -23,7 +23,7 @@ from broker.lab.wan import BYTES_PER_MBIT
 __all__ = ["PICTURE", "draw", "draw_saved"]
 
 PICTURE = Path(__file__).parent / "results/sweep.png"
-COLOURS = {"ours": "#1971c2", "uncompressed": "#9c36b5", "stream": "#868e96", "before": "#2f9e44"}
+COLOURS = {"ours": "#1971c2", "stream": "#868e96", "before": "#2f9e44"}
 LINES = {"warm": ("o-", "with a standby swarm"), "cold": ("o--", "as the topic's first event")}
 PANELS = (("seconds", 1.0, "Seconds until every subscriber has every event"), ("hub_bytes", 1e6, "MB sent by the hub"))
 

@@ -24,7 +24,6 @@ __all__ = [
 COLUMNS = ("row", "subscribers", "system", "seconds", "× NATS", "hub MB", "copies", "× NATS", "delivery")
 NAMES = {
     "ours": "ours",
-    "uncompressed": "ours, uncompressed",
     "stream": "ours, stream",
     "nats": "core NATS",
     "nats-cubic": "core NATS, Cubic",
@@ -32,8 +31,6 @@ NAMES = {
     "libtorrent": "libtorrent",
     "rsync": "rsync -z",
     "before": "the other checkout",
-    "old": "our hub, old receivers",
-    "some-old": "our hub, a quarter old",
 }
 NETWORK_COLUMNS = (
     *("Scenario", "Subscribers", "System", "Slowest delivery, s", "p99, s", "× stream", "× one hub"),

@@ -31,7 +31,7 @@ from benchmarks.realistic_limits import Check, Times, Trial, check_harm, is_miss
 from benchmarks.realistic_rows import ROWS, Row
 from benchmarks.table import Table
 from benchmarks.thousand import measure as thousand
-from benchmarks.thousand.deployment import DEADLINE_SECONDS, DEVICE_SYSTEMS, PUBLISHER_LINE, LockstepDeployment
+from benchmarks.thousand.deployment import DEADLINE_SECONDS, PUBLISHER_LINE, LockstepDeployment
 from benchmarks.thousand.lines import churn, mixed_lines, outages
 from benchmarks.thousand.lockstep import SPEED, Lockstep
 from broker.errors import UsageError
@@ -40,8 +40,6 @@ from broker.lab.wan import check_requirements
 
 __all__ = ["ROWS", "Row", "bound_of", "run"]
 
-SYSTEMS = (*thousand.SYSTEMS, *DEVICE_SYSTEMS)
-WITH_OTHER_CHECKOUT = ("before", *DEVICE_SYSTEMS)
 FAST_TICK_MS = 8
 FAST_SPEED = 8
 """From `FAST_TICK_MS` on, the clock may run so many times faster than the real one. A step still lasts 1 ms or more."""
@@ -280,7 +278,7 @@ def _format(seconds: float | None) -> str:
 
 def main(
     rows: Annotated[list[str] | None, typer.Argument(help=f"Rows to run. Default: {', '.join(ROWS)}.")] = None,
-    systems: Annotated[str, typer.Option(help=f"Comma-separated systems: {', '.join(SYSTEMS)}.")] = "ours",
+    systems: Annotated[str, typer.Option(help=f"Comma-separated systems: {', '.join(thousand.SYSTEMS)}.")] = "ours",
     rounds: Annotated[int, typer.Option(min=1, help="Number of seeds for each row.")] = 5,
     draws: Annotated[
         int, typer.Option("--draw", min=0, help="Instead of rows, judge the default in so many random combinations.")
@@ -288,26 +286,19 @@ def main(
     kinds: Annotated[str, typer.Option(help=f"Draw only these comma-separated kinds: {', '.join(KINDS)}.")] = "",
     seed: Annotated[int | None, typer.Option(help="The first seed. Default: a random one.")] = None,
     jobs: Annotated[int, typer.Option(min=1, max=16, help="Runs at a time, each on its own clock.")] = 2,
-    against: Annotated[
-        str,
-        typer.Option(
-            help="Directory of another checkout. It runs everything in the system `before`, "
-            "all devices in `old`, and every second device in `mixed`."
-        ),
-    ] = "",
+    against: Annotated[str, typer.Option(help="Directory of another checkout; it is the system `before`.")] = "",
 ) -> None:
     """Broadcast to fleets with mixed lines, NAT, loss and outages, on an emulated network and clock. Needs root."""
     names, chosen, first = rows or [*ROWS], systems.split(","), secrets.randbelow(10**6) if seed is None else seed
     chosen_kinds = kinds.split(",") if kinds else [*KINDS]
-    older = [system for system in chosen if system in WITH_OTHER_CHECKOUT]
     try:
         if unknown := {*chosen_kinds} - {*KINDS}:
             raise ValueError(f"unknown kind {min(unknown)!r}; see --help")
-        if unknown := {*names} - {*ROWS} | {*chosen} - {*SYSTEMS}:
+        if unknown := {*names} - {*ROWS} | {*chosen} - {*thousand.SYSTEMS}:
             raise ValueError(f"unknown row or system {min(unknown)!r}; see --help")
-        if older:
+        if "before" in chosen:
             if not (against and Path(against, "broker").is_dir()):
-                raise ValueError(f"the system `{older[0]}` needs --against with the directory of another checkout")
+                raise ValueError("the system `before` needs --against with the directory of another checkout")
             check_same_build(against)
             os.environ[AGAINST_VARIABLE] = str(Path(against).resolve())
         check_requirements()
@@ -318,7 +309,7 @@ def main(
         runs = _Runs(Path(directory), jobs)
         of_kinds = (seed for seed in itertools.count(first) if kind_of(seed) in chosen_kinds)
         seeds = [*itertools.islice(of_kinds, draws)] if draws else range(first, first + rounds)
-        judged = older[0] if older else "ours"
+        judged = "before" if "before" in chosen else "ours"
         table = asyncio.run(runs.table_of_draws(judged, seeds) if draws else runs.table_of_rows(names, chosen, seeds))
     print(table.markdown(), file=sys.stderr)
     if runs.errors:

@@ -25,7 +25,7 @@ from broker.lab.deployment import BROKER, HUB_PORT, SPOKE_WORKER
 from broker.lab.fleet import Burst, Fleet, FleetError, FleetSubscriberReport
 from broker.lab.wan import BYTES_PER_MBIT, FIRST_SPOKE, HUB, PUBLISHER, RELAY
 
-__all__ = ["DEADLINE_SECONDS", "DEVICE_SYSTEMS", "PUBLISHER_LINE", "LockstepDeployment"]
+__all__ = ["DEADLINE_SECONDS", "PUBLISHER_LINE", "LockstepDeployment"]
 
 HUB_SLOT, PUBLISHER_SLOT, TICKER_SLOT, RELAY_SLOT, BACK_END_SLOT, SECOND_HUB_SLOT, FIRST_FLEET_SLOT = range(7)
 TICKER = 4
@@ -62,9 +62,6 @@ SETTLE_SECONDS = 15
 WORKERS = {row: (sys.executable, "-P", str(Path(__file__).with_name(f"{row}_worker.py"))) for row in ("json", "file")}
 """The commands of the fleets that do not publish random text, by row."""
 CALLING_WORKER = (sys.executable, "-m", "benchmarks.thousand.call_worker")
-UNCOMPRESSED = (sys.executable, "-m", "benchmarks.uncompressed_hub")
-DEVICE_SYSTEMS = {"mixed": ("ours", "before"), "old": ("before",)}
-"""The systems in which only devices run the other checkout, each with the systems that its devices take in turn."""
 
 
 class _Process(NamedTuple):
@@ -73,7 +70,6 @@ class _Process(NamedTuple):
     hosts: list[int]
     tcp_host: int
     """The host whose address its TCP connections have."""
-    system: str
     hub: int
 
 
@@ -133,8 +129,8 @@ class LockstepDeployment:
         if SECOND_HUB in self._tickets:
             await self._join_second_hub()
         self._publisher = await self._start_fleet(PUBLISHER_SLOT, 1, self._worker, PUBLISHER)
-        for slot, (hosts, tcp_host, system, hub) in enumerate(self._plan_processes(), FIRST_FLEET_SLOT):
-            fleet = await self._start_fleet(slot, len(hosts), self._worker, tcp_host, system, hub)
+        for slot, (hosts, tcp_host, hub) in enumerate(self._plan_processes(), FIRST_FLEET_SLOT):
+            fleet = await self._start_fleet(slot, len(hosts), self._worker, tcp_host, hub)
             self._fleets[fleet] = hosts
             self._tcp_hosts.setdefault(tcp_host, []).extend(hosts)
             if set(hosts).intersection(self._tills):
@@ -143,12 +139,14 @@ class LockstepDeployment:
         interval = len(self._fleets) / CONNECTS_PER_SECOND
         await asyncio.gather(*(self._subscribe(fleet, hosts, interval) for fleet, hosts in self._fleets.items()))
 
-    async def packages(self) -> dict[int, str]:
-        """Return the file from which the publisher and each subscriber have imported ``broker``, by host."""
-        packages = {PUBLISHER: await self._publisher.package()}
-        for fleet, hosts in self._fleets.items():
-            packages |= dict.fromkeys(hosts, await fleet.package())
-        return packages
+    async def reports(self) -> list[FleetSubscriberReport]:
+        """Return what each subscriber has received since the last burst or feed was verified."""
+        return await collect(self._fleets, reset=False)
+
+    async def carriers(self) -> dict[int, str]:
+        """Return how each subscriber receives the first topic, by host."""
+        parts = await asyncio.gather(*(fleet.carriers(TOPIC) for fleet in self._fleets))
+        return {host: carrier for part in parts for host, carrier in part.items()}
 
     async def admit(self, lines: Sequence[Line], seconds: float) -> None:
         """Connect further subscribers, spread over a time. They are not measured."""
@@ -198,7 +196,7 @@ class LockstepDeployment:
         used = self._used_since(meters)
         await network.sleep(LINGER_SECONDS)
         reports = await self._collect(burst)
-        changes = _changes(counts, _totals(await self._reports()))
+        changes = _changes(counts, _totals(await self.reports()))
         ends = [one.deliveries[-1].received_at if len(one.deliveries) >= events else math.inf for one in reports]
         shares = {"seconds": 100, "p50": 50, "p90": 90}
         times = {name: percentile(ends, share) - burst.started_at for name, share in shares.items()}
@@ -346,7 +344,7 @@ class LockstepDeployment:
 
     async def restart(self) -> Figure:
         """Stop the hub with SIGTERM, start it again, and wait until all subscribers have reconnected."""
-        network, before = self._network, await self._reports()
+        network, before = self._network, await self.reports()
         meters, began = self._meters(), network.now
         del network.watched[self._hub]
         self._hub.terminate()
@@ -356,11 +354,11 @@ class LockstepDeployment:
         back = False
         while not back and network.now < began + DEADLINE_SECONDS:
             await network.sleep(RECONNECT_POLL_SECONDS)
-            pairs = zip(before, await self._reports(), strict=True)
+            pairs = zip(before, await self.reports(), strict=True)
             back = all(new.connected and new.counts["connects"] > old.counts["connects"] for old, new in pairs)
         result = {"seconds": round(network.now - began, 3) if back else None, **self._used_since(meters)}
         await network.sleep(SETTLE_SECONDS)
-        return result | _changes(_totals(before), _totals(await self._reports()))
+        return result | _changes(_totals(before), _totals(await self.reports()))
 
     def vanish(self, share: float, seed: int) -> None:
         """Take the network away from a random share of the subscribers."""
@@ -385,15 +383,14 @@ class LockstepDeployment:
         return [*((hosts[0], [*hosts]) for hosts in apart), *pooled]
 
     def _plan_processes(self) -> list[_Process]:
-        """Divide the subscribers further, because a process has one checkout and one hub. A site stays at one hub."""
-        systems = DEVICE_SYSTEMS.get(self._system, (self._system,))
+        """Divide the subscribers further, because a process has one hub. A site stays at one hub."""
         hub_of = {host: hub for hosts, hub in zip(self._lines, itertools.cycle(self._tickets)) for host in hosts}
         processes = []
         for tcp_host, hosts in self._divide_subscribers():
-            shares: dict[tuple[str, int], list[int]] = {}
+            shares: dict[int, list[int]] = {}
             for host in hosts:
-                shares.setdefault((systems[host % len(systems)], hub_of[host]), []).append(host)
-            processes += [_Process(share, tcp_host, system, hub) for (system, hub), share in shares.items()]
+                shares.setdefault(hub_of[host], []).append(host)
+            processes += [_Process(share, tcp_host, hub) for hub, share in shares.items()]
         return processes
 
     async def _subscribe(self, fleet: Fleet, hosts: Sequence[int], interval: float) -> None:
@@ -430,8 +427,7 @@ class LockstepDeployment:
         flags += f" --open --config hub.toml --ticket-file {ticket.name} --http off --bind {address(host)}:{HUB_PORT}"
         if self._has_relay:
             flags += " --relay @relay/relay.ticket"
-        broker = UNCOMPRESSED if self._system == "uncompressed" else BROKER
-        process = self._start_server(name, slot, host, [*broker, "hub", *flags.split()])
+        process = self._start_server(name, slot, host, [*BROKER, "hub", *flags.split()])
         while not ticket.exists():
             await self._pause(began, "the hub did not start")
         if self._has_relay:
@@ -450,17 +446,14 @@ class LockstepDeployment:
         await asyncio.sleep(POLL_SECONDS)
 
     async def _start_fleet(
-        self, slot: int, spokes: int, worker: Sequence[str], tcp_host: int, system: str = "", hub: int = HUB
+        self, slot: int, spokes: int, worker: Sequence[str], tcp_host: int, hub: int = HUB
     ) -> CallingFleet:
         ticket = self._tickets[hub].read_text().strip()
-        env = environment(system or self._system) | self._network.enrol(slot, spokes, tcp_host)
+        env = environment(self._system) | self._network.enrol(slot, spokes, tcp_host)
         fleet = await CallingFleet.start(self._network.namespace, worker, lambda: (ticket, {}), env)
         self._cleanup.push_async_callback(fleet.kill)
         self._network.watched[fleet.process] = "fleet"
         return fleet
-
-    async def _reports(self) -> list[FleetSubscriberReport]:
-        return await collect(self._fleets, reset=False)
 
     def _meters(self) -> dict[str, float]:
         network = self._network

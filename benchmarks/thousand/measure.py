@@ -32,7 +32,7 @@ ROWS = {
 }
 FLEETS = (("warm", "restart"), ("cold",), ("vanish",), ("json",), ("file",))
 """The rows that share a fleet. A timed burst is the first of its fleet, since used connections are faster."""
-SYSTEMS = ("ours", "uncompressed", "stream", "before")
+SYSTEMS = ("ours", "stream", "before")
 HUB_LINE = Line(0, BURST.hub_mbit, 10)
 MAX_SUBSCRIBERS = 10_000
 VANISHING_SHARE = 0.1

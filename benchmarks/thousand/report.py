@@ -20,11 +20,11 @@ def tables(figures: Sequence[Figure]) -> Iterator[Table]:
     results = [one for one in figures if one["figure"] == "thousand"]
     for payload in PAYLOADS.values():
         alike = [one for one in results if PAYLOADS.get(one["row"], PAYLOADS[""]) == payload]
-        if rows := [_cells(one, alike) for one in alike]:
+        if rows := [_cells(one) for one in alike]:
             yield Table(f"Broadcast of {payload} on the shared clock", [*rows[0]], [[*row.values()] for row in rows])
 
 
-def _cells(figure: Figure, results: Sequence[Figure]) -> dict[str, str]:
+def _cells(figure: Figure) -> dict[str, str]:
     seconds, payload = figure["seconds"], figure["events"] * figure["size"]
     cells = {
         "Row": figure["row"],
@@ -33,11 +33,6 @@ def _cells(figure: Figure, results: Sequence[Figure]) -> dict[str, str]:
         "Seconds": format_seconds(figure, digits=2),
         "Hub MB": f"{figure['hub_bytes'] / 1e6:.1f}",
     }
-    if plain := {
-        (one["row"], one["subscribers"]): one["seconds"] for one in results if one["system"] == "uncompressed"
-    }:
-        baseline = plain.get((figure["row"], figure["subscribers"]))
-        cells["Time, × uncompressed"] = format_ratio(seconds, baseline) if seconds and baseline else ""
     if figure["row"] == "file":
         bound = figure["subscribers"] * payload / (BURST.hub_mbit * BYTES_PER_MBIT)
         cells["Copies from the hub"] = format_ratio(figure["hub_bytes"], payload)

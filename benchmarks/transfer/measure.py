@@ -29,15 +29,13 @@ from broker.errors import UsageError
 from broker.lab.fleet import Fleet, FleetError
 from broker.lab.wan import HUB, Firewall, Wan, check_requirements, spoke_hosts
 
-__all__ = ["ALL_ROWS", "OLD_EVERY", "SYSTEMS", "check", "measure"]
+__all__ = ["ALL_ROWS", "SYSTEMS", "check", "measure"]
 
 HUNDRED = "hundred"
 """The row ``file`` of ``thousand``, whose emulated clock cannot run libtorrent."""
 ALL_ROWS = (*ROWS, HUNDRED)
 """The rows that run by default. LARGE_ROWS run only on request."""
-OLD_EVERY = {"before": 1, "old": 1, "some-old": 4}
-"""The systems with receivers of the other checkout, each with the N of "every Nth". Only those receivers are timed."""
-SYSTEMS = ("ours", "libtorrent", *OLD_EVERY)
+SYSTEMS = ("ours", "libtorrent", "before")
 TICKER = 4
 TICK_SECONDS = 0.5
 PROBE_EVERY = 5
@@ -98,7 +96,7 @@ async def _run(lab: DeploymentRig, case: Case, size: int, rng: random.Random) ->
     system, _ = await asyncio.gather(_start_system(lab, network, case, rng), ticker.connect([TICKER]))
     late = hosts[len(hosts) - round(row.late * len(hosts)) :]
     early = [host for host in hosts if host not in late]
-    timed = [host for host in _old_hosts(case) or hosts if host in (late or early)]
+    timed = late or early
     deadline = DEADLINE_SECONDS * max(1, size / FILE_BYTES)
     await system.follow(early)
     await asyncio.sleep(SETTLE_SECONDS)
@@ -134,12 +132,8 @@ def _write_files(directory: Path, hosts: Sequence[int], size: int, is_update: bo
     return data
 
 
-def _old_hosts(case: Case) -> list[int]:
-    return spoke_hosts(case.subscribers)[:: -OLD_EVERY[case.system]] if case.system in OLD_EVERY else []
-
-
 async def _start_system(lab: DeploymentRig, network: Network, case: Case, rng: random.Random) -> System:
-    row, hosts, old = ROWS[case.row], list(network.addresses), _old_hosts(case)
+    row, hosts = ROWS[case.row], list(network.addresses)
     mobile = [host for host, line in network.lines.items() if line.queue == MOBILE.queue]
     firewalled, probes = mobile[: row.firewalled], hosts[::PROBE_EVERY]
     lab.wan.configure(firewalled, firewall=Firewall.SERVERS_ONLY)
@@ -148,11 +142,8 @@ async def _start_system(lab: DeploymentRig, network: Network, case: Case, rng: r
         await torrents.start(row.tuning, firewalled, rng)
         return torrents
     spokes = Spokes(lab, network, probes)
-    await asyncio.gather(
-        spokes.start_sender(fleet.environment(case.system)),
-        spokes.start_receivers([host for host in hosts if host not in old], {}),
-        spokes.start_receivers(old, fleet.environment("before") if old else {}),
-    )
+    env = fleet.environment(case.system)
+    await asyncio.gather(spokes.start_sender(env), spokes.start_receivers(hosts, env))
     if row.is_update:
         await spokes.send(hosts[0])
     return spokes

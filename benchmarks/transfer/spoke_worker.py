@@ -44,7 +44,7 @@ class TransferWorker(SpokeWorker):
         self._followers += [asyncio.create_task(self._follow(host)) for host in hosts if host in self._spokes]
 
     async def _follow(self, host: int) -> None:
-        async with receiving(self._spokes[host]._runtime, TOPIC, path_of(host)) as receiver:  # 0.4.0 lacks follow_file
+        async with receiving(self._spokes[host]._runtime, TOPIC, path_of(host)) as receiver:
             while True:
                 await receiver.receive(until_changed=True, timeout=None, progress=None)
                 self._installed_at[host] = time.monotonic()
@@ -61,7 +61,7 @@ class TransferWorker(SpokeWorker):
         counts = {
             host: {
                 "events": spoke.counts()["received"],
-                "pieces": getattr(spoke._runtime, "file_counts", {}).get("received", 0),  # 0.4.0 has no exchange
+                "pieces": spoke._runtime.file_counts["received"],
             }
             for host, spoke in self._spokes.items()
         }

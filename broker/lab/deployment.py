@@ -99,7 +99,7 @@ class Deployment:
 
         Args:
             env: Additional environment variables. With ``PYTHONPATH`` set to a directory that holds the ``broker``
-                package of another release, including its extension, the spokes are of that release.
+                package of another checkout, including its extension, the spokes run that package.
             command: Another program that serves a ``fleet_worker.FleetWorker``, for another broker's clients.
             server: What the clients connect to; by default the ticket of the hub that was started last.
         """

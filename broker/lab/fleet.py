@@ -226,7 +226,7 @@ class Fleet:
         return await self._call_by_host("settle", timeout=timeout)
 
     async def package(self) -> str:
-        """Return the file from which the process imported ``broker``, to verify which release it runs."""
+        """Return the file from which the process imported ``broker``, to verify which checkout it runs."""
         return str(await self._call("package"))
 
     async def kill(self) -> None:

@@ -1,9 +1,8 @@
 """A child process of the testbed (a "fleet") that runs many spokes, each bound to its own address, and records the
 events that they receive.
 
-fleet.py starts this file as a script and calls its methods with JSON lines over a socket on standard input. The script
-also runs against older releases of the package, so it imports nothing from ``broker.lab`` and uses only API that the
-oldest release (``RELEASES`` in tests/releases.py) had. Only ``progress`` and ``settle`` need a newer one.
+fleet.py starts this file as a script and calls its methods with JSON lines over a socket on standard input. Benchmarks
+also run it with the package of another checkout, so it uses only the public API.
 """
 
 from __future__ import annotations
@@ -21,6 +20,7 @@ from contextlib import AsyncExitStack
 from typing import Any, Final
 
 import broker
+from broker.spoke import Subscription
 
 __all__ = ["MAX_MESSAGE_BYTES", "FleetWorker", "Inbox", "serve"]
 
@@ -170,7 +170,7 @@ class SpokeWorker(FleetWorker):
     def __init__(self) -> None:
         super().__init__()
         self._spokes: dict[int, broker.Spoke] = {}
-        self._subscriptions: dict[int, Any] = {}
+        self._subscriptions: dict[int, Subscription] = {}
         self._cleanups: dict[int, AsyncExitStack] = {}
         self._topics_seen: dict[int, set[str]] = {}
         self._errors: dict[int, str] = {}
@@ -192,17 +192,18 @@ class SpokeWorker(FleetWorker):
                 subscription = await cleanup.enter_async_context(spoke.subscribe(*settings["topics"], **arguments))
                 self._subscriptions[host] = subscription
                 cleanup.callback(asyncio.create_task(self._read(host, subscription)).cancel)
-                # The hub answers this call after it has processed the subscription. Old releases lack settle().
+                # The hub answers this call after it has processed the subscription. settle() would also wait for
+                # the whole history that ``since`` asks for.
                 await spoke.call("hub.topics", timeout=settings["timeout"])
             self._spokes[host], self._cleanups[host] = spoke, cleanup.pop_all()
 
-    async def _read(self, host: int, subscription: Any) -> None:
+    async def _read(self, host: int, subscription: Subscription) -> None:
         inbox = self.inboxes[host]
         topics = self._topics_seen[host]
         try:
             async for event in subscription:
-                topics.add(event.type)
-                inbox.record(event.type, event.detail)
+                topics.add(event.topic)
+                inbox.record(event.topic, event.detail)
         except Exception as error:
             traceback.print_exc()
             self._errors[host] = repr(error)

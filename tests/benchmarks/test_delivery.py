@@ -2,12 +2,10 @@
 
 import pytest
 
-from benchmarks import selection
 from benchmarks.delivery import count_errors
 from benchmarks.ordinary.measure import summarise
 from benchmarks.ordinary.report import tables
 from benchmarks.ordinary.rows import make_rows
-from benchmarks.tuned.rows import native_rows
 
 
 @pytest.mark.parametrize(
@@ -55,17 +53,3 @@ def test_a_paced_row_shows_the_99th_percentile_of_each_system():
     paced = {"result": "p50_ms", "details": make_rows()["one-paced"].details}
     comparison, _ = tables([result("ours", "p99_ms", 8) | paced, result("nats", "p99_ms", 2) | paced])
     assert comparison.rows[1] == ("", "Its 99th percentile", "ms", "8", "2 (**0.25 ×**)")
-
-
-def test_a_system_s_name_chooses_the_event_loop_only_in_tuned_rows():
-    rows, names = make_rows() | dict(native_rows([10], 1)), ["driven", "threaded", "nats-asyncio", "websocket"]
-    assert selection.systems_of(rows["one"], names) == ["ours", "nats", "websocket"]
-    assert selection.systems_of(rows["native10"], names) == ["ours", "threaded"]
-
-
-def test_older_names_choose_the_rows_that_replace_them():
-    chosen = selection.select(["calls", "direct", "fanout", "memory", "kept"], make_rows([8], [10]))
-    assert chosen == {"routed8", "call8", "fanout10", "many-iroh", "one-paced", "replay", "ack1", "ack50"}
-    assert selection.ordinary_systems(["before", "driven", "threaded", "nats-asyncio"]) == ["before", "ours", "nats"]
-    with pytest.raises(ValueError, match="unknown benchmark 'cals'"):
-        selection.select(["cals"], make_rows())

@@ -1,29 +1,26 @@
-"""The names of benchmarks that earlier releases documented are still accepted."""
+"""Names on the command line select rows and systems."""
 
 import pytest
 
 from benchmarks.ordinary.rows import make_rows
-from benchmarks.selection import describe_retired, select
+from benchmarks.selection import check_systems, select, systems_of
 from benchmarks.tuned.rows import native_rows
 
-ROWS = make_rows() | dict(native_rows([10], 1))
+
+def test_a_group_stands_for_its_rows():
+    assert select(["calls", "direct", "fanout"], make_rows([8], [10])) == {"routed8", "call8", "fanout10"}
 
 
-@pytest.mark.parametrize(
-    ("name", "replacements"),
-    [
-        ("cost100", {"native10"}),
-        ("store", {"one-paced", "replay"}),
-        ("gossip-flat10-native", {"broadcast", "broadcast-paced"}),
-        ("console", set()),
-    ],
-)
-def test_a_retired_benchmark_is_replaced_with_a_warning(name, replacements):
-    assert select([name, "first"], ROWS) == {"first", *replacements}
-    (warning,) = describe_retired([name, "first"])
-    assert name in warning
+def test_a_row_runs_only_the_systems_that_apply_to_it():
+    rows = make_rows() | dict(native_rows([10], 1))
+    names = ["ours", "threaded", "nats", "websocket"]
+    check_systems(names)
+    assert systems_of(rows["one"], names) == ["ours", "nats", "websocket"]
+    assert systems_of(rows["native10"], names) == ["ours", "threaded"]
 
 
 def test_a_misspelt_name_is_refused():
-    with pytest.raises(ValueError, match="unknown benchmark 'stores'"):
-        select(["stores"], ROWS)
+    with pytest.raises(ValueError, match="unknown benchmark 'cals'"):
+        select(["cals"], make_rows())
+    with pytest.raises(ValueError, match="unknown system 'our'"):
+        check_systems(["our"])
