@@ -1,4 +1,4 @@
-"""A replica or a caller of one operation, as a process. It runs on the releases too.
+"""A replica or a caller of one operation, as a process.
 
     replica_program.py serve|call TICKET NAME [BIND]
 
@@ -16,14 +16,12 @@ from itertools import count
 
 import broker
 from broker.errors import CallError, OperationNotFound
+from broker.protocol.calls import pace
 
 CONCURRENCY = 8
 PAUSE = 0.002
 
-with suppress(ImportError):  # a release has no such module
-    from broker.protocol.calls import pace
-
-    pace.SLOW_SECONDS = 3600.0  # on a busy machine every call is slow
+pace.SLOW_SECONDS = 3600.0  # on a busy machine every call is slow
 
 
 async def serve(ticket, name, options, ledger):

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Self
 
@@ -34,12 +32,12 @@ class ReplicatedService:
             process.kill()
             process.communicate()
 
-    def launch(self, name: str, command: list[str], env: Mapping[str, str]) -> subprocess.Popen[bytes]:
-        return subprocess.Popen(command, cwd=self.directory, env={**os.environ, **env}, stdout=subprocess.PIPE)
+    def launch(self, name: str, command: list[str]) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(command, cwd=self.directory, stdout=subprocess.PIPE)
 
-    def start(self, role: str, name: str, env: Mapping[str, str] | None = None) -> None:
+    def start(self, role: str, name: str) -> None:
         (self.directory / f"{name}.ledger").touch()
-        self.processes[name] = self.launch(name, [sys.executable, str(PROGRAM), role, self.ticket, name], env or {})
+        self.processes[name] = self.launch(name, [sys.executable, str(PROGRAM), role, self.ticket, name])
         if role == "serve":
             self._replicas.append(name)
 

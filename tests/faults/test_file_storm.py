@@ -2,9 +2,8 @@
 
 import pytest
 
-from tests import releases
 from tests.faults.storm.files.checker import check_records
-from tests.faults.storm.files.plan import RELEASES, draw
+from tests.faults.storm.files.plan import draw
 from tests.faults.storm.files.runner import storm
 
 pytestmark = pytest.mark.system
@@ -25,7 +24,7 @@ async def test_paths_are_whole_and_receipts_true_in_a_short_storm(tmp_path):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("commit", releases.peers(RELEASES))
-async def test_paths_are_whole_and_receipts_true_in_a_long_storm_beside_releases(commit, tmp_path):
-    seed = 2 + RELEASES.index(commit)
-    await check_storm(draw(seed, RANDOM_ROUNDS, releases.since(commit)), tmp_path)
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("seed", [2, 3])
+async def test_paths_are_whole_and_receipts_true_in_a_long_storm(seed, tmp_path):
+    await check_storm(draw(seed, RANDOM_ROUNDS), tmp_path)

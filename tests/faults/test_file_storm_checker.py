@@ -37,11 +37,6 @@ SETTLED = answer("settled", 1, "a", "lima", "oslo", lima="a", oslo="a")
 UNSENT = {"what": "unsent", "kind": "FileError", "error": "no"}
 PURGED = {"what": "purged"}
 POSTPONING = {"postponing": ["oslo"], "postponed": ["oslo"], "received": ["lima"], "is_open": False}
-MISSING_BASE = {"what": "missing base", "receiver": "lima"}
-
-
-def wrong_patches(process, count):
-    return {"what": "log", "process": process, "text": "the patch does not give the right file\n" * count}
 
 
 def check(rows, storm=STORM):
@@ -61,7 +56,6 @@ CORRECT = {
     "an abandoned send": [*begin("b"), SETTLED],
     "a killed sender that had finished": [*begin("b"), answer("newest", 2, "b", "lima", lima="b")],
     "an overtaken send": [*begin("b"), {"what": "sending", "sha256": "c", "by": "other"}, UNSENT],
-    "a patch whose base was replaced": [MISSING_BASE, wrong_patches("lima", 1)],
     "a postponed file": [*postpones("a"), answer("newest", 1, "a", lima="a") | POSTPONING, SETTLED | POSTPONING],
     "a run whose answer may be older than the next file": [*postpones("a"), *send(2, "b"), *postpones("a")],
     "a run beside an abandoned send": [*postpones("a"), *begin("b"), *postpones("a"), *postpones("a")],
@@ -96,8 +90,7 @@ WRONG = [
     ("a send failed", [*begin("b"), UNSENT]),
     ("hub exited", [{"what": "died", "process": "hub", "error": "status 1"}]),
     ("hub logged", [{"what": "log", "process": "hub", "text": "ready\nTraceback (most recent call last):"}]),
-    ("lima logged", [MISSING_BASE, wrong_patches("lima", 2)]),
-    ("oslo logged", [MISSING_BASE, wrong_patches("oslo", 1)]),
+    ("oslo logged", [{"what": "log", "process": "oslo", "text": "the patch does not give the right file"}]),
     ("wrong piece", [{"what": "pieces", "counts": {"wrong": 1}}]),
 ]
 

@@ -12,11 +12,13 @@ from tests.faults.slow_line import behind_a_line
 from tests.rig import until
 from tests.spoke.outboxes.rig import online
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.timeout(600)]
 
-FAULTS = 50
-OUTAGE_SECONDS = [1, 3, 12, 12, 16, 35]
-"""A connection survives all but the last."""
+FAULTS = [(False, 35), (True, 0), (False, 16), (True, 3), (True, 0), (False, 1), (True, 12), (True, 0)]
+"""Whether the till is killed, and the seconds of an outage. A connection survives all outages but the first.
+
+tests/sim/test_outboxes.py tries many more combinations.
+"""
 PATIENCE = 120
 
 
@@ -48,16 +50,14 @@ class Till:
 
 async def run_faults(till, line, handled):
     rng = Random(1)
-    for _ in range(FAULTS):
+    for is_killed, outage in FAULTS:
         await until(lambda count=len(handled): len(handled) > count, PATIENCE)  # noqa: B008 - the till is sending again
         await asyncio.sleep(rng.uniform(0, 4))
-        fault = rng.choice(["kill", "kill", "outage", "outage", "both"])
-        line.cut = fault != "kill"
-        if fault != "outage":
+        line.cut = outage > 0
+        if is_killed:
             await till.restart()
-        if line.cut:
-            await asyncio.sleep(rng.choice(OUTAGE_SECONDS))
-            line.cut = False
+        await asyncio.sleep(outage)
+        line.cut = False
 
 
 @pytest.mark.parametrize("transport", ["iroh", "websocket"])

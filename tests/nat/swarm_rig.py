@@ -13,7 +13,6 @@ from typing import Any
 from benchmarks.access_link import InternetWithLinks
 from broker.lab.internet import sweep
 from broker.lab.network import check_privileges, run_command
-from tests import releases
 from tests.faults.gossip_rig import Program, until
 from tests.nat.rig import RelayNetwork, wait_until_ready
 
@@ -118,9 +117,8 @@ class Homes(RelayNetwork):
         assert invite.status(TIMEOUT) == 0, invite.errors
         self.start_hub("--join", f"@{invite.out}", host=host)
 
-    def add_devices(self, count: int, *, hub: str = "hub", release: str | None = None) -> list[Device]:
+    def add_devices(self, count: int, *, hub: str = "hub") -> list[Device]:
         """Start devices in new homes, and wait until they have direct paths to their hub."""
-        env = {} if release is None else releases.environment(release)
         added = []
         for _ in range(count):
             number = len(self.devices) + 1
@@ -129,7 +127,7 @@ class Homes(RelayNetwork):
             if self._vpn:
                 self._add_tunnel(name, hub, f"{VPN}.{number + 1}")
             arguments = self._ticket(hub), name, self.authority.file
-            program = self.start(name, *arguments, input=None, script=[str(DEVICE)], **env)
+            program = self.start(name, *arguments, input=None, script=[str(DEVICE)])
             added.append(Device(name, program))
             self.devices.append(added[-1])
         wait_for_all(added, lambda status: status["path"] == "direct", "direct paths to the hub")

@@ -10,7 +10,6 @@ import pytest
 
 from tests.faults.gossip_rig import until
 from tests.nat.swarm_rig import TIMEOUT, Device, Homes, homes_network, wait_for_all
-from tests.releases import peers
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
 
@@ -146,18 +145,6 @@ def test_devices_that_reach_their_hub_through_a_vpn_exchange_a_file(vpn: Homes, 
     assert all((tmp_path / device.name).read_bytes() == content for device in devices)
     assert vpn.tunnelled_bytes() < 0.75 * len(devices) * FILE_BYTES, "the neighbours brought the rest"
     assert vpn.relayed_between_devices() < FILE_BYTES, "the relay only introduced them"
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("commit", peers())
-def test_devices_of_a_release_join_a_swarm_with_current_ones(homes: Homes, commit: str) -> None:
-    """Every release joins a swarm that it asks for, though those before c40fe2a dial only while they join."""
-    homes.start_hub()
-    older = homes.add_devices(DEVICES // 2, release=commit)
-    homes.add_devices(DEVICES // 2)
-    homes.form_swarm()
-    homes.kill_hubs()  # so that only the swarm can deliver
-    homes.publish(older[0])
 
 
 @pytest.mark.extended

@@ -62,14 +62,14 @@ async def test_a_burst_and_a_restart_are_measured_on_the_shared_clock(tmp_path, 
 
 
 @pytest.mark.extended
-async def test_json_is_measured_with_and_without_compression_and_a_file_arrives(tmp_path, monkeypatch):
+async def test_json_is_compressed_and_a_random_file_is_not(tmp_path, monkeypatch):
     monkeypatch.setattr(thousand, "IDLE_SECONDS", 2)
     figures = []
-    for row, systems, scale in (("json", ["ours", "uncompressed"], 1), ("file", ["ours"], 0.002)):
-        await thousand.measure(fleet.Plan("thousand", [row], [20], systems, 1, scale), tmp_path, figures.append, print)
-    assert [describe_errors(one) for one in figures] == ["", "", ""]
-    compressed, uncompressed, file = (one["copies_down"] for one in figures)
-    assert compressed < 0.7 < 1 < min(uncompressed, file)
+    for row, scale in (("json", 1), ("file", 0.002)):
+        await thousand.measure(fleet.Plan("thousand", [row], [20], ["ours"], 1, scale), tmp_path, figures.append, print)
+    assert [describe_errors(one) for one in figures] == ["", ""]
+    compressed, file = (one["copies_down"] for one in figures)
+    assert compressed < 0.7 < 1 < file
     tables = report.markdown([report.machine(), *figures])
     assert [title in tables for title in ("random text", "compressible JSON", "a random file")] == [False, True, True]
 

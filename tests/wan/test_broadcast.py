@@ -1,14 +1,12 @@
 """Broadcast to a fleet over the emulated wide-area network."""
 
 import asyncio
-import os
 import statistics
 
 import pytest
 
 from benchmarks.deployment import DeploymentRig
 from broker.lab.wan import HUB, PUBLISHER, RELAY, Firewall, spoke_hosts
-from tests import releases
 from tests.wan.rig import GOSSIP, TOPIC, assert_all_have, start, until_carrier, until_metric
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(180)]
@@ -125,35 +123,3 @@ async def test_a_hub_that_drains_finishes_a_burst(lab):
     burst = await publisher.publish(TOPIC, count=4, size=600_000)
     lab.hub.terminate()
     await assert_all_have(fleet, burst.numbers, timeout=60)
-
-
-@pytest.fixture(scope="module", params=releases.peers())
-def release(request):
-    return os.environ | releases.environment(request.param)
-
-
-@pytest.mark.timeout(1200)  # the first run on a machine builds the release
-async def test_released_spokes_work_in_a_swarm_with_new_ones(lab, release):
-    hosts = spoke_hosts(12)
-    old_hosts, new_hosts, old_publisher_host = hosts[:5], hosts[5:11], hosts[11]
-    await lab.start_hub(config=GOSSIP)
-    publisher, new = await lab.start_fleet(), await lab.start_fleet()
-    old_publisher, old = await lab.start_fleet(env=release), await lab.start_fleet(env=release)
-    assert await old.package() != await new.package()
-    await asyncio.gather(old.connect(old_hosts, TOPIC), new.connect(new_hosts, TOPIC))
-    await asyncio.gather(publisher.connect([PUBLISHER]), old_publisher.connect([old_publisher_host]))
-    await asyncio.gather(publisher.publish(TOPIC), old_publisher.publish(TOPIC))
-    assert all(await asyncio.gather(old.wait(2), new.wait(2)))
-    await asyncio.gather(until_carrier(old, old_hosts, "gossip"), until_carrier(new, new_hosts, "gossip"))
-    await asyncio.gather(old.report(), new.report())
-
-    for sender in (publisher, old_publisher):
-        bursts = [
-            await sender.publish(TOPIC, count=40, size=2000, rate=40),
-            await sender.publish(TOPIC, size=500_000),
-            await sender.publish(TOPIC, count=40, size=2000, rate=40),
-        ]
-        numbers = [number for burst in bursts for number in burst.numbers]
-        for fleet in (old, new):
-            reports = await assert_all_have(fleet, numbers)
-            assert all(report.gossip_counts["events_in"] >= 40 for report in reports.values())

@@ -1,18 +1,24 @@
 """What a broadcast costs in bytes on networks that are bad for gossip, and what a swarm costs while it is idle."""
 
 import asyncio
-import re
 import statistics
+from contextlib import AsyncExitStack, closing
 
 import pytest
 
 from benchmarks.deployment import DeploymentRig
-from broker.lab.wan import HUB, PUBLISHER, RELAY, Firewall, spoke_hosts
+from benchmarks.fleet import Case
+from benchmarks.thousand.deployment import LockstepDeployment
+from benchmarks.thousand.lines import Line
+from benchmarks.thousand.lockstep import Lockstep
+from broker.lab.namespace import Namespace
+from broker.lab.wan import BYTES_PER_MBIT, HUB, PUBLISHER, RELAY, Firewall, spoke_hosts
 from tests.wan.rig import GOSSIP, TOPIC, assert_all_have, start, until_carrier
 
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(240)]
 
 SETTLING_SECONDS, IDLE_SECONDS = 30, 15
+FEED_SECONDS = 20
 
 
 @pytest.fixture
@@ -77,19 +83,37 @@ async def test_twenty_idle_swarms_cost_little_and_leave_no_spoke_on_the_relay(la
     assert sum(count for name, count in connected.items() if 'path="relay"' in name) <= 1
 
 
-async def test_slow_downlinks_leave_the_swarm_and_the_others_stay(lab):
+@pytest.mark.timeout(600)
+async def test_slow_downlinks_leave_the_swarm_and_the_others_stay(tmp_path):
+    """It runs on the emulated clock, so that what arrives in a time depends on the lines and not on this machine."""
     hosts = spoke_hosts(20)
     slow, healthy = hosts[:5], hosts[5:]
-    publisher, fleet = await start(lab, hosts, GOSSIP)
-    await until_carrier(fleet, hosts, "gossip")
-    lab.wan.configure(slow, down_mbit=0.5)
-    await publisher.publish(TOPIC, count=800, size=4_000, rate=40, flush=False)
-    assert await fleet.wait(800, hosts=healthy)
-    reports = await fleet.report()
-    moved = re.findall(r"host-(\d+) .* is now served by stream", lab.read_log())  # they try again after a backoff
-    assert set(slow) <= set(map(int, moved))
-    assert sum(reports[host].carriers[TOPIC] == "gossip" for host in healthy) >= 12
-    assert min(len(reports[host].deliveries) for host in slow) > 140  # half of what their lines can carry
+    with closing(Namespace(tmp_path)) as namespace:
+        network = Lockstep(namespace, tick=8_000_000)
+        async with AsyncExitStack() as cleanup, asyncio.TaskGroup() as group:
+            watching = group.create_task(network.watch())
+            lines = [Line(100, 20, 20)] * len(hosts)
+            lab = LockstepDeployment(network, cleanup, Case("text", len(hosts), "gossip"), Line(0, 100, 2), lines)
+            await lab.connect()
+            await lab.broadcast(1, 100)
+            while set((await lab.carriers()).values()) != {"gossip"}:
+                await network.sleep(0.5)
+            for host in slow:
+                network.hosts[host].down = round(0.5 * BYTES_PER_MBIT)
+            feeding = group.create_task(lab.feed(rate=40, size=4_000, unmeasured=0, seconds=FEED_SECONDS))
+            end, moved = network.now + FEED_SECONDS + 2, set()
+            while network.now < end:  # a slow member tries the swarm again after a backoff
+                await network.sleep(0.25)
+                carriers = await lab.carriers()
+                moved |= {host for host, carrier in carriers.items() if carrier == "stream"}
+            reports = await lab.reports()
+            feeding.cancel()
+            watching.cancel()
+    assert set(slow) <= moved
+    assert sum(carriers[host] == "gossip" for host in healthy) >= 12
+    received = sorted(len(report.deliveries) for report in reports)
+    assert received[len(slow) :] == [800] * len(healthy)
+    assert received[0] > 140  # about half of what a slow line can carry
 
 
 async def test_packet_loss_causes_few_duplicates(lab):

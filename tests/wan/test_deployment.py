@@ -87,10 +87,10 @@ async def test_a_spoke_that_cannot_reach_the_hub_is_served_through_the_relay(lab
 
 
 async def test_a_fleet_can_run_another_copy_of_the_package(lab, tmp_path):
-    release = tmp_path / "release"
-    shutil.copytree(Path(broker.__file__).parent, release / "broker", ignore=shutil.ignore_patterns("lab"))
-    publisher, fleet = await start_broadcast(lab, env={"PYTHONPATH": str(release)})
-    assert await fleet.package() == str(release / "broker/__init__.py")
+    other = tmp_path / "other"
+    shutil.copytree(Path(broker.__file__).parent, other / "broker", ignore=shutil.ignore_patterns("lab"))
+    publisher, fleet = await start_broadcast(lab, env={"PYTHONPATH": str(other)})
+    assert await fleet.package() == str(other / "broker/__init__.py")
     assert await publisher.package() == broker.__file__
     await publisher.publish(TOPIC)
     assert await fleet.wait(1)

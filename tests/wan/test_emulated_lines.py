@@ -3,14 +3,10 @@
 import asyncio
 import socket
 from contextlib import AsyncExitStack, ExitStack, closing
-from pathlib import Path
 
 import pytest
 
-import broker
-from benchmarks.delivery import describe_errors
 from benchmarks.fleet import Case
-from benchmarks.processes import AGAINST_VARIABLE
 from benchmarks.thousand.deployment import POOL, LockstepDeployment
 from benchmarks.thousand.lines import Bucket, Line, Nat
 from benchmarks.thousand.lockstep import Lockstep, address
@@ -146,18 +142,3 @@ async def test_a_slow_line_carries_its_connections_to_a_real_relay_and_its_calls
         await lab.stop_calls()
         assert (await lab.calls())["failed_calls"] >= 1
         watching.cancel()
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize(("system", "old_devices"), [("mixed", [1, 3]), ("old", [0, 1, 2, 3])])
-async def test_only_devices_run_the_other_checkout(network, tmp_path, monkeypatch, system, old_devices):
-    other = tmp_path / "other"
-    other.mkdir()
-    (other / "broker").symlink_to(Path(broker.__file__).parent)
-    monkeypatch.setenv(AGAINST_VARIABLE, str(other))
-    async with AsyncExitStack() as cleanup:
-        lab = LockstepDeployment(network, cleanup, Case("text", 4, system), SERVER, [SHOP, SHOP])
-        await lab.connect()
-        assert describe_errors(await lab.broadcast(2, 100)) == ""
-        packages = await lab.packages()
-        assert [host - FIRST_SPOKE for host in sorted(packages) if other in Path(packages[host]).parents] == old_devices

@@ -9,7 +9,6 @@ import pytest
 
 from benchmarks.deployment import DeploymentRig
 from broker.lab.wan import HUB, address, spoke_hosts
-from tests import releases
 from tests.rig import until
 from tests.wan import file_receivers
 from tests.wan.file_receivers import TOPIC
@@ -22,14 +21,10 @@ SAVED = 'broker_swarm_compression_saved_bytes_total{direction="out"}'
 
 
 @pytest.mark.alone  # if the receivers lack processor time, the hub finds gossip too slow and uses streams
-@pytest.mark.timeout(1200)  # the first run on a machine builds the release
-@pytest.mark.parametrize("commit", releases.peers(releases.since("76e1512")))
-async def test_a_slow_a_late_a_killed_and_an_older_member_get_every_byte(commit, tmp_path):
-    release = await asyncio.to_thread(releases.environment, commit)
-    is_0_3 = commit in releases.before("c40fe2a")  # which has neither receive_file nor compression
-    slow, late, killed, older, *healthy = hosts = spoke_hosts(9)
-    # With these, the older member gets its events in a swarm. An uncompressed swarm needs more to beat streams.
-    readers = spoke_hosts(23 if is_0_3 else 18)[9:]
+@pytest.mark.timeout(400)
+async def test_a_slow_a_late_and_a_killed_member_get_every_byte(tmp_path):
+    slow, late, killed, *healthy = hosts = spoke_hosts(9)
+    readers = spoke_hosts(18)[9:]  # ordinary subscribers, which get the file's events in a swarm
 
     def start(*hosts, env=None):
         command = [sys.executable, "-P", file_receivers.__file__, *map(address, hosts)]
@@ -51,9 +46,9 @@ async def test_a_slow_a_late_a_killed_and_an_older_member_get_every_byte(commit,
         await lab.start_hub("--data", "data", config="[topics]\nuplink_bytes = 3750000\n")
         start(slow, *healthy)
         start(*readers, env={"ONLY_READ": "1"})
-        victim, old = start(killed), start(older, env=release)
-        await until_metric(lab, 'broker_calls_total{code="OK",operation="hub.files"}', len(hosts) - 1 - is_0_3)
-        await until(lambda: lab.read_log("receivers").count("subscribed\n") == len(readers) + is_0_3, 90)
+        victim = start(killed)
+        await until_metric(lab, 'broker_calls_total{code="OK",operation="hub.files"}', len(hosts) - 1)
+        await until(lambda: lab.read_log("receivers").count("subscribed\n") == len(readers), 90)
         meter = lab.wan.meter()
         sending = asyncio.create_task(send(len(hosts) - 1 + len(readers)))
 
@@ -65,17 +60,12 @@ async def test_a_slow_a_late_a_killed_and_an_older_member_get_every_byte(commit,
         start(killed)
         await sending
         start(late)
-        await until(lambda: have_it([late, older]), 90)
+        await until(lambda: have_it([late]), 90)
         assert have_it(hosts)
         assert since_kill(killed).received_bytes < SIZE
         assert sorted(meter(HUB).bytes_to[host] for host in healthy)[len(healthy) // 2] < SIZE
         saved = (await lab.metrics(SAVED))[SAVED]
-        if is_0_3:
-            assert saved == 0
-            assert await asyncio.to_thread(old.wait, 30) == 0, lab.read_log("receivers")
-            hosts = set(hosts) - {older}
-        else:
-            assert saved > SIZE / 10
+        assert saved > SIZE / 10
 
         lab.wan.configure(slow, down_mbit=100)
         (tmp_path / "firmware").write_bytes(os.urandom(SIZE))

@@ -10,13 +10,10 @@ from benchmarks import fleet, report
 from benchmarks.delivery import describe_errors
 from benchmarks.transfer import images
 from benchmarks.transfer import measure as transfer
-from benchmarks.transfer.servers import TorrentServer
+from benchmarks.transfer.servers import HubServer, TorrentServer
 from benchmarks.transfer.spoke_worker import path_of
-from tests import releases
 
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(180)]
-
-WITHOUT_EXCHANGE = "c40fe2a"
 
 
 async def measure(directory, row, *systems, scale=0.01):
@@ -82,10 +79,12 @@ async def test_wrong_files_of_both_receivers_count_as_missing(tmp_path, monkeypa
     assert "| unfinished |" in report.markdown([report.machine(), *figures])
 
 
-@pytest.mark.parametrize("commit", releases.peers([WITHOUT_EXCHANGE]))
-async def test_only_the_other_checkout_may_send_the_file_as_events(tmp_path, monkeypatch, commit):
-    env = releases.environment(commit)
-    monkeypatch.setattr(fleet, "environment", lambda _: env)
-    figures = await measure(tmp_path, "gigabit", "ours", "before")
-    assert [one["travelled_by"] for one in figures] == ["events", "events"]
-    assert [describe_errors(one) for one in figures] == ["the file did not travel by exchange alone", ""]
+async def test_a_file_that_travels_as_events_fails_the_run(tmp_path, monkeypatch):
+    async def remove_and_count_events(server):
+        return await remove(server) | {"events": 1}
+
+    remove = HubServer.remove_receivers
+    monkeypatch.setattr(HubServer, "remove_receivers", remove_and_count_events)
+    (figure,) = await measure(tmp_path, "gigabit", "ours")
+    assert figure["travelled_by"] == "exchange and events"
+    assert describe_errors(figure) == "the file did not travel by exchange alone"

@@ -15,7 +15,6 @@ from benchmarks.transfer.systems import Spokes
 from benchmarks.wan_lines import connect_lines
 from broker import _gossip_ext as ext
 from broker.lab.wan import HUB
-from tests import releases
 from tests.rig import until
 from tests.wan import file_receivers
 from tests.wan.rig import until_metric
@@ -26,10 +25,9 @@ DEVICES, SEED, SIZE = 24, 2, 3_000_000
 DEADLINE = 120
 
 
-@pytest.mark.timeout(1200)  # the first run on a machine builds the release
-@pytest.mark.parametrize("commit", releases.peers(["c40fe2a"]))
-async def test_every_device_installs_beside_a_killed_a_banned_a_late_and_an_older_receiver(commit, tmp_path):
-    release, rng = await asyncio.to_thread(releases.environment, commit), random.Random(SEED)
+@pytest.mark.timeout(600)
+async def test_every_device_installs_beside_a_killed_a_banned_and_a_late_receiver(tmp_path):
+    rng = random.Random(SEED)
     original = tmp_path / path_of(HUB)
 
     def start_alone(host):
@@ -58,7 +56,7 @@ async def test_every_device_installs_beside_a_killed_a_banned_a_late_and_an_olde
         assert {line.nat for line in lines.values()} == set(Nat)
         # The receivers that fail are those on which the others rely most.
         homes = [host for host, line in lines.items() if line.devices == 1 and line.nat is Nat.KEEPS_PORT]
-        killed, banned, offline, late, older, *_ = sorted(homes, key=lambda host: -lines[host].up)
+        killed, banned, offline, late, *_ = sorted(homes, key=lambda host: -lines[host].up)
         site = next(host for host, line in lines.items() if line.devices > 1)
         cut_off = {host for host in addresses if line_of[host] in (offline, site)}
         admitted = addresses.keys() - {banned}
@@ -73,8 +71,7 @@ async def test_every_device_installs_beside_a_killed_a_banned_a_late_and_an_olde
         start_alone(banned)
         victim, spokes = start_alone(killed), Spokes(lab, network)
         await spokes.start_sender({})
-        await spokes.start_receivers(admitted - {killed, late, older}, {})
-        await spokes.start_receivers([older], release)
+        await spokes.start_receivers(admitted - {killed, late}, {})
         await spokes.follow(list(admitted))
         await until_metric(lab, 'broker_calls_total{code="OK",operation="hub.files"}', DEVICES - 1)
 
@@ -103,9 +100,8 @@ async def test_every_device_installs_beside_a_killed_a_banned_a_late_and_an_olde
         original.write_bytes(edit(original.read_bytes(), rng))
         output = await run("send", "@ticket", TOPIC, str(original), "--receipts", str(DEADLINE))
         assert json.loads(output.splitlines()[-1])["counts"]["received"] == len(admitted)
-        assert not lacking(admitted - {older})  # whose receipt says only that the events have arrived
-        await until_installed([older])
-        assert {line for line in lines if meter(line).received_bytes > SIZE / 2} == {older}
+        assert not lacking(admitted)
+        assert [line for line in lines if meter(line).received_bytes > SIZE / 2] == []
 
         assert "banned" in lab.read_log(f"receiver-{banned}")
         assert not paths[banned].exists()

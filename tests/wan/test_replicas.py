@@ -19,7 +19,7 @@ class ServiceOnHosts(ReplicatedService):
         super().__init__(lab.directory, lab.ticket)
         self._lab, self._hosts = lab, count(10)
 
-    def launch(self, name, command, env):
+    def launch(self, name, command):
         return self._lab.wan.namespace.start([*command, f"{address(next(self._hosts))}:0"], log=name, stdout=PIPE)
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from broker.lab.namespace import enter_user_namespace
 from tests.faults.storm.files.checker import check_records
-from tests.faults.storm.files.plan import RELEASES, draw
+from tests.faults.storm.files.plan import draw
 from tests.faults.storm.files.runner import storm
 
 
@@ -21,11 +21,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--rounds", type=int, default=20, help="random rounds after those that every storm has")
-    parser.add_argument("--releases", nargs="+", default=(), choices=RELEASES, help="add a receiver of each of these")
     parser.add_argument("--dir", type=Path, help="empty or new folder in which to keep the records")
     chosen = parser.parse_args()
     enter_user_namespace()
-    plan = draw(chosen.seed, chosen.rounds, chosen.releases)
+    plan = draw(chosen.seed, chosen.rounds)
     with tempfile.TemporaryDirectory() as folder:
         findings = check_records(asyncio.run(storm(plan, Path(chosen.dir or folder).resolve())))
     failed = bool(findings.faults or findings.unexercised)

@@ -17,8 +17,8 @@ In the rows (records.py), ``paths`` has the hash at each receiver's path, read a
   ``receipts {transfer, sha256, received, paths}``.
 * observer.py writes ``seen {paths}``, ``purged``, and ``newest`` and ``settled`` with the fields of
   ``receipts`` and ``{postponed, postponing, is_open}``. The hub says who is ``postponed``, the disks who is postponing.
-* receiver.py writes ``following``, ``seen``, ``pieces {counts}``, ``missing base {receiver}``, and ``installing``,
-  ``installed``, ``not installed`` and ``postponed {after}`` with ``{sha256, paths}``.
+* receiver.py writes ``following``, ``seen``, ``pieces {counts}``, and ``installing``, ``installed``,
+  ``not installed`` and ``postponed {after}`` with ``{sha256, paths}``.
 * runner.py writes ``storm {receivers, uninstallable}``, ``round {changes, size}``, ``interrupted {fault, process}``,
   ``downloads {bytes}`` and ``log {process, text}``.
 """
@@ -46,8 +46,7 @@ REQUIRED = (
     *("postponed", "postponed receipts", "postponed files run again", "postponed files replaced"),
 )
 """The counts that must be above zero for a run to have tested what it is meant to."""
-WRONG_PATCH = "does not give the right file"
-ALARMING = re.compile(f"Traceback|panicked at|does not match its hash|{WRONG_PATCH}")
+ALARMING = re.compile("Traceback|panicked at|does not match its hash|does not give the right file")
 """Finds crashes in a log, and damage that a receiver repairs. No fault of a storm damages data."""
 SHOWN_CHARACTERS = 2_000
 
@@ -257,10 +256,7 @@ class _Checker:
         for row in self._of("died"):
             self._fault(row, f"{row['process']} exited: {row['error']}")
         for row in self._of("log"):
-            # 0.5.0 also calls a patch wrong if it has itself just replaced the patch's base. Nothing is damaged then.
-            missing_bases = sum(one["receiver"] == row["process"] for one in self._of("missing base"))
-            self._counts["missing bases"] += missing_bases
-            text = row["text"].replace(WRONG_PATCH, "has lost its base", missing_bases)
+            text = row["text"]
             if found := ALARMING.search(text):
                 self._fault(row, f"{row['process']} logged: {text[found.start() :][:SHOWN_CHARACTERS]}")
         for process, row in {row["by"]: row for row in self._of("pieces")}.items():

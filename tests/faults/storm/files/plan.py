@@ -7,18 +7,14 @@ from __future__ import annotations
 
 import hashlib
 import random
-from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Final, Literal
 
-from tests import releases
 from tests.faults.storm.plan import IDLE_TIMEOUT, Fault, FaultKind
 
-__all__ = ["MAX_FILE_BYTES", "RELEASES", "SENDERS", "Plan", "Round", "Send", "Strike", "draw"]
+__all__ = ["MAX_FILE_BYTES", "SENDERS", "Plan", "Round", "Send", "Strike", "draw"]
 
-RELEASES: Final = releases.since("c40fe2a")
-"""The releases that can receive files."""
 SENDERS: Final = ("sender1", "sender2")
 RECEIVERS: Final[dict[str, dict[str, Any]]] = {
     "plain": {},
@@ -98,9 +94,8 @@ class Plan:
     """The command that runs this plan again."""
 
 
-def draw(seed: int, random_rounds: int, commits: Sequence[str] = ()) -> Plan:
-    receivers = RECEIVERS | {f"{commit}-release": {"release": commit} for commit in commits}
-    planner = _Planner(random.Random(seed), list(receivers))
+def draw(seed: int, random_rounds: int) -> Plan:
+    planner = _Planner(random.Random(seed), list(RECEIVERS))
     rounds = planner.certain_rounds()
     for number in range(random_rounds):
         if number % ROUNDS_PER_PURGE == 0:
@@ -111,9 +106,7 @@ def draw(seed: int, random_rounds: int, commits: Sequence[str] = ()) -> Plan:
     rounds[-1] = replace(rounds[-1], settles=True, window="opens")
     edits = [send.sha256 for one in rounds for send in one.sends if send.change == "edit"]
     command = f".venv/bin/python -m tests.faults.storm.files --seed {seed} --rounds {random_rounds}"
-    if commits:
-        command += f" --releases {' '.join(commits)}"
-    return Plan(seed, receivers, rounds, uninstallable=edits[::4], command=command)
+    return Plan(seed, RECEIVERS, rounds, uninstallable=edits[::4], command=command)
 
 
 class _Planner:

@@ -1,4 +1,4 @@
-"""The receiver process of a file storm, which follows the topic. It also runs with earlier releases."""
+"""The receiver process of a file storm, which follows the topic."""
 
 from __future__ import annotations
 
@@ -34,22 +34,6 @@ def record_replaced_files(paths: Paths, record: Record) -> None:
     sys.addaudithook(on_audit)
 
 
-def record_missing_bases(paths: Paths, record: Record) -> None:
-    """Record each read of a file that the path no longer has, which 0.5.0 tries as the base of a patch."""
-    (name,) = paths.by_name
-    former = set[str | None]()
-
-    def on_audit(event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "os.rename":
-            former.add(paths.hashes()[name])
-        elif event == "open" and arguments[1] == "r":
-            part = Path(str(arguments[0]))
-            if part.name in former and not part.exists():
-                record("missing base", receiver=name)
-
-    sys.addaudithook(on_audit)
-
-
 async def install(paths: Paths, record: Record, arguments: dict[str, Any], file: ReceivedFile) -> None:
     record("installing", sha256=file.sha256, paths=paths.hashes())
     postponed = paths.postponed[arguments["name"]]
@@ -67,8 +51,6 @@ async def install(paths: Paths, record: Record, arguments: dict[str, Any], file:
 
 async def follow(spoke: Spoke, paths: Paths, record: Record, arguments: dict[str, Any]) -> None:
     (path,) = paths.by_name.values()
-    while not hasattr(spoke, "follow_file"):  # 0.4.0
-        await spoke.receive_file(TOPIC, path, until_changed=True)
     installer = partial(install, paths, record, arguments) if arguments.get("installs") else None
     record("following")
     await spoke.follow_file(TOPIC, path, installer, **arguments.get("keywords", {}))
@@ -88,8 +70,6 @@ async def main(file: Path, arguments: dict[str, Any]) -> None:
     record = Record(file)
     paths = Paths(file.parent, [arguments["name"]])
     record_replaced_files(paths, record)
-    if arguments.get("release") == "b7ca666":
-        record_missing_bases(paths, record)
     async with connect_host(arguments) as spoke, asyncio.TaskGroup() as group:
         following = group.create_task(follow(spoke, paths, record, arguments))
         counting = group.create_task(count_pieces(spoke, record))

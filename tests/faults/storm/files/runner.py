@@ -80,7 +80,7 @@ class Storm:
         }
         program = Program(name, f"files.{module}", 0, arguments | self._fleet | own)
         client = ClientHost(program, self._folder, self._record, self._hub, self._plan.seed)
-        client.attach(self._wan, number, SPOKE_MBIT, own.get("release"))
+        client.attach(self._wan, number, SPOKE_MBIT)
         return client
 
     async def run(self) -> None:
