@@ -4,7 +4,8 @@ For a path, that means the tests marked `extended`, and then all that are marked
 build on each other. Every area runs, even if an earlier one failed. As in CI, a failed test runs once more, alone, and
 is listed as unstable if it then passes.
 
-The areas prometheus2 and prometheus3 run every test that starts `prometheus` or `promtool`, including those of CI.
+The area prometheus3 runs every test that starts `prometheus` or `promtool`, including those of CI. prometheus2 runs
+only what depends on the version: the rules and a scrape.
 """
 
 # ruff: noqa: T201
@@ -18,24 +19,24 @@ import subprocess
 import sys
 import tempfile
 import time
+from itertools import chain
 from pathlib import Path
 
 import pytest
-
-from tests import releases
 
 PATHS = {
     "broadcast": ["tests/wan"],
     "nat": ["tests/nat", "tests/relay_server"],
     "redis": ["tests/redis"],
     "faults": ["tests/faults", "tests/fuzz", "tests/lab"],
-    "monitoring": ["tests/monitoring", "tests/grafana"],
     "testbed": ["tests/testbed"],
     "packages": ["tests/test_packaging.py", "tests/docs", "tests/examples", "tests/benchmarks"],
     "sim": ["tests/sim"],
     "install": ["tests/install"],
 }
-PATHS["core"] = ["tests", *(f"--ignore={path}" for paths in PATHS.values() for path in paths)]
+MONITORING_PATHS = ["tests/monitoring", "tests/grafana"]
+"""The area prometheus3 runs every test of these folders."""
+PATHS["core"] = ["tests", *(f"--ignore={path}" for path in chain(MONITORING_PATHS, *PATHS.values()))]
 """The tests of each area, as arguments of pytest. The last area takes what no other has, so no test is left out."""
 
 TARGETS = {
@@ -49,9 +50,8 @@ TARGETS = {
 PROMETHEUS_AREAS = {"prometheus2": 2, "prometheus3": 3}
 """The major version of Prometheus that each of these areas runs."""
 PROMETHEUS_PROGRAMS = ("prometheus", "promtool")
-PROMETHEUS_PATHS = [
-    "tests/monitoring",
-    "tests/grafana",
+PROMETHEUS_3_PATHS = [
+    *MONITORING_PATHS,
     "tests/hub/metrics/test_metrics.py",
     "tests/hub/metrics/test_scrape.py",
     "tests/lab/test_chaos.py",
@@ -64,19 +64,22 @@ PROMETHEUS_PATHS = [
     "tests/docs/test_docs_run.py::test_document[docs/uses/testbed.md]",
 ]
 """The tests that start those programs from PATH. test_release_check_prometheus.py looks for missing ones."""
+PROMETHEUS_2_PATHS = [
+    "tests/monitoring/alerts/test_agreement.py",
+    "tests/monitoring/alerts/test_failures.py",
+    "tests/monitoring/alerts/test_fleet.py",
+    "tests/monitoring/alerts/test_targets.py",
+    "tests/monitoring/alerts/test_thresholds.py",
+    "tests/lab/test_checks.py",
+    "tests/testbed/test_rules.py",
+    "tests/monitoring/test_exporters.py",
+]
+"""The tests that evaluate rules with promtool, and one in which a server scrapes directly and through a hub."""
 PROMETHEUS_SCENARIO = "prometheus-away"
 
 AREAS = list(PATHS | PROMETHEUS_AREAS | TARGETS)
-PLUGINS = ["-p", "tests.timing", "-p", "tests.unstable", "-p", "tests.release_check"]
+PLUGINS = ["-p", "tests.timing", "-p", "tests.unstable"]
 PYTEST = [sys.executable, "-m", "pytest", "--tb=short", *PLUGINS]
-
-
-def pytest_collection_finish(session):
-    """Build the releases that the selected tests run, so that no test competes with a compiler."""
-    parameters = [one for item in session.items if hasattr(item, "callspec") for one in item.callspec.params.values()]
-    for commit in releases.RELEASES:
-        if commit in parameters:
-            releases.environment(commit)
 
 
 def run_tests(paths, marks, workers, failures, env=None):
@@ -107,7 +110,7 @@ def find_prometheus(major):
 
 
 def check_prometheus(major, workers, failures):
-    """Run `PROMETHEUS_PATHS` and one `broker lab chaos` on this major version of Prometheus, and return the outcome."""
+    """Run the tests for this major version of Prometheus, and return the outcome."""
     try:
         programs = find_prometheus(major)
     except LookupError as error:
@@ -119,11 +122,13 @@ def check_prometheus(major, workers, failures):
             script.write_text(f'#!/bin/sh\n: > "$0.started"\nexec {shlex.quote(path)} "$@"\n')
             script.chmod(0o755)
         env = os.environ | {"PATH": directory + os.pathsep + os.environ["PATH"]}
-        statuses = run_tests(PROMETHEUS_PATHS, "not soak and not large", workers, failures, env)
+        paths = PROMETHEUS_3_PATHS if major == 3 else PROMETHEUS_2_PATHS
+        statuses = run_tests(paths, "not soak and not large", workers, failures, env)
         if unused := [name for name in programs if not Path(directory, f"{name}.started").exists()]:
             return f"failed (no test has started {' or '.join(unused)} {major})"
-        options = "--strict", "--scenario", PROMETHEUS_SCENARIO, "--dir", f"{directory}/lab"
-        statuses.append(subprocess.call([sys.executable, "-m", "broker", "lab", "chaos", *options], env=env))
+        if major == 3:
+            options = "--strict", "--scenario", PROMETHEUS_SCENARIO, "--dir", f"{directory}/lab"
+            statuses.append(subprocess.call([sys.executable, "-m", "broker", "lab", "chaos", *options], env=env))
     return "failed" if any(statuses) else "passed"
 
 

@@ -15,20 +15,12 @@ def test_in_ci(): assert False
 @pytest.mark.extended
 def test_costly(): assert {}
 """
-FAKE_BUILD = """
-from pathlib import Path
-from tests import releases
-
-releases.environment = lambda commit: Path(f"{commit}.built").touch()
-"""
 FAILS_ONCE = """
 from pathlib import Path
 import pytest
-from tests.releases import peers
 
-@pytest.mark.parametrize("commit", peers(["76e1512"]))
-def test_peer(commit):
-    assert [path.stem for path in Path().glob("*.built")] == [commit]
+@pytest.mark.extended
+def test_once():
     has_run = Path("ran").exists()
     Path("ran").touch()
     assert has_run
@@ -50,6 +42,7 @@ def test_the_paths_of_the_areas_exist():
 @pytest.mark.slow
 def test_every_area_runs_after_a_failure_and_a_new_folder_belongs_to_core(pytester, run):
     pytester.makepyfile(**{"tests/wan/test_a": TESTS.format(False), "tests/new/test_b": TESTS.format(True)})
+    pytester.makepyfile(**{"tests/monitoring/test_c": TESTS.format(False)})  # which belongs to prometheus3
     (pytester.path / "Makefile").write_text("test-wasm:\n\tfalse\n")
     result = run("broadcast", "wasm", "core")
     assert result.ret == 1
@@ -57,12 +50,11 @@ def test_every_area_runs_after_a_failure_and_a_new_folder_belongs_to_core(pytest
 
 
 @pytest.mark.slow
-def test_a_needed_release_is_built_first_and_an_unstable_test_is_listed(pytester, run):
-    pytester.makeconftest(FAKE_BUILD)
+def test_an_unstable_test_is_listed(pytester, run):
     pytester.makepyfile(**{"tests/wan/test_a": FAILS_ONCE})
     result = run("broadcast")
     assert result.ret == 0
-    result.stdout.fnmatch_lines(["=== Summary", "broadcast: passed in *", "unstable: tests/wan/test_a.py::test_peer*"])
+    result.stdout.fnmatch_lines(["=== Summary", "broadcast: passed in *", "unstable: tests/wan/test_a.py::test_once*"])
 
 
 @pytest.mark.slow

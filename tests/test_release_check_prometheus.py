@@ -13,13 +13,20 @@ STARTS_PROMETHEUS = re.compile(
 
 
 @pytest.mark.lint
-def test_the_areas_have_every_file_that_starts_prometheus():
-    listed = [ROOT / path.partition("::")[0] for path in release_check.PROMETHEUS_PATHS]
+def test_prometheus3_has_every_file_that_starts_prometheus():
+    listed = [ROOT / path.partition("::")[0] for path in release_check.PROMETHEUS_3_PATHS]
     assert [path for path in listed if not path.exists()] == []
     starting = [path for path in ROOT.glob("tests/*/**/test_*.py") if STARTS_PROMETHEUS.search(path.read_text())]
     in_containers = {ROOT / "tests/testbed/test_podman.py"}
     assert starting
     assert [path for path in set(starting) - in_containers if not any(map(path.is_relative_to, listed))] == []
+
+
+def test_prometheus2_repeats_only_tests_of_prometheus3():
+    repeated = [ROOT / path for path in release_check.PROMETHEUS_2_PATHS]
+    assert [path for path in repeated if not path.exists()] == []
+    listed = [ROOT / path for path in release_check.PROMETHEUS_3_PATHS]
+    assert [path for path in repeated if not any(map(path.is_relative_to, listed))] == []
 
 
 @pytest.fixture
