@@ -11,20 +11,25 @@ from broker.config import StoreConfig
 from broker.hub.move.steps import move_store
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.patterns import matches
-from tests import releases
 from tests.hub.store.write_fixtures import ADMIN, save_keys
 from tests.redis.servers import DURABLE, RedisServer
+from tests.releases import RELEASES
 from tests.rig import TIMEOUT, a_hub, take
 
 NO_AGE_LIMIT = {"retention": {">": {"age": 0}, "hub.dead.>": {"age": 0}}}
 """The default retention would remove the events a week after the fixture was written."""
 
 
+def released_since(first):
+    """Return the first release that stored something, and the later ones."""
+    return RELEASES[RELEASES.index(first) :]
+
+
 def written_by(release):
     return Path(__file__).with_name(f"written_by_{release}")
 
 
-@pytest.fixture(params=releases.since("b985b8f"))
+@pytest.fixture(params=released_since("b985b8f"))
 def release(request):
     return request.param
 

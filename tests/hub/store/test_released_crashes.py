@@ -7,12 +7,12 @@ import pytest
 
 from broker import connect
 from broker.errors import Refused
-from tests import releases
 from tests.hub.store.released_stores_rig import (
     copy_data,
     engine,  # noqa: F401
     expected,  # noqa: F401
     kind,  # noqa: F401
+    released_since,
     written_by,
     written_on,
 )
@@ -33,7 +33,7 @@ from tests.hub.store.write_fixtures import (
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, details, take
 from tests.spoke.files.rig import use_events
 
-pytestmark = pytest.mark.parametrize("release", releases.since("b7ca666"))
+pytestmark = pytest.mark.parametrize("release", released_since("b7ca666"))
 
 DEVICES = {"installed": INSTALLED, "failed": FAILED, "fetching": FETCHING, "patching": PATCHING}
 

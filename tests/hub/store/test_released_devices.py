@@ -8,12 +8,12 @@ import pytest
 
 from broker import connect
 from broker.errors import Refused
-from tests import releases
 from tests.hub.store.released_stores_rig import (
     copy_data,
     engine,  # noqa: F401
     expected,  # noqa: F401
     kind,  # noqa: F401
+    released_since,
     written_by,
     written_on,
 )
@@ -22,7 +22,7 @@ from tests.hub.store.write_fixtures import CENTURY, FILE_TOPIC, FLEET_ADMIN, SAL
 from tests.rig import TIMEOUT, a_hub, take
 from tests.spoke.outboxes.rig import drain, offline
 
-pytestmark = pytest.mark.parametrize("release", releases.since("8977bde"))
+pytestmark = pytest.mark.parametrize("release", released_since("8977bde"))
 
 USES_LEFT = {"in the file": 1, "unused": 1, "partly used": 1, "spent": 0, "withdrawn": 0, "withdrawn later": 0}
 

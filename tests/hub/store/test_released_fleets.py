@@ -7,13 +7,13 @@ import pytest
 
 from broker import connect
 from broker.errors import AccessDenied, Refused
-from tests import releases
 from tests.hub.store.released_stores_rig import (
     NO_AGE_LIMIT,
     copy_data,
     engine,  # noqa: F401
     expected,  # noqa: F401
     kind,  # noqa: F401
+    released_since,
     written_by,
     written_on,
 )
@@ -22,7 +22,7 @@ from tests.hub.store.write_fixtures import FILE_TOPIC, FIRMWARE, FLEET_ADMIN, KI
 from tests.rig import TIMEOUT, MetricValues, a_hub, serving, until
 from tests.spoke.files.rig import use_events
 
-pytestmark = pytest.mark.parametrize("release", releases.since("c40fe2a"))
+pytestmark = pytest.mark.parametrize("release", released_since("c40fe2a"))
 
 PIECES = 4
 """The number of events in which the file is stored."""

@@ -10,7 +10,6 @@ import pytest
 from broker import connect
 from broker.config import StoreConfig
 from broker.hub.move.steps import move_store
-from tests import releases
 from tests.cli.processes import cli
 from tests.hub.store.released_stores_rig import (
     NO_AGE_LIMIT,
@@ -25,6 +24,7 @@ from tests.hub.store.released_stores_rig import (
     matching,
     number,
     release,  # noqa: F401 - a fixture
+    released_since,
     spoke,  # noqa: F401 - a fixture
     start_hub,  # noqa: F401 - a fixture
 )
@@ -34,9 +34,9 @@ from tests.rig import TIMEOUT, a_hub, take
 NOTHING_MISSING = ("complete", "repaired")
 """Events that a resumed subscription catches up on count as repaired, in the release too."""
 
-since_0_3 = pytest.mark.parametrize("release", releases.since("76e1512"))
+since_0_3 = pytest.mark.parametrize("release", released_since("76e1512"))
 after_its_move = pytest.mark.parametrize(
-    ("kind", "release"), [("moved by the release", release) for release in releases.since("8977bde")]
+    ("kind", "release"), [("moved by the release", release) for release in released_since("8977bde")]
 )
 
 

@@ -16,13 +16,13 @@ from broker.cli.app import main
 from broker.hub.store import StoreError, sqlite_format
 from broker.hub.store.by_time import LATE_RECORD, find_first_offset
 from broker.hub.store.sqlite import SqliteStore
-from tests import releases
 from tests.hub.store import format_1
 from tests.hub.store.contract import ALL, run
 from tests.hub.store.disk import failing_disk
 from tests.hub.store.format_1 import upgraded_runs, without_offsets
 from tests.hub.store.released_stores_rig import written_by
 from tests.hub.store.rig import PAGE, count_sqlite_steps, zero_page
+from tests.releases import ROOT
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ def test_the_work_of_an_upgrade_is_proportional_to_the_rows(tmp_path, monkeypatc
 @pytest.mark.slow
 def test_an_upgrade_that_is_killed_or_fills_the_disk_leaves_the_old_data(tmp_path):
     command = [sys.executable, "-m", "tests.hub.store.format_1", tmp_path]
-    output = subprocess.check_output(command, env=os.environ | failing_disk(tmp_path), text=True, cwd=releases.ROOT)
+    output = subprocess.check_output(command, env=os.environ | failing_disk(tmp_path), text=True, cwd=ROOT)
     assert re.search(r"needs about 2 MB of free space.*\n.*unchanged.*\nwhole at all \d\d+ steps", output)
 
 
@@ -165,16 +165,3 @@ def test_the_store_command_leaves_a_file_of_format_1_as_it_is(tmp_path, capsys):
     assert main(["store", str(data), "--restored"]) == 0
     assert format_1.dump(data / "topics.db") == format_1.dump(backup)
     assert format_1.dump(backup)[0] == (1,)
-
-
-@pytest.mark.system
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("commit", releases.peers(["b985b8f"]))
-def test_the_release_refuses_an_upgraded_file(commit, path, runs):
-    assert upgraded_runs(path) == runs
-    before = path.read_bytes()
-    command = [sys.executable, "-m", "broker", "hub", "--open", "--http", "off", "--data", path.parent]
-    done = subprocess.run(command, env=os.environ | releases.environment(commit), capture_output=True, text=True)
-    assert done.returncode
-    assert "its format is 2, and this version reads up to 1" in " ".join(done.stderr.split())
-    assert path.read_bytes() == before

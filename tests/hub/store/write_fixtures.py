@@ -1,14 +1,15 @@
 """Writes the stores that test_released_*.py open. Run it once for a release, with that release's code:
 
-    env $(python -m tests.releases COMMIT) python tests/hub/store/write_fixtures.py tests/hub/store/written_by_COMMIT
+    env $(python -m tests.releases) python tests/hub/store/write_fixtures.py tests/hub/store/written_by_COMMIT
 
 Never rewrite an existing fixture: it stands for what users have on disk. For each engine the output has the hub's data
 directory, `expected.json` (what was published, acknowledged and read, with saved positions) and for Redis `dump.rdb`.
 `fleet/` has the same for a closed hub with named devices and a file, and the directory of a device with half that file.
 `crash/` has what a kill leaves of a hub and its devices in the middle of a rollout.
 `devices/` has a killed hub with a journal of invites and its devices' installed versions, and a killed device's outbox.
+`postponed/` has a killed hub, and the files of its devices, whose installers have postponed the second version.
 `moved/` has the first store after `broker store --move-to`: the marked file, and Redis before any hub has used it.
-Key files are left out: each key is one byte, 32 times. The scenarios need 0.6.0 or later; earlier forms of this file
+Key files are left out: each key is one byte, 32 times. The scenarios need 0.7.0 or later; earlier forms of this file
 wrote the older fixtures.
 """
 
@@ -26,7 +27,7 @@ from dataclasses import asdict
 from pathlib import Path
 from unittest import mock
 
-from broker import Hub, HubConfig, Spoke, connect, keys
+from broker import Hub, HubConfig, Postpone, Spoke, connect, keys
 from broker import _gossip_ext as ext
 from broker.hub.cluster.secret import ClusterSecret
 from broker.protocol.exchange.machine import Exchange
@@ -61,6 +62,10 @@ SAVE_SECONDS = 6
 UPDATED, STUCK, ABSENT, TILL, FORMER_TILL, GUEST = (bytes([number]) * 32 for number in range(16, 22))
 """The devices in `devices/`. Of the three that have installed the first version, only UPDATED has the second."""
 SALES = "sales.till"
+
+POSTPONING = {"known": bytes([22]) * 32, "new": bytes([23]) * 32}
+"""The devices in `postponed/`. Only the known one has installed the first version."""
+WHY_POSTPONED = "outside the maintenance window"
 
 
 class Scenario:
@@ -293,16 +298,22 @@ async def following(ticket, name, secret, install=lambda file: None):
                 yield
 
 
+async def wait_for_steps(admin, steps):
+    """Return the receipts of the newest file once the devices have these steps."""
+    while True:
+        receipts = await admin.receipts(FILE_TOPIC, max_offline=CENTURY)
+        if {one.name: one.step for one in receipts.subscribers} == steps:
+            return receipts
+        await asyncio.sleep(0.05)
+
+
 async def roll_out(admin, label, steps):
-    """Send a version, and return it once the devices have these steps."""
+    """Send a version, and wait until the devices have these steps. Return it if one of them has installed it."""
     with tempfile.TemporaryDirectory() as directory:
         (source := Path(directory, "firmware")).write_text(label)
         await admin.send_file(FILE_TOPIC, source, label=label)
-    while True:
-        receipts = await admin.receipts(FILE_TOPIC)
-        if {one.name: one.step for one in receipts.subscribers} == steps:
-            return asdict(receipts.received[0].installed)
-        await asyncio.sleep(0.05)
+    receipts = await wait_for_steps(admin, steps)
+    return asdict(receipts.received[0].installed) if receipts.received else None
 
 
 async def write_outbox(stack, path, ticket):
@@ -379,6 +390,33 @@ async def write_devices(out, engine):
         signal.raise_signal(signal.SIGKILL)
 
 
+@mock.patch("broker.hub.access.admission.MAX_TTL", CENTURY)
+async def write_postponed(out, engine):
+    async def install(file):
+        if file.sha256 != hashlib.sha256(b"1.0").hexdigest():
+            raise Postpone(3_600, why=WHY_POSTPONED)
+
+    async def follow(name):
+        device = await stack.enter_async_context(connect(invite["ticket"], name=name, secret=POSTPONING[name]))
+        following = device.follow_file(FILE_TOPIC, devices / name, install, may_postpone=True)
+        await stack.enter_async_context(in_background(following))
+
+    devices = out / "devices"
+    devices.mkdir(parents=True)
+    config = HubConfig.model_validate(prepare_devices_hub(out / "data", engine))
+    async with asyncio.timeout(60), Hub(config) as hub, AsyncExitStack() as stack:
+        admin = await stack.enter_async_context(connect(hub.ticket, secret=FLEET_ADMIN))
+        invite = await invite_to_fleet(admin, uses=2)
+        await follow("known")
+        first = await roll_out(admin, "1.0", {"known": "installed"})
+        await roll_out(admin, "2.0", {"known": "postponed"})
+        await follow("new")
+        await wait_for_steps(admin, dict.fromkeys(POSTPONING, "postponed"))
+        await asyncio.sleep(SAVE_SECONDS)
+        save_expected(out, {"installed": first})
+        signal.raise_signal(signal.SIGKILL)
+
+
 def save_expected(out, expected):
     (out / "expected.json").write_text(json.dumps(expected) + "\n")
 
@@ -405,7 +443,13 @@ def dumped_redis(out):
 
 def main(root):
     root.mkdir()  # fails if the release already has fixtures
-    scenarios = {"": write_events, "fleet": write_fleet, "crash": write_crash, "devices": write_devices}
+    scenarios = {
+        "": write_events,
+        "fleet": write_fleet,
+        "crash": write_crash,
+        "devices": write_devices,
+        "postponed": write_postponed,
+    }
     for folder, scenario in scenarios.items():
         write(scenario, root / folder / "sqlite", "sqlite")
         with dumped_redis(root / folder / "redis") as url:
