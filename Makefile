@@ -250,7 +250,7 @@ lint-types: setup
 	.venv/bin/mypy --platform win32 --cache-dir $(MYPY_CACHE)/win32 --follow-imports silent --exclude '$(UNPORTED)' broker
 	.venv/bin/python -m mypy.stubtest broker._gossip_ext --mypy-config-file pyproject.toml
 lint-api: setup
-	.venv/bin/python -m tests.public_api
+	.venv/bin/python -m tests.compatibility.names
 lint-text: setup
 	$(PYTEST) -m 'lint and $(DEFAULT_TESTS)' $(ARGS)
 lint-rust: setup

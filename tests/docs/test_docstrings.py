@@ -1,33 +1,23 @@
-"""Every public class, function, method and property has a docstring."""
+"""Every class, function, method and property of the API page has a docstring."""
 
 import griffe
 import pytest
 
-from tests.public_api import load, public_members, resolve
+from tests.compatibility.names import api_objects, load
 from tests.releases import ROOT
 
 pytestmark = pytest.mark.lint
 
 
-def undocumented(parent, seen):
-    for _, member in public_members(parent):
-        found = resolve(member)
-        if found is None or found.path in seen or found.name.startswith("__"):
-            continue
-        seen.add(found.path)
-        if (not found.is_attribute or "property" in found.labels) and not _has_docstring(found):
-            yield found.path
-        if isinstance(found, griffe.Class | griffe.Module):
-            yield from undocumented(found, seen)
-
-
-def _has_docstring(found):
+def lacks_docstring(found):
     """An override inherits its docstring, as in `inspect.getdoc` and the API reference."""
+    if found.is_attribute and "property" not in found.labels:
+        return False
     bases = found.parent.mro() if isinstance(found.parent, griffe.Class) else ()
-    return any(one and one.docstring for one in (found, *(base.members.get(found.name) for base in bases)))
+    return not any(one and one.docstring for one in (found, *(base.members.get(found.name) for base in bases)))
 
 
 def test_the_public_api_is_documented():
-    seen = set()
-    assert sorted(undocumented(load(ROOT), seen)) == []
-    assert "broker.spoke.spoke.Spoke.publish" in seen
+    objects = {name[-1]: found for name, found in api_objects(ROOT, load(ROOT)) if found is not None}
+    assert sorted(name for name, found in objects.items() if lacks_docstring(found)) == []
+    assert "broker.Spoke.publish" in objects

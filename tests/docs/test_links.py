@@ -13,8 +13,6 @@ LINK = re.compile(r"\]\((?!\w+:)([^)#\s]*)(?:#([^)\s]*))?\)")
 NAMED_PAGE = re.compile(r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?")
 DOCUMENTS = [name for name in FILES if name.endswith(".md")]
 INDEX = ROOT / "docs/README.md"
-REDIRECTS = {"docs/operations.md"}
-"""Pages that exist only because released alert rules link to them."""
 
 
 def prose(path):
@@ -48,4 +46,4 @@ def test_the_pages_that_the_code_names_are_there():
 def test_the_index_lists_every_page():
     listed = {f"docs/{file}" for file, _ in LINK.findall(prose(INDEX))}
     pages = {name for name in DOCUMENTS if re.match(r"docs/(?!decisions/|README)", name)}
-    assert sorted(pages - listed - REDIRECTS) == []
+    assert sorted(pages - listed) == []
