@@ -10,9 +10,8 @@ import uuid
 from pathlib import Path
 
 from tests.cli.processes import Running
-from tests.docs.rig import program
+from tests.docs.rig import GUIDES
 
-UNIT = program("/etc/systemd/system/kiosk.service")
 NIGHT = "0300"
 DAY = "1200"
 
@@ -52,7 +51,8 @@ step() {{
 class Device:
     """The board, image and state of one device. Its clock stands still. Firmware boots if it begins with "good"."""
 
-    def __init__(self, folder: Path, image: Path, firmware="good 1"):
+    def __init__(self, folder: Path, image: Path, firmware="good 1", guides=GUIDES):
+        self._unit = guides.program("/etc/systemd/system/kiosk.service")
         self.folder = folder
         self.board = folder / "board"
         self.image = folder / "image"
@@ -134,7 +134,7 @@ class Device:
 
     def unit(self, python):
         """Return the text of the unit, with this device's paths."""
-        text = UNIT.replace("/opt/broker/bin/python", python)
+        text = self._unit.replace("/opt/broker/bin/python", python)
         return text.replace("/opt/kiosk", str(self.image)).replace("/var/lib/kiosk", str(self.state))
 
     @property
@@ -163,9 +163,9 @@ class Device:
         (self.state / "firmware.bin").write_bytes(bundle)
         return self.script("install.sh", "firmware.bin", hashlib.sha256(bundle).hexdigest(), **variables)
 
-    def boot(self):
+    def boot(self, **variables):
         """Reset the device, and start the command of its unit."""
         self.reset()
         line = shlex.split(self.service["ExecStart"])
         folder = self.service["WorkingDirectory"]
-        return Running(command=line, cwd=folder, errors=self.folder / "log", **self._variables())
+        return Running(command=line, cwd=folder, errors=self.folder / "log", **self._variables(), **variables)

@@ -11,7 +11,7 @@ import pytest
 from tests.cli.processes import ROOT, eventually
 from tests.cli.rig import start  # noqa: F401 - a fixture
 from tests.docs.device import DAY, NIGHT, Device
-from tests.docs.rig import FAILED, FELL_BACK, OUTSIDE, Office, program
+from tests.docs.rig import FAILED, FELL_BACK, GUIDES, OUTSIDE, Office
 
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(300)]
 
@@ -90,7 +90,7 @@ def test_systemd_restarts_the_updater_and_no_reboot_is_a_failure(tmp_path, start
         office.wait_for("installed")
 
         with (device.state / "kiosk.env").open("a") as file:
-            file.write(program("/var/lib/kiosk/kiosk.env"))
+            file.write(GUIDES.program("/var/lib/kiosk/kiosk.env"))
         docker("exec", name, "systemctl", "restart", "kiosk")
         device.set_clock(DAY)
         office.send(office.sign("good 3", "canary"), topic="firmware.canary")

@@ -13,7 +13,7 @@ from broker.errors import AccessDenied
 from tests.cli.processes import ROOT, broker, eventually, rows
 from tests.cli.rig import start  # noqa: F401 - a fixture
 from tests.docs.blocks import parse
-from tests.docs.rig import HUB_CONFIG, PATIENCE, command, program
+from tests.docs.rig import GUIDES, PATIENCE
 from tests.docs.runner import run
 from tests.rig import details, take
 
@@ -25,7 +25,7 @@ class Fleet:
         self.folder, self._start, self.kiosks = folder, start, {}
 
     def start_hub(self):
-        self.hub = self._start(*command("hub "), "--json", cwd=self.folder)
+        self.hub = self._start(*GUIDES.command("hub "), "--json", cwd=self.folder)
         self.hub.row()
 
     def administer(self, *args):
@@ -35,7 +35,7 @@ class Fleet:
         for name in names:
             if not (self.folder / name).exists():
                 shutil.copytree(self.folder / "image", self.folder / name)
-            self.kiosks[name] = self._start(*command("serve "), cwd=self.folder / name, KIOSK=name)
+            self.kiosks[name] = self._start(*GUIDES.command("serve "), cwd=self.folder / name, KIOSK=name)
 
     def signal(self, number, *names):
         for name in names:
@@ -91,11 +91,11 @@ async def send_outbox(fleet, name):
 @pytest.mark.timeout(900)
 @pytest.mark.extended
 def test_thirty_kiosks_enrol_and_end_on_the_last_configuration(start, tmp_path):  # noqa: F811
-    (tmp_path / "hub.toml").write_text(HUB_CONFIG)
+    (tmp_path / "hub.toml").write_text(GUIDES.hub_config)
     (fleet := Fleet(tmp_path, start)).start_hub()
     (tmp_path / "image").mkdir()
-    (tmp_path / "image/kiosk.py").write_text(program("kiosk.py"))
-    (tmp_path / "image/fleet.invite").write_text(fleet.administer(*command("invite ")).stdout)
+    (tmp_path / "image/kiosk.py").write_text(GUIDES.program("kiosk.py"))
+    (tmp_path / "image/fleet.invite").write_text(fleet.administer(*GUIDES.command("invite ")).stdout)
     fleet.push(1)
     fleet.boot(*NAMES)
     fleet.wait_for(1, NAMES)

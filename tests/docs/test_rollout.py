@@ -13,7 +13,7 @@ import pytest
 
 from tests.cli.processes import Running, cli, eventually, rows
 from tests.cli.rig import start  # noqa: F401
-from tests.docs.rig import HUB_CONFIG, Pipeline, command
+from tests.docs.rig import GUIDES, Pipeline
 from tests.monitoring.alerts.rig import first_result, start_prometheus
 from tests.ports import free_port
 
@@ -38,7 +38,7 @@ def test_receipts_and_prometheus_agree_with_what_is_installed(tmp_path, start, r
         return cli(*args, cwd=tmp_path, BROKER_KEY="hub-data/admin.key")
 
     def start_hub():
-        (hub := start(*command("hub "), "--http", http, "--json", cwd=tmp_path)).row()
+        (hub := start(*GUIDES.command("hub "), "--http", http, "--json", cwd=tmp_path)).row()
         return hub
 
     def boot(name):
@@ -68,9 +68,9 @@ def test_receipts_and_prometheus_agree_with_what_is_installed(tmp_path, start, r
         assert (receipts["counts"]["received"], done.returncode) == (count, bool(lacking))
 
     http, kiosks, image = f"127.0.0.1:{free_port()}", {}, Pipeline(tmp_path).image
-    (tmp_path / "hub.toml").write_text(HUB_CONFIG)
+    (tmp_path / "hub.toml").write_text(GUIDES.hub_config)
     hub = start_hub()
-    (image / "fleet.invite").write_text(administer(*command("invite @")).stdout)
+    (image / "fleet.invite").write_text(administer(*GUIDES.command("invite @")).stdout)
     (image / "install.sh").write_text(INSTALLER)
     for name in STAGES:
         shutil.copytree(image, tmp_path / name)

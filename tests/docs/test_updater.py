@@ -13,19 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.cli.processes import Running, eventually, rows
 from tests.cli.rig import start  # noqa: F401 - a fixture
 from tests.docs.device import DAY, NIGHT, Device
-from tests.docs.rig import (
-    ALTERED,
-    FAILED,
-    FELL_BACK,
-    OUTSIDE,
-    PROMOTED,
-    REPLAYED,
-    UNSIGNED,
-    Office,
-    block,
-    program,
-    task,
-)
+from tests.docs.rig import ALTERED, FAILED, FELL_BACK, GUIDES, OUTSIDE, PROMOTED, REPLAYED, UNSIGNED, Office
 from tests.ports import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -43,7 +31,7 @@ class Fleet:
         device = Device(self._office.folder / name, self._office.image, firmware)
         device.set_clock(time)
         if is_canary:
-            (device.state / "kiosk.env").write_text(program("/var/lib/kiosk/kiosk.env"))
+            (device.state / "kiosk.env").write_text(GUIDES.program("/var/lib/kiosk/kiosk.env"))
         return device
 
     def boot(self, device):
@@ -64,7 +52,7 @@ class Fleet:
         folder = self._office.folder
         (folder / "v2.img").write_text(firmware)
         variables = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin", "BROKER_KEY": "hub-data/admin.key"}
-        line = ["sh", "-c", program("release.sh")]
+        line = ["sh", "-c", GUIDES.program("release.sh")]
         return self._stack.enter_context(Running(command=line, cwd=folder, errors=folder / "log", **variables))
 
 
@@ -82,7 +70,7 @@ def fleet(office):
 
 def send_factory_version(office, stage):
     """Sign and send ``v1.img``, and return what the factory puts into ``accepted``."""
-    assert office.run(block("sh sign.sh stable 1.0").replace("stable", stage)).returncode == 0
+    assert office.run(GUIDES.block("sh sign.sh stable 1.0").replace("stable", stage)).returncode == 0
     return (office.folder / "accepted").read_bytes()
 
 
@@ -108,13 +96,13 @@ def test_an_image_goes_to_a_canary_and_then_to_a_fleet_that_installs_only_in_its
     hashings = kiosk.hashings
     wait_for_runs(kiosk, 2)
     assert (canary.firmware, kiosk.flashes, kiosk.hashings) == ("good 2", 0, hashings)
-    assert office.run(task("See who lacks it")).returncode == 1
+    assert office.run(GUIDES.task("See who lacks it")).returncode == 1
 
     kiosk.set_clock(NIGHT)
     eventually(lambda: kiosk.is_rebooting)
     kiosk.set_clock(DAY)
     fleet.reboot(kiosk)
-    assert office.run(task("Wait a day")).returncode == 0
+    assert office.run(GUIDES.task("Wait a day")).returncode == 0
     kiosk.reset()
     assert (kiosk.firmware, kiosk.flashes) == ("good 2", 1)
 
@@ -129,11 +117,11 @@ def test_a_canary_that_falls_back_stops_the_pipeline_at_once(office, fleet):
     fleet.reboot(canary)
     assert pipeline.end() == 1
     assert office.steps("canary") == [("failed", FAILED + FELL_BACK)]
-    assert rows(office.run(task("See who lacks it")).stdout)[0]["newest"]["label"] == "1.0"
+    assert rows(office.run(GUIDES.task("See who lacks it")).stdout)[0]["newest"]["label"] == "1.0"
 
 
 def withdraw(office, purges):
-    assert office.run(task("Stop a build" if purges else "Roll a stage back")).returncode == 0
+    assert office.run(GUIDES.task("Stop a build" if purges else "Roll a stage back")).returncode == 0
 
 
 def assert_none_flashes(office, fleet, purges):
@@ -229,7 +217,7 @@ def test_a_fallback_is_reported_and_the_image_is_tried_again_when_asked(office, 
     device.reset()  # the power fails during this boot
     fleet.boot(device)
     office.wait_for("failed", FAILED + FELL_BACK)
-    assert office.run(task("Try an image again")).returncode == 0
+    assert office.run(GUIDES.task("Try an image again")).returncode == 0
     office.send(bundle)
     fleet.reboot(device)
     office.wait_for("installed")
