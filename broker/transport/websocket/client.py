@@ -7,7 +7,6 @@ The hub's NodeId is only a claim on this transport; the client authenticates the
 from __future__ import annotations
 
 import asyncio
-import logging
 import ssl
 from collections.abc import Sequence
 from pathlib import Path
@@ -24,40 +23,28 @@ from broker.protocol.ticket import ANYBODY
 from broker.protocol.url import HubUrl
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Clock
-from broker.runtime.tasks import cancel_and_wait
 from broker.transport.base import ConnectionLimits
 from broker.transport.websocket.connection import SUBPROTOCOL, WebSocketConnection, WebSocketTransport, logging_failure
 from broker.transport.websocket.framing import FRAGMENT_BYTES, PICOWS_LOGGER, client_frames
-from broker.transport.websocket.routes import DIRECT, Route, routes_to
+from broker.transport.websocket.routes import Proxy, proxy_to
 
 __all__ = ["WebSocketClient"]
-
-log = logging.getLogger("broker.transport")
 
 MAX_COMBINED_FRAME_BYTES: Final = 2_048
 """The average frame size below which frames are combined into one write. Up to this size, masking a frame in Python
 costs less than a separate write."""
-HEAD_START_SECONDS: Final = 1.0
-"""Seconds after which the fallback route is tried beside the preferred one, as for relays."""
-HEAD_START_SHARE: Final = 0.25
-"""The largest share of a dial's time limit that the head start may take."""
 
 WRONG_PATH_STATUSES = frozenset({200, 301, 302, 307, 308, 404})
 """The HTTP statuses with which a proxy, or an application behind it, answers for a path that is not the hub's."""
 
 
-class _Dial:
-    """One dial of a hub, which tries each route and keeps the first connection that gets the login challenge."""
+class _Dial(NamedTuple):
+    """The arguments of one attempt to connect to a hub."""
 
-    def __init__(self, token: int, expected_hub: str, url: HubUrl, timeout: float) -> None:
-        self.token = token
-        self.expected_hub = expected_hub
-        self.url = url
-        self.timeout = timeout
-        self.deadline = asyncio.get_running_loop().time() + timeout
-        self.route: Route | None = None
-        """The route that has reached the hub."""
-        self.failures: dict[Route, _Failure] = {}
+    token: int
+    expected_hub: str
+    url: HubUrl
+    timeout: float
 
 
 class _Failure(NamedTuple):
@@ -73,10 +60,9 @@ class _ClientConnection(WebSocketConnection):
 
     owner: WebSocketClient
 
-    def __init__(self, owner: WebSocketClient, dial: _Dial, route: Route) -> None:
+    def __init__(self, owner: WebSocketClient, dial: _Dial) -> None:
         super().__init__(owner, dial.url.host)
         self._dial = dial
-        self._route = route
         self._login: dict[str, str] | None = None
         self.dial_finished = asyncio.Event()
         """An event that is set when the WebSocket connection to the hub has opened, has been abandoned, or has ended
@@ -90,7 +76,7 @@ class _ClientConnection(WebSocketConnection):
             self.close(CloseCode.NORMAL, "the dialler gave up")
 
     def on_login_message(self, message: Message) -> None:
-        """Answer the hub's challenge, or accept its welcome. Of a dial's routes, only the first to get here logs in."""
+        """Answer the hub's challenge, or accept its welcome."""
         dial = self._dial
         detail = message.detail if isinstance(message.detail, dict) else {}
         if self.number and message.type == "hub.welcome":
@@ -100,10 +86,7 @@ class _ClientConnection(WebSocketConnection):
             raise FrameError("not a hub: expected hub.challenge, then hub.welcome", close_code=CloseCode.BAD_MESSAGE)
         elif dial.expected_hub not in (ANYBODY, detail["hub"]):
             self.close(CloseCode.NORMAL, "the hub's NodeId is not the one that was dialled")
-        elif dial.route is not None:
-            self.close(CloseCode.NORMAL, "another route was faster")
         else:
-            dial.route = self._route
             self._login = self.owner.login(detail["nonce"], dial.url.host)
             self.owner.register(self, detail["hub"], dial.token)
             self.dial_finished.set()
@@ -138,7 +121,6 @@ class WebSocketClient(WebSocketTransport):
         super().__init__(ext.node_id(secret), clock, bounds)
         self._secret = secret
         self._dials: set[asyncio.Task[None]] = set()
-        self._last_warning: tuple[Route, str | None] | None = None
         try:
             self._tls = None if ca is None else ssl.create_default_context(cafile=ca)
         except OSError as error:
@@ -162,88 +144,45 @@ class WebSocketClient(WebSocketTransport):
         task.add_done_callback(self._dials.discard)
 
     async def _dial(self, dial: _Dial) -> None:
-        address = dial.url.websocket_url
+        subject = dial.url.websocket_url
+        connection = _ClientConnection(self, dial)
         try:
-            routes, mistake = routes_to(dial.url)
-        except Exception as error:  # urllib passes on the errors of reading the system's settings
-            routes, mistake = [], f"the proxy settings cannot be read ({type(error).__name__})"
-        await self._race(dial, routes)
-        if dial.route is not None:
-            self._warn_of_fallback(dial, dial.route, routes[0], mistake)
-            return
-        findings = [] if mistake is None else [DialFinding(Fact.OTHER, address, mistake)]
-        failures = [dial.failures[route] for route in routes]
-        for route, failure in zip(routes, failures, strict=True):
-            subject = address if routes == [DIRECT] else f"{address} {route.description}"
-            findings.append(DialFinding(failure.fact, subject, failure.reason))
-        # A refusal ends a spoke, so one route's must not count while the other may only be down for a moment.
-        is_refused = bool(failures) and all(failure.is_refusal for failure in failures)
-        self.post("dial_failed", dial.token, "refused" if is_refused else "unreachable", None, as_message(findings))
-
-    async def _race(self, dial: _Dial, routes: Sequence[Route]) -> None:
-        """Try the routes until one reaches the hub or all fail. Each has a head start, unless it fails sooner."""
-        head_start = min(HEAD_START_SECONDS, HEAD_START_SHARE * dial.timeout)
-        waiting = list(routes)
-        running: set[asyncio.Task[None]] = set()
-        try:
-            while dial.route is None and (waiting or running):
-                if waiting:
-                    running.add(asyncio.create_task(self._attempt(dial, waiting.pop(0)), name="broker-websocket-route"))
-                _, running = await asyncio.wait(
-                    running, timeout=head_start if waiting else None, return_when=asyncio.FIRST_COMPLETED
-                )
-        finally:
-            await cancel_and_wait(*running)
-
-    async def _attempt(self, dial: _Dial, route: Route) -> None:
-        connection = _ClientConnection(self, dial, route)
-        try:
-            async with asyncio.timeout_at(dial.deadline):
-                await self._connect(connection, dial.url, route, dial.timeout)
+            if proxy := proxy_to(dial.url):
+                subject += f" through {proxy.description}"
+            async with asyncio.timeout(dial.timeout):
+                await self._connect(connection, dial.url, proxy, dial.timeout)
                 if connection in self.sockets:
                     await connection.dial_finished.wait()
-            if not connection.number:
-                dial.failures[route] = _Failure(connection.reason)
+            failure = _Failure(connection.reason)
         except Exception as error:  # proxy errors share no base class with the other connection errors
-            dial.failures[route] = _classify_error(error)
+            failure = _classify_error(error)
         finally:
             connection.dial_finished.set()
             if not connection.number and connection in self.sockets:
                 connection.abort()
+        if not connection.number:
+            message = as_message([DialFinding(failure.fact, subject, failure.reason)])
+            self.post("dial_failed", dial.token, "refused" if failure.is_refusal else "unreachable", None, message)
 
-    def _warn_of_fallback(self, dial: _Dial, taken: Route, preferred: Route, mistake: str | None) -> None:
-        """Log why the hub was not reached as the proxy variables say. A reconnection does not repeat the warning."""
-        if (taken == preferred and mistake is None) or (taken, mistake) == self._last_warning:
-            return
-        self._last_warning = (taken, mistake)
-        failure = dial.failures.get(preferred, _Failure("no answer in time"))
-        cause = mistake or f"the attempt {preferred.description} failed: {failure.reason}"
-        log.warning(
-            "%s was reached %s, because %s; check the proxy variables and no_proxy",
-            dial.url.websocket_url,
-            taken.description,
-            cause,
-        )
-
-    async def _connect(self, connection: _ClientConnection, url: HubUrl, route: Route, timeout: float) -> None:
+    async def _connect(self, connection: _ClientConnection, url: HubUrl, proxy: Proxy | None, timeout: float) -> None:
         if url.secure and self._tls is None:  # loading the system's certificates takes tens of milliseconds
             self._tls = await asyncio.to_thread(ssl.create_default_context)
         wrong_paths: list[WSHandshakeError] = []
         for endpoint in url.endpoints:
             try:
-                return await self._upgrade(connection, route, endpoint, timeout)
+                return await self._upgrade(connection, proxy, endpoint, timeout)
             except WSHandshakeError as error:
                 if error.response is None or error.response.status not in WRONG_PATH_STATUSES:
                     raise
                 wrong_paths.append(error)
         raise wrong_paths[0]
 
-    async def _upgrade(self, connection: _ClientConnection, route: Route, endpoint: str, timeout: float) -> None:
+    async def _upgrade(self, connection: _ClientConnection, proxy: Proxy | None, endpoint: str, timeout: float) -> None:
         await ws_connect(
             lambda: connection,
             endpoint,
             ssl_context=self._tls,
-            proxy=route.proxy,
+            proxy=proxy.url if proxy else None,
             extra_headers={"Sec-WebSocket-Protocol": SUBPROTOCOL},
             websocket_handshake_timeout=timeout,
             max_frame_size=self.max_frame_bytes,

@@ -1,4 +1,4 @@
-"""The routes by which a WebSocket client reaches its hub, with real proxies on loopback."""
+"""The route by which a WebSocket client reaches its hub, with real proxies on loopback."""
 
 import asyncio
 import base64
@@ -17,9 +17,9 @@ from broker.errors import Refused, Unreachable
 from broker.lab.authority import Authority
 from broker.protocol.url import HubUrl
 from broker.targets import create_websocket_client_event_target
-from broker.transport.websocket import client, routes
-from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, until
-from tests.transport.websocket.rig import a_client, a_port
+from broker.transport.websocket import routes
+from tests.rig import FAST, TIMEOUT, a_hub
+from tests.transport.websocket.rig import a_port
 
 HOST = "0.0.0.0"
 """An address that leads to this machine. A loopback address would be exempt from every proxy."""
@@ -38,16 +38,15 @@ class Proxy:
 
     async def serve(self, reader, writer):
         with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
-            read_request = {b"\4": self._socks4, b"\5": self._socks5}.get(await reader.readexactly(1), self._http)
+            read_request = self._socks5 if await reader.readexactly(1) == b"\5" else self._http
             granted = await read_request(reader, writer)
             if self.behaviour == "refuses":
                 writer.write(b"HTTP/1.1 403 Forbidden\r\n\r\n")
                 return
-            if self.behaviour != "hangs":
-                writer.write(granted)
-            if self.behaviour != "works":
+            if self.behaviour == "hangs":
                 await reader.read()
                 return
+            writer.write(granted)
             far_reader, far_writer = await asyncio.open_connection(*self.target.split(":"))
             await asyncio.gather(copy(reader, far_writer), copy(far_reader, writer))
 
@@ -55,11 +54,6 @@ class Proxy:
         head = await reader.readuntil(b"\r\n\r\n")
         self.logins.append(base64.b64decode(head.partition(b"Basic ")[2]))
         return b"HTTP/1.1 200 OK\r\n\r\n"
-
-    async def _socks4(self, reader, writer):
-        await reader.read(1_024)
-        self.logins.append(b"")
-        return b"\0\x5a" + bytes(6)
 
     async def _socks5(self, reader, writer):
         async def counted():
@@ -101,11 +95,9 @@ async def a_proxy(target):
 
 @pytest.fixture(autouse=True)
 def environment(monkeypatch):
-    """Clear the proxy variables. The fallback starts only after a failure, unless a test shortens the head start."""
+    """Clear the proxy variables."""
     for name in [one for one in os.environ if one.lower().endswith("_proxy")]:
         monkeypatch.delenv(name)
-    monkeypatch.setattr(client, "HEAD_START_SECONDS", TIMEOUT)
-    monkeypatch.setattr(client, "HEAD_START_SHARE", 1)
 
 
 @pytest.fixture
@@ -163,112 +155,63 @@ async def test_an_exempt_hub_is_reached_directly(entry, hub, proxy, monkeypatch,
     assert (proxy.logins, warnings(caplog)) == ([], [])
 
 
-@pytest.mark.parametrize("behaviour", ["is dead", "refuses", "hangs", "grants and hangs", "leads elsewhere"])
-async def test_a_hub_is_reached_directly_if_all_proxy_fails(behaviour, hub, proxy, closed_port, monkeypatch, caplog):
-    monkeypatch.setenv("all_proxy", f"{LOGIN}@127.0.0.1:{closed_port if behaviour == 'is dead' else proxy.port}")
-    if "hangs" in behaviour:
-        monkeypatch.setattr(client, "HEAD_START_SECONDS", 0.05)
-    async with a_port([]) as elsewhere:
-        if behaviour == "leads elsewhere":
-            proxy.target = elsewhere
-        else:
-            proxy.behaviour = behaviour
-        await reach(hub.direct_url)
-    (warning,) = warnings(caplog)
-    assert "was reached without a proxy" in warning
-    assert "(from all_proxy) failed" in warning
-    assert "Winter" not in caplog.text
+@pytest.mark.parametrize("behaviour", ["is dead", "refuses", "hangs"])
+async def test_a_failing_proxy_is_named_and_not_bypassed(behaviour, hub, proxy, closed_port, monkeypatch):
+    address = f"127.0.0.1:{closed_port}" if behaviour == "is dead" else proxy.address
+    monkeypatch.setenv("all_proxy", f"{LOGIN}@{address}")
+    proxy.behaviour = behaviour
+    limit = 0.1 if behaviour == "hangs" else TIMEOUT
+    with pytest.raises(Unreachable, match=rf"through http://{address} \(from all_proxy\): "):
+        await create_websocket_client_event_target(hub.direct_url, dial_timeout=limit)
 
 
-@pytest.mark.parametrize("direct", ["is closed", "hangs"])
-@pytest.mark.parametrize("cause", ["a network in no_proxy", "upper case"])
-async def test_the_proxy_of_earlier_releases_is_the_fallback(cause, direct, proxy, closed_port, monkeypatch, caplog):
-    monkeypatch.setenv("HTTP_PROXY" if cause == "upper case" else "http_proxy", f"{LOGIN}@{proxy.address}")
-    monkeypatch.setenv("no_proxy", "" if cause == "upper case" else NETWORKS)
-    async with a_proxy(None) as silent:
-        silent.behaviour = "hangs"
-        if direct == "hangs":
-            monkeypatch.setattr(client, "HEAD_START_SECONDS", 0.05)
-        await reach(f"ws://{HOST}:{silent.port if direct == 'hangs' else closed_port}")
-    assert proxy.logins == [b"till:Winter#2027x"]
-    (warning,) = warnings(caplog)
-    assert f"was reached through http://{proxy.address}, because the attempt without a proxy failed" in warning
+@pytest.mark.parametrize("setting", [{"HTTP_PROXY": "{}"}, {"http_proxy": "{}", "no_proxy": NETWORKS}])
+async def test_a_proxy_that_does_not_apply_is_not_tried_after_a_failure(setting, proxy, closed_port, monkeypatch):
+    for name, value in setting.items():
+        monkeypatch.setenv(name, value.format(proxy.address))
+    with pytest.raises(Unreachable):
+        await create_websocket_client_event_target(f"ws://{HOST}:{closed_port}")
+    assert proxy.logins == []
 
 
-def test_a_proxy_without_a_port_has_curls_and_then_urllibs(monkeypatch):
+def test_a_proxy_without_a_port_has_curls(monkeypatch):
     monkeypatch.setenv("https_proxy", "proxy.test")
-    found, _ = routes.routes_to(HubUrl.parse("wss://hub.test"))
-    assert [route.proxy for route in found] == ["http://proxy.test:1080", "http://proxy.test:80"]
+    assert routes.proxy_to(HubUrl.parse("wss://hub.test")).url == "http://proxy.test:1080"
 
 
-async def test_the_systems_proxy_is_used_without_a_warning(hub, proxy, monkeypatch, caplog):
+async def test_the_systems_proxy_is_used(hub, proxy, monkeypatch, caplog):
     monkeypatch.setattr(routes, "getproxies", lambda: {"http": f"http://{proxy.address}"})  # as on Windows and macOS
     await reach(hub.direct_url)
     assert (proxy.logins, warnings(caplog)) == ([b""], [])
 
 
-@pytest.mark.parametrize(("variable", "logins"), [("http_proxy", [b""]), ("all_proxy", [])])
-async def test_a_variable_that_relays_cannot_use_works_as_before(variable, logins, hub, proxy, monkeypatch, caplog):
-    monkeypatch.setenv(variable, f"socks4://{proxy.address}")
-    await reach(hub.direct_url)
-    assert proxy.logins == logins
-    (warning,) = warnings(caplog)
-    assert f"{variable} cannot be used: its scheme" in warning
+@pytest.mark.parametrize("variable", ["http_proxy", "all_proxy"])
+async def test_a_proxy_with_another_scheme_is_an_error(variable, hub, proxy, monkeypatch):
+    monkeypatch.setenv(variable, f"socks4://{LOGIN}@{proxy.address}")
+    with pytest.raises(Unreachable, match=f"{variable} cannot be used: its scheme must be http, https, socks5 or"):
+        await create_websocket_client_event_target(hub.direct_url)
 
 
-async def test_the_head_start_leaves_the_fallback_most_of_a_short_time_limit(hub, proxy, monkeypatch):
-    monkeypatch.setattr(client, "HEAD_START_SHARE", 0.01)
-    monkeypatch.setenv("all_proxy", proxy.address)
-    proxy.behaviour = "hangs"
-    target = await create_websocket_client_event_target(hub.direct_url, dial_timeout=TIMEOUT)
-    await target.close()
-
-
-async def test_two_routes_that_work_give_one_connection(hub, proxy, monkeypatch):
-    monkeypatch.setattr(client, "HEAD_START_SECONDS", 0)
-    monkeypatch.setenv("all_proxy", proxy.address)
-    both_arrived = asyncio.Barrier(2)
-    (endpoint,) = (one for one in hub.web.routes(str) if (one.method, one.path) == ("GET", "/ws"))
-
-    async def upgrade_together(request):
-        await both_arrived.wait()
-        return await endpoint.handler(request)
-
-    async with a_port([aiohttp.web.get("/ws", upgrade_together)]) as proxy.target:
-        spoke = a_client()
-        spoke.dial(1, hub.node_id, [f"ws://{proxy.target}".replace("127.0.0.1", HOST)])
-        await until(lambda: spoke.connections and len(spoke.sockets) == len(hub.web.transport.sockets) == 1)
-        assert [item[0] for item in spoke.inbox] == ["opened"]
-        await spoke.aclose()
-
-
-async def test_a_reconnection_does_not_repeat_the_warning(hub, closed_port, monkeypatch, caplog):
-    monkeypatch.setenv("all_proxy", f"127.0.0.1:{closed_port}")
-    async with connect(hub.direct_url, name="till", options=FAST) as spoke:
-        cut(hub, "till")
-        await until(lambda: MetricValues(hub)("connects_total") == 2 and spoke.connected)
-    assert caplog.text.count("was reached without a proxy") == 1
-
-
-async def test_a_hub_refuses_only_if_it_does_so_on_both_routes(proxy, closed_port, monkeypatch):
+async def test_a_hub_can_refuse_through_a_proxy(proxy, closed_port, monkeypatch):
     async def forbid(_):
         raise aiohttp.web.HTTPForbidden
 
     monkeypatch.setenv("all_proxy", proxy.address)
-    dial = partial(create_websocket_client_event_target, dial_timeout=TIMEOUT)
     async with a_port([aiohttp.web.get("/ws", forbid)]) as proxy.target:
-        with pytest.raises(Refused):
-            await dial(f"ws://{proxy.target}".replace("127.0.0.1", HOST))
-        with pytest.raises(Unreachable, match=r"\(from all_proxy\): HTTP 403.* without a proxy: "):
-            await dial(f"ws://{HOST}:{closed_port}")
+        with pytest.raises(Refused, match=r"\(from all_proxy\): HTTP 403"):
+            await create_websocket_client_event_target(f"ws://{HOST}:{closed_port}", dial_timeout=TIMEOUT)
 
 
-@pytest.mark.parametrize("variable", ["http_proxy", "HTTP_PROXY", "all_proxy"])
-@pytest.mark.parametrize("scheme", ["http", "socks5", "ftp"])
+@pytest.mark.parametrize("variable", ["http_proxy", "all_proxy", "the system's settings"])
+@pytest.mark.parametrize("scheme", ["http", "socks4", "socks5", "ftp"])
 async def test_no_error_or_log_has_the_password(variable, scheme, closed_port, monkeypatch, caplog):
     caplog.set_level(logging.DEBUG)
     for password in ("Winter#x", "Winter/x", "Winter?x", "[Winter]", "Winter@x", "Winter℀", "65535/Winter", "Winter"):
-        monkeypatch.setenv(variable, f"{scheme}://till:{password}@127.0.0.1:{closed_port}")
+        url = f"{scheme}://till:{password}@127.0.0.1:{closed_port}"
+        if variable.endswith("_proxy"):
+            monkeypatch.setenv(variable, url)
+        else:
+            monkeypatch.setattr(routes, "getproxies", partial(dict, http=url))
         with pytest.raises(Unreachable) as caught:
             await create_websocket_client_event_target(f"ws://{HOST}:{closed_port}")
         shown = f"{caught.value} {caplog.text}"
