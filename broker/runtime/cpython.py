@@ -29,11 +29,8 @@ __all__ = [
     "main_task",
     "main_task_of",
     "modules_in_traceback",
-    "named_values",
-    "names_in_order",
     "never_waits",
     "only_forwards_arguments",
-    "own_names",
     "run_as_task",
     "running_loop",
     "wrap_loop_method",
@@ -52,28 +49,6 @@ def never_waits(function: Any) -> bool:
     if code is None or not code.co_flags & inspect.CO_COROUTINE:
         return False
     return all(instruction.opname != "YIELD_VALUE" for instruction in dis.get_instructions(code))
-
-
-def own_names(function: Any) -> tuple[str, ...]:
-    """Return the names of the globals and attributes that a function uses; none if it is not written in Python."""
-    return () if (code := _code_of(function)) is None else code.co_names
-
-
-def named_values(function: Any) -> list[tuple[str, Any]]:
-    """Return the name and current value of each global and closure variable that a function names."""
-    if _code_of(function) is None:
-        return []
-    found = [(name, function.__globals__[name]) for name in own_names(function) if name in function.__globals__]
-    return [*found, *_closure(function)]
-
-
-def names_in_order(function: Any) -> list[str]:
-    """Return the globals, closure variables and attributes that a function uses, in the order of its code.
-
-    Comprehensions count, and functions that are defined inside it do not.
-    """
-    steps = (one for code in _with_comprehensions(_code_of(function)) for one in dis.get_instructions(code))
-    return [one.argval for one in steps if one.opcode in dis.hasname or one.opname == "LOAD_DEREF"]
 
 
 def only_forwards_arguments(wrapper: Any) -> bool:
@@ -105,15 +80,6 @@ def _closure(function: Any) -> Iterator[tuple[str, Any]]:
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # the variable is not assigned yet
             yield name, cell.cell_contents
-
-
-def _with_comprehensions(code: CodeType | None) -> Iterator[CodeType]:
-    if code is None:
-        return
-    yield code
-    for constant in code.co_consts:
-        if inspect.iscode(constant) and constant.co_name in ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>"):
-            yield from _with_comprehensions(constant)
 
 
 # Stack frames.

@@ -18,10 +18,10 @@ from pathlib import Path
 from selectors import EVENT_READ, EVENT_WRITE
 from unittest.mock import AsyncMock
 
+import broker.loop
 import pytest
 
 import broker
-import broker.loop
 from broker.runtime import cpython
 from broker.runtime import loop as runtime_loop
 
@@ -97,23 +97,6 @@ def test_a_coroutine_without_a_suspension_never_waits():
 
     assert cpython.never_waits(returns)
     assert not any(map(cpython.never_waits, (awaits, enters, iterates, yields, lambda: None, len, AsyncMock())))
-
-
-def test_the_names_and_values_that_a_function_uses():
-    app = object()
-
-    def function(ids):
-        def elsewhere():
-            return threading.enumerate()
-
-        asyncio.run(later)
-        return elsewhere, list(app.sync.call(one) for one in ids)  # noqa: C400 - never inlined, unlike a list's
-
-    assert dict(cpython.named_values(function)) == {"asyncio": asyncio, "app": app}
-    assert cpython.own_names(function) == ("asyncio", "run", "list")
-    assert cpython.names_in_order(function) == ["asyncio", "run", "later", "list", "app", "sync", "call"]
-    assert (cpython.named_values(len), cpython.own_names(len), cpython.names_in_order(len)) == ([], (), [])
-    later = None
 
 
 def test_a_wrapper_that_only_forwards_its_arguments():

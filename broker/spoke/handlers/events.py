@@ -28,7 +28,7 @@ from broker.protocol.values import describe_validation_error, validate_value
 from broker.runtime.cpython import only_forwards_arguments
 from broker.runtime.user_types import IMPORT_LOCK
 from broker.spoke.handlers.executor_work import run_tracked
-from broker.spoke.handlers.function import HandlerFunction, add_thread_note, find_asyncio_use
+from broker.spoke.handlers.function import HandlerFunction, add_thread_note
 from broker.spoke.handlers.hints import admits, alternatives, bound_keywords, is_dependent, names_class
 from broker.spoke.handlers.pipeline import Call, InvalidPayload, Next, Pipeline
 from broker.spoke.handlers.stopping import has_timed_out, was_stopped
@@ -44,28 +44,20 @@ Reader = Callable[[Event], Any]
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 THREAD_NOTE = "a plain function runs in a thread of its own; an async function runs in the event loop's"
-IN_LOOP_WARNING = (
-    "the def handler %s runs in the event loop and not in a thread, because it uses %s, so it must not block; "
-    "make it async def to silence this warning"
-)
 
 
 class EventHandler:
     """An event handler inside its spoke's pipeline.
 
     Args:
-        function: An async function, or a plain one, which runs in a thread.
+        function: An async function, or a plain one, which runs in a thread. If that returns an awaitable, as
+            ``lambda event: process(event, db)`` does, it is awaited in the event loop.
         pipeline: The spoke's pipeline.
-        may_adapt: Allow for a plain function that only starts asynchronous work, such as ``lambda event:
-            process(event, db)``. It runs in the event loop if it uses asyncio, or once it has returned an awaitable.
-        unchecked: Pass the Event as the only argument, even if the function cannot take it.
     Raises:
         TypeError: The function cannot be an event handler.
     """
 
-    def __init__(
-        self, function: Callable[..., Any], pipeline: Pipeline, *, may_adapt: bool = False, unchecked: bool = False
-    ) -> None:
+    def __init__(self, function: Callable[..., Any], pipeline: Pipeline) -> None:
         if not callable(function):
             raise _bad_handler_error(function)
         handler = HandlerFunction(function)
@@ -74,20 +66,14 @@ class EventHandler:
             raise TypeError(f"{handler.name} yields, so it cannot be an event handler")
         self.name = handler.name
         self._pipeline = pipeline
-        self._may_adapt = may_adapt
-        self._call = function if unchecked else _bind_event(handler)
-        self._in_thread = not (is_async or handler.is_async)
-        # A plain function that uses asyncio would find no running loop in a thread.
-        if self._in_thread and may_adapt and (use := find_asyncio_use(handler.inner)):
-            self._in_thread = False
-            log.warning(IN_LOOP_WARNING, self.name, use)
+        self._call = _bind_event(handler)
         self.run: Next
         """Processes one event. None of the program's code runs until the result is awaited, and unless that is
         cancelled, none runs after it has ended."""
-        if self._in_thread:
-            self.run = self._run_with_threads
-        else:
+        if is_async or handler.is_async:
             self.run = pipeline.wrap(function if is_async and self._call is function else self._call_in_loop)
+        else:
+            self.run = self._run_with_threads
 
     async def _call_in_loop(self, event: Event) -> Any:
         result = self._call(event)
@@ -111,8 +97,6 @@ class EventHandler:
                 await _join(threads)
 
     async def _call_in_thread(self, threads: list[Future[None]], event: Event) -> Any:
-        if not self._in_thread:
-            return await self._call_in_loop(event)
         await _join(threads)  # of earlier attempts by a middleware
         awaited, ended = run_tracked(in_own_thread, partial(self._call, event))
         threads.append(ended)
@@ -123,10 +107,7 @@ class EventHandler:
             raise
         finally:
             del awaited  # or an error, its traceback and this frame form a reference cycle
-        if not inspect.isawaitable(result):
-            return result
-        self._in_thread = not self._may_adapt
-        return await result
+        return await result if inspect.isawaitable(result) else result
 
 
 GroupSince = Literal["start", "last"] | datetime | timedelta | None
@@ -186,8 +167,8 @@ def _bind_event(function: HandlerFunction) -> Callable[[Event], Any]:
 
     That is the handler itself if it takes only the Event. Raise TypeError if its parameters cannot be filled.
 
-    Earlier releases passed the Event as the only argument. A function that can be called in that way, and whose first
-    parameter is not a model, is still called in that way. So is one whose decorator may read or change the arguments.
+    A function gets the Event as its only argument if it can be called in that way, and either its first parameter is
+    not a model, or its decorator may read or change the arguments.
     """
     try:
         own = inspect.signature(function.call, follow_wrapped=False)
@@ -246,7 +227,7 @@ def _choose_readers(
         reader = None if is_dependency else _payload_reader(function, parameter, hint)
         if reader is None:
             if is_first and takes_one:
-                return None  # earlier releases called it in that way
+                return None  # defaults, a partial or a decorator supply the other parameters
             if not wants_event:
                 untyped += 1
             reader = _whole_event
@@ -301,7 +282,7 @@ def _is_model(kind: Any) -> bool:
 
 def _resolve(function: HandlerFunction, parameter: Parameter) -> Any:
     """Evaluate a parameter's annotation. One that names a type unknown at run time is treated as absent, because
-    handlers with such annotations have always worked."""
+    it may be imported only for type checkers."""
     holder = SimpleNamespace(__annotations__={"hint": parameter.annotation})
     try:
         return get_type_hints(holder, function.namespace, include_extras=True)["hint"]

@@ -9,7 +9,6 @@ so that a busy publisher cannot prolong the wait.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 from collections.abc import Callable
 from random import Random
@@ -93,16 +92,7 @@ class TopicListeners(Component):
         one, and ValueError if its policy contradicts that of another handler of its group."""
         if group is not None:
             check_same_policy(group, self._declared)
-        try:
-            handler = EventHandler(function, self.pipeline)
-        except TypeError:
-            if group is not None or not inspect.iscoroutinefunction(function):
-                raise
-            handler = EventHandler(function, self.pipeline, unchecked=True)  # the program's other handlers work
-            log.warning(
-                "the listener %s of %s will fail on every event: it must take the event, its payload or both",
-                handler.name, ", ".join(patterns),
-            )  # fmt: skip
+        handler = EventHandler(function, self.pipeline)
         self._declared.append(declared := Declared(handler, patterns, group, carrier, since))
         if self._is_running:
             self._start(declared)

@@ -12,8 +12,8 @@ import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
-from types import SimpleNamespace
 from typing import Annotated, Any
 
 import orjson
@@ -185,60 +185,32 @@ async def test_a_cancelled_call_frees_its_thread_when_the_function_returns() -> 
             gate.set()
 
 
-async def test_a_function_that_uses_asyncio_runs_in_the_loop() -> None:
-    """Programs fill asyncio queues and create tasks from plain functions, which is unsafe in another thread."""
-    ran: list[int] = []
-    event = asyncio.Event()
-
-    def to_a_queue(n: int) -> None:
-        queue.put_nowait(n)
-        ran.append(threading.get_ident())
-
-    def to_an_event() -> None:
-        event.set()
-        ran.append(threading.get_ident())
-
-    def a_task() -> str:
-        ran.append(threading.get_ident())
-        return asyncio.create_task(later(1)).get_name()
-
-    def of_none() -> int:
+async def test_a_plain_function_runs_in_a_thread_unless_it_is_quick() -> None:
+    def names_asyncio() -> int:
+        with suppress(asyncio.TimeoutError):
+            queue.qsize()
         return threading.get_ident()
 
-    def quick() -> int:
-        return threading.get_ident()
-
-    async with a_hub() as hub:
-        app = Spoke("s")
-        for function in (to_a_queue, to_an_event, a_task, of_none):
-            app.operation(function)
-        app.operation(quick=True)(quick)
-        async with running(app, hub.ticket), spokes(hub.ticket, "c") as (caller,):
-            await caller.call("to_a_queue", {"n": 1})
-            await caller.call("to_an_event")
-            await caller.call("a_task")
-            assert (queue.get_nowait(), event.is_set()) == (1, True)
-            assert set(ran) == {threading.get_ident()} == {await caller.call("quick")}
-            assert await caller.call("of_none") != threading.get_ident()
+    app = Spoke("s")
+    app.operation("typed")(names_asyncio)
+    app.offer("raw", lambda input, call: (queue, threading.get_ident())[1])
+    app.operation("quick", quick=True)(names_asyncio)
+    async with a_hub() as hub, running(app, hub.ticket), spokes(hub.ticket, "c") as (caller,):
+        in_loop = [await caller.call(name) == threading.get_ident() for name in ("typed", "raw", "quick")]
+    assert in_loop == [False, False, True]
 
 
 async def test_an_error_about_the_wrong_thread_gets_advice(caplog: pytest.LogCaptureFixture) -> None:
-    """Objects that a function names directly are detected; those that it reaches through attributes are not."""
     database = sqlite3.connect(":memory:")
-    shop = SimpleNamespace(database=database)
 
-    def by_name() -> int:
+    def query() -> int:
         return int(database.execute("select 1").fetchone()[0])
 
-    def by_way_of() -> int:
-        return int(shop.database.execute("select 1").fetchone()[0])
-
     app = Spoke("s")
-    app.operation("t.name")(by_name)
-    app.operation("t.thread")(by_way_of)
-    app.operation("t.quick", quick=True)(by_way_of)
+    app.operation("t.thread")(query)
+    app.operation("t.quick", quick=True)(query)
     async with a_hub() as hub, running(app, hub.ticket), spokes(hub.ticket, "c") as (caller,):
-        assert await caller.call("t.name") == await caller.call("t.quick") == 1
+        assert await caller.call("t.quick") == 1
         with pytest.raises(ExecutionFailed, match="same thread"):
             await caller.call("t.thread")
         assert "with quick=True it runs in the event loop's" in caplog.text

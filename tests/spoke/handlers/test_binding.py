@@ -42,7 +42,7 @@ def passing_through(function):
 
 
 def converting(function):
-    """Convert the payload in a decorator, as programs did before handlers were typed."""
+    """Convert the payload in a decorator."""
 
     @functools.wraps(function)
     async def wrapper(order):
@@ -264,9 +264,9 @@ async def test_handle_takes_typed_plain_and_adapting_functions():
     async def process(event, label):
         seen.append(label)
 
-    functions = (plain, lambda event: process(event, "a"), lambda event: asyncio.create_task(process(event, "b")))
+    functions = (plain, lambda event: process(event, "a"))
     async with stage() as (hub, admin):
-        for function, result in zip(functions, (Order(id=1), "a", "b"), strict=True):
+        for function, result in zip(functions, (Order(id=1), "a"), strict=True):
             seen.clear()
             async with admin.subscribe("jobs", group="w") as events:
                 handling = asyncio.create_task(events.handle(function))

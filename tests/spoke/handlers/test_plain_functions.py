@@ -1,8 +1,6 @@
 """A ``def`` handler runs in a thread, and nothing that must follow it overlaps with that thread."""
 
 import asyncio
-import re
-import sqlite3
 import threading
 from contextlib import suppress
 
@@ -19,8 +17,8 @@ from tests.spoke.handlers.rig import started, turns
 async def test_concurrency_gives_that_many_threads_and_leaves_those_of_operations_free():
     count = MAX_THREADS + 5
     everyone = threading.Barrier(count + 1, timeout=TIMEOUT)
-    app, queue = Spoke(options=FAST), asyncio.Queue()
-    app.on("jobs", group="w", concurrency=count)(lambda event: (queue, everyone.wait()))  # naming asyncio is no excuse
+    app = Spoke(options=FAST)
+    app.on("jobs", group="w", concurrency=count)(lambda event: everyone.wait())
     app.operation("release")(lambda: everyone.wait() >= 0)
     async with stage() as (hub, admin), started(hub, app):
         await publish(admin, range(count))
@@ -115,7 +113,7 @@ async def test_a_closing_worker_holds_the_key_until_its_thread_has_ended(caplog)
     assert runs == [False, True]
 
 
-async def test_an_operation_that_waits_for_the_event_loop_runs_in_a_thread():
+async def test_an_operation_can_wait_for_the_event_loop():
     app, loop = Spoke(), asyncio.get_running_loop()
 
     @app.operation
@@ -126,64 +124,26 @@ async def test_an_operation_that_waits_for_the_event_loop_runs_in_a_thread():
     def runs() -> int:
         return asyncio.run(app.publish("saved")).seq
 
-    @app.operation
-    def only_submits() -> bool:
-        asyncio.run_coroutine_threadsafe(asyncio.sleep(0), asyncio.get_running_loop())
-        return True
-
     async with in_memory(app) as client:
-        assert [await client.call(name) for name in ("submits", "runs", "only_submits")] == [1, 2, True]
+        assert [await client.call(name) for name in ("submits", "runs")] == [1, 2]
 
 
-async def test_an_operation_that_will_run_in_the_event_loop_says_so_once(caplog):
-    app, queue, database = Spoke(), asyncio.Queue(), sqlite3.connect(":memory:")
+async def test_handle_calls_a_plain_function_in_a_thread_and_awaits_its_result_in_the_loop():
+    queue, in_loop = asyncio.Queue(), []
+    loop_thread = threading.get_ident()
 
-    def count() -> int:
-        return database.execute("select 1").fetchone()[0]
+    async def finish():
+        in_loop.append(threading.get_ident() == loop_thread)
 
-    async def awaited() -> int:
-        return queue.qsize()
-
-    app.operation("count")(count)
-    app.offer("size", lambda input, call: queue.qsize())
-    app.operation("tasks")(lambda: len(asyncio.all_tasks()) > 0)
-    app.operation("quick", quick=True)(count)
-    app.operation("async")(awaited)
-    app.operation("threaded")(lambda: 1)
-    app.operation("waits")(lambda: asyncio.run(awaited()))
-    app.on("jobs")(lambda event: queue.qsize())
-    declared = list(caplog.messages)
-    found = [
-        re.fullmatch(r"(\w+): the def handler \S+\.(\S+) .* uses (.*), so .*quick=True.*", one) for one in declared
-    ]
-    assert [one.groups() for one in found] == [
-        ("count", "count", "database (from sqlite3)"),
-        ("size", "<lambda>", "queue (from asyncio)"),
-        ("tasks", "<lambda>", "asyncio"),
-    ]
-    async with in_memory(app) as client:
-        assert [await client.call(name) for name in ("count", "count", "size")] == [1, 1, 0]
-    assert caplog.messages == declared
-    database.close()
-
-
-@pytest.mark.parametrize("in_loop", [True, False])
-async def test_handle_says_once_that_a_function_will_run_in_the_event_loop(in_loop, caplog):
-    queue, threads = asyncio.Queue(), []
-
-    def forward(event):
-        queue.put_nowait(event)
-        note(event)
-
-    def note(event):
-        threads.append(threading.get_ident())
+    def begin(event):
+        queue.qsize()
+        in_loop.append(threading.get_ident() == loop_thread)
+        return finish()
 
     async with stage() as (hub, admin), admin.subscribe("jobs", group="w") as events:
-        handling = asyncio.create_task(events.handle(forward if in_loop else note))
+        handling = asyncio.create_task(events.handle(begin))
         await publish(admin, [1, 2])
         await idle(hub)
         await events.drain(0)
         await handling
-    assert [thread == threading.get_ident() for thread in threads] == [in_loop] * 2
-    assert len(re.findall(r"def handler \S+forward .* uses queue \(from asyncio\).*async def", caplog.text)) == in_loop
-    assert caplog.text.count("runs in the event loop") == in_loop
+    assert in_loop == [False, True] * 2
