@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Container
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, BinaryIO, Final, NamedTuple, TypeVar
+from typing import Any, BinaryIO, Final, TypeVar
 
 from broker.errors import FileError, UsageError
 from broker.protocol.files import MAX_SENDING, Transfer
@@ -42,13 +42,6 @@ class PathHeld(FileError):
     """Another program has the path open, which on Windows keeps it from being replaced. A later attempt may work."""
 
 
-class _Hashed(NamedTuple):
-    """The hash of all that a part had when it had this stamp."""
-
-    digest: hashlib._Hash
-    stamp: tuple[int, ...]
-
-
 class Target:
     """Assembles files, and replaces a path with them. A symbolic link is followed."""
 
@@ -58,8 +51,8 @@ class Target:
         self._shown = path
         self._thread_lock = threading.Lock()
         self._lock: system.DirectoryLock | None = None
-        self._hashed: dict[str, _Hashed] = {}
-        """The parts that need not be read for their hash, unless something else has changed them."""
+        self._verified: tuple[str, tuple[int, ...]] | None = None
+        """The name and stamp of the whole part that was last found to match its hash."""
         self._stamp: tuple[int, ...] | None = None
         self.sha256 = ""
         """The hash of the file at the path, as of the last `refresh` or `replace`; empty if there is none."""
@@ -131,7 +124,7 @@ class Target:
                 self._directory.rmdir()
             self._lock.close()
         self._lock = None
-        self._hashed = {}
+        self._verified = None
         self.parts = {}
 
     def refresh(self) -> None:
@@ -157,6 +150,22 @@ class Target:
 
         A new part displaces the oldest ones, except that with the hash ``spare``.
         """
+        self._write(sha256, size, data, spare)
+        self._record_growth(sha256, len(data))
+
+    def finish(self, sha256: str, size: int, data: bytes) -> bool:
+        """Add a part's last bytes, and return whether it has its hash. If not, it is deleted, and never seems whole."""
+        self._write(sha256, size, data, "")
+        try:
+            is_right = self._verify(sha256)
+        except OSError:
+            self.discard(sha256)  # it is longer than `parts` says
+            raise
+        if is_right:
+            self._record_growth(sha256, len(data))
+        return is_right
+
+    def _write(self, sha256: str, size: int, data: bytes, spare: str) -> None:
         have = self.parts.get(sha256, 0)
         try:
             if not have:
@@ -164,44 +173,34 @@ class Target:
                 self.keep([spare, *list(newest)[:MAX_PARTS]])
                 if size > (free := shutil.disk_usage(self._directory).free):
                     raise _no_room(size, free)
-            self._write_and_hash(sha256, data)
+            with (self._directory / sha256).open("ab") as part:
+                part.write(data)
+                unflushed = have % FLUSH_BYTES
+                if unflushed + len(data) >= FLUSH_BYTES:
+                    system.start_flush(part.fileno(), have - unflushed)
         except OSError:
             self.discard(sha256)
             raise
+
+    def _record_growth(self, name: str, added: int) -> None:
+        size = self.parts.get(name, 0) + added
         # In one step, since the event loop reads it.
-        self.parts = {name: one for name, one in self.parts.items() if name != sha256} | {sha256: have + len(data)}
+        self.parts = {other: one for other, one in self.parts.items() if other != name} | {name: size}
 
-    def _write_and_hash(self, name: str, data: bytes) -> None:
-        with (self._directory / name).open("ab") as part:
-            before = os.fstat(part.fileno())
-            digest = self._take_digest(name, before)
-            part.write(data)
-            unflushed = before.st_size % FLUSH_BYTES
-            if unflushed + len(data) >= FLUSH_BYTES:
-                system.start_flush(part.fileno(), before.st_size - unflushed)
-        # Some file systems set the time of a change only when the file is closed.
-        if digest is not None:
-            digest.update(data)
-            self._hashed[name] = _Hashed(digest, _stamp((self._directory / name).stat()))
+    def _verify(self, sha256: str) -> bool:
+        """Return whether a whole part has its hash, and delete it if not.
 
-    def _take_digest(self, name: str, status: os.stat_result) -> hashlib._Hash | None:
-        """Remove and return the hash of a part's bytes, or None if it is not known without reading them."""
-        known = self._hashed.pop(name, None)
-        if status.st_size == 0:
-            return hashlib.sha256()
-        return known.digest if known and known.stamp == _stamp(status) else None
-
-    def is_right(self, sha256: str, rest: bytes = b"") -> bool:
-        """Return whether a part, followed by ``rest``, has its hash. It is read if an earlier run wrote some of it."""
-        whole = hashlib.sha256()
-        if sha256 in self.parts:
-            with system.open_reader(self._directory / sha256) as part:
-                status = os.fstat(part.fileno())
-                digest = self._take_digest(sha256, status) or hashlib.file_digest(part, "sha256")
-            self._hashed[sha256] = _Hashed(digest, _stamp(status))
-            whole = digest.copy()
-        whole.update(rest)
-        return whole.hexdigest() == sha256
+        The part is read back. A hash of the bytes as they were written would miss what another program has changed
+        meanwhile, because the receiver's own writes hide that in the part's stamp.
+        """
+        with system.open_reader(self._directory / sha256) as part:
+            found = sha256, _stamp(os.fstat(part.fileno()))
+            is_right = found == self._verified or hashlib.file_digest(part, "sha256").hexdigest() == sha256
+        if is_right:
+            self._verified = found
+        else:
+            self.remove(sha256)
+        return is_right
 
     def write_at(self, name: str, blocks: dict[int, bytes]) -> None:
         """Write blocks at their offsets into a file that belongs to a part. If that fails, delete both."""
@@ -232,8 +231,7 @@ class Target:
         """Replace the path with a finished part and return True, or delete the part if it does not match its hash."""
         self._remove_all(f"{sha256}.")
         try:
-            if not self.is_right(sha256):
-                self.remove(sha256)
+            if not self._verify(sha256):
                 return False
             status = system.move_into_place(self._directory / sha256, self._path)
         except system.FileInUse:
@@ -243,7 +241,7 @@ class Target:
                 raise OSError(errno.EBUSY, "it is a mount point; mount its directory instead") from None
             self.remove(sha256)
             raise
-        self._hashed.pop(sha256, None)
+        self._verified = None
         self._stamp = _stamp(status)
         self.sha256 = sha256
         del self.parts[sha256]
@@ -267,7 +265,8 @@ class Target:
     def remove(self, name: str) -> None:
         """Delete one part, and none of those that belong to it."""
         self.parts.pop(name, None)
-        self._hashed.pop(name, None)
+        if self._verified is not None and self._verified[0] == name:
+            self._verified = None
         (self._directory / name).unlink(missing_ok=True)
 
 

@@ -1,6 +1,7 @@
 """Applying patches on a disk, including damaged ones."""
 
 import struct
+from concurrent.futures import Executor, Future
 from contextlib import closing
 from io import BytesIO
 from random import Random
@@ -68,6 +69,25 @@ def test_a_part_is_continued_or_else_written_again(target, kind, part):
     assert apply(target, PATCHES[kind]) == NEW
 
 
+class InlineExecutor(Executor):
+    """An executor that runs each job in its caller's thread."""
+
+    def submit(self, job):
+        (future := Future()).set_result(job())
+        return future
+
+
+@pytest.fixture
+def cheap_steps(monkeypatch):
+    """Spare each step its new thread and its look at the free memory.
+
+    They cost nothing beside a real segment. But a thousand tiny steps would wait for the scheduler thousands of times.
+    """
+    monkeypatch.setattr("broker.spoke.files.patching.ThreadPoolExecutor", lambda *_: InlineExecutor())
+    monkeypatch.setattr("broker.spoke.files.patching.has_memory_for", lambda _: True)
+
+
+@pytest.mark.usefixtures("cheap_steps")
 @pytest.mark.parametrize("kind", PATCHES)
 def test_a_damaged_patch_gives_the_right_file_or_leaves_nothing(target, kind):
     for seed in range(300):

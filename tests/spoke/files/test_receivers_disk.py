@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from broker.errors import FileError
+from broker.runtime import system
 from broker.spoke.files import target
 from tests.rig import TIMEOUT, MetricValues, until
 from tests.spoke.files.rig import OLD, TOPIC, a_rig, content, pieces, publish, use_events
@@ -63,25 +64,25 @@ async def test_what_has_arrived_of_a_file_counts_as_room_for_it(rig, monkeypatch
     assert rig.path.read_bytes() == DATA
 
 
-async def test_neither_a_whole_file_nor_the_result_of_a_patch_is_read_again(rig, read_for_hashes):
+async def test_a_whole_file_and_the_result_of_a_patch_are_each_hashed_once(rig, read_for_hashes):
     changed = DATA[:50_000] + b"changed" + DATA[50_000:]
     for data in DATA, changed:
         await rig.send(data)
         await rig.receive()
         assert rig.path.read_bytes() == data
     assert MetricValues(rig.hub)("file_pieces_total", kind="patch")
-    assert read_for_hashes == [len(OLD), len(DATA)]  # the path, at each start
+    assert read_for_hashes == [len(OLD), len(DATA), len(DATA), len(changed)]  # at each run, the path and the part
 
 
-async def test_a_part_that_something_else_has_changed_never_replaces_the_path(rig):
+async def test_a_part_that_something_else_has_changed_never_replaces_the_path(rig, monkeypatch):
+    """The time of a change shows nothing if it is as coarse as on FAT, or if the receiver writes at the same moment."""
+    monkeypatch.setattr(system, "changed_at", lambda _: 0)
     seen = []
     await publish(rig.sender, pieces(DATA)[:50])
     receiving = rig.receive()
     await until(lambda: rig.part_bytes() == 50_000)
     part = next(one for one in rig.leftovers() if one.is_file())
-    changed_at = part.stat().st_ctime_ns
-    while part.stat().st_ctime_ns == changed_at:
-        part.write_bytes(bytes(50_000))
+    part.write_bytes(bytes(50_000))
     await publish(rig.sender, pieces(DATA)[50:])
     await until(lambda: seen.append(rig.path.read_bytes()) or receiving.done())
     assert set(seen) - {OLD} == {DATA}
