@@ -139,8 +139,8 @@ class KeyFileError(UsageError):
 class TopicError(UsageError):
     """A topic or pattern is invalid, or a consumer group cannot be joined.
 
-    ``code`` is ``BAD_TOPIC``, ``BAD_PATTERN``, ``RESERVED_TOPIC`` or ``NO_HEADERS`` (the hub cannot carry the headers
-    of events). For a consumer group it can also be ``BAD_NAME``, ``NOT_KEPT`` (the topics are not durable, or the hub
+    ``code`` is ``BAD_TOPIC``, ``BAD_PATTERN``, ``RESERVED_TOPIC`` or ``NO_HEADERS`` (the hub has only the base
+    protocol). For a consumer group it can also be ``BAD_NAME``, ``NOT_KEPT`` (the topics are not durable, or the hub
     cannot run groups), ``NAME_TAKEN`` (the group exists with other settings), ``NAME_FORGOTTEN`` (the group was
     deleted) or ``LIMIT``.
     """

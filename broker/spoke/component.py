@@ -7,6 +7,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from broker.protocol.registration import Registration
+from broker.protocol.wire import HUB_CAPABILITY
 
 __all__ = [
     "Acceptor",
@@ -39,6 +40,11 @@ class ConnectedHub(NamedTuple):
     """The largest frame that both this spoke's options and the hub allow it to send."""
     max_event_bytes: int | None = None
     """The largest event that subscriptions accept from the hub; None if the program set no limit."""
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the hub has only the base protocol, because it is not a hub of this package."""
+        return HUB_CAPABILITY not in self.registration.capabilities
 
 
 class HubRefusal(NamedTuple):

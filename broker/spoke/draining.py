@@ -96,7 +96,7 @@ async def flush_before_close(
     try:
         async with asyncio.timeout(max(timeout - QUICK_CLOSE_TIMEOUT, 0)) as limit:
             await publisher.finish(limit, timeout)
-            if link.up and (datagrams.sent or not publisher.hub_acknowledges):
+            if link.up and (datagrams.sent or link.hub_is_plain):
                 while link.transport is not None and link.conn in dict(link.transport.queued()):  # noqa: ASYNC110
                     await asyncio.sleep(POLL_INTERVAL)
                 await calls.round_trip()

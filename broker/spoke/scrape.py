@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -16,11 +16,12 @@ from broker.monitoring.device_series import device_text
 from broker.monitoring.spoke import SpokeCollector
 from broker.protocol.registration import Operation
 from broker.protocol.scrape import OWN, TIMEOUT_HEADER, Output, pack, parse_timeout
-from broker.protocol.wire import SCRAPE, SCRAPE_PREFIX
+from broker.protocol.wire import SCRAPE_PREFIX
 from broker.spoke.calls.operations import Call, Offer
 from broker.spoke.component import Component, ConnectedHub, HubRefusal
-from broker.spoke.exporters import check_exporters, fetch
+from broker.spoke.exporters import FETCH_SECONDS, check_exporters, fetch
 from broker.spoke.handlers.threads import in_own_thread
+from broker.spoke.plain_hub import unsupported
 from broker.spoke.runtime import SpokeRuntime
 
 __all__ = ["ScrapeServer"]
@@ -44,7 +45,7 @@ class ScrapeServer(Component):
         self._has_warned_of_hub = False
         self.follow(runtime)
         if runtime.link.up:
-            self._check_hub(runtime.link.hub_capabilities)
+            self._check_hub(is_plain=runtime.link.hub_is_plain)
 
     def follow(self, runtime: SpokeRuntime) -> None:
         """Join a new run of the spoke, which may have another event loop."""
@@ -80,23 +81,21 @@ class ScrapeServer(Component):
 
     async def _read_exporter(self, name: str, _input: Any, call: Call) -> Output:
         loop = asyncio.get_running_loop()
-        timeout = parse_timeout(call.headers.get(TIMEOUT_HEADER, ""))
+        timeout = parse_timeout(call.headers.get(TIMEOUT_HEADER, "")) or FETCH_SECONDS
         arrived_at = loop.time()
         async with self._fetches[name]:
-            if timeout is not None:
-                waited = round(loop.time() - arrived_at, 2)
-                timeout = max(timeout - waited, MIN_TIMEOUT)
-            answer = await fetch(name, self._exporters[name], timeout)
+            waited = round(loop.time() - arrived_at, 2)
+            answer = await fetch(name, self._exporters[name], max(timeout - waited, MIN_TIMEOUT))
             output: Output = await in_own_thread(partial(_output, answer.text, answer.is_openmetrics))
         return output
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        self._check_hub(hub.registration.capabilities)
+        self._check_hub(is_plain=hub.is_plain)
 
-    def _check_hub(self, capabilities: Container[str]) -> None:
-        if SCRAPE not in capabilities and not self._has_warned_of_hub:
+    def _check_hub(self, *, is_plain: bool) -> None:
+        if is_plain and not self._has_warned_of_hub:
             self._has_warned_of_hub = True
-            log.warning(NOT_SCRAPED, "its hub has no /scrape; upgrade the hub to 0.6.0 or later")
+            log.warning(NOT_SCRAPED, unsupported("scrapes"))
 
     def on_refusal(self, refusal: HubRefusal) -> None:
         if (refusal.code, refusal.action, refusal.about) == ("ACCESS_DENIED", "offer", SCRAPE_PREFIX + OWN):

@@ -214,7 +214,7 @@ class ForeignHub:
                 self.subscribers.setdefault(topic, {})[peer] = None
         elif type == "__unsubscribe":
             for topic in detail["topics"]:
-                self.subscribers[topic].pop(peer, None)
+                self.subscribers.get(topic, {}).pop(peer, None)
         elif type == "call.requested":
             await self._forward_call(peer, detail)
         elif type in ("call.responded", "call.error"):

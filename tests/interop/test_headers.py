@@ -19,15 +19,15 @@ async def test_headers_are_not_lost_silently(confirm, caplog):
                 await app.publish("early", headers=HEADERS)
             with pytest.raises(TopicError, match="queued before the spoke connected"):
                 await (app.publish("early", headers=HEADERS, confirm=True) if confirm else app.flush(TIMEOUT))
-            assert "early: this hub cannot carry the headers" in caplog.text
-            with pytest.raises(TopicError, match="cannot carry the headers of events"):
+            assert "early: this hub has only the base protocol" in caplog.text
+            with pytest.raises(TopicError, match="does not support headers"):
                 await app.publish("refused", headers=HEADERS)
-            with pytest.raises(ExecutionFailed, match="cannot carry the headers of calls"):
+            with pytest.raises(ExecutionFailed, match="does not support headers"):
                 await app.call("refused", headers=HEADERS)
 
             await app.publish("traced")
             await app.flush(TIMEOUT)
             assert "headers" not in (await (await hub.spoke()).wait_for_type("traced"))["meta"]
-            assert "the headers of events, so those that middleware adds (trace)" in caplog.text
+            assert caplog.text.count("those that middleware adds (trace) are left out") == 1
         finally:
             await app.close()

@@ -9,13 +9,11 @@ from types import MappingProxyType
 import pytest
 
 from broker import Spoke
-from broker.errors import ExecutionFailed, OperationNotFound
-from broker.hub.spokes import registrations
-from broker.protocol.wire import CALL_HEADERS
+from broker.errors import OperationNotFound
 from broker.testing import in_memory
 from tests.groups.rig import idle, stage, working
 from tests.hub.cluster.rig import subscribed, two_hubs
-from tests.rig import TIMEOUT, a_hub, a_peer, cut, serving, spokes, take, until
+from tests.rig import TIMEOUT, a_hub, a_peer, serving, spokes, take, until
 from tests.spoke.direct import rig as direct
 from tests.spoke.gossip.rig import SLOW, deaf
 from tests.spoke.rig import HEADERS, TRACE, Tracing, echo, echoes, traced
@@ -247,44 +245,6 @@ async def test_an_event_queued_while_the_loop_is_blocked_has_the_headers_of_its_
         thread.join()
         assert published == [("", 0)]
         assert (await take(events, 1))[0].headers == {"a": "1", "trace": "thread"}
-
-
-def announce_no_call_headers(monkeypatch):
-    """Make hubs register as those that do not forward the headers of calls."""
-    without = tuple(one for one in registrations.CAPABILITIES if one != CALL_HEADERS)
-    monkeypatch.setattr(registrations, "CAPABILITIES", without)
-
-
-async def test_a_hub_without_the_capability_fails_explicit_headers_and_drops_those_of_middleware(monkeypatch, caplog):
-    announce_no_call_headers(monkeypatch)
-    async with (
-        a_hub() as hub,
-        serving(hub.ticket, "provider", echo=echo, echoes=echoes),
-        traced(hub.ticket, Tracing()) as caller,
-        caller.subscribe("t") as events,
-    ):
-        for attempt in (caller.call, caller.roll_call, lambda *args, **more: anext(caller.stream(*args, **more))):
-            with pytest.raises(ExecutionFailed, match=r"echo was not sent: .* upgrade the hub") as error:
-                await attempt("echo", headers=HEADERS)
-            assert not error.value.retryable
-        await assert_calls_carry(caller, None, {})
-        assert caplog.text.count("those that middleware adds (trace) are left out") == 1
-        await caller.publish("t")
-        assert (await take(events, 1))[0].headers == {"trace": "none"}
-
-
-async def test_a_call_with_headers_is_not_resumed_through_a_hub_without_the_capability(monkeypatch):
-    async with direct.spoke_pair() as pair:
-        dropped = direct.drop_messages(pair.provider, "call.requested")
-        call = asyncio.create_task(pair.caller.call("shop.get", {"sku": "a"}, headers=HEADERS))
-        await until(dropped.total)
-        announce_no_call_headers(monkeypatch)
-        cut(pair.hub, "asks")
-        await until(lambda: not direct.client_of(pair.caller).hub_carries_headers)
-        direct.cut(pair.caller)
-        with pytest.raises(ExecutionFailed, match="cannot carry the headers"):
-            await call
-        assert not pair.shop.ran
 
 
 async def test_an_id_that_is_no_string_and_a_negative_timeout_get_one_warning_each(caplog):

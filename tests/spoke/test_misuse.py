@@ -13,10 +13,9 @@ from tests.rig import a_hub, spokes, take
 
 @pytest.mark.parametrize(("ticket", "message"), [(7, "not int"), (Path("hub.ticket"), "pass '@hub.ticket'")])
 async def test_a_ticket_of_the_wrong_type(ticket, message):
-    with pytest.raises(TypeError, match=f"ticket must be a string or a Ticket.*{message}") as caught:
+    with pytest.raises(TypeError, match=f"ticket must be a string or a Ticket.*{message}"):
         async with connect(ticket):
             pass
-    assert isinstance(caught.value, AttributeError), "released programs may catch that"
 
 
 def test_a_will_of_the_wrong_type():
@@ -64,14 +63,11 @@ async def test_an_invalid_max_block_still_works_beside_a_stricter_subscription()
         assert [event.detail for event in await take(events, 1)] == [1]
 
 
-def test_a_listener_without_a_parameter_is_warned_of(caplog):
-    async def good(event): ...
-    async def bad(): ...
+def test_a_listener_without_a_parameter_is_refused():
+    async def listener(): ...
 
-    Spoke().on("a")(good)
-    assert not caplog.messages
-    Spoke().on("a")(bad)
-    assert "bad of a will fail on every event" in caplog.text
+    with pytest.raises(TypeError, match="takes an event, its payload or both"):
+        Spoke().on("a")(listener)
 
 
 def test_a_refusal_gives_the_node_id_once():
@@ -80,7 +76,7 @@ def test_a_refusal_gives_the_node_id_once():
         assert (str(error).count("f00d"), error.reason) == (1, reason)
 
 
-def test_options_can_be_read_under_their_new_names():
+def test_a_subscriptions_options_can_be_read():
     assert Spoke().subscribe("a", max_block=7).max_block == 7
     assert Spoke().subscribe("a", group="w").group == "w"
 

@@ -15,7 +15,6 @@ import pytest
 
 from broker import Hub, Spoke, SpokeOptions, Will, connect
 from broker.errors import CallTimeout, Closed, Refused, TicketError, Unreachable
-from broker.testing import in_memory
 from tests.hub.access.rig import config_with
 from tests.rig import FAST, TIMEOUT, a_hub, details, spokes, take, until
 from tests.spoke.lifecycle_rig import stop_reading
@@ -192,15 +191,6 @@ async def test_a_spoke_that_was_never_started_says_so(caplog):
     await asyncio.sleep(0)  # the loop's timers refer to it
     gc.collect()
     assert "2 published events never sent" in caplog.text
-
-
-async def test_a_program_can_use_the_names_of_the_service_attributes_for_its_own():
-    app = Spoke(options=FAST)
-    app.ready, app.running, app.sync = own = asyncio.Event(), False, "yes"
-    async with in_memory(app), app:
-        assert (app.ready, app.running, app.sync) == own
-        del app.ready
-        assert app.ready is True
 
 
 async def test_a_lifespan_can_publish_at_start_up_but_not_at_shutdown():
@@ -387,9 +377,8 @@ async def test_a_spoke_that_accepts_waits_for_its_hub():
 
 async def test_the_variable_gives_the_ticket_for_every_way_of_connecting(monkeypatch):
     for missing in (connect(), Spoke().run(), Spoke().__aenter__()):
-        with pytest.raises(TicketError, match="set BROKER_TICKET") as caught:
+        with pytest.raises(TicketError, match="set BROKER_TICKET"):
             await missing
-        assert isinstance(caught.value, AttributeError), "released programs may catch that"
 
     @connect(name="decorated")
     async def names(spoke):

@@ -28,7 +28,7 @@ from broker.errors import (
 )
 from broker.protocol.calls import caller
 from broker.protocol.codec import request_id_of
-from broker.protocol.wire import CALL_HEADERS, PROBE_REQUEST
+from broker.protocol.wire import PROBE_REQUEST
 from broker.runtime.clock import Alarm
 from broker.runtime.loop import batch_writes, push
 from broker.runtime.owner_loop import OwnerLoop
@@ -36,6 +36,7 @@ from broker.runtime.user_types import convert_to
 from broker.spoke.calls.server import RunningHandler
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.link.link import Link
+from broker.spoke.plain_hub import unsupported
 
 __all__ = ["Answer", "CallClient", "CallReporter", "DirectRoute", "Missing", "RollCall"]
 
@@ -61,9 +62,6 @@ class DirectRoute(Protocol):
     in_flight: dict[str, tuple[dict[str, Any], float]]
     """The unfinished calls on this direct connection, by request id: the ``call.requested`` payload and the time it was
     sent."""
-    resumes_streams: bool
-    """Whether the spoke at the other end can resume a streaming call through the hub after this direct connection is
-    lost."""
     largest_frame: int
     """The size in bytes of the largest frame received on this direct connection."""
     report: CallReporter | None
@@ -158,20 +156,11 @@ class CallClient(Component):
         self._alarm = Alarm(link.clock, self._tick)
         """The timer that fails outgoing calls which have had no response in time. It fires after a call's timeout by
         design, so that the hub's TIMEOUT error normally arrives first."""
-        self.hub_supports_roll_call = True
-        """Whether the connected hub supports scatter-gather calls."""
-        self.hub_carries_headers = True
-        """Whether the hub that is connected, or was last, forwards the headers of calls. If not, calls with headers are
-        refused on direct connections too, because any call may have to be resumed through the hub."""
-        self._hub_finds_targets = False
         self.direct_count = self.resumed_count = 0
         """The number of calls sent on direct connections, bypassing the hub. ``resumed_count`` counts those that were
         then resumed through the hub."""
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        self.hub_supports_roll_call = "call.all" in hub.registration.capabilities
-        self.hub_carries_headers = CALL_HEADERS in hub.registration.capabilities
-        self._hub_finds_targets = caller.CALL_TARGET in hub.registration.capabilities
         self._loop = asyncio.get_running_loop()
 
     async def call(
@@ -395,12 +384,8 @@ class CallClient(Component):
                 continue
             stream = request_id in self._streams
             left = detail.get("timeoutMs", inf) - (now - since) * 1000
-            if again is None or left < 1 or (stream and not route.resumes_streams):
+            if again is None or left < 1:
                 self._apply(self._outgoing.fail(request_id, "the direct connection to the spoke that answers was lost"))
-                continue
-            if "headers" in detail and not self.hub_carries_headers:
-                reason = "the direct connection was lost, and this hub cannot carry the headers of calls"
-                self._apply(self._outgoing.fail(request_id, reason))
                 continue
             self.resumed_count += 1
             detail = {**detail, "again": {**again, "requestId": request_id}}
@@ -446,14 +431,12 @@ class CallClient(Component):
     ) -> None:
         if self.before_call is not None:
             self.before_call(operation)
-        if headers and not self.hub_carries_headers:
-            raise ExecutionFailed(
-                f"{operation} was not sent: this hub cannot carry the headers of calls; "
-                "upgrade the hub, or omit headers"
-            )
-        # Checked for the connection that gets the request: an older hub would give it to any provider.
-        if to is not None and self._link.up and not self._hub_finds_targets:
-            raise ExecutionFailed(f"{operation} was not sent to {to!r}: this hub cannot call one spoke; upgrade it")
+        # This holds on direct connections too, because any call may have to be resumed through the hub.
+        if headers and self._link.hub_is_plain:
+            raise ExecutionFailed(f"{operation} was not sent: {unsupported('headers')}")
+        # Checked for the connection that gets the request: a plain hub would give it to any provider.
+        if to is not None and self._link.up and self._link.hub_is_plain:
+            raise ExecutionFailed(f"{operation} was not sent to {to!r}: {unsupported('calls to one spoke')}")
         now = self._clock.monotonic()
         detail = self._outgoing.start(
             request_id,

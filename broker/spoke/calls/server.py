@@ -165,9 +165,7 @@ class CallServer(Component):
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         self.denied.clear()
-        self.on_connected(
-            peer_gives_credit="call.credit" in hub.registration.capabilities, max_frame_bytes=hub.max_frame_bytes
-        )
+        self.on_connected(peer_gives_credit=not hub.is_plain, max_frame_bytes=hub.max_frame_bytes)
 
     def on_hub_disconnected(self) -> None:
         if self._moved:

@@ -66,7 +66,6 @@ class DirectLinkOwner(Protocol):
     resumer: CallResumer
     name: Callable[[], str | None]
     counts: Counter[str]
-    hub_answers_pings: bool
 
     @property
     def draining(self) -> bool: ...
@@ -103,7 +102,6 @@ class DirectLink:
         """Whether the other spoke has accepted this spoke's permission from the hub (its grant) to call it directly."""
         self.operations: dict[str, Kind] = {}
         """The operations that the other spoke lets this one call, with their kinds."""
-        self.resumes_streams = False
         self.name: str | None = None
         self.largest_frame = self.call_count = 0
         self.report: CallReporter | None = None
@@ -293,7 +291,6 @@ class DirectLink:
             self.server.on_connected(peer_gives_credit=True, max_frame_bytes=self._max_frame)
         self.registered, self.name = True, registration.name
         self.accepted = direct.granted
-        self.resumes_streams = DIRECT_STREAMS in registration.capabilities
         self.operations = {one.id: one.kind for one in registration.operations} if self.accepted else {}
         if direct.grant is not None:
             self._on_grant(direct.grant)
@@ -383,7 +380,7 @@ class DirectLink:
         The frame waits until the hub has this spoke's earlier changes of subscriptions and operations, so that a
         program that subscribes and then starts a job receives the job's first event.
         """
-        if self._confirmed_changes != self._hub.changes and self._owner.hub_answers_pings:
+        if self._confirmed_changes != self._hub.changes and self._hub.up and not self._hub.hub_is_plain:
             self._confirmed_changes = self._hub.changes
             self.hold_until(self._owner.ping_hub())
         if self._backlog or not self._transport.send(self.conn, [frame], CALLS):

@@ -19,7 +19,6 @@ from broker.errors import Closed, Refused, Unreachable
 from broker.protocol.access.grants import BadGrant, Claims
 from broker.protocol.messages import PongMessage
 from broker.protocol.registration import RegistrationCredentials
-from broker.protocol.shortcuts import SHORTCUT
 from broker.protocol.wire import CloseCode
 from broker.spoke.calls.client import CallClient
 from broker.spoke.calls.operations import Offer
@@ -144,7 +143,6 @@ class DirectManager(Component):
         """The automatic direct connections of each operation that has one to every provider."""
         self.balanced: set[str] = set()
         """The operations whose calls this spoke may spread over several providers itself."""
-        self.hub_answers_pings = False
         self._pings: deque[asyncio.Future[None]] = deque()
         self.controls = {"hub.introduce": self.peers.on_introduce, "hub.pong": self._on_pong}
 
@@ -346,7 +344,7 @@ class DirectManager(Component):
                 self.peers.check_grants(peer)
             peer.signal()
         self.update_routes()
-        self.calls.on_route_lost(link, link.resume_info if self.peers.hub_introduces else None)
+        self.calls.on_route_lost(link, None if self.hub.hub_is_plain else link.resume_info)
 
     def on_caller_gone(self, node_id: str) -> None:
         """Handle the news that a spoke which calls this one over an automatic direct connection has left the hub. Its
@@ -361,10 +359,8 @@ class DirectManager(Component):
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
         self.peers.on_hub_up(hub.registration, hub.node_id)
-        self.hub_answers_pings = SHORTCUT in hub.registration.capabilities
 
     def on_hub_disconnected(self) -> None:
-        self.hub_answers_pings = False
         while self._pings:
             self._pings.popleft().set_result(None)
 

@@ -34,11 +34,12 @@ from broker.protocol.backoff import backoff_delay
 from broker.protocol.introductions import IntroduceMessage, RevocationMessage
 from broker.protocol.registration import MAX_ADDRS, MAX_RELAYS, Registration
 from broker.protocol.topics.positions import MAX_ID_CHARS
-from broker.protocol.wire import DIRECT, CloseCode
+from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Timer
 from broker.spoke.calls.client import CallClient
 from broker.spoke.direct.connection import DirectLink
 from broker.spoke.link.link import Link
+from broker.spoke.plain_hub import unsupported
 
 __all__ = ["DIAL_TIMEOUT", "DirectPeer", "DirectPeers", "Introduction", "parse_introduction"]
 
@@ -185,8 +186,6 @@ class DirectPeers:
         """Counters of the permissions for direct calls that this spoke refused (``refused_<reason>``), and of the
         direct connections that the hub revoked (``cut``)."""
         self.stopping = False
-        self.hub_introduces = False
-        """Whether the hub supports setting up direct connections between spokes, and resuming their calls."""
         self._also_admitted = Counter[str]()
         self.by_id: dict[str, DirectPeer] = {}
         self._revoked: dict[str, float] = {}
@@ -215,8 +214,7 @@ class DirectPeers:
         """Tell a newly connected hub about this spoke's direct connections, so that it can revoke them. Also schedule
         the renewal of the permissions for them."""
         self._hubs = tuple(dict.fromkeys((node_id, *hub.hubs)))
-        self.hub_introduces = DIRECT in hub.capabilities
-        if self.hub_introduces and self.by_id:
+        if self.by_id and not self._link.hub_is_plain:
             self._link.control("hub.introduced", {"with": list(self.by_id)})
         for peer in list(self.by_id.values()):
             if peer.wanted:
@@ -264,8 +262,10 @@ class DirectPeers:
             raise Closed("the spoke was closed, or has not started")
         if self._link.endpoint is None:
             raise Unreachable("direct connections need iroh; calls go through the hub")
-        if not self._link.up or not self.hub_introduces:
-            raise ExecutionFailed("no hub that supports direct connections is connected", retryable=not self._link.up)
+        if not self._link.up:
+            raise ExecutionFailed("no hub that supports direct connections is connected", retryable=True)
+        if self._link.hub_is_plain:
+            raise ExecutionFailed(unsupported("direct connections"))
         if len(self.by_id) >= MAX_PEERS and not self.find(spoke):
             raise ExecutionFailed(f"{MAX_PEERS} direct connections are the limit", retryable=True)
         input = {"spoke": spoke, **self.own_addresses()}

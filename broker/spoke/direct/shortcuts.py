@@ -136,7 +136,7 @@ class Shortcuts(Component):
             registration["capabilities"] = [*registration["capabilities"], SHORTCUT]
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        able = SHORTCUT in hub.registration.capabilities and hub.max_frame_bytes >= MAX_FRAME_BYTES
+        able = not hub.is_plain and hub.max_frame_bytes >= MAX_FRAME_BYTES
         self._enabled = able and self._link.options.direct is not False
         self._in_flight = 0
 

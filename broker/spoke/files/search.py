@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from broker.errors import CallError, CallTimeout, OperationNotFound
 from broker.protocol.files import FileList
+from broker.spoke.plain_hub import unsupported
 from broker.spoke.runtime import SpokeRuntime
 
 __all__ = ["list_files"]
@@ -30,7 +31,7 @@ async def list_files(runtime: SpokeRuntime, topic: str, patience: float, **query
             )
             return FileList.read(output)
         except OperationNotFound:
-            raise OperationNotFound(f"this hub does not support files ({FileList.TYPE}): upgrade the hub") from None
+            raise OperationNotFound(unsupported("files")) from None
         except CallError as error:
             if not (error.retryable or isinstance(error, CallTimeout)) or now() >= deadline:
                 raise

@@ -11,7 +11,7 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from broker.protocol.files import FileVersion, Transfer
-from broker.protocol.reports.files import FILE_PROGRESS, FileProgress, FileReceipt, Installed, Step, error_line
+from broker.protocol.reports.files import FileProgress, FileReceipt, Installed, Step, error_line
 from broker.runtime.clock import Alarm
 from broker.spoke.files.failure import Failure, Postponement
 from broker.spoke.files.target import Target
@@ -262,5 +262,5 @@ class StatusReporter:
 
     def _send_progress(self) -> None:
         link = self._runtime.link
-        if self._progress is not None and link.up and FILE_PROGRESS in link.hub_capabilities:
+        if self._progress is not None and link.up and not link.hub_is_plain:
             link.send_control_frame(self._progress.frame())

@@ -13,13 +13,13 @@ from typing import Any, Final
 from broker.errors import EventTooLarge
 from broker.protocol.codec import encode
 from broker.protocol.groups.messages import MAX_DELAY, MAX_WILL_BYTES, Presence
-from broker.protocol.reports.message import COVERAGE, CRASHED
+from broker.protocol.reports.message import CRASHED
 from broker.protocol.topics.patterns import check_topic
-from broker.protocol.wire import GROUPS_CAPABILITY
 from broker.runtime.cpython import error_in_progress
 from broker.spoke.calls.client import CallClient
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.link.link import Link
+from broker.spoke.plain_hub import unsupported
 
 __all__ = ["PresenceAnnouncer", "Will", "is_crash"]
 
@@ -88,25 +88,24 @@ class PresenceAnnouncer(Component):
         self._link = link
         self._calls = calls
         self._presence = presence
-        self._announced = self._left = self._hub_counts_crashes = False
+        self._announced = self._left = False
         self.crashed = False
         """Whether the program has crashed. If set before the spoke is closed, the close is not announced, and the hub
         publishes the spoke's last will."""
 
     @property
     def close_reason(self) -> str | None:
-        """The reason that tells the hub of a crash. An older hub would take it to mean that the spoke reconnects."""
-        return CRASHED if self.crashed and self._hub_counts_crashes else None
+        """The reason that tells the hub of a crash. A plain hub does not know it."""
+        return CRASHED if self.crashed and not self._link.hub_is_plain else None
 
     def on_hub_connected(self, hub: ConnectedHub) -> None:
-        self._hub_counts_crashes = COVERAGE in hub.registration.capabilities
-        self._announced = self._presence is not None and GROUPS_CAPABILITY in hub.registration.capabilities
+        self._announced = self._presence is not None and not hub.is_plain
         if self._announced:
             self._link.control("hub.presence", self._presence)
             if self._left:  # the goodbye was missed, and the hub accepts one only from a connection that is online
                 self._link.control("hub.presence", Presence(online=False))
         elif self._presence is not None:
-            log.warning("this hub is too old for presence and wills; upgrade it")
+            log.warning("%s", unsupported("presence and wills"))
 
     async def leave(self) -> None:
         if self.crashed:

@@ -16,9 +16,9 @@ from broker.errors import BrokerError, CallTimeout, Closed, OutboxError
 from broker.protocol.text import format_count
 from broker.protocol.timeouts import CONNECT_TIMEOUT, ProgressTimeout
 from broker.protocol.topics.outbox_queue import OutboxQueue, RefusedEvents
-from broker.protocol.topics.publication import ACK_LISTS
 from broker.spoke.link.link import LEAVE_TIMEOUT
 from broker.spoke.outboxes.file import OutboxFile
+from broker.spoke.plain_hub import unsupported
 from broker.spoke.runtime import SpokeRuntime
 from broker.spoke.topics.publisher import FLUSH_FRAME
 
@@ -160,8 +160,8 @@ class OutboxSender:
         queue = self.queue
         if link.node_id != self.file.author:
             raise OutboxError(f"the spoke's key has changed since the outbox {self.file.path} was opened; set it first")
-        if not self.runtime.publisher.hub_acknowledges:
-            raise OutboxError(f"this hub acknowledges no events, so they stay in {self.file.path}; upgrade the hub")
+        if link.hub_is_plain:
+            raise OutboxError(f"the events stay in {self.file.path}: {unsupported('outboxes')}")
         queue.advance(link.clock.monotonic(), link.max_frame_bytes, others_wait=self.runtime.publisher.is_congested)
         if self.runtime.publisher.is_rewinding:  # the hub would discard the events
             return
@@ -170,7 +170,7 @@ class OutboxSender:
             self._is_hub_hurried = False
         is_waiting = queue.is_blocked or bool(self._flushes)
         # One request covers all frames so far, so it is repeated only after new ones.
-        if is_waiting and not self._is_hub_hurried and ACK_LISTS in link.hub_capabilities:
+        if is_waiting and not self._is_hub_hurried:
             self._is_hub_hurried = link.send_topics([FLUSH_FRAME])
 
     async def _wait(self) -> None:

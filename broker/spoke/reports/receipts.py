@@ -9,7 +9,8 @@ from broker.errors import OperationNotFound
 from broker.protocol.reports.message import ANY_AGE, RECEIPTS
 from broker.receipts import QUERY_TIMEOUT, Receipt, Receipts, poll_receipts
 from broker.spoke.calls.client import CallClient
-from broker.spoke.reports.reporter import Reporter
+from broker.spoke.link.link import Link
+from broker.spoke.plain_hub import unsupported
 from broker.spoke.topics.publisher import Published
 
 __all__ = ["Receipt", "Receipts", "fetch_receipts"]
@@ -17,7 +18,7 @@ __all__ = ["Receipt", "Receipts", "fetch_receipts"]
 
 async def fetch_receipts(
     calls: CallClient,
-    reporter: Reporter,
+    link: Link,
     topic: str,
     first: Published | None,
     last: Published | None,
@@ -40,8 +41,8 @@ async def fetch_receipts(
         query |= {"epoch": first.epoch, "seq": first.seq, "last": last.seq}
 
     async def ask(input: dict[str, Any]) -> Any:
-        if reporter.hub_is_too_old():
-            raise OperationNotFound(f"this hub does not support receipts ({RECEIPTS}): upgrade the hub")
+        if link.up and link.hub_is_plain:
+            raise OperationNotFound(unsupported("receipts"))
         return await calls.call(RECEIPTS, input, timeout=QUERY_TIMEOUT, parent=None)
 
     return await poll_receipts(ask, query, timeout, fail_fast=fail_fast)

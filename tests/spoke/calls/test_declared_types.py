@@ -28,7 +28,7 @@ from pydantic import (
 from typing_extensions import TypedDict
 
 from broker import Spoke
-from broker.errors import CallError
+from broker.errors import ValidationFailed
 from broker.spoke import Call
 from broker.testing import in_memory
 
@@ -280,7 +280,8 @@ async def test_a_parameter_annotated_with_call_gets_the_real_call(annotation):
     other = {"request_id": "1", "operation": "whoami", "identity": {"id": "somebody else"}}
     async with in_memory(app) as client:
         assert await client.call("whoami") == client.node_id
-        assert await client.call("whoami", {"ctx": other}) == client.node_id
+        with pytest.raises(ValidationFailed, match="unknown argument 'ctx'"):
+            await client.call("whoami", {"ctx": other})
 
 
 @dataclass(frozen=True)
@@ -308,8 +309,7 @@ async def test_a_caller_cannot_set_a_dependency(caplog):
     assert caplog.text.count("Depends is not supported") == 3
     async with in_memory(app) as client:
         assert await client.call("by_default", {"n": 1}) == [1, "Depends"]
-        assert await client.call("by_default", {"n": 1, "user": "root"}) == [1, "Depends"]
-        assert await client.call("by_annotation", {"user": "root"}) == "guest"
-        with pytest.raises(CallError):
-            await client.call("required", {"user": "root"})
-    assert "by_default: ignoring user" in caplog.text
+        assert await client.call("by_annotation") == "guest"
+        for name, input in (("by_default", {"n": 1}), ("by_annotation", {}), ("required", {})):
+            with pytest.raises(ValidationFailed, match="unknown argument 'user'"):
+                await client.call(name, input | {"user": "root"})

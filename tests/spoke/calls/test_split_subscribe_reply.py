@@ -13,7 +13,7 @@ async def test_no_event_of_a_pattern_is_accepted_before_the_reply_for_that_patte
                 events.answered,
                 Event("b", "before", {"author": one.node_id, "epoch": epoch, "seq": seq}),
             )
-            assert len(events.questions) == 2
+            assert len(events.handshake.open_requests) == 2
 
             def then_an_event_for_the_other(*args, **more):
                 answered(*args, **more)

@@ -172,3 +172,8 @@ check_introduction = DirectPeers._check_introduction
 """The unpatched method with which a spoke accepts or refuses an introduction, for tests that wrap it."""
 wait_for_direct_path = Shortcuts._wait_for_direct_path
 """The unpatched method with which a new shortcut waits for its connection, for tests that wrap it."""
+
+
+def prevent_resuming(caller: Spoke) -> None:
+    """Have a caller take its hub for a plain one, through which no call can be resumed."""
+    caller._link.hub_is_plain = True

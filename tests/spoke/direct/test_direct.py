@@ -22,6 +22,7 @@ from tests.spoke.direct.rig import (
     link,
     links,
     manager_of,
+    prevent_resuming,
     receivers_of,
     reinstate,
     spoke_pair,
@@ -237,7 +238,7 @@ async def test_a_call_that_is_not_resumed_is_cancelled_after_a_while(monkeypatch
     async with spoke_pair() as all:
         call = asyncio.create_task(all.caller.call("shop.held", {"sku": "a"}))
         await all.shop.entered.wait()
-        manager_of(all.caller).peers.hub_introduces = False  # as with a hub that does not know `again`
+        prevent_resuming(all.caller)
         cut(all.caller)
         with pytest.raises(ExecutionFailed):
             await call

@@ -26,6 +26,7 @@ from tests.spoke.direct.rig import (
     link,
     links,
     manager_of,
+    prevent_resuming,
     spoke_pair,
     stream_buffers,
 )
@@ -170,7 +171,7 @@ async def test_a_cut_stream_pauses_until_it_is_resumed() -> None:
         got: list[int] = []
         reading = asyncio.create_task(reads_feed(all, got))
         await until(lambda: len(got) == 2)
-        manager_of(all.caller).peers.hub_introduces = False  # as with a caller that is gone
+        prevent_resuming(all.caller)
         cut(all.provider)
         with pytest.raises(ExecutionFailed, match="the direct connection to the spoke that answers was lost"):
             await reading
@@ -292,7 +293,7 @@ async def test_a_stream_that_is_not_resumed_is_closed_after_a_while_and_counted(
     monkeypatch.setattr("broker.protocol.calls.result_cache.RETENTION_SECONDS", 0.05)
     monkeypatch.setattr("broker.spoke.direct.resuming.RETENTION_SECONDS", 0.05)
     async with spoke_pair() as all:
-        manager_of(all.caller).peers.hub_introduces = False  # as with a caller that is gone
+        prevent_resuming(all.caller)
         got: list[int] = []
         with pytest.raises(ExecutionFailed):
             await read(all.caller, MANY, got, {300: lambda: cut(all.caller)})
@@ -344,18 +345,6 @@ async def test_a_reader_that_stops_closes_the_generator_before_and_after_the_cut
             assert (all.shop.ran["count"], all.caller.direct_counts()["again"]) == (produced, 0), "it stays aborted"
         assert manager_of(all.provider).running == 0
         assert manager_of(all.provider).resumer.cache.bytes == 0
-
-
-async def test_streams_are_not_resumed_at_a_spoke_without_that_capability() -> None:
-    async with spoke_pair() as all:
-        assert link(all.caller).resumes_streams
-        link(all.caller).resumes_streams = False  # as with an older release
-        got: list[int] = []
-        with pytest.raises(ExecutionFailed, match="the direct connection to the spoke that answers was lost") as error:
-            await read(all.caller, MANY, got, {300: lambda: cut(all.caller)})
-        assert error.value.retryable
-        assert got == list(range(len(got)))
-        assert all.caller.direct_counts()["again"] == 0
 
 
 async def test_a_stream_that_overflows_the_cache_fails_without_duplicates(monkeypatch: pytest.MonkeyPatch) -> None:

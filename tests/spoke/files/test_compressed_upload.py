@@ -12,15 +12,13 @@ from broker import _gossip_ext as ext
 from broker import connect
 from broker.hub.spokes import registrations
 from broker.protocol.codec import encode
-from broker.protocol.wire import COMPRESSED_UPLOADS, CloseCode
+from broker.protocol.wire import CloseCode
 from broker.spoke.files import sending
 from broker.spoke.files.sending import STEP
 from broker.spoke.link.link import Link
 from broker.spoke.topics import publisher
-from tests.cli.processes import Running
 from tests.ext.rig import UPLOAD
 from tests.hub.spokes.rig import listening, registered
-from tests.releases import environment, peers, since
 from tests.rig import FAST, TIMEOUT, a_hub, a_peer, cut, details, spokes, take, until
 
 TOPIC = "files.image"
@@ -80,9 +78,7 @@ async def test_the_upload_has_about_the_compressed_size_and_subscribers_get_ordi
 
 
 @pytest.mark.parametrize(
-    ("lacking", "compressed"),
-    [((), PIECES), ((COMPRESSED_UPLOADS,), 0), ((COMPRESSED_UPLOADS, "topic.ack"), 0)],
-    ids=["the same", "without uploads", "without acknowledgements"],
+    ("lacking", "compressed"), [((), PIECES), (registrations.CAPABILITIES, 0)], ids=["the same", "plain"]
 )
 async def test_waiting_pieces_are_sent_in_the_form_that_the_next_hub_reads(
     image, uploaded, monkeypatch, lacking, compressed
@@ -104,7 +100,7 @@ async def test_waiting_pieces_are_sent_in_the_form_that_the_next_hub_reads(
         cut(hub, "sender")
         await assert_received(device, image)
         # Without acknowledgements, the sender's last query can overtake its pieces.
-        await asyncio.gather(task, return_exceptions="topic.ack" in lacking)
+        await asyncio.gather(task, return_exceptions=bool(lacking))
         assert count_compressed(uploaded) == compressed
 
 
@@ -166,13 +162,3 @@ async def test_each_upload_counts_against_the_publish_rate():
         peer.send_frames(*[UPLOAD] * 100)
         error = await peer.receive("hub.error", code="LIMIT")
         assert "publish_rate_per_node" in error["message"]
-
-
-@pytest.mark.system
-@pytest.mark.parametrize("commit", peers(since("c40fe2a")))
-async def test_a_released_hub_takes_a_file(image, tmp_path, commit):
-    arguments = "hub", "--open", "--http", "off", "--json"
-    with Running(*arguments, errors=tmp_path / "log", cwd=tmp_path, **environment(commit)) as hub:
-        async with connect(hub.row()["ticket"]) as sender:
-            await sender.send_file(TOPIC, image)
-            await assert_received(sender, image)

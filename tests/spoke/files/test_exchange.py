@@ -18,10 +18,8 @@ from broker.protocol.ticket import Ticket
 from broker.runtime.tasks import cancel_and_wait, in_background
 from broker.spoke.files.share import Share
 from broker.spoke.files.target import Target
-from tests.cli.processes import Running
 from tests.hub.access.rig import NODE, SECRET, access, reload
 from tests.hub.cluster.rig import cluster_invite
-from tests.releases import environment, peers, since
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, take, until
 from tests.spoke.files.exchange_rig import (
     CHANGED,
@@ -154,7 +152,7 @@ async def test_a_receiver_resumes_with_the_pieces_after_a_hole(fleet, withheld, 
     await until(lambda: device.done == len(DATA) - STEP)
     await cancel_and_wait(device.task)
     part, ahead = sorted((fleet.directory / ".device-0.parts").iterdir())
-    assert part.read_bytes() == DATA[: 10 * STEP]  # as release 0.4.0 expects
+    assert part.read_bytes() == DATA[: 10 * STEP]  # a receiver of events can continue it
     if is_damaged:
         ahead.write_bytes(ahead.read_bytes()[:-3] + b"cut")
     withheld.clear()
@@ -280,21 +278,6 @@ async def test_each_hub_of_a_cluster_serves_its_own_receivers(tmp_path):
         assert len((await fleet.sender.receipts(TOPIC, timeout=TIMEOUT)).received) == 3
 
 
-@pytest.mark.system
-@pytest.mark.parametrize("commit", peers(since("c40fe2a")))
-async def test_a_released_receiver_continues_a_part_beside_an_exchange(fleet, withheld, commit):
-    withheld.add(10)
-    await fleet.send(DATA)
-    device, _ = await fleet.add(), await fleet.add()
-    await until(lambda: device.done == len(DATA) - STEP)
-    await cancel_and_wait(device.task)
-    arguments = "receive", fleet.hub.ticket, TOPIC, device.path
-    with Running(*arguments, errors=fleet.directory / "log", cwd=fleet.directory, **environment(commit)) as old:
-        assert await asyncio.to_thread(old.end) == 0
-    assert device.has(DATA)
-    assert not (fleet.directory / ".device-0.parts").exists()
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(("max_frame_bytes", "size"), [(4_096, 400_000), (1_048_576, 5_000_000)])
 @pytest.mark.parametrize("by_websocket", [False, True])
@@ -307,31 +290,6 @@ async def test_runs_wait_for_room_in_a_small_send_queue(tmp_path, max_frame_byte
         await fleet.until_installed(data)
         assert device.pieces("received") == fleet.sent() > 0
         assert device.spoke.counts()["received"] == 0
-
-
-@pytest.mark.system
-@pytest.mark.parametrize("commit", peers(since("b7ca666")))
-@pytest.mark.parametrize("is_released_first", [False, True])
-@pytest.mark.usefixtures("always_paced")
-async def test_a_released_receiver_is_a_neighbour(tmp_path, commit, is_released_first):
-    data = content(1, 20 * len(DATA))
-    path = tmp_path / "released"
-    if is_released_first:
-        path.write_bytes(data)
-    async with a_fleet(tmp_path) as fleet:
-        await fleet.send(data)
-        arguments = "receive", fleet.hub.ticket, TOPIC, path, "--follow"
-        device = None if is_released_first else await fleet.add(data)
-        await until(lambda: is_released_first or MetricValues(fleet.hub)("topic_subscribers"))
-        with Running(*arguments, errors=tmp_path / "log", cwd=tmp_path, **environment(commit)):
-            await until(lambda: MetricValues(fleet.hub)("topic_subscribers"))
-            assert await fleet.sender.receipts(TOPIC, timeout=TIMEOUT)
-            device = device or await fleet.add()
-            await until(lambda: device.has(data) and path.exists())
-        assert path.read_bytes() == data
-        assert fleet.sent() < len(pieces(data))
-        assert device.pieces("received" if is_released_first else "sent")
-        assert MetricValues(fleet.hub)("file_wrong_pieces_total") == 0
 
 
 @pytest.mark.slow

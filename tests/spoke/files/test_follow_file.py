@@ -2,10 +2,7 @@
 
 import asyncio
 import errno
-import os
 import shutil
-import subprocess
-import sys
 import threading
 from contextlib import AsyncExitStack, nullcontext
 from unittest.mock import AsyncMock
@@ -14,20 +11,14 @@ import pytest
 
 from broker import Client, Subscription, connect, keys
 from broker.admin import Admin, mark_restored
-from broker.errors import ExecutionFailed
-from broker.hub.spokes import registrations
 from broker.protocol.files import FileList
-from broker.protocol.reports.files import FILE_RECEIPTS
-from broker.protocol.wire import EXCHANGE
 from broker.runtime import system
 from broker.runtime.tasks import in_background
 from broker.spoke.files import fetcher, receiving
 from broker.spoke.files.events import EventFetcher
-from tests.cli.processes import Running, broker
 from tests.hub.cluster.rig import cluster_invite
 from tests.hub.reports.rig import counts, devices  # noqa: F401
-from tests.releases import environment, peers, since
-from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, take, until
+from tests.rig import FAST, TIMEOUT, a_hub, cut, take, until
 from tests.spoke.files.rig import (
     BACKUP,
     KEY,
@@ -42,15 +33,6 @@ from tests.spoke.files.rig import (
     until_status,
     use_events,
 )
-
-SUBSCRIBE_AND_SEND = """
-import asyncio, sys, broker
-async def main(ticket, topic):
-    async with broker.connect(ticket) as spoke, spoke.subscribe(topic) as events:
-        await events.settle()
-        await spoke.send_file(topic, "fix")
-asyncio.run(main(*sys.argv[1:]))
-"""
 
 
 @pytest.mark.usefixtures("devices")
@@ -314,57 +296,22 @@ async def test_a_follower_warns_at_each_restore(tmp_path, caplog):
             await until(lambda: caplog.text.count("keeps its file") == 2)
 
 
-@pytest.mark.system
-@pytest.mark.parametrize("remedy", ["send", "accept"])
-@pytest.mark.parametrize("commit", peers(["c40fe2a"]))
-async def test_after_a_restore_a_receiver_of_0_4_0_waits_and_a_subscriber_can_send(tmp_path, remedy, commit):
-    old, data = environment(commit), await restored(tmp_path)
-    async with a_rig(tmp_path, data=data) as rig:
-        with Running(
-            "receive", rig.hub.ticket, TOPIC, rig.path, errors=tmp_path / "log", cwd=tmp_path, **old
-        ) as device:
-            await until(lambda: MetricValues(rig.hub)("calls_total") >= 3 or device.process.poll() is not None, 60)
-            assert rig.path.read_bytes() == OLD
-            if remedy == "send":
-                (tmp_path / "fix").write_bytes(b"fix")
-                send = sys.executable, "-c", SUBSCRIBE_AND_SEND, rig.hub.ticket, TOPIC
-                await asyncio.to_thread(subprocess.check_call, send, cwd=tmp_path, env=os.environ | old, timeout=40)
-            else:
-                accept = "group", rig.hub.ticket, "--accept-loss", "--key", data / "admin.key"
-                assert TOPIC in (await asyncio.to_thread(broker, *accept)).stderr
-            assert await asyncio.to_thread(device.end) == 0
-        assert rig.path.read_bytes() == (b"fix" if remedy == "send" else BACKUP)
-
-
-async def test_after_a_restore_the_queries_of_0_4_0_find_no_file_until_one_is_sent(tmp_path):
+async def test_after_a_restore_a_query_without_restored_finds_no_file_until_one_is_sent(tmp_path):
     async with a_rig(tmp_path, data=await restored(tmp_path)) as rig:
-        files = await rig.device.call("hub.files", {"topic": TOPIC})
-        assert [one["state"] for one in files["transfers"]] == ["sending"]
-        with pytest.raises(ExecutionFailed, match="restored store") as refused:
-            await rig.device.call("hub.files", {"topic": TOPIC, "positions": True})
-        assert refused.value.retryable
+        assert (await rig.device.call("hub.files", {"topic": TOPIC}))["transfers"] == []
         await rig.send(b"fix")
-        files = await rig.device.call("hub.files", {"topic": TOPIC, "positions": True})
+        files = await rig.device.call("hub.files", {"topic": TOPIC})
         assert [one["state"] for one in files["transfers"]] == ["finished"]
 
 
-@pytest.mark.system
-@pytest.mark.parametrize("commit", peers(since("b7ca666")))
-async def test_after_a_restore_a_released_receiver_keeps_its_file(tmp_path, commit):
-    old = environment(commit)
-    async with a_rig(tmp_path, data=await restored(tmp_path)) as rig:
-        with Running("receive", rig.hub.ticket, TOPIC, rig.path, errors=tmp_path / "log", **old) as device:
-            await asyncio.to_thread(device.end)
-        assert "keeps its file" in device.errors
-        assert rig.path.read_bytes() == OLD
-
-
-async def assert_receipt_waits_for_installer(ticket, path):
+@pytest.mark.slow
+async def test_the_receipt_waits_for_the_installer_although_another_subscription_has_the_pieces(tmp_path):
     installer = Installer()
     async with (
-        connect(ticket) as spoke,
+        a_hub() as hub,
+        connect(hub.ticket) as spoke,
         spoke.subscribe("fleet.>"),
-        in_background(spoke.follow_file(TOPIC, path, installer)),
+        in_background(spoke.follow_file(TOPIC, tmp_path / "copy", installer)),
     ):
         for _ in range(2):  # the first may be sent before the receiver has subscribed
             sent = await spoke.send_file(TOPIC, __file__)
@@ -373,22 +320,6 @@ async def assert_receipt_waits_for_installer(ticket, path):
             installer.finish()
             assert await spoke.receipts(TOPIC, sent.first, sent.last, timeout=TIMEOUT)
         assert not early
-
-
-@pytest.mark.system
-@pytest.mark.parametrize("commit", peers(since("c40fe2a")))
-async def test_at_a_released_hub_the_receipt_waits_for_the_installer_too(tmp_path, commit):
-    with Running("hub", "--open", "--http", "off", "--json", errors=tmp_path / "log", **environment(commit)) as hub:
-        ticket = (await asyncio.to_thread(hub.row))["ticket"]
-        await assert_receipt_waits_for_installer(ticket, tmp_path / "copy")
-
-
-@pytest.mark.slow
-async def test_at_a_hub_without_file_receipts_the_receipt_waits_for_the_installer_too(tmp_path, monkeypatch):
-    as_in_0_4_0 = tuple(one for one in registrations.CAPABILITIES if one not in (FILE_RECEIPTS, EXCHANGE))
-    monkeypatch.setattr(registrations, "CAPABILITIES", as_in_0_4_0)
-    async with a_hub() as hub:
-        await assert_receipt_waits_for_installer(hub.ticket, tmp_path / "copy")
 
 
 @pytest.mark.slow

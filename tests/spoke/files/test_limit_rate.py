@@ -9,16 +9,11 @@ import pytest
 
 from broker import Client, connect
 from broker.errors import AccessDenied, FileError, UsageError
-from broker.hub.spokes import registrations
-from broker.protocol.reports.files import FILE_RECEIPTS
-from broker.protocol.wire import EXCHANGE
 from broker.runtime.tasks import in_background
 from broker.spoke.files import paced, pull
 from broker.testing import in_memory
-from tests.cli.processes import Running
-from tests.releases import environment, peers, since
-from tests.rig import TIMEOUT, a_hub, cut, spokes
-from tests.spoke.files.rig import OLD, TOPIC, Installer, Rig, a_rig, content, pieces, publish, until_status, use_events
+from tests.rig import TIMEOUT, a_hub, cut
+from tests.spoke.files.rig import OLD, TOPIC, Installer, a_rig, content, pieces, publish, until_status, use_events
 
 pytestmark = pytest.mark.slow
 
@@ -35,13 +30,6 @@ def as_events(monkeypatch):
     use_events(monkeypatch)
     monkeypatch.setattr(paced, "POLL_INTERVAL", 0.3)
     monkeypatch.setattr(pull, "FIRST_TIMEOUT", 0.3)
-
-
-@pytest.fixture(params=["current", "as 0.4.0"])
-def any_hub(request, monkeypatch):
-    if request.param != "current":
-        older = tuple(one for one in registrations.CAPABILITIES if one not in (FILE_RECEIPTS, EXCHANGE))
-        monkeypatch.setattr(registrations, "CAPABILITIES", older)
 
 
 @asynccontextmanager
@@ -69,7 +57,6 @@ async def statuses(rig, sent, timeout=0):
     return {one.name: one.status for one in receipts.subscribers}
 
 
-@pytest.mark.usefixtures("any_hub")
 async def test_a_stored_file_arrives_within_the_limit_beside_an_idle_receiver_of_the_topic(tmp_path):
     async with restarted(tmp_path) as rig:
         check = meter(rig.device, RATE)
@@ -80,7 +67,6 @@ async def test_a_stored_file_arrives_within_the_limit_beside_an_idle_receiver_of
         assert (rig.path.read_bytes(), rig.leftovers()) == (FILE, [])
 
 
-@pytest.mark.usefixtures("any_hub")
 async def test_a_file_that_is_sent_during_a_download_is_not_pushed(tmp_path):
     async with restarted(tmp_path) as rig:
         check = meter(rig.device, SLOWEST)
@@ -88,8 +74,6 @@ async def test_a_file_that_is_sent_during_a_download_is_not_pushed(tmp_path):
             await rig.until_begun(FILE)
             await until_status(rig.sender, "behind", "device")
             await publish(rig.other, pieces(LARGE)[:1])
-            for _ in range(2):  # a device at a hub of 0.4.0 needs a round trip to pause
-                await rig.device.call("hub.files", {"topic": TOPIC})
             sent = await rig.send(LARGE)
             assert await statuses(rig, sent) == {"device": "behind"}
             check()
@@ -187,26 +171,17 @@ async def test_a_bad_limit_is_refused_at_once(tmp_path):
                     getattr(spoke.sync, name)(TOPIC, tmp_path / "copy", limit_rate=bad)
 
 
-@pytest.mark.system
-@pytest.mark.parametrize("commit", peers(since("c40fe2a")))
-async def test_a_released_hub_serves_a_limited_device_and_lists_it_meanwhile(tmp_path, commit):
-    (config := tmp_path / "hub.toml").write_text("[topics]\nring_events = 16\n")  # most pieces come from its store
-    flags = "--open", "--http", "off", "--json", "--data", tmp_path / "data", "--config", config
+@pytest.mark.slow
+async def test_a_limited_device_is_behind_until_its_installer_has_ended(tmp_path):
     installer = Installer()
-    with Running("hub", *flags, errors=tmp_path / "log", **environment(commit)) as hub:
-        ticket = (await asyncio.to_thread(hub.row))["ticket"]
-        async with spokes(ticket, "sender", "other", "device") as connected:
-            rig = Rig(None, tmp_path, *connected)
-            check = meter(rig.device, RATE)
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(rig.device.follow_file(TOPIC, rig.path, installer, limit_rate=RATE, progress=check))
-                for data in (LARGE, FILE):
-                    sent = await rig.send(data)
-                    await rig.until_begun(data)
-                    assert await statuses(rig, sent) == {"device": "behind"}
-                    await installer.started.get()
-                    assert await statuses(rig, sent) == {"device": "behind"}
-                    installer.finish()
-                    assert await statuses(rig, sent, TIMEOUT) == {"device": "received"}
-                    assert rig.path.read_bytes() == data
-                await rig.device.close()
+    async with a_rig(tmp_path, data=tmp_path / "data", topics={"ring_events": 16}) as rig:  # so the store is read
+        check = meter(rig.device, RATE)
+        async with in_background(rig.device.follow_file(TOPIC, rig.path, installer, limit_rate=RATE, progress=check)):
+            sent = await rig.send(FILE)
+            await rig.until_begun(FILE)
+            assert await statuses(rig, sent) == {"device": "behind"}
+            await installer.started.get()
+            assert await statuses(rig, sent) == {"device": "behind"}
+            installer.finish()
+            assert await statuses(rig, sent, TIMEOUT) == {"device": "received"}
+        assert rig.path.read_bytes() == FILE

@@ -17,13 +17,10 @@ from broker.runtime.tasks import cancel_and_wait
 from broker.spoke.files import fetcher
 from broker.spoke.files.patching import Patching
 from broker.spoke.files.share import Share
-from tests.cli.processes import Running
-from tests.releases import environment, peers, since
 from tests.rig import FAST, TIMEOUT, MetricValues, until
 from tests.spoke.files.exchange_rig import (
     CHANGED,
     DATA,
-    Fleet,
     a_fleet,
     withheld,  # noqa: F401
 )
@@ -281,38 +278,3 @@ async def test_a_receiver_that_stops_while_it_applies_a_patch_downloads_nothing_
     await fleet.start(device)
     await fleet.until_installed(CHANGED)
     assert device.pieces("received") == 11
-
-
-@pytest.mark.system
-@pytest.mark.parametrize("commit", peers(since("b7ca666")))
-async def test_a_released_receiver_gets_a_patch_beside_one_that_gets_segments(fleet, segmented, commit):
-    await fleet.send(DATA)
-    await fleet.send(CHANGED)
-    await fleet.add(DATA)
-    await fleet.until_installed(CHANGED)
-    path = fleet.directory / "released"
-    path.write_bytes(DATA)
-    arguments = "receive", fleet.hub.ticket, TOPIC, path
-    with Running(*arguments, errors=fleet.directory / "log", cwd=fleet.directory, **environment(commit)) as old:
-        assert await asyncio.to_thread(old.end) == 0
-    assert path.read_bytes() == CHANGED
-    assert fleet.sent() == 0
-
-
-@pytest.mark.system
-@pytest.mark.parametrize("commit", peers(since("b7ca666")))
-async def test_a_released_hub_patches_a_file_that_is_larger_than_a_segment(tmp_path, commit):
-    old = content(1, 9_000_000)
-    new = b"new" + old
-    arguments = "hub", "--open", "--http", "off", "--json"
-    with Running(*arguments, errors=tmp_path / "log", cwd=tmp_path, **environment(commit)) as hub:
-        ticket = (await asyncio.to_thread(hub.row))["ticket"]
-        async with connect(ticket, options=FAST) as sender, AsyncExitStack() as stack:
-            for data in old, new:
-                (tmp_path / "sent").write_bytes(data)
-                await sender.send_file(TOPIC, tmp_path / "sent")
-            fleet = Fleet(None, tmp_path, stack, sender)
-            device = await fleet.add(old, ticket=ticket)
-            await until(lambda: device.path.stat().st_size == len(new))
-            assert device.has(new)
-            assert (device.pieces("received"), device.spoke.counts()["received"]) == (1, 0)

@@ -4,7 +4,6 @@ import asyncio
 import itertools
 import logging
 import shutil
-import signal
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from random import Random
@@ -22,10 +21,7 @@ from broker.protocol.exchange.peer import Peer
 from broker.protocol.files import FileList
 from broker.runtime.tasks import in_background
 from broker.spoke.files import failure, fetcher, receiving, status
-from tests.cli.processes import Running
-from tests.hub.cluster.rig import invite_ticket
 from tests.hub.reports.rig import counts, devices, missing, series  # noqa: F401 - devices is a fixture
-from tests.releases import environment, peers
 from tests.rig import FAST, TIMEOUT, MetricValues, cut, until
 from tests.spoke.files.rig import (
     NIGHT,
@@ -461,56 +457,3 @@ async def test_the_blocking_client_postpones(tmp_path):
         finally:
             await asyncio.to_thread(client.close)
         await follower
-
-
-@pytest.mark.system
-@pytest.mark.extended
-@pytest.mark.parametrize("commit", peers(["b7ca666", "8977bde"]))
-async def test_older_hubs_and_commands_never_take_a_postponed_file_for_received(tmp_path, commit):
-    def old(*args):
-        return Running(*args, errors=tmp_path / f"{args[0]}.log", **environment(commit))
-
-    @asynccontextmanager
-    async def old_hub(*flags):
-        with old("hub", "--open", "--http", "off", "--json", *flags) as hub:
-            ticket = (await asyncio.to_thread(hub.row))["ticket"]
-            async with connect(ticket) as operator:
-                yield ticket, operator
-            assert await asyncio.to_thread(hub.end, signal.SIGTERM) == 0
-
-    async def statuses(spoke):
-        return [one.status for one in (await spoke.receipts(TOPIC)).subscribers]
-
-    window = Window(tmp_path / "copy")
-    async with (
-        old_hub("--data", tmp_path / "old") as (ticket, operator),
-        connect(ticket, name="lima", secret=KEY) as device,
-        in_background(device.follow_file(TOPIC, window.path, window)),
-    ):
-        await operator.send_file(TOPIC, __file__)
-        await window.runs_again(3)
-        assert await statuses(operator) == ["behind"]
-    async with old_hub("--data", tmp_path / "old") as (_, operator):
-        assert await statuses(operator) == ["offline"]
-
-    async with administered(tmp_path) as rig, postponed(rig):
-        with old("receipts", rig.hub.ticket, TOPIC) as command:
-            assert (await asyncio.to_thread(command.row))["counts"] == {"behind": 1}
-        async with old_hub("--join", invite_ticket(rig.hub, "realm").encode()) as (_, operator):
-            sent = (await rig.sender.receipts(TOPIC)).newest
-            query = {"topic": TOPIC, "author": sent.author, "epoch": sent.epoch, "seq": sent.first, "last": sent.last}
-            async with asyncio.timeout(TIMEOUT):
-                while not (output := await operator.call("hub.receipts", query))["rows"]:
-                    pass
-            assert output["counts"] == {"behind": 1}
-            assert NIGHT not in str(output)
-
-    async with (
-        administered(tmp_path, data=tmp_path / "new") as rig,
-        connect(rig.hub.ticket, name="lima", secret=KEY) as device,
-        in_background(device.follow_file(TOPIC, window.path, Window(window.path, after=600))),
-    ):
-        await rig.send(BAD)
-        await reaches(rig.admin, "postponed")
-    async with old_hub("--data", tmp_path / "new") as (_, operator):
-        assert await statuses(operator) == ["offline"]

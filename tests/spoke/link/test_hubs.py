@@ -71,15 +71,6 @@ def test_hubs_that_are_no_longer_listed_come_last_and_push_out_no_listed_one() -
     assert hubs.dial_order() == [OTHER, *ids[::-1][: MAX_HUBS - 2], HUB]
 
 
-@pytest.mark.parametrize(("capabilities", "is_kept"), [(("log/1",), False), (("log/1", "log/9f3a"), True)])
-def test_a_hub_that_an_earlier_release_omits_is_kept_only_on_a_shared_log(capabilities, is_kept) -> None:
-    hubs = KnownHubs(None)
-    hubs.set_ticket(Ticket(HUB, ("10.0.0.1:1",), others=(Ticket(OTHER, ("10.0.0.2:2",)),)))
-    hubs.on_registered(HUB, Registration(capabilities=capabilities), None)
-    announce(hubs, HUB)
-    assert (OTHER in hubs) == is_kept
-
-
 async def test_a_spoke_forgets_a_hub_that_was_removed_while_it_was_offline(dead_address) -> None:
     removed, away = (Ticket(ext.node_id(ext.generate_secret()), (dead_address,)) for _ in range(2))
     async with (
@@ -110,12 +101,11 @@ def test_the_hub_of_the_ticket_is_dialled_last_while_the_cluster_does_not_list_i
     assert (hubs.dial_order(), hubs.dial_order(OTHER)) == ([HUB, OTHER, third], [third, HUB, OTHER])
 
 
-@pytest.mark.parametrize(("shuffle", "next_hubs"), [(True, {OTHER, "c" * 64}), (False, {OTHER})])
-def test_the_failover_order_is_random_only_if_the_cluster_allows_it(shuffle: bool, next_hubs: set[str]) -> None:
+def test_only_the_order_of_a_failover_is_random() -> None:
     hubs, rng = KnownHubs(None), Random(1)
     hubs.set_ticket(Ticket(HUB, ("10.0.0.1:1",)))
-    hubs.on_cluster_update([{"id": one, "addrs": ["10.0.0.4:4"]} for one in (OTHER, "c" * 64)], HUB, shuffle=shuffle)
-    assert {hubs.dial_order(HUB, rng)[0] for _ in range(30)} == next_hubs
+    hubs.on_cluster_update([{"id": one, "addrs": ["10.0.0.4:4"]} for one in (OTHER, "c" * 64)], HUB)
+    assert {hubs.dial_order(HUB, rng)[0] for _ in range(30)} == {OTHER, "c" * 64}
     assert {hubs.dial_order(None, rng)[0] for _ in range(30)} == {HUB}
 
 

@@ -142,7 +142,7 @@ async def test_a_spoke_leaves_a_silent_hub_when_its_ticket_file_points_elsewhere
 
 
 async def test_a_connection_that_is_not_marked_as_a_hub_link_keeps_the_idle_timeout():
-    """Released spokes, other hubs and other implementations dial in this way."""
+    """Other hubs and other implementations dial in this way."""
     listener = ext.Endpoint.bind(
         ext.generate_secret(), bind=IPV6, accept=True, open=True, idle_timeout=0.5, outage_timeout=60
     )

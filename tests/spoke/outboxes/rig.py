@@ -4,6 +4,8 @@ import asyncio
 from contextlib import asynccontextmanager
 
 from broker import Spoke, connect
+from broker.hub.spokes.registrations import CAPABILITIES
+from broker.version import VERSION
 from tests.rig import FAST, TIMEOUT, a_peer
 
 KEY = bytes(range(32))
@@ -25,12 +27,12 @@ async def online(ticket, path, key=KEY, **options):
 
 
 @asynccontextmanager
-async def a_scripted_hub(spoke, capabilities=("topic.ack",)):
+async def a_scripted_hub(spoke, capabilities=CAPABILITIES):
     """Dial a listening spoke, and yield the raw connection on which the test plays its hub."""
     ticket = spoke.listen()
     async with a_peer(ticket.encode(), hello=False) as hub:
         registration = {"operations": [], "protocol": 1, "capabilities": capabilities, "invite": ticket.secret}
-        hub.send("hub.register", registration)
+        hub.send("hub.register", registration | {"release": VERSION})
         try:
             await spoke.wait_connected(TIMEOUT)
             yield hub

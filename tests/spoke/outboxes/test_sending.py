@@ -17,7 +17,6 @@ from broker.protocol.topics import outbox_queue, outbox_window
 from broker.protocol.topics.verdict import Repair
 from broker.runtime.clock import SystemClock
 from broker.spoke.outboxes.format import Row
-from tests import releases
 from tests.cli.rig import start  # noqa: F401 - a fixture
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, cut, details, take, until
 from tests.spoke.outboxes.rig import KEY, OTHER_KEY, a_scripted_hub, drain, fill, logged, offline, online
@@ -301,7 +300,7 @@ async def test_a_hub_that_acknowledges_nothing_is_sent_nothing(path):
     await fill(path, [0])
     spoke = Spoke(secret=KEY, options=SpokeOptions(accept=True, bind="127.0.0.1:0"))
     async with spoke.outbox(path) as outbox, a_scripted_hub(spoke, capabilities=[]):
-        with pytest.raises(OutboxError, match="upgrade the hub"):
+        with pytest.raises(OutboxError, match="only the base protocol"):
             await outbox.flush()
         assert outbox.backlog().events == 1
 
@@ -374,18 +373,3 @@ async def test_the_metrics_show_the_backlog(hub, path):
             await until(lambda: outbox.backlog().refused)
             assert gauges("events", "foreign_events", "refused_topics") == [2, 3, 1]
             assert gauges("bytes", "limit_bytes") == [path.stat().st_size, MIB]
-
-
-@pytest.mark.system
-@pytest.mark.parametrize("release", releases.peers(releases.since("b7ca666")))
-async def test_a_hub_of_an_earlier_release_stores_each_event_once(release, start, tmp_path, path):  # noqa: F811
-    flags = "--open", "--http", "off", "--data", "data", "--json"
-    ticket = start("hub", *flags, cwd=tmp_path, **releases.environment(release)).row()["ticket"]
-    large = "x" * outbox_window.MIN_PROBED_BACKLOG  # so that the first topic.head has padding
-    await fill(path, [0, large])
-    backup = path.read_bytes()
-    await drain(ticket, path)
-    path.write_bytes(backup)
-    await fill(path, [2])
-    await drain(ticket, path)
-    assert details(await logged(ticket)) == [0, large, 2]

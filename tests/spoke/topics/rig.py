@@ -15,7 +15,7 @@ from broker.hub.store.blocks import frames_in_order
 from broker.protocol.codec import decode, encode
 from broker.protocol.registration import Registration
 from broker.protocol.topics.sequence import SequenceLimits
-from broker.protocol.wire import BEGIN, STARTS
+from broker.protocol.wire import HUB_CAPABILITY, STARTS
 from broker.runtime.clock import Clock, SystemClock
 from broker.spoke.component import ConnectedHub
 from broker.spoke.topics.manager import SubscriptionManager
@@ -44,12 +44,12 @@ def row(first: int, newest: int, *, topic: str = T, author: str = A) -> list[Any
 class FakeHub:
     """Records the control messages of a subscription manager, and sends it whatever the test asks for."""
 
-    def __init__(self, *, reports_starts: bool = True, clock: Clock | None = None) -> None:
+    def __init__(self, *, is_plain: bool = False, clock: Clock | None = None) -> None:
         self.received: list[tuple[str, Any]] = []
         self.manager = SubscriptionManager(
             lambda type, detail: self.received.append((type, detail)), clock or SystemClock()
         )
-        self._capabilities = (BEGIN,) if reports_starts else ()
+        self._capabilities = () if is_plain else (HUB_CAPABILITY,)
         self.connect()
 
     def connect(self) -> None:

@@ -7,7 +7,6 @@ import pydoc
 import re
 import weakref
 from pathlib import Path
-from unittest.mock import create_autospec
 
 import pytest
 
@@ -42,15 +41,10 @@ def test_the_api_reference_lists_what_programs_use(cls: type) -> None:
 
 
 @pytest.mark.parametrize("carrier", ["auto", "log"])
-def test_released_members_still_work(carrier: str) -> None:
+def test_every_carrier_gives_a_subscription_with_what_programs_use(carrier: str) -> None:
     events = Spoke().subscribe("a", carrier=carrier)
     assert isinstance(events, Subscription)
-    assert (events.placed, events.begun, events.marks, events.takes("a")) == (False, False, {}, False)
-    assert [name for name in dir(Spoke().subscribe("a")) if name[0] != "_" and not hasattr(events, name)] == []
-
-
-def test_a_mock_of_a_subscription_has_the_released_members() -> None:
-    assert create_autospec(Subscription, instance=True).wait_registered
+    assert [name for name in FOR_PROGRAMS[Subscription] if not hasattr(events, name)] == []
 
 
 async def test_a_finished_subscription_is_freed_without_the_garbage_collector() -> None:

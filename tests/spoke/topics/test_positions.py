@@ -117,7 +117,7 @@ async def test_a_resumed_subscription_tells_the_hub_the_newest_epoch(is_omitted)
         hub.send_start(subscription, 2)
     else:
         hub.reply([T, A, E, 2, 1], [T, A, F, 10, 9])
-    assert subscription.asks(exact=True)[0][T] == {A: (F, 9)}
+    assert subscription.handshake.subscribe_position(exact=True)[0][T] == {A: (F, 9)}
 
 
 async def test_events_that_overtake_the_start_of_an_omitted_sequence_bring_no_older_ones():

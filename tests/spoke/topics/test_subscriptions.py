@@ -142,11 +142,11 @@ async def test_the_first_watermark_of_several_replies_counts() -> None:
     """Events published between the two replies may still be in transit when the connection ends."""
     hub = FakeHub()
     subscription = hub.subscribe(T, *(f"u.{number}" for number in range(1_000)), replied=False)
-    assert len(subscription.questions) == 2
+    assert len(subscription.handshake.open_requests) == 2
     hub.reply(mark=3)
     assert subscription.verdict == "pending"
     hub.reply(mark=5)
-    assert (subscription.verdict, subscription.marks) == ("complete", {HUB: (INCARNATION, 3)})
+    assert (subscription.verdict, subscription.handshake.watermarks) == ("complete", {HUB: (INCARNATION, 3)})
 
 
 async def test_a_chunked_reply_counts_only_when_complete() -> None:
@@ -219,7 +219,7 @@ async def test_positions_of_a_restarted_publisher_use_the_epoch_of_its_oldest_un
 
 
 async def test_with_a_hub_that_reports_no_starts_sequences_start_where_first_seen() -> None:
-    hub = FakeHub(reports_starts=False)
+    hub = FakeHub(is_plain=True)
     subscription = hub.subscribe(replied=False)
     hub.send(events(5, 6))
     assert (await read(subscription), subscription.verdict) == ([5, 6], "unknown")
@@ -227,7 +227,7 @@ async def test_with_a_hub_that_reports_no_starts_sequences_start_where_first_see
     hub.manager.on_hub_disconnected()
     hub.connect()
     assert hub.requested_since() == [None, {T: {A: (E, 6)}}]
-    hub.manager.on_head({"topic": T, "author": A, "epoch": E, "seq": 8})
+    hub.send(events(9, 9))
     assert subscription.verdicts[0].missing == ((7, 8),)
 
 
@@ -271,10 +271,10 @@ async def test_losses_are_logged_in_batches(caplog: pytest.LogCaptureFixture) ->
 
 
 @pytest.mark.parametrize("carrier", ["auto", "log"])
-async def test_settling_a_subscription_that_was_never_entered_says_what_to_write(carrier: str, caplog) -> None:
+async def test_settling_a_subscription_that_was_never_entered_says_what_to_write(carrier: str) -> None:
     async with a_hub() as hub, spokes(hub.ticket, "reader") as (reader,):
-        assert await reader.subscribe(T, carrier=carrier).settle(timeout=0) == "pending"
-    assert "has not been started: write `async with" in caplog.text
+        with pytest.raises(RuntimeError, match="has not been started: write `async with"):
+            await reader.subscribe(T, carrier=carrier).settle()
 
 
 async def test_a_pattern_is_unsubscribed_with_its_last_subscription() -> None:

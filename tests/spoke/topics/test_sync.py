@@ -6,7 +6,7 @@ from typing import Any
 
 from broker.protocol.codec import encode
 from broker.protocol.registration import Registration
-from broker.protocol.wire import BEGIN, SYNC
+from broker.protocol.wire import HUB_CAPABILITY, SYNC
 from broker.spoke.component import ConnectedHub
 from broker.spoke.topics.manager import SYNC_TIMEOUT, SubscriptionManager
 from broker.spoke.topics.subscription import Subscription
@@ -19,10 +19,10 @@ REPAIR = ("topic.repair", {"topic": T, "author": A, "epoch": E, "from": 2, "to":
 class Hub:
     """A fake hub for one subscription that has received the events 1 and 3."""
 
-    def __init__(self, *capabilities: str) -> None:
+    def __init__(self, *, is_plain: bool = False) -> None:
         self.clock, self.received = ManualClock(), list[tuple[str, Any]]()
         self.spoke = SubscriptionManager(lambda type, detail: self.received.append((type, detail)), self.clock)
-        self.capabilities = (BEGIN, *capabilities)
+        self.capabilities = () if is_plain else (HUB_CAPABILITY,)
         self.events = Subscription(
             (T,), since=None, policy="block", patience=2.0, bound=64, owner=self.spoke, gap_patience={}
         )
@@ -56,7 +56,7 @@ class Hub:
 
 
 async def test_an_event_that_is_only_late_is_not_requested() -> None:
-    hub = Hub(SYNC)
+    hub = Hub()
     assert hub.received_within(100) == [(SYNC, {})]
     hub.send(2)
     hub.sync()
@@ -65,7 +65,7 @@ async def test_an_event_that_is_only_late_is_not_requested() -> None:
 
 
 async def test_a_late_answer_is_neither_requested_twice_nor_reported_as_lost() -> None:
-    hub = Hub(SYNC)
+    hub = Hub()
     assert hub.received_within(1) == [(SYNC, {})]
     hub.sync()
     assert hub.received_within(200) == [REPAIR, (SYNC, {})]
@@ -78,13 +78,13 @@ async def test_a_late_answer_is_neither_requested_twice_nor_reported_as_lost() -
 
 
 async def test_a_hub_that_never_answers_the_sync_is_asked_after_the_timeout() -> None:
-    hub = Hub(SYNC)
+    hub = Hub()
     assert hub.received_within(SYNC_TIMEOUT - 1) == [(SYNC, {})]
     assert hub.received_within(2)[0] == REPAIR
 
 
 async def test_a_sync_is_not_awaited_from_a_connection_that_has_ended() -> None:
-    hub = Hub(SYNC)
+    hub = Hub()
     assert hub.received_within(1) == [(SYNC, {})]
     hub.spoke.on_hub_disconnected()
     hub.connect()
@@ -93,7 +93,7 @@ async def test_a_sync_is_not_awaited_from_a_connection_that_has_ended() -> None:
     assert hub.received == [REPAIR]
 
 
-async def test_a_released_hub_is_asked_without_a_sync() -> None:
-    received = Hub().received_within(1)
+async def test_a_plain_hub_is_asked_without_a_sync() -> None:
+    received = Hub(is_plain=True).received_within(1)
     assert received[0] == REPAIR
     assert (SYNC, {}) not in received
