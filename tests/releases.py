@@ -14,11 +14,8 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
-
-import pytest
 
 RELEASES: Final = ("c1526ad", "b985b8f", "76e1512", "c40fe2a", "b7ca666", "8977bde", "35998544")
 """The released commits, oldest first. What each of them stored is in tests/hub/store."""
@@ -26,29 +23,7 @@ LAST: Final = RELEASES[-1]
 ROOT: Final = Path(__file__).resolve().parent.parent
 EXTENSION: Final = "broker/_gossip_ext.abi3.so"
 BUILD_TIMEOUT: Final = 1_800
-"""Seconds for a test that may be the first to use a release, and may wait for the builds of others."""
-
-
-def before(commit: str) -> tuple[str, ...]:
-    """Return the releases that are older than this one, and so lack what it added."""
-    return RELEASES[: RELEASES.index(commit)]
-
-
-def since(commit: str) -> tuple[str, ...]:
-    """Return this release and the later ones."""
-    return RELEASES[RELEASES.index(commit) :]
-
-
-def peers(commits: Iterable[str] = RELEASES) -> list[object]:
-    """Return the parameters of a test that runs these releases.
-
-    All but the newest of RELEASES are marked `extended`, so that CI builds only one. Pass ``since(commit)``
-    wherever a test also holds for later releases, or it leaves CI with the next one.
-    """
-    marks = [pytest.mark.timeout(BUILD_TIMEOUT)]
-    return [
-        pytest.param(one, marks=marks if one == RELEASES[-1] else [*marks, pytest.mark.extended]) for one in commits
-    ]
+"""Seconds for a test that may be the first to use a release, and so builds it."""
 
 
 def environment(commit: str, profile: str = "quick") -> dict[str, str]:
