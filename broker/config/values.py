@@ -115,7 +115,7 @@ def _normalize_relay_url(text: str) -> str:
     match = re.fullmatch(r"(https?)://(?:([^/\s?#@]*)@)?([^/\s?#@]+?)/?", text, re.IGNORECASE)
     if match is None and (server := re.fullmatch(r"(https?://[^/\s?#]+)/[^\s?#]+", text, re.IGNORECASE)):
         raise ValueError(
-            f"the URL of the relay {server[1]} must have no path, because iroh always asks for /relay and /ping; "
+            f"the URL of the relay {server[1]} must have no path, because a relay serves /relay and /ping; "
             "behind a web server, give the relay a host name or port of its own"
         )
     if match is None:

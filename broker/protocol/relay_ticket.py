@@ -3,8 +3,8 @@
 Rules:
 
 1. A pinned URL is ``https://PIN@HOST:PORT``. The pin is the relay's public key, written like a NodeId. It is public and
-admits nobody. It is the URL's user info because iroh passes that on unchanged wherever a relay URL goes: it replaces
-the path when it dials, and lookup records cannot contain the ``=`` of a query.
+admits nobody. It is the URL's user info because iroh passes that on unchanged wherever a relay URL goes: it appends
+to the path when it dials, and lookup records cannot contain the ``=`` of a query.
 2. A relay ticket is ``relay1`` followed by the unpadded lower-case base32 of the secret key with which hubs get
 admitted, the relay's URL, and an 8-byte BLAKE2b checksum of both. Decoding ignores case and whitespace, and names any
 other damage in its error.

@@ -1,4 +1,4 @@
-"""Replacing an endpoint's socket for relay traffic: which connections move or end, the counters, and cleanup."""
+"""Replacing an endpoint's socket by a dial: which connections move or end, the counters, and cleanup."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from broker import _gossip_ext as ext
 from broker.errors import Closed
 from broker.relay import RelayServer
 from tests.ext.pair import Node, connect, hub, node, wait_until
-from tests.ext.swarms import ID, TOPIC
+from tests.ext.swarms import join_through
 from tests.relay_server.rig import RelayRig
 from tests.rig import Pkarr, until
 
@@ -64,9 +64,14 @@ def poll_result(question: Callable[[], T | None]) -> T:
     return answers[0]
 
 
+def start_rebuild(one: Node) -> None:
+    """Dial from a new socket. The peer has no address, so the dial fails once the socket is there."""
+    one.endpoint.dial(99, ext.node_id(ext.generate_secret()), [], timeout=0.1, new_socket=True)
+
+
 def rebuild(one: Node) -> None:
-    one.endpoint.rebuild()
-    assert poll_result(one.endpoint.rebuilt) == ""
+    start_rebuild(one)
+    one.wait(ext.DIAL_FAILED)
     wait_until(lambda: connected(one))
 
 
@@ -204,7 +209,7 @@ async def test_closing_leaves_no_port_and_no_task(rig: RelayRig) -> None:
             assert is_port_free(bound[0])
             wait_until(lambda: all(map(is_port_free, bound)))  # noqa: B023 - it is called here
             with pytest.raises(Closed):
-                h.endpoint.rebuild()
+                start_rebuild(h)
             assert sockets(h) == []
             wait_until(lambda: ext.runtime_stats()["alive_tasks"] <= before)
 
@@ -212,7 +217,7 @@ async def test_closing_leaves_no_port_and_no_task(rig: RelayRig) -> None:
 async def test_closing_during_a_rebuild_frees_the_ports(rig: RelayRig) -> None:
     async with rig.relay() as relay:
         with hub_on_relay(rig, relay) as h:
-            h.endpoint.rebuild()
+            start_rebuild(h)
             bound = h.endpoint.addrs()
         assert sockets(h) == []
         assert all(map(is_port_free, bound))
@@ -256,8 +261,8 @@ async def test_gossip_uses_the_new_socket_in_both_directions(rig: RelayRig) -> N
                     one.endpoint.learn(other.node_id, [], [relay.url])
                 waits, goes = (far, h) if dials == "hub" else (h, far)
                 swarms = [
-                    waits.endpoint.join(TOPIC, ID, []),
-                    goes.endpoint.join(TOPIC, ID, [waits.node_id]),
+                    join_through(waits, []),
+                    join_through(goes, [waits.node_id]),
                 ]
                 wait_until(lambda: all(swarm.neighbours() for swarm in swarms))  # noqa: B023 - as above
 
@@ -287,37 +292,27 @@ async def test_the_new_sockets_address_is_published_to_the_lookup_service(rig: R
 
             (first,) = sockets(h)
             await until(lambda: is_published(first))
-            h.endpoint.rebuild()
+            start_rebuild(h)
             await until(lambda: len(sockets(h)) == 2)
             second = sockets(h)[1]
             await until(lambda: is_published(second) and is_published(relay.url))
             assert not is_published(first)
 
 
-async def test_a_failed_rebuild_is_reported_and_changes_nothing(rig: RelayRig) -> None:
+async def test_a_failed_rebuild_changes_nothing(rig: RelayRig) -> None:
     async with rig.relay() as relay:
         with hub_on_relay(rig, relay) as h, relay_only_node(rig, relay) as far:
             connect_by_relay(far, h, relay)
             before, limits = sockets(h), resource.getrlimit(resource.RLIMIT_NOFILE)
             resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
             try:
-                h.endpoint.rebuild()
-                error = poll_result(h.endpoint.rebuilt)
+                start_rebuild(h)
+                h.wait(ext.DIAL_FAILED)
             finally:
                 resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-            assert "Too many open files" in error
-            assert h.endpoint.rebuilt() is None
             assert sockets(h) == before
             rebuild(h)
             connect_by_relay(far, h, relay)
-
-
-def test_an_endpoint_without_relays_cannot_be_rebuilt() -> None:
-    with hub() as h:
-        with pytest.raises(RuntimeError, match="has no relays"):
-            h.endpoint.rebuild()
-        assert h.endpoint.rebuilt() is None
-        assert h.endpoint.lost_relays() == []
 
 
 async def test_an_endpoint_with_several_relays_reports_the_lost_one(rig: RelayRig) -> None:

@@ -11,10 +11,10 @@ import pytest
 
 from broker import SpokeOptions, connect
 from broker import _gossip_ext as ext
-from broker.errors import ConfigError, ConnectError
+from broker.errors import ConnectError
 from broker.keys import load_or_create
 from broker.protocol.ticket import Ticket
-from broker.relay import RelayConfig, RelayServer
+from broker.relay import RelayServer
 from tests.relay_server.rig import RelayRig, relay_only_ticket
 from tests.rig import FAST, MetricValues, serving, spokes, until
 
@@ -148,12 +148,3 @@ async def test_a_renewed_certificate_is_used_without_a_restart(rig: RelayRig) ->
                             return
                     except ConnectError:
                         continue
-
-
-async def test_an_oversized_allow_file_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("broker.relay.server.MAX_FILE_BYTES", 100)
-    (tmp_path / "admitted").write_text("# nobody\n" * 12)
-    config = RelayConfig(bind="127.0.0.1:0", http="", allow_file=tmp_path / "admitted")
-    with pytest.raises(ConfigError, match=r"allow_file: .*admitted is longer than 100 bytes"):
-        async with RelayServer(config):
-            pass

@@ -103,10 +103,7 @@ async def test_the_hub_fails_over_from_a_silent_relay(rig: RelayRig) -> None:
 
 
 async def test_a_hub_whose_spokes_are_direct_is_reached_through_the_other_relay(rig: RelayRig) -> None:
-    """The spokes' fallback paths fill iroh's queue for the dead relay, which blocks the other for over 75 s.
-
-    The hub therefore replaces its socket for relay traffic (docs/decisions/0008), unnoticed by those spokes.
-    """
+    """The spokes' fallback paths fill iroh's queue for the dead relay, which must not block the other."""
     names = [f"direct{number}" for number in range(40)]
     async with (
         rig.relay() as first,
@@ -118,7 +115,7 @@ async def test_a_hub_whose_spokes_are_direct_is_reached_through_the_other_relay(
         await until(lambda: all((stats := spoke.stats()) and stats.path == "direct" for spoke in near))
         dies, lives = (first, second) if home(hub) == relay_url(first.url) else (second, first)
         await asyncio.to_thread(dies.relay.close)
-        await until(lambda: MetricValues(hub)("relay_rebuilds_total") == 1, FAILOVER_TIMEOUT)
+        await until(lambda: home(hub) == relay_url(lives.url), FAILOVER_TIMEOUT)
         async with spokes(relay_only_ticket(hub), "comes", options=rig.relay_only_options) as (comes,):
             assert await comes.call("hub.topics", timeout=CALL_TIMEOUT) == []
         await until(lambda: states(hub)[relay_url(lives.url)]["reachable"])
@@ -130,7 +127,6 @@ async def test_a_hub_whose_spokes_are_direct_is_reached_through_the_other_relay(
         for spoke in near:
             assert await spoke.call("hub.topics", timeout=CALL_TIMEOUT) == []
         assert {spoke.counts()["connects"] for spoke in near} == {1}
-        assert MetricValues(hub)("relay_rebuilds_total") == 1
 
 
 async def test_spokes_stay_reachable_when_one_of_two_relays_goes_silent(rig: RelayRig) -> None:

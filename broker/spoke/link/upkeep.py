@@ -46,10 +46,6 @@ MAX_RELAYS_IN_USE: Final = 32
 """Number of relays beyond which an endpoint gets no more to choose its home relay from. Dials use the others too."""
 STUCK_AFTER: Final = 8
 """Failed attempts to connect to a relay after which iroh's backoff, which doubles from 10 ms, exceeds a second."""
-REBUILD_TIMEOUT = 2.0
-"""Seconds that a dial waits for a new socket."""
-REBUILD_POLL = 0.01
-"""Seconds between checks for the new socket."""
 GOSSIP_ALPN: Final = "/iroh-gossip/1"
 
 
@@ -75,7 +71,6 @@ class RelayRenewal:
 
     def __init__(self, endpoint: ext.Endpoint) -> None:
         self._endpoint = endpoint
-        self._first_sockets = len(endpoint.overview(()).sockets)
         self._excused = 0
         """iroh's count of failed relay connections when the relay last worked or was renewed."""
         self._network_changed = self._presumed_dead = False
@@ -101,23 +96,10 @@ class RelayRenewal:
         stuck = dead or failures - self._excused >= (1 if changed else STUCK_AFTER)
         return stuck and _connection_paths(self._endpoint, former_hub) <= {"direct"}
 
-    async def renew(self, former_hub: int | None) -> None:
+    def renew(self) -> None:
         """Reconnect to the relays. Dials in progress may be lost."""
-        endpoint = self._endpoint
-        self._excused = endpoint.counters()["relay_connects_failed"]
-        # A new socket also gets rid of the packets that wait for the old relay connection and block all others. But it
-        # closes the connections of an earlier replacement, and only TLS keeps the old socket away from a relay.
-        is_replacement = len(endpoint.overview(()).sockets) > self._first_sockets
-        if (is_replacement and _connection_paths(endpoint, former_hub)) or any(
-            not url.startswith("https:") for url in endpoint.relay_urls()
-        ):
-            endpoint.renew_relays()
-            return
-        endpoint.rebuild()
-        for _ in range(round(REBUILD_TIMEOUT / REBUILD_POLL)):
-            await asyncio.sleep(REBUILD_POLL)
-            if endpoint.rebuilt() is not None:
-                break
+        self._excused = self._endpoint.counters()["relay_connects_failed"]
+        self._endpoint.renew_relays()
 
 
 class EndpointUpkeep:

@@ -11,6 +11,7 @@ use iroh::endpoint::{BindError, BindOpts, NetReportConfig, PortmapperConfig, pre
 use iroh::{RelayMode, RelayUrl, SecretKey};
 use rustls::ClientConfig;
 use rustls::crypto::ring;
+use url::Url;
 
 use crate::net::addresses::OwnAddresses;
 use crate::net::admission::{Admission, Hook};
@@ -103,7 +104,7 @@ impl SocketFactory {
         if let Some(url) = factory.lookup()?.filter(|_| factory.settings.accept) {
             // Direct addresses are published too: there may be no relay, and a lookup is configured in order to be
             // found.
-            let publisher = PkarrPublisher::builder(url.into())
+            let publisher = PkarrPublisher::builder(url)
                 .addr_filter(AddrFilter::new(move |peer_addresses| {
                     Cow::Owned(own_addresses.published(peer_addresses))
                 }))
@@ -123,8 +124,7 @@ impl SocketFactory {
         *self.publisher() = None;
     }
 
-    /// Parses the lookup URL. `RelayUrl` is used only because it converts to the general URL type.
-    fn lookup(&self) -> Result<Option<RelayUrl>> {
+    fn lookup(&self) -> Result<Option<Url>> {
         let parse = |url: &String| {
             url.parse()
                 .map_err(|error| Error::Value(format!("lookup: not a URL: {url:?} ({error})")))
@@ -143,7 +143,10 @@ impl SocketFactory {
         let settings = &self.settings;
         let retired = Arc::new(AtomicBool::new(false));
         let options = &settings.options;
-        let mut builder = iroh::Endpoint::builder(presets::Minimal)
+        // iroh's own choice adds a post-quantum key share. The first message of a handshake would then need two packets,
+        // which crowds narrow links, and `Profile::requested_by` reads only the first.
+        let mut builder = iroh::Endpoint::builder(presets::Empty)
+            .crypto_provider(Arc::new(ring::default_provider()))
             .secret_key(settings.secret.clone())
             .transport_config(options.timeouts.gossip_transport(&options.meter))
             .hooks(Hook(self.admission.clone()))
@@ -177,7 +180,7 @@ impl SocketFactory {
             builder = builder.address_lookup(settings.relay_ca.hearing(peers));
         }
         if let Some(url) = self.lookup()? {
-            let resolver = PkarrResolver::builder(url.into()).dns_resolver(dns::resolver());
+            let resolver = PkarrResolver::builder(url).dns_resolver(dns::resolver());
             let resolver = resolver.build(self.lookup_tls()?);
             builder = builder.address_lookup(settings.relay_ca.hearing(resolver));
         }

@@ -1,11 +1,8 @@
-//! Replaces the socket that dials and talks to relays, as a last resort.
+//! Replaces the socket that dials and talks to relays. That is the only way to make iroh forget a peer's former
+//! addresses, where another node may answer now (docs/decisions/0010).
 //!
-//! The one iroh task that fills the queues of all relays can block on a dead relay for a minute or more
-//! (docs/decisions/0008). The replacement has the same key and serves the same protocols on a free port. Direct
-//! connections stay on the first socket. `broker/protocol/reachability.py` decides when a replacement is needed.
-//!
-//! A new socket is also the only way to make iroh forget a peer's former addresses, where another node may answer now
-//! (docs/decisions/0010).
+//! The replacement has the same key and serves the same protocols on a free port. Direct connections stay on the first
+//! socket.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,20 +16,12 @@ use crate::endpoint::state::EndpointState;
 use crate::net::core::Core;
 use crate::net::router::Router;
 use crate::net::sockets::{FIRST_SOCKET, Socket};
-use crate::relay::client::Relays;
 use crate::relay::loss;
 use crate::runtime::error::Result;
 use crate::wire::close;
 
 /// How long the new socket may take to connect to a relay before relayed peers are made to reconnect.
 const RELAY_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Replaces the socket, and stores the result for [`Relays::take_rebuild_result`].
-pub async fn run(state: Arc<EndpointState>, relays: Arc<Relays>) {
-    let _updates = relays.lock_updates().await;
-    let result = replace(&state, Some(&relays)).await;
-    relays.set_rebuild_result(result.err().map(|error| format!("{error:?}")));
-}
 
 /// Replaces the socket, with or without relays, so that the next dial uses only the addresses that it is given.
 pub async fn forget_addresses(state: &EndpointState) -> Result<()> {
@@ -41,10 +30,6 @@ pub async fn forget_addresses(state: &EndpointState) -> Result<()> {
         Some(relays) => Some(relays.lock_updates().await),
         None => None,
     };
-    replace(state, relays).await
-}
-
-async fn replace(state: &EndpointState, relays: Option<&Relays>) -> Result<()> {
     let core = &state.core;
     if core.closed.load(Ordering::Acquire) {
         return Ok(());

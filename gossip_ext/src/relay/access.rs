@@ -151,17 +151,17 @@ impl Gate {
 
     /// Parses a client's tokens and verifies their signatures. An invalid token counts as none.
     fn verify(&self, client: &ClientRequest) -> Request {
-        let (id, token) = (
-            client.endpoint_id(),
-            client.auth_token().unwrap_or_default(),
-        );
-        let sponsor = token::sponsor(&token, &id);
-        let claim = match sponsor {
-            None => Claim::decode(&token),
-            Some(_) => client
+        let id = client.endpoint_id();
+        let bearer = client.auth_token().unwrap_or_default();
+        let (token, attached) = token::split(&bearer);
+        let sponsor = token::sponsor(token, &id);
+        let claim = match (sponsor, attached) {
+            (None, _) => Claim::decode(token),
+            (Some(_), Some(claim)) => Claim::decode(claim),
+            (Some(_), None) => client
                 .query_pairs()
                 .find(|(name, _)| name == claim::QUERY_PARAMETER)
-                .and_then(|(_, token)| Claim::decode(&token)),
+                .and_then(|(_, claim)| Claim::decode(&claim)),
         };
         let has_pass = match (&claim, &self.hub_key) {
             (Some(claim), Some(hub_key)) => claim.has_pass(hub_key, &sponsor.unwrap_or(id)),

@@ -53,8 +53,6 @@ pub struct Relays {
     pause_held: AtomicBool,
     /// The relays that were lost, until Python takes them.
     lost: Mutex<HashSet<RelayUrl>>,
-    /// The result of the last socket replacement (the error, if any), until Python takes it.
-    rebuild_result: Mutex<Option<Option<String>>>,
 }
 
 #[derive(Debug)]
@@ -97,7 +95,6 @@ impl Relays {
             reports_paused: AtomicBool::new(false),
             pause_held: AtomicBool::new(false),
             lost: Mutex::default(),
-            rebuild_result: Mutex::default(),
         }
     }
 
@@ -268,16 +265,6 @@ impl Relays {
     /// Returns and clears the relays that were recorded as lost.
     pub fn take_lost(&self) -> HashSet<RelayUrl> {
         std::mem::take(&mut *lock(&self.lost))
-    }
-
-    /// Records the result of a socket replacement: `None` for success, or the error.
-    pub fn set_rebuild_result(&self, error: Option<String>) {
-        *lock(&self.rebuild_result) = Some(error);
-    }
-
-    /// Returns and clears the result of the last socket replacement.
-    pub fn take_rebuild_result(&self) -> Option<Option<String>> {
-        lock(&self.rebuild_result).take()
     }
 
     /// Probes this endpoint through a relay. If that fails, it connects to the other relays, to be reachable there

@@ -3,10 +3,11 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
-use iroh::{PublicKey, RelayUrl, SecretKey};
+use iroh::{PublicKey, SecretKey};
 
 use crate::runtime::lock;
 use crate::wire::claim::{self, Claim, Instance, InviteHash};
+use crate::wire::token;
 
 /// The grounds on which an endpoint asks to be admitted at relays that do not list its NodeId.
 #[derive(Debug, Default)]
@@ -77,12 +78,9 @@ impl Credentials {
         self.lock().clone()
     }
 
-    /// Returns the URL at which the endpoint's prober or voucher connects to a relay. The relay then admits or refuses
-    /// it for the same reason as the endpoint.
-    pub fn guest_url(&self, relay: &RelayUrl) -> RelayUrl {
-        let mut url = (**relay).clone();
-        url.query_pairs_mut()
-            .append_pair(claim::QUERY_PARAMETER, &self.token());
-        url.into()
+    /// Returns the token of the endpoint's prober or voucher, for which `vouch` is the endpoint's signature. A relay
+    /// then admits or refuses it for the same reason as the endpoint.
+    pub fn guest_token(&self, vouch: &str) -> String {
+        token::join(vouch, &self.lock())
     }
 }

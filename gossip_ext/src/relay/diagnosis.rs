@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use iroh::{RelayUrl, SecretKey};
 use iroh_relay::client::{Client, ClientBuilder, ConnectError, DialError};
-use iroh_relay::http::RELAY_PROBE_PATH;
+use iroh_relay::http::RELAY_PROBE_RELATIVE_PATH;
 use iroh_relay::protos::handshake;
 use rustls::ClientConfig;
 use rustls::crypto::ring;
@@ -75,7 +75,9 @@ pub async fn ping(routed: Routed, target: &Target, mut tls: ClientConfig) -> Res
         Some(code @ 502..=504) => {
             format!("the web server in front of it cannot reach it (HTTP {code})")
         }
-        Some(code) => format!("it answers {RELAY_PROBE_PATH} with HTTP {code}, unlike a relay"),
+        Some(code) => {
+            format!("it answers /{RELAY_PROBE_RELATIVE_PATH} with HTTP {code}, unlike a relay")
+        }
         None if target.tls => "it does not answer in HTTP".to_owned(),
         None => "it does not answer in plain HTTP; its URL may need https://".to_owned(),
     };
@@ -84,8 +86,9 @@ pub async fn ping(routed: Routed, target: &Target, mut tls: ClientConfig) -> Res
 
 async fn request_ping(mut stream: Stream, target: &Target) -> std::io::Result<String> {
     let host = format!("{}:{}", target.host, target.port);
-    let request =
-        format!("GET {RELAY_PROBE_PATH} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+    let request = format!(
+        "GET /{RELAY_PROBE_RELATIVE_PATH} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
+    );
     stream.write_all(request.as_bytes()).await?;
     stream.flush().await?;
     tunnel::read_head(&mut stream).await

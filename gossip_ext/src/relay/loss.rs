@@ -1,9 +1,8 @@
-//! Limits the damage when a relay dies.
+//! Fails over as soon as a relay dies.
 //!
-//! iroh keeps queueing packets for a relay that refuses connections, and 65 such packets block the traffic of all other
-//! relays for a minute or more (docs/decisions/0008). An endpoint with several relays therefore closes its connections
-//! over the dead one before they fill the queue, and immediately connects to the others. Python chooses the next home
-//! relay and dials again.
+//! iroh does not move a connection to another relay, so one over a dead relay would last until its idle timeout
+//! (docs/decisions/0008). An endpoint with several relays therefore closes such connections, and immediately connects to
+//! the other relays. Python chooses the next home relay and dials again.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -54,7 +53,7 @@ pub async fn run(core: Weak<Core>, relays: Arc<Relays>) {
         let asked = urls.iter().map(|url| relays.prober().diagnose_failure(url));
         let answers = n0_future::join_all(asked).await;
         if answers.iter().all(Option::is_some) {
-            continue; // there is no other relay to protect, and the fault may be an outage of this machine's link
+            continue; // there is no other relay to move to, and the fault may be an outage of this machine's link
         }
         for (url, reason) in urls.iter().zip(answers) {
             let Some(reason) = reason else { continue };

@@ -241,9 +241,8 @@ impl Prober {
     }
 
     async fn log_in(&self, url: &RelayUrl) -> Result<Client, Fault> {
-        let token = Some(self.token.clone());
-        let url = self.credentials.guest_url(url);
-        diagnosis::connect(&url, &self.secret, token, &self.trust_roots).await
+        let token = Some(self.credentials.guest_token(&self.token));
+        diagnosis::connect(url, &self.secret, token, &self.trust_roots).await
     }
 }
 

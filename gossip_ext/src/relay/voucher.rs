@@ -123,7 +123,7 @@ impl Voucher {
     ) {
         let mut down_since = Instant::now();
         loop {
-            let (url, token) = (self.credentials.guest_url(&url), Some(self.token.clone()));
+            let token = Some(self.credentials.guest_token(&self.token));
             let connecting = diagnosis::connect(&url, &self.secret, token, &self.trust_roots);
             // The hub's probes report why a relay cannot be used.
             if let Ok(Ok(client)) = timeout(CONNECT_TIMEOUT, connecting).await {

@@ -10,8 +10,7 @@ const PREFIX: &str = "claim1.";
 const PROOF_CONTEXT: &str = "iroh-broker 2026 relay invite proof";
 const PASS_CONTEXT: &[u8] = b"iroh-broker relay pass 1\0";
 
-/// The query parameter in which a prober or voucher presents its owner's claim. Its `Authorization` header is taken
-/// by the `vouch1` token, which older relays need unchanged.
+/// The query parameter in which a guest may present its sponsor's claim, if that does not follow its token.
 pub const QUERY_PARAMETER: &str = "claim";
 
 /// The most hubs in a claim: a ticket's own and the others of its cluster.

@@ -12,6 +12,9 @@ const VOUCH_CONTEXT: &[u8] = b"iroh-broker relay vouch 1\0";
 /// The prefix of a token, which gives the version of its format.
 const PREFIX: &str = "vouch1.";
 
+/// What stands between a guest's token and its sponsor's claim.
+const SEPARATOR: char = '~';
+
 /// Derives the key of an endpoint's prober. The same owner always gets the same key.
 pub fn prober(owner: &SecretKey) -> SecretKey {
     SecretKey::from_bytes(&blake3::derive_key(PROBER_CONTEXT, &owner.to_bytes()))
@@ -40,6 +43,19 @@ pub fn sponsor(token: &str, guest: &PublicKey) -> Option<PublicKey> {
     let signature = Signature::try_from(decode_hex(hex)?.as_slice()).ok()?;
     sponsor.verify(&message(guest), &signature).ok()?;
     Some(sponsor)
+}
+
+/// Joins a guest's token and its sponsor's claim into one bearer token.
+pub fn join(token: &str, claim: &str) -> String {
+    format!("{token}{SEPARATOR}{claim}")
+}
+
+/// Splits a bearer token into its first part and the claim that follows it, if any.
+pub fn split(bearer: &str) -> (&str, Option<&str>) {
+    match bearer.split_once(SEPARATOR) {
+        Some((token, claim)) => (token, Some(claim)),
+        None => (bearer, None),
+    }
 }
 
 /// Decodes hex digits. Returns `None` if the text is not an even number of them.
