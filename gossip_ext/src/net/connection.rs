@@ -27,7 +27,7 @@ use crate::wire::window::FILE_WINDOW_BYTES;
 
 /// How long a close waits for the peer's QUIC to acknowledge the contents of the `CALLS` lane. A LAN needs 1 ms and a
 /// distant relay 300 ms. A peer that does not read must not keep the connection open for longer.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of queueing frames on a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

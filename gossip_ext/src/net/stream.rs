@@ -11,7 +11,7 @@ use bytes::Bytes;
 use iroh::endpoint::{ReadError, RecvStream, SendStream};
 use tokio::time::Instant;
 
-use crate::net::connection::Link;
+use crate::net::connection::{FLUSH_TIMEOUT, Link};
 use crate::net::core::Core;
 use crate::net::train;
 use crate::net::turns;
@@ -28,9 +28,10 @@ const MAX_CHUNKS_PER_READ: usize = 128;
 /// The bytes of unpacked frames after which the reader waits for the inbox.
 const MAX_UNPACKED_BYTES: usize = 256 * 1024;
 
-/// How long to wait for the peer's close code after it has finished its stream. This implementation finishes the stream
-/// first, so that nothing is lost, and closes when that is acknowledged, one round trip later.
-const CLOSE_GRACE: Duration = Duration::from_secs(1);
+/// How many times `FLUSH_TIMEOUT` to wait for the peer's close code after it has finished its stream. This
+/// implementation finishes the stream first, so that nothing is lost, and closes when that is acknowledged, or after
+/// one such period. The others allow for a slow line or a busy peer.
+const CLOSE_GRACE_PERIODS: u32 = 3;
 
 /// The minimum average rate of a frame in bytes per second, after an initial `frame_timeout`. It limits how long a
 /// trickling peer can hold a buffer.
@@ -202,13 +203,14 @@ fn deliver(core: &Core, link: &Arc<Link>, frames: Vec<Bytes>) {
 
 /// Handles a stream that finished at a frame boundary. A peer that runs this implementation sends a close code next.
 async fn on_stream_finished(link: &Link) -> CloseInfo {
-    match tokio::time::timeout(CLOSE_GRACE, link.quic.closed()).await {
-        Ok(error) => describe_end(link, &error),
-        Err(_) => {
-            link.abort(Close::new(close::NORMAL, ""));
-            CloseInfo::finished()
+    // Separate timeouts, so that a pause of this process uses up only one, and the close can still be read afterwards.
+    for _ in 0..CLOSE_GRACE_PERIODS {
+        if let Ok(error) = tokio::time::timeout(FLUSH_TIMEOUT, link.quic.closed()).await {
+            return describe_end(link, &error);
         }
     }
+    link.abort(Close::new(close::NORMAL, ""));
+    CloseInfo::finished()
 }
 
 async fn on_read_error(link: &Link, error: &ReadError) -> CloseInfo {
