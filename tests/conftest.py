@@ -192,12 +192,3 @@ def _fail(report: pytest.TestReport | pytest.CollectReport, reason: str) -> None
         reason = report.longrepr[2]
     report.outcome = "failed"
     report.longrepr = f"CI is set, so this may not be skipped or expected to fail: {reason}"
-
-
-@pytest.fixture
-def only_by_gossip(monkeypatch):
-    """Make hubs share topics only through gossip swarms, as earlier releases do."""
-    from broker.hub.spokes import registrations
-
-    earlier = tuple(one for one in registrations.CLUSTER_CAPABILITIES if one != "cluster.topics/1")
-    monkeypatch.setattr(registrations, "CLUSTER_CAPABILITIES", earlier)

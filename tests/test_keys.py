@@ -74,7 +74,7 @@ def test_a_file_that_others_can_use_is_refused(tmp_path: Path, mode: int) -> Non
 
 @pytest.mark.parametrize(
     ("content", "message"),
-    [(b"", "empty"), (b"\n", "empty"), (b"ab" * 31, "64 hex"), (b"zz" * 32, "64 hex"), (b"ab" * 2_000_000, "64 hex")],
+    [(b"", "empty"), (b"\n", "empty"), (b"ab" * 31, "64 hex"), (b"zz" * 32, "64 hex"), (b"ab" * 2_000_000, "1 MiB")],
 )
 def test_a_malformed_file_is_refused(tmp_path: Path, content: bytes, message: str) -> None:
     path = tmp_path / "k"
