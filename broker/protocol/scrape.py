@@ -1,10 +1,8 @@
 """The operations through which a device gives out its metrics, and the format of their output.
 
 A *source* is the program itself (`OWN`) or one of its exporters. Each has the operation ``broker.scrape.SOURCE``. It
-ignores its input, and returns the Prometheus text format in gzip and base64.
-
-The call's header `TIMEOUT_HEADER` says how long the source may take, and that the caller also understands the output
-``{"openmetrics": GZIP_IN_BASE64}``.
+ignores its input, and returns the Prometheus text format in gzip and base64, or ``{"openmetrics": GZIP_IN_BASE64}``.
+The call's header `TIMEOUT_HEADER` says how long the source may take.
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ from broker import Client, Spoke, connect
 from broker.errors import AccessDenied, CallError
 from broker.hub.scrape import routes, targets
 from broker.protocol.scrape import MAX_GZIP_BYTES, MAX_TEXT_BYTES
+from broker.spoke.exporters import FETCH_SECONDS
 from tests.hub.cluster.rig import invite_ticket
 from tests.hub.http_rig import NODE_ID, STRANGER, TOKEN, post
 from tests.hub.scrape_rig import (
@@ -350,8 +351,8 @@ async def test_an_exporter_learns_its_time_and_keeps_its_format():
             assert (reply.text, reply.headers["Content-Type"]) == ("a 1\n# EOF\n", routes.OPENMETRICS_CONTENT_TYPE)
         for headers in {}, {routes.TIMEOUT_HEADER: "1\r\nHost: other"}, {routes.TIMEOUT_HEADER: "-1"}:
             output = await app.call("broker.scrape.local", headers=headers)
-            assert gzip.decompress(b64decode(output)) == b"a 1\n# EOF\n"
-        assert timeouts == ["7.5", "0.75", None, None, None]
+            assert gzip.decompress(b64decode(output["openmetrics"])) == b"a 1\n# EOF\n"
+        assert timeouts == ["7.5", "0.75", *[f"{FETCH_SECONDS:g}"] * 3]
 
 
 @pytest.mark.parametrize(

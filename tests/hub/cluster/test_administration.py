@@ -193,21 +193,6 @@ async def test_a_subscriber_that_was_offline_is_not_late_at_its_next_hub(tmp_pat
                 assert [(one.status, one.offline_for) for one in receipts.subscribers] == [("missed", None)]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_old", [False, True])
-async def test_receipts_for_more_than_a_day_are_partial_with_a_hub_that_forgets_after_one(
-    tmp_path, monkeypatch, is_old
-):
-    if is_old:
-        monkeypatch.setattr(
-            "broker.hub.reports.receipts.ReceiptService._answer_hub", lambda *_: ({"restarted": False}, ())
-        )
-    async with east_and_west(tmp_path) as (east, _), connect(only(east)) as publisher:
-        event = await publisher.publish("news", 1)
-        found = [await publisher.receipts("news", event, max_offline=seconds) for seconds in (None, 86_401)]
-    assert [(one.subscribers, one.partial) for one in found] == [((), None), ((), "forgotten" if is_old else None)]
-
-
 async def test_receipts_fetch_all_pages_of_another_hub_up_to_a_bound(tmp_path, monkeypatch):
     monkeypatch.setattr(cluster_queries, "MAX_ANSWER_BYTES", 1)
     async with east_and_west(tmp_path) as (east, west), connect(only(east)) as publisher, AsyncExitStack() as stack:

@@ -10,6 +10,7 @@ from broker.hub.console.health import Health
 from broker.hub.metrics.groups import FAMILIES, GroupMetrics
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.monitoring.alerts.table import RULES
+from broker.monitoring.exposition import GaugeTable
 from broker.protocol.reports.message import REPORTS, Counts
 from tests.hub.console.rig import ask, item
 from tests.rig import MetricValues, a_hub, a_peer, until
@@ -157,7 +158,8 @@ def test_an_alert_waits_fires_ends_and_is_forgotten(name):
         return [(one["name"], one["since"], one["until"]) for one in health.evaluate(now, 1_000 + now)["alerts"]]
 
     metrics, (wait,) = HubMetrics(), [rule.wait for rule in RULES if rule.name == name]
-    health = Health(metrics.collect, lambda: None)
+    downloading = GaugeTable.single("broker_slow_consumers_downloading", "", 0)  # a hub's coverage exports it
+    health = Health(lambda: [*metrics.collect(), downloading], lambda: None)
     assert alerts(0) == []
     for _ in range(50):
         TROUBLES[name](metrics)

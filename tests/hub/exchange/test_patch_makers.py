@@ -29,7 +29,7 @@ def extract(data, extents):
 class Making:
     """Runs a maker to its end, while the new file arrives in so many ``portions``."""
 
-    def __init__(self, old, new, *, portions=1, version=2, base_step=STEP):
+    def __init__(self, old, new, *, portions=1, base_step=STEP):
         self.old = old
         self.new = new
         self.patch = b""
@@ -37,7 +37,7 @@ class Making:
         self.new_reads = []
         self.verdicts = []
         """The verdict after each portion."""
-        self._maker = maker = makers.choose_maker(transfer_of(old, base_step), transfer_of(new), version)
+        self._maker = maker = makers.choose_maker(transfer_of(old, base_step), transfer_of(new))
         for portion in range(1, portions + 1):
             arrived = len(new) * portion // portions
             while maker.verdict not in ("made", "useless") and (turn := maker.next_turn(arrived)):
@@ -166,22 +166,23 @@ def test_a_sparse_file_gets_a_patch_although_its_only_sample_with_content_is_new
     assert Making(old, new, portions=2).verdicts == ["unlikely", "made"]
 
 
-def test_version_1_gets_a_single_frame_and_is_not_misled_by_zeros():
-    making = Making(OLD, UPDATES["zeros first"], version=1, portions=2)
+def test_a_small_file_gets_a_single_frame_and_is_not_misled_by_zeros(monkeypatch):
+    monkeypatch.setattr(makers, "MAX_BASE_BYTES", 2 * SIZE)
+    monkeypatch.setattr(makers, "MAX_SEGMENT_BYTES", 2 * SIZE)
+    making = Making(OLD, UPDATES["zeros first"], portions=2)
     assert making.patch == ext.compress(making.new, OLD)
     assert making.verdicts == ["likely", "made"]
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "step", "version"),
+    ("old", "new", "step"),
     [
-        pytest.param(OLD, NOISE, STEP, 1, id="too large for version 1"),
-        pytest.param(b"", NOISE, STEP, 2, id="empty base"),
-        pytest.param(OLD[:100_000], b"", STEP, 2, id="empty file"),
-        pytest.param(OLD, OLD[:50_000], STEP, 2, id="much smaller file"),
-        pytest.param(OLD, NOISE, 100_000, 2, id="huge pieces"),
+        pytest.param(b"", NOISE, STEP, id="empty base"),
+        pytest.param(OLD[:100_000], b"", STEP, id="empty file"),
+        pytest.param(OLD, OLD[:50_000], STEP, id="much smaller file"),
+        pytest.param(OLD, NOISE, 100_000, id="huge pieces"),
     ],
 )
-def test_some_pairs_have_no_maker(monkeypatch, old, new, step, version):
+def test_some_pairs_have_no_maker(monkeypatch, old, new, step):
     monkeypatch.setattr(makers, "MAX_PATCHED_BYTES", SIZE - 1)
-    assert makers.choose_maker(transfer_of(old, step), transfer_of(new), version) is None
+    assert makers.choose_maker(transfer_of(old, step), transfer_of(new)) is None

@@ -8,13 +8,14 @@ import orjson
 import pytest
 
 from broker import Spoke, SpokeOptions
+from broker.hub.spokes.registrations import CAPABILITIES
 from broker.protocol.codec import encode
-from broker.protocol.reports.message import MAX_ROWS, REPORTS, SubscriberReport
+from broker.protocol.reports.message import MAX_ROWS, SubscriberReport
 from broker.protocol.reports.tally import MAX_CHECK_INTERVAL, MAX_REPORT_BURST, QUIET_DELAY
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import BEGIN
 from broker.spoke.link.network import BoundTransport
 from broker.spoke.reports import reporter
+from broker.version import VERSION
 from tests.clock import ManualClock
 from tests.rig import until
 from tests.spoke.link.link_rig import FakeEndpoint
@@ -50,12 +51,12 @@ class ScriptedHub:
 
 
 @asynccontextmanager
-async def a_subscriber(capabilities=(BEGIN, REPORTS), **registration):
+async def a_subscriber(**registration):
     hub = ScriptedHub()
     hub.spoke.start(Ticket(HUB))
     await until(lambda: hub.endpoint.dialled)
     hub.handler.opened(1, HUB, False, hub.endpoint.dialled[0])
-    hub.send(encode("hub.register", {"capabilities": capabilities, **registration}))
+    hub.send(encode("hub.register", {"capabilities": CAPABILITIES, "release": VERSION, **registration}))
     try:
         async with hub.spoke.subscribe(">"):
             hub.send(encode("topic.begin", {"tag": hub.heard("__subscribe")[0]["tag"], "at": [], "mark": ["life", 1]}))

@@ -113,11 +113,11 @@ async def test_wrong_addrs_or_relays_are_refused(tmp_path, more, problem):
         assert await admin.call("hub.dials") == []
 
 
-async def test_wrong_addrs_beside_a_ticket_are_ignored_with_a_warning(tmp_path, caplog):
-    async with listening(bytes(range(32))) as (spoke, ticket), a_hub(data=tmp_path) as hub, as_admin(hub) as admin:
-        await admin.call("hub.dial", {"ticket": ticket.encode(), "addrs": "127.0.0.1:9"})
-        await spoke.wait_connected(TIMEOUT)
-    assert "addrs and relays are ignored" in caplog.text
+async def test_wrong_addrs_beside_a_ticket_are_refused(tmp_path):
+    async with listening(bytes(range(32))) as (_, ticket), a_hub(data=tmp_path) as hub, as_admin(hub) as admin:
+        with pytest.raises(ValidationFailed, match="addrs must be a list"):
+            await admin.call("hub.dial", {"ticket": ticket.encode(), "addrs": "127.0.0.1:9"})
+        assert await admin.call("hub.dials") == []
 
 
 @pytest.mark.slow
