@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from broker.protocol.topics.handshake import CONFIRMED, Handshake
 from broker.protocol.topics.patterns import matches
 from broker.protocol.topics.sequence import Sequences, Since, Verdict
 from broker.protocol.topics.tracker import REPAIR_WAITS
@@ -61,9 +62,7 @@ class FinalState(Protocol):
 class SubscriptionView(Protocol):
     """The attributes of a `Subscription` that the checker reads."""
 
-    marks: dict[str, tuple[str, int]]
-    placed: bool
-    begun: bool
+    handshake: Handshake[Any]
     why: str
 
     @property
@@ -253,10 +252,10 @@ class Checker:
         if (record := self.by_tag.get((spoke, tag))) is None:
             return
         record.served_by.add(hub)
-        if not record.sub.begun:
+        if record.sub.handshake.phase is not CONFIRMED:
             record.reply = self.verdicts.reply(incarnation, number)
             record.due.clear()
-            if not record.sub.placed and record.first_reply_conn != conn:
+            if not record.sub.handshake.has_start and record.first_reply_conn != conn:
                 record.first_reply, record.first_reply_conn = record.reply, conn
 
     def on_arrived(self, record: SubscriptionRecord, key: Key, seq: int) -> None:

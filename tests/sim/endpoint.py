@@ -39,11 +39,9 @@ class Stats:
 class SimEndpoint:
     """Stands in for the extension's `Endpoint`, on top of the simulated network and swarms."""
 
-    def __init__(
-        self, process: Process, node_id: str, gossip: Gossip, *, reads_chunks: bool = True, route: Route | None = None
-    ) -> None:
+    def __init__(self, process: Process, node_id: str, gossip: Gossip, *, route: Route | None = None) -> None:
         self.process, self.node_id, self.gossip = process, node_id, gossip
-        self.reads_chunks, self._route = reads_chunks, route
+        self._route = route
         self._port = 7 if route is None else 10_000 + int(node_id, 16)
         self.connections: dict[int, SimConnection] = {}
         self.peers: dict[str, None] = {}
@@ -186,32 +184,15 @@ class SimEndpoint:
         self,
         topic: str,
         id: bytes,
-        peers: Sequence[str],
         *,
         hubs: Sequence[str] = (),
         authors: Sequence[str] | None = None,
         inbox_bytes: int = 0,
         keep_bytes: int = 0,
         events: str = "frames",
-        chunks: bool = False,
-        hub_fed: bool = False,
-        candidates: Sequence[str] = (),
-        assigned: bool = False,
     ) -> SimSwarm:
         self.swarms = [swarm for swarm in self.swarms if not swarm.ended]
-        swarm = SimSwarm(
-            self.gossip,
-            self,
-            topic,
-            id,
-            peers,
-            hubs,
-            authors,
-            events,
-            chunks=chunks,
-            candidates=candidates,
-            assigned=assigned,
-        )
+        swarm = SimSwarm(self.gossip, self, topic, id, hubs, authors, events)
         self.swarms.append(swarm)
         return swarm
 

@@ -88,19 +88,19 @@ class GroupWorkload:
         return event.meta["seq"] == POISON
 
     def _on_job_handled(self, one, job):
-        self._handled.add((one.name, *_origin(job.event.type, job.event.meta)))
+        self._handled.add((one.group, *_origin(job.event.type, job.event.meta)))
 
     def _on_job_start(self, spoke, one, job):
         sequence, seq = _origin(job.event.type, job.event.meta)
         if seq not in self._checker.stored.get(sequence, ()):
             raise Failure(f"{spoke.name} was given {job.id}, which is not stored")
-        if (one.name, job.id) in self._started and not job.redelivered:
+        if (one.group, job.id) in self._started and not job.redelivered:
             raise Failure(f"{spoke.name} gets {job.id} again, unmarked")
-        self._started.add((one.name, job.id))
+        self._started.add((one.group, job.id))
         self._checker.count("group events redelivered", job.redelivered)
         if job.key is None:
             return
-        key_queue = one.name, job.id[:2], job.key
+        key_queue = one.group, job.id[:2], job.key
         if not job.redelivered and job.id[2] < self._newest.get(key_queue, 0):
             raise Failure(f"{spoke.name} starts {job.id} after {self._newest[key_queue]} of its key")
         self._newest[key_queue] = max(job.id[2], self._newest.get(key_queue, 0))
@@ -109,7 +109,7 @@ class GroupWorkload:
             (other.id, running.order)
             for host, other in self._members
             for running in other.member.running.values()
-            if host.alive and other.name == one.name and running.key == job.key
+            if host.alive and other.group == one.group and running.key == job.key
         ]
         if len(set(rivals) - self._orphaned) > 1 and self._run.no_topic_evicted():
             raise Failure(f"{spoke.name} starts {job.id} while another member processes its key")
@@ -117,11 +117,11 @@ class GroupWorkload:
     def check(self):
         groups = self._run.hubs["h1"].router.groups._groups
         for spoke, one in self._members:
-            if one.member.running and f"{spoke.node_id} {one.id}" not in groups[one.name].group.dispatcher.members:
+            if one.member.running and f"{spoke.node_id} {one.id}" not in groups[one.group].group.dispatcher.members:
                 self._orphaned |= {(one.id, order) for order in one.member.running}
 
     def _connected_groups(self):
-        names = {one.name for spoke, one in self._members if spoke.alive and one.member.connected}
+        names = {one.group for spoke, one in self._members if spoke.alive and one.member.connected}
         hub = self._run.hubs["h1"]
         return {name: row for name, row in hub.run(hub.router.groups.rows).items() if name in names}
 

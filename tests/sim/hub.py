@@ -362,7 +362,7 @@ class SimHub(Process):
             overlay = swarms.by_topic[topic].overlay if topic in swarms.by_topic else None
             for peer in state.gossip_subscribers:
                 if overlay is not None and (member := overlay._members.get(peer)) is not None:
-                    count(f"members with gossip/{member.version}")
+                    count("members")
                     if overlay.shares_site(peer):
                         count("members that share a site")
                     else:

@@ -68,7 +68,7 @@ class LogWorkload(GroupWorkload):
     @property
     def has_groups(self):
         """Whether the hub has confirmed all groups. Nothing is published before, so they are owed every event."""
-        return len({one.name for _, one in self._members if one.member.status is not None}) == len(GROUPS)
+        return len({one.group for _, one in self._members if one.member.status is not None}) == len(GROUPS)
 
     def publish(self, spoke, count, topics):
         if not self.has_groups:
@@ -98,12 +98,12 @@ class LogWorkload(GroupWorkload):
         return event.detail % POISON_INTERVAL == POISON_INTERVAL - 1
 
     def _on_job_start(self, spoke, one, job):
-        self.checker.on_started(self.checker.groups[one.name], job.event.type, job.event.detail)
+        self.checker.on_started(self.checker.groups[one.group], job.event.type, job.event.detail)
         if not self.checker.restores:  # these checks know events by their topic index, which a restore uses again
             super()._on_job_start(spoke, one, job)
 
     def _on_job_handled(self, one, job):
-        self.checker.groups[one.name].finished.add(job.event.detail)
+        self.checker.groups[one.group].finished.add(job.event.detail)
 
     # -- ordinary subscriptions
 
@@ -127,7 +127,7 @@ class LogWorkload(GroupWorkload):
 
     def _consumers(self):
         """Return the process, the record and the verdict of each living group member, log reader and replay."""
-        members = [(spoke, self.checker.groups[one.name], one) for spoke, one in self._members]
+        members = [(spoke, self.checker.groups[one.group], one) for spoke, one in self._members]
         readers = [(one.spoke, one.consumer, one.subscription) for one in self._readers.values()]
         everyone = (*members, *readers, *self._replays)
         return [(spoke, consumer, one.verdict) for spoke, consumer, one in everyone if spoke.alive]
@@ -150,7 +150,7 @@ class LogWorkload(GroupWorkload):
             self.checker.check_lost(self.checker.groups[name], row["lost"])
             self._count("group events lost", row["lost"])
             for spoke, one in self._members:
-                if spoke.alive and one.name == name and row["lost"] and one.verdict != f"lost({row['lost']})":
+                if spoke.alive and one.group == name and row["lost"] and one.verdict != f"lost({row['lost']})":
                     raise Failure(f"false verdict: {name} has lost {row['lost']}, and {spoke.name} says {one.verdict}")
         for reader in self._readers.values():
             reader.check_final()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from tests.sim.network import NetworkProfile
 from tests.sim.runner import Run
 from tests.sim.scenario import Action, HubSpec, Scenario, SpokeSpec
@@ -20,7 +18,7 @@ def play(
     length: float = 6.0,
     max_in_transit: int = 65_536,
 ) -> Run:
-    """Run a scenario with ``gossip/1`` spokes and then with current ones, and return the second run."""
+    """Run a scenario, which fails if a guarantee is broken."""
     scenario = Scenario(
         seed=seed,
         lossless=lossless,
@@ -31,7 +29,6 @@ def play(
         length=length,
         max_in_transit=max_in_transit,
     )
-    Run(replace(scenario, spokes=tuple(replace(one, protocol=1) for one in spokes))).run()
     result = Run(scenario)
     result.run()
     return result

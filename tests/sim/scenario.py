@@ -52,9 +52,8 @@ FULL_STORE_BYTES = 1024 * 1024
 """The lowest value of ``store.bytes``."""
 BURSTS = ((60, 2_000), (100, 2_000), (20, 10_000))
 """The possible bursts, as number of events and bytes per event."""
-OLDER_SHARES = (0.0, 0.0, 0.0, 0.3, 0.3, 1.0)
-"""Possible shares of a run's spokes that may speak an older protocol."""
-CURRENT_PROTOCOL = 3
+BASIC_SHARE = 0.3
+"""Share of the spokes without gossip that are basic clients (`SpokeSpec.is_basic`)."""
 WITH_BURSTS = 500_000
 """First seed in which bursts make the delivery mode ``auto`` move a topic to gossip and back, up to `WITH_RELOADS`."""
 WITH_RELOADS = 800_000
@@ -84,10 +83,10 @@ RARE_SEEDS = {
     702: "a forgotten publisher restarts before lagging subscribers are told",
     2346: "events behind a gap came by stream and by gossip",
     2719: "a spoke that leaves one swarm queries only that topic",
-    3168: "gossip loses the very last event and all its heads",
+    3181: "gossip loses the very last event and all its heads",
 }
 PINNED_SEEDS = {*LAST_VALUE_SEEDS, *RARE_SEEDS}
-"""Seeds that were chosen for what happens in their runs, which `_with_fleet` would change."""
+"""Seeds that were chosen for what happens in their runs, which sites and basic clients would change."""
 TICKETS = (("h1",), ("h1", "h2"), ("h2", "h1"))
 
 
@@ -125,8 +124,8 @@ class SpokeSpec:
     pause: float = 0.01
     scopes: tuple[str, ...] = ()
     gossips: bool = False
-    protocol: int = CURRENT_PROTOCOL
-    """The spoke has the capabilities of a release whose highest ``gossip/N`` is this."""
+    is_basic: bool = False
+    """Whether it announces only ``topic.begin``, as a client in another language may. It then cannot gossip."""
     route: Route | None = None
     """None if the spoke reaches the hubs only through a relay."""
     ticket: tuple[str, ...] = ("h1",)
@@ -236,21 +235,19 @@ def draw(seed: int) -> Scenario:
 
 
 def _with_fleet(rng: random.Random, one: Scenario) -> Scenario:
-    """Spread a scenario's spokes over sites, choose the protocols of the older ones, and enlarge some swarms."""
+    """Spread a scenario's spokes over sites, and enlarge some swarms."""
     spokes = list(one.spokes)
     if WITH_BURSTS <= one.seed < WITH_LAST_VALUES and rng.random() < 0.1:
         spokes += [replace(rng.choice(one.spokes), name=f"s{n}") for n in range(30, 55)]
     sites = max(1, len(spokes) // rng.choice((2, 4, 8)))
     sharing = rng.choice((0.0, 0.5, 0.8, 1.0))
-    older = rng.choice(((1,), (2,), (1, 2), (CURRENT_PROTOCOL,)))
     for at, spoke in enumerate(spokes):
         route = Route(
             site=rng.randrange(sites) if rng.random() < sharing else sites + at,
             keeps_port=rng.random() < 0.9,
             relayed_for=rng.choice((0.0, 0.0, 0.0, 0.3, 3.0)),
         )
-        protocol = spoke.protocol if spoke.protocol == CURRENT_PROTOCOL else rng.choice(older)
-        spokes[at] = replace(spoke, route=route if rng.random() < 0.95 else None, protocol=protocol)
+        spokes[at] = replace(spoke, route=route if rng.random() < 0.95 else None)
     return replace(one, spokes=tuple(spokes))
 
 
@@ -281,18 +278,14 @@ def _draw_kind(seed: int) -> Scenario:
     rng = random.Random(f"realm/{seed}")
     several = one.hub_spec.gossips and len(one.spokes) < 100 and rng.random() < CLUSTER_SHARE and seed < WITH_GROUPS
     one = _with_second_hub(rng, one) if several else one
-    one = _with_older(random.Random(f"released/{seed}"), one)
+    if seed not in PINNED_SEEDS:
+        one = _with_basic_clients(random.Random(f"basic/{seed}"), one)
     return _with_disks(random.Random(f"disks/{seed}"), one) if seed >= WITH_DISKS else one
 
 
-def _with_older(rng: random.Random, one: Scenario) -> Scenario:
-    """Make none, some or all spokes of a scenario speak an older protocol."""
-    share = rng.choice(OLDER_SHARES)
-    return replace(one, spokes=tuple(replace(it, protocol=_draw_protocol(rng, share)) for it in one.spokes))
-
-
-def _draw_protocol(rng: random.Random, older_share: float) -> int:
-    return 1 if rng.random() < older_share else CURRENT_PROTOCOL
+def _with_basic_clients(rng: random.Random, one: Scenario) -> Scenario:
+    spokes = tuple(replace(it, is_basic=not it.gossips and rng.random() < BASIC_SHARE) for it in one.spokes)
+    return replace(one, spokes=spokes)
 
 
 def _with_disks(rng: random.Random, one: Scenario) -> Scenario:
@@ -437,7 +430,7 @@ def _draw_bursts(seed: int) -> Scenario:
             name=f"s{n}",
             subs=(SubSpec(patterns=("t",), since=rng.choice(SINCE), bound=rng.choice((10, 1_000, 1_000))),),
             gossips=rng.random() < 0.95,
-            protocol=_draw_protocol(rng, 0.05),
+            is_basic=rng.random() < 0.05,
         )
         for n in range(1, rng.choice((11, 11, 18)))
     ]
@@ -445,7 +438,7 @@ def _draw_bursts(seed: int) -> Scenario:
         SpokeSpec(
             name=f"s{n}",
             gossips=rng.random() < 0.8,
-            protocol=_draw_protocol(rng, 0.2),
+            is_basic=rng.random() < 0.2,
             unacked=rng.choice((10, 4_096, 4_096)),
             retained=10_000 if lossless else rng.choice((0, 5, 10_000)),
         )
@@ -516,7 +509,7 @@ def _draw_last_values(seed: int) -> Scenario:
                 it,
                 subs=tuple(replace(sub, since="last") for sub in it.subs),
                 gossips=it.gossips and (carrier != "gossip" or it.name not in ("s21", "s22") or rng.random() < 0.3),
-                protocol=CURRENT_PROTOCOL,
+                is_basic=False,
             )
             for it in one.spokes
         ),

@@ -2,8 +2,7 @@
 
 Most parts that need asyncio tasks are mirrored instead. `SimLink` and the connection handling of `SimSpoke` follow
 broker/spoke/link/link.py, and `SimSpoke` notifies its components as broker/spoke/runtime.py does. Calls are in
-calls.py. An older spoke is the current code with the newer capabilities removed from both registrations. Being
-dialled, invites and the 8 MiB backlog of calls are not simulated.
+calls.py. Being dialled, invites and the 8 MiB backlog of calls are not simulated.
 """
 
 from __future__ import annotations
@@ -25,15 +24,11 @@ from broker.protocol.ticket import Ticket
 from broker.protocol.topics.publication import PublicationLimits
 from broker.protocol.topics.sequence import SequenceLimits
 from broker.protocol.wire import (
-    ASSIGNED_GOSSIP,
     BEGIN,
-    COMPRESSED_GOSSIP,
-    MANAGED_GOSSIP,
     PENDING,
     RESERVED_PREFIXES,
     STARTS,
     STARTS_AT_LAST,
-    SYNC,
     CloseCode,
 )
 from broker.spoke.component import ConnectedHub, Control, HubRefusal, add_controls, merge_controls
@@ -62,11 +57,6 @@ BACKOFF_FIRST, BACKOFF_MAX = 0.1, 5.0
 REFUSAL_CODES = (CloseCode.BANNED, CloseCode.NOT_ADMITTED)
 RESPONSE_TYPES = ("call.responded", "call.completed", "call.error")
 REQUEST_TYPES = ("call.requested", "call.aborted", "call.credit")
-ADDED_WITH = {
-    **dict.fromkeys((MANAGED_GOSSIP, PENDING, STARTS, SYNC), 2),
-    **dict.fromkeys((ASSIGNED_GOSSIP, COMPRESSED_GOSSIP, ReplayMessage.TYPE, STARTS_AT_LAST), 3),
-}
-"""The lowest `SpokeSpec.protocol` that has each capability."""
 RETRY_DELAY = 0.02
 """Seconds after which an application retries a publish that found the buffer full."""
 
@@ -78,7 +68,7 @@ class SimLink:
         self.clock, self.rng, self.options = process.clock, process.rng, options
         self.node_id, self.max_frame_bytes = endpoint.node_id, options.max_frame_bytes
         self.future_node_id = self.node_id
-        self.hub_capabilities: tuple[str, ...] = ()
+        self.hub_is_plain = False
         self._process, self.endpoint = process, endpoint
         self.connection: SimConnection | None = None
         self.up = False
@@ -136,8 +126,8 @@ class SimSpoke(Process):
         super().__init__(gossip.world, name, offset=spec.offset + 10.0 * incarnation, rate=spec.rate)
         self.node_id, self.spec, self.checker = node_id, spec, checker
         self._dial, self._known_at_hub, self._max_in_transit = dial, known_at_hub, max_in_transit
-        self.endpoint = SimEndpoint(self, node_id, gossip, reads_chunks=spec.protocol > 1, route=spec.route)
-        self.link = SimLink(self, self.endpoint, SpokeOptions(gossip=spec.gossips))
+        self.endpoint = SimEndpoint(self, node_id, gossip, route=spec.route)
+        self.link = SimLink(self, self.endpoint, SpokeOptions(gossip=spec.gossips and not spec.is_basic))
         self.loop: SimLoop | None = None
         """The event loop of a spoke that runs tasks, as an outbox does."""
         self.banned = False
@@ -326,18 +316,17 @@ class SimSpoke(Process):
     def on_opened(self, connection: SimConnection) -> None:
         self.link.connection = self.endpoint.connections[connection.id] = connection
         operations = tuple(Operation(id, OPERATIONS[id]) for id in self.spec.offers)  # type: ignore[arg-type]
-        gossips = self.spec.gossips
-        capabilities = (BEGIN, PENDING, STARTS, *((*GOSSIP_CAPABILITIES, ReplayMessage.TYPE) if gossips else ()))
+        capabilities = (BEGIN,) if self.spec.is_basic else (BEGIN, PENDING, STARTS, STARTS_AT_LAST)
+        gossips = self.link.options.gossip
+        if gossips:
+            capabilities += (*GOSSIP_CAPABILITIES, ReplayMessage.TYPE)
         registration = Registration(
             operations=operations,
             name=self.name,
-            capabilities=self._supported((*capabilities, STARTS_AT_LAST, *self.spec.capabilities)),
+            capabilities=(*capabilities, *self.spec.capabilities),
             gossip=GossipAddress(addrs=tuple(self.endpoint.addrs())) if gossips else None,
         )
         self.link.control("hub.register", to_detail(registration))
-
-    def _supported(self, capabilities: Iterable[str]) -> tuple[str, ...]:
-        return tuple(one for one in capabilities if ADDED_WITH.get(one, 1) <= self.spec.protocol)
 
     def on_frames(self, connection: SimConnection, frames: list[bytes]) -> None:
         if connection is self.link.connection:
@@ -391,8 +380,6 @@ class SimSpoke(Process):
         if not self.link.up:
             self.link.up = True
             registration = parse(detail, from_hub=True)
-            registration = replace(registration, capabilities=self._supported(registration.capabilities))
-            self.link.hub_capabilities = registration.capabilities
             hub = ConnectedHub(self._hub_id(), registration, self.link.max_frame_bytes)
             for component in self._components:
                 component.on_hub_connected(hub)
@@ -439,7 +426,7 @@ class SimSpoke(Process):
     @property
     def awaits_hub_reply(self) -> bool:
         """Return whether a subscription is waiting for the hub to report its position."""
-        return not self.banned and any(sub.questions for sub in self.subs if not sub._ended)
+        return not self.banned and any(sub.handshake.open_requests for sub in self.subs if not sub._ended)
 
     def check(self) -> None:
         for outbox in self.publisher._boxes.values():

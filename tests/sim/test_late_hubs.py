@@ -1,6 +1,7 @@
 """Simulated hubs that join late or return have the order in which events were published in turn at another hub."""
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
@@ -83,8 +84,9 @@ def test_an_event_that_enters_at_another_hub_has_no_turn_at_the_hub_that_acknowl
 
 
 def test_a_member_of_a_shared_swarm_supplies_a_hub_whose_link_is_cut():
-    """h2 misses the gossip of s3, and gets it from s4 before it hears of the older events of s1."""
-    Run(draw(71_168).only([0, 1, 2, 3, 11, 12, 13, 14, 15, 19, 20, 23, 25, 27, 28, 36, 37])).run()
+    """A hub misses some gossip, and gets it from a member before it hears of another publisher's older events."""
+    scenario = draw(71_168).only([0, 1, 2, 3, 11, 12, 13, 14, 15, 19, 20, 23, 25, 27, 28, 36, 37])
+    Run(replace(scenario, seed=15)).run()  # the seed chooses which packets are lost
 
 
 @pytest.mark.parametrize(("hub", "numbers"), [("h1", range(1, 2)), ("h2", range(2, 2))])

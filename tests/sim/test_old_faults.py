@@ -18,14 +18,9 @@ FIRST_SEEDS = {"a_numeric_since_also_applies_to_later_publishers": 69}
 
 
 def five_publishers(seed: int, profile: NetworkProfile, hub_spec: HubSpec, *faults: Action) -> Scenario:
-    """Return a scenario in which five publishers each send one event at the same time.
-
-    The subscriber speaks ``gossip/1``, because a current one reports its progress and is then served by stream.
-    """
+    """Return a scenario in which five publishers each send one event at the same time."""
     publishers = [SpokeSpec(name=f"s{number}") for number in range(2, 7)]
-    subscriber = SpokeSpec(
-        name="s1", subs=(SubSpec(patterns=("t",), max_block=0.0),), gossips=hub_spec.gossips, protocol=1
-    )
+    subscriber = SpokeSpec(name="s1", subs=(SubSpec(patterns=("t",), max_block=0.0),), gossips=hub_spec.gossips)
     actions = (
         Action(0.5, "publish", "s2", ("t", 1, 0)),
         *faults,

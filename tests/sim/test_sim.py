@@ -9,7 +9,6 @@ import os
 import subprocess
 import sys
 from collections import Counter
-from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -18,7 +17,7 @@ from tests.sim import __main__ as command_line
 from tests.sim import scenario
 from tests.sim.rig import ROOT, sim
 from tests.sim.runner import run
-from tests.sim.scenario import CURRENT_PROTOCOL, KINDS, RARE_SEEDS, draw
+from tests.sim.scenario import KINDS, RARE_SEEDS, draw
 from tests.sim.shrink import find_failure, numbers, ranges
 
 SEEDS = 400
@@ -35,21 +34,9 @@ def test_every_guarantee_holds(seeds: range) -> None:
     # Without repairs, losses or failed calls, the guarantees would hold trivially.
     wanted = {"delivered", "repaired", "lost", "duplicates", "verdicts held"}
     wanted |= {f"calls {end}" for end in ("answered", "finished", "given up", "TIMEOUT", "EXECUTION_ERROR")}
-    wanted |= {"hubs joined", "spokes moved", "members that share a site", f"members with gossip/{CURRENT_PROTOCOL}"}
+    wanted |= {"hubs joined", "spokes moved", "members that share a site"}
     wanted |= {f"gossip {what}" for what in ("batches", "heads", "lagged")}
     assert wanted - reached.keys() == set()
-
-
-@pytest.mark.parametrize("protocol", range(1, CURRENT_PROTOCOL))
-@pytest.mark.slow
-def test_every_guarantee_holds_in_swarms_with_older_spokes(protocol: int) -> None:
-    def has_older_subscribers(seed: int) -> bool:
-        one = draw(seed)
-        older = [it for it in one.spokes if it.protocol == protocol and it.gossips and it.subs]
-        return one.hub_spec.carrier == "gossip" and 2 <= len(older) <= 12
-
-    seeds = islice(filter(has_older_subscribers, range(1_000)), 5)
-    assert sum(f"members with gossip/{protocol}" in run(seed).counts() for seed in seeds) >= 3
 
 
 def test_fresh_seeds_differ_and_the_printed_command_repeats_them(monkeypatch, capsys) -> None:

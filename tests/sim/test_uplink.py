@@ -78,7 +78,7 @@ def test_a_flood_while_the_swarm_ends_gets_another():
     assert hub.endpoint.sent_events < 2 * BY_STREAM / 3
 
 
-@pytest.mark.parametrize("how", [{}, {"gossips": False}, {"protocol": 1}, {"protocol": 2}], ids=str)
+@pytest.mark.parametrize("how", [{}, {"gossips": False}, {"is_basic": True}], ids=str)
 def test_the_hub_feeds_the_backlog_to_the_swarm_whoever_published_it(how):
     run = make_run(FLOOD, publishers=(replace(PUBLISHER, **how),))
     waiting, later = ring_sizes_at(run, 2.5, 4.0)

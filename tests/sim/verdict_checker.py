@@ -160,12 +160,11 @@ class VerdictChecker:
     def check(self, record: SubscriptionRecord, *, end: bool = False) -> None:
         """Check that a complete or repaired subscription has all its due events. ``end`` means that the run has
         settled."""
-        if record.reply is None or not record.sub.placed:
+        if record.reply is None or not record.sub.handshake.has_start:
             return
         history = self.histories[record.reply.incarnation]
-        known = max(
-            (number for name, number in record.sub.marks.values() if name == record.reply.incarnation), default=0
-        )
+        watermarks = record.sub.handshake.watermarks.values()
+        known = max((number for name, number in watermarks if name == record.reply.incarnation), default=0)
         sent = len(history.log) if end else history.watermarks[known].min if known else 0
         if sent <= record.checked_up_to or not (status := record.sub.verdict).startswith(("complete", "repaired")):
             return
