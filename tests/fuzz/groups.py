@@ -12,6 +12,7 @@ from typing import Any, Final
 import orjson
 
 from broker.config import GroupsConfig, HubConfig, LimitsConfig, RetentionConfig
+from broker.hub.groups import stored_presence
 from broker.protocol.codec import Message, decode, encode
 from broker.protocol.groups.messages import GroupJoin, MemberReport
 from broker.protocol.shortcuts import SHORTCUT
@@ -179,7 +180,7 @@ class GroupDriver(HubDriver):
             hub.groups._connections,
             hub.shortcuts._callers,
             hub.watch._watchers,
-            hub.store.records("presence"),
+            hub.store.records(stored_presence.RECORDS),
         )
         assert not any(left), left
 

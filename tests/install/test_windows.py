@@ -219,7 +219,7 @@ def test_spokes_gossip_with_a_hub_on_linux(run, start):
 def test_the_client_commands(run, start, tmp_path):
     start_hub(start)
     line = json.dumps(TEXT, ensure_ascii=False)
-    (tmp_path / "lines").write_text(f"{line}\r\n", "utf-16")
+    (tmp_path / "lines").write_text(f"{line}\r\n", "utf-8-sig")
     run(*BROKER, "pub", "@hub.ticket", "news", line)
     run(*BROKER, "pub", "@hub.ticket", "news", "--file", "lines")
     run(*BROKER, "pub", "@hub.ticket", "news", "--file", "-", input=line)

@@ -57,7 +57,7 @@ def test_a_faulty_scenario_is_named_with_its_fault(tmp_path: Path, steps: str, f
 
 @pytest.mark.parametrize(
     ("text", "fault"),
-    [("[odd", "is not valid TOML"), ('text = "t"', "text: a scenario must be a table"), (None, "cannot be read")],
+    [("[odd", "not valid TOML"), ('text = "t"', "text: a scenario must be a table"), (None, "cannot be read")],
 )
 def test_a_faulty_file_is_named(tmp_path: Path, text: str | None, fault: str) -> None:
     file = tmp_path / "s.toml"
@@ -75,17 +75,16 @@ def test_a_directory_is_explained(tmp_path: Path) -> None:
 def test_an_oversized_file_is_refused_without_being_read_whole(tmp_path: Path) -> None:
     with (file := tmp_path / "s.toml").open("wb") as stream:
         stream.truncate(1 << 40)
-    with pytest.raises(UsageError, match=r"^the scenario file \S+s\.toml is larger than 8 MiB"):
+    with pytest.raises(UsageError, match=r"^the scenario file \S+s\.toml cannot be read: it is larger than 128 MiB"):
         scenarios(file)
     file.unlink()
-    with pytest.raises(UsageError, match="is not valid TOML"):
+    with pytest.raises(UsageError, match="nested deeper than 32 levels"):
         _read(tmp_path, "steps = " + "[" * 10_000)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_from_windows_is_read(tmp_path: Path, encoding: str) -> None:
+def test_a_file_from_windows_is_read(tmp_path: Path) -> None:
     example = ROOT / "examples/service/scenarios.toml"
-    (file := tmp_path / "s.toml").write_text(example.read_text(), encoding=encoding, newline="\r\n")
+    (file := tmp_path / "s.toml").write_text(example.read_text(), encoding="utf-8-sig", newline="\r\n")
     assert scenarios(file) == scenarios(example)
 
 
