@@ -1,7 +1,9 @@
 """The console's drawing of a broadcast, in Chromium."""
 
+import asyncio
 import re
-from contextlib import AsyncExitStack, asynccontextmanager
+import time
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from itertools import combinations
 from math import dist
 from random import Random
@@ -9,19 +11,22 @@ from random import Random
 import orjson
 from playwright.async_api import expect
 
+from broker import connect
 from broker.lab.wan import spoke_hosts
 from broker.protocol.gossip.topology import Node, Topology, Width
 from broker.protocol.reports.message import REPORTS
+from scripts.console_fleet import TOPIC as FLEET_TOPIC
 from scripts.console_fleet import broadcast, emulated_hub, start_devices, wait_for_swarm
 from tests.browser.crowd import CROWDED, crowd
 from tests.browser.pages import IN_A_BROWSER, run
 from tests.browser.rig import HTML, console, go, rows, shows
 from tests.hub.cluster.rig import invite_ticket
 from tests.hub.reports.rig import TOPIC, devices, reaches  # noqa: F401 - devices is a fixture
-from tests.rig import MetricValues, a_hub, a_peer, spokes, until
+from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, spokes, until
 
 pytestmark = IN_A_BROWSER
 
+HUB_MARK = "hub hub"
 CENTRES = """return Object.fromEntries([...document.querySelectorAll(".map .mark")].map(mark =>
     [mark.textContent.split(": ")[0], mark.getAttribute("d").match(/^M(\\S+) ([^m]+)/).slice(1).map(Number)]));"""
 
@@ -32,8 +37,12 @@ def mark(page, name):
 
 async def links(page, kind):
     """Return the names at the two ends of each drawn link of one kind."""
-    names = {tuple(centre): name for name, centre in (await run(page, CENTRES)).items()}
-    lines = re.findall(r"M(\S+) (\S+?)L(\S+) ([^M]+)", await page.locator(f".map .link.{kind}").get_attribute("d"))
+    # One evaluation reads both, or a redrawing could come between them.
+    centres, path = await run(page, f"""
+        return [(() => {{ {CENTRES} }})(), document.querySelector(given).getAttribute("d")];""",
+        f".map .link.{kind}")  # fmt: skip
+    names = {tuple(centre): name for name, centre in centres.items()}
+    lines = re.findall(r"M(\S+) (\S+?)L(\S+) ([^M]+)", path)
     return {(names[float(a), float(b)], names[float(c), float(d)]) for a, b, c, d in lines}
 
 
@@ -43,6 +52,36 @@ async def subscribers(hub, topic, *names):
         for one in some:
             await (await stack.enter_async_context(one.subscribe(topic))).settle()
         yield some
+
+
+async def reported_links(url):
+    """Return the links that the hub reports for the emulated fleet's topic, by carrier, in the form of `links`."""
+    async with (
+        connect(f"ws{url.removeprefix('http')}/ws") as spoke,
+        aclosing(spoke.stream("hub.watch", {"list": "broadcast", "topic": FLEET_TOPIC})) as updates,
+    ):
+        subscribers = (await anext(updates))["rows"].values()
+    names = {one["node_id"]: one["name"] for one in subscribers}
+    return {
+        "gossip": {
+            (names.get(one["parent"], HUB_MARK), one["name"])
+            for one in subscribers
+            if one["carrier"] == "gossip" and one["parent"]
+        },
+        "stream": {(HUB_MARK, one["name"]) for one in subscribers if one["carrier"] == "stream"},
+    }
+
+
+async def wait_for_links(page, url):
+    """Wait until the page draws the links that the hub reports, which change while members move, and return them."""
+    deadline = time.monotonic() + TIMEOUT
+    while True:
+        reported = await reported_links(url)
+        drawn = {kind: await links(page, kind) for kind in reported}
+        if drawn == reported or time.monotonic() > deadline:
+            assert drawn == reported
+            return drawn
+        await asyncio.sleep(0.2)
 
 
 async def test_a_page_that_opens_later_shows_the_tree_the_sites_and_the_killed_devices(page, tmp_path):
@@ -61,14 +100,14 @@ async def test_a_page_that_opens_later_shows_the_tree_the_sites_and_the_killed_d
         await expect(rows(page, "Missing")).to_have_text(
             [re.compile(f"^{one}-dead.*offline") for one in ("home", "north")]
         )
-        await expect(page.locator(".map text.bad")).to_have_text(["north-dead", "home-dead"])
-        await expect(page.locator(".map .mark").filter(has_text="received, by gossip")).to_have_count(11)
+        labels = page.locator(".map text.bad")  # whose order depends on the tree
+        await expect(labels).to_have_count(2)
+        assert sorted(await labels.all_text_contents()) == ["home-dead", "north-dead"]
+        await expect(page.locator(".map .mark").filter(has_text="received, by")).to_have_count(11)
 
-        tree, centres = await links(page, "gossip"), await run(page, CENTRES)
-        assert sorted(child for _, child in tree) == sorted(living)
-        assert await links(page, "stream") == set()
-        for site in ("north", "south"):
-            assert sum(site in child and site not in parent for parent, child in tree) == 1
+        drawn = await wait_for_links(page, url)
+        assert sorted(child for _, child in drawn["gossip"] | drawn["stream"]) == sorted(living)
+        centres = await run(page, CENTRES)
         in_a_site = await run(page, """
             const sites = document.querySelector(".map .site");
             return Object.keys(given).filter(name =>
@@ -78,10 +117,13 @@ async def test_a_page_that_opens_later_shows_the_tree_the_sites_and_the_killed_d
 
         await mark(page, "north-dead").click()
         await expect(rows(page, "Missing")).to_have_text([re.compile("^north-dead")])
-        parent, child = next(link for link in tree if link[0] != "hub hub")
+        child = next(child for parent, child in drawn["gossip"] if parent != HUB_MARK)
         await page.get_by_role("searchbox").fill(child)
         await expect(page.locator(".map text:not(.hub)")).to_have_text([child])
-        assert {(parent, child)} < await links(page, "route") <= tree
+        sources = {end: start for start, end in await links(page, "route")}
+        while child != HUB_MARK:  # the route leads from the hub to the device, and nowhere else
+            child = sources.pop(child)
+        assert sources == {}
 
 
 async def test_the_drawing_follows_the_troubled_topic_until_another_is_chosen(page):

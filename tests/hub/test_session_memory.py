@@ -1,4 +1,4 @@
-"""The Python memory that an idle session costs the hub. `make bench ARGS=memory` measures the extension's share."""
+"""The Python memory that an idle session costs the hub. `make bench ARGS=many-iroh` measures the extension's share."""
 
 from __future__ import annotations
 
@@ -27,7 +27,9 @@ def held_by_the_hub() -> int:
     return sum(trace.size for trace in traces)
 
 
-async def test_a_session_that_does_nothing_costs_a_bounded_number_of_bytes() -> None:
+async def test_a_session_that_does_nothing_costs_a_bounded_number_of_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The console's periodic reading of the metrics holds 70 kB, which a slow run would charge to the sessions.
+    monkeypatch.setattr("broker.hub.console.watch.READING_INTERVAL", 3_600.0)
     async with a_hub() as hub, AsyncExitStack() as stack:
         tracemalloc.start(8)  # 8 frames, because a dataclass allocates in generated code outside the hub's files
         stack.callback(tracemalloc.stop)

@@ -23,6 +23,14 @@ from tests.targets.rig import EventRecorder
 pytestmark = pytest.mark.system
 
 
+@pytest.fixture(autouse=True)
+def print_logs(tmp_path):
+    """Print what each bridge and Redis have logged. Most failures are timeouts, whose traceback shows no cause."""
+    yield
+    for log in sorted([*tmp_path.glob("stderr-*"), *tmp_path.glob("redis/*log*")]):
+        print(f"--- {log.relative_to(tmp_path)}\n{log.read_text(errors='replace')}")  # noqa: T201
+
+
 async def stopped(bridge):
     bridge.process.terminate()
     row = await wait_for_state(bridge, "stopped")

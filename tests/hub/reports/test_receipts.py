@@ -366,12 +366,14 @@ async def test_a_false_report_stops_growing_with_the_topic(monkeypatch):
         assert MetricValues(hub)("subscriber_received_events_total") == 1 + 6
 
 
-async def test_reports_over_the_rate_are_ignored_and_a_malformed_one_ends_the_connection():
+async def test_reports_over_the_rate_are_ignored_and_a_malformed_one_ends_the_connection(monkeypatch):
+    # The first report then uses up minutes, so that the second is over the rate however slowly the hub reads.
+    monkeypatch.setattr("broker.hub.reports.reports.ROW_RATE", 1)
     async with a_hub() as hub, a_peer(hub.ticket) as peer, a_peer(hub.ticket) as other:
-        for _ in range(30):
+        for _ in range(2):
             peer.send("topic.report", {"clock": 0, "sequences": [row("a", Published("e", 1))] * 512})
         await barrier(peer)
-        assert MetricValues(hub)("limited_total", limit="reports") > 0
+        assert MetricValues(hub)("limited_total", limit="reports") == 1
         other.send("topic.report", {"clock": 0, "sequences": [["t"]]})
         assert (await other.wait_closed())[0] == 24
 
