@@ -266,7 +266,7 @@ class Overview:
 
 @final
 class Endpoint:
-    """An iroh endpoint: one identity and one UDP socket (two after :meth:`rebuild`) that serve all protocols.
+    """An iroh endpoint: one identity and one UDP socket (two after ``new_socket``) that serve all protocols.
 
     It closes when it is garbage-collected.
     """
@@ -381,23 +381,6 @@ class Endpoint:
     def renew_relays(self) -> None:
         """Replace the connections to all relays with new ones. Does nothing if the endpoint has no relays."""
 
-    def rebuild(self) -> None:
-        """Start moving this endpoint's relay traffic and new outgoing connections to a new UDP socket, on a free port.
-        The NodeId stays the same.
-
-        Direct connections stay on the first socket, whose port can still be dialled. Relayed connections are closed,
-        with a reason, once the new socket is connected to a relay. A later call replaces the new socket and closes its
-        connections with code 1. :meth:`rebuilt` returns the result. Raises RuntimeError if the endpoint was bound
-        without relays.
-        """
-
-    def rebuilt(self) -> str | None:
-        """Return and clear the result of moving to a new UDP socket with :meth:`rebuild`: "" for success, an error
-        message, or None if there is none.
-
-        A failed rebuild changes nothing.
-        """
-
     def lost_relays(self) -> list[str]:
         """Return and clear the relays that dropped their connection and accept no new one.
 
@@ -457,8 +440,10 @@ class Endpoint:
         so a refusal usually appears as OPENED and then CLOSED, and sometimes as DIAL_FAILED.
 
         iroh also tries every address that it has had for the peer, until the peer has been unused for a minute. With
-        ``new_socket`` it forgets them: the endpoint first moves to a new socket as in :meth:`rebuild`, with or without
-        relays.
+        ``new_socket`` it forgets them: the endpoint first moves its relay traffic and new dials to a new UDP socket, on
+        a free port, or keeps the old one if that fails. Direct connections stay on the first socket, whose port can
+        still be dialled. Relayed connections are closed, with a reason, once the new socket is connected to a relay. A
+        later such dial replaces the new socket and closes its connections with code 1.
 
         ``hub_link`` marks the connection between a spoke and its hub, to which both ends apply ``outage_timeout``.
 
@@ -615,36 +600,28 @@ class Endpoint:
         self,
         topic: str,
         id: bytes,
-        peers: Sequence[str],
         *,
         hubs: Sequence[str] = ...,
         authors: Sequence[str] | None = None,
         inbox_bytes: int = 4_194_304,
         keep_bytes: int = 1_048_576,
         events: Literal["frames", "parts", "count"] = "frames",
-        chunks: bool = False,
-        hub_fed: bool = False,
-        candidates: Sequence[str] = ...,
-        assigned: bool = False,
     ) -> Swarm:
         """Join a topic's gossip swarm. A topic may be joined under a second id as well, for when its swarm is replaced
         by a new one (a new generation).
 
+        The endpoint has no neighbours there until :meth:`Swarm.assign`, or :meth:`Swarm.unassign` and
+        :meth:`Swarm.join_peers`.
+
         Args:
             topic: The topic name.
             id: The 32-byte swarm id from :func:`topic_id`.
-            peers: Members to join through, whose addresses were given to :meth:`learn`. With none, this endpoint
-                waits for others to join through it.
-            hubs: The NodeIds that may publish and sign on behalf of other publishers.
+            hubs: The NodeIds that may publish and sign on behalf of other publishers. An endpoint that is among them
+                compresses what it sends.
             authors: The other NodeIds that may publish; None allows all.
             inbox_bytes: The limit on received, undrained bytes. Beyond it batches are dropped and LAGGED arrives.
             keep_bytes: The size of the cache of recent signed batches, for :meth:`Swarm.batches`.
             events: The form of the events in BATCH items.
-            chunks: Whether to send events that fit no batch in chunks. Chunks are always received.
-            hub_fed: Whether all messages are expected to start at the hub, so that the tree is kept shallow.
-            candidates: Peers of which up to four become neighbours. This causes far fewer new connections in the
-                swarm than ``peers`` does.
-            assigned: Whether the neighbours come from :meth:`Swarm.assign`, and not from ``peers`` or ``candidates``.
 
         Raises:
             RuntimeError: The endpoint was bound without ``gossip_message_bytes``.
@@ -684,7 +661,7 @@ class Endpoint:
         - Paths: udp_datagrams_in, udp_batches_in (system calls), holepunch_attempts (for outgoing connections),
           direct_bytes_in/out, paths_to_direct, paths_to_relay (``alkhub/1`` connections that switched).
         - Relays: relay_connects, relay_connects_failed, relay_disconnects, relay_bytes_in/out, relay_cut
-          (connections closed because one of several relays was lost, or by :meth:`rebuild`).
+          (connections closed because one of several relays was lost, or by ``new_socket``).
         - Gossip connections: gossip_dials_failed, gossip_cut (peer removed, denied or blocked), gossip_stalled
           (peer not reading, code 38), gossip_unused, gossip_relayed (no direct path), and the gauge
           gossip_connections.
@@ -934,7 +911,7 @@ class Swarm:
 
     def join_peers(self, peers: Sequence[str]) -> None:
         """Ask more peers to become neighbours in this gossip swarm, to recover from isolation or to reunite a
-        partitioned swarm.
+        partitioned swarm. That needs :meth:`unassign` first.
 
         A peer to which nothing was sent for 3 s is dialled again, at its last known address.
         """
@@ -960,9 +937,6 @@ class Swarm:
         """Set who may publish in this gossip swarm: ``hubs`` may sign events for other publishers, and ``authors``
         (None allows all) may publish their own."""
 
-    def compress(self, enabled: bool) -> None:
-        """Set whether this endpoint compresses the batches and chunks that it sends. It can always read such."""
-
     def batches(self, author: str, epoch: str, a: int, b: int, max_bytes: int = 262_144) -> list[bytes]:
         """Return the cached gossip messages that contain any of a publisher's events with the sequence numbers ``a`` to
         ``b``.
@@ -980,8 +954,7 @@ class Swarm:
         """
 
     def max_event_bytes(self) -> int:
-        """Return the size in bytes of the largest event that the gossip swarm carries: 8 MiB if it splits large events
-        into chunks, else :meth:`message_bytes`."""
+        """Return the size in bytes of the largest event that the gossip swarm carries, in chunks: 8 MiB."""
 
     def arriving(self, within: float) -> list[tuple[str, str, int]]:
         """Return (publisher, epoch, sequence number) of each large event that is still arriving by gossip in chunks,

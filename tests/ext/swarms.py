@@ -13,6 +13,8 @@ from broker.protocol.gossip.references import Frame
 from tests.ext.pair import TIMEOUT, Node, hub, wait_until
 
 MESSAGE_BYTES = 4096
+MAX_EVENT_BYTES = 8 * 1024 * 1024
+"""The largest event that travels in chunks (gossip_ext/src/wire/chunk.rs)."""
 EPOCH = f"{7:016x}"
 TOPIC = "orders.created"
 ID = b"\x07" * 32
@@ -37,10 +39,18 @@ def introduce_peers(nodes: Sequence[Node]) -> None:
                 one.endpoint.learn(other.node_id, other.endpoint.addrs())
 
 
+def join_through(node: Node, peers: Sequence[str], topic: str = TOPIC, id_: bytes = ID, **options: Any) -> ext.Swarm:
+    """Join a swarm through these members, as a spoke without a hub does. With none, wait for others to join."""
+    swarm = node.endpoint.join(topic, id_, **options)
+    swarm.unassign()
+    swarm.join_peers(peers)
+    return swarm
+
+
 def join(nodes: Sequence[Node], topic: str = TOPIC, id_: bytes = ID, **options: Any) -> Swarms:
     """Join every node to the swarm through the first, and wait until each has a neighbour."""
     swarms = [
-        node.endpoint.join(topic, id_, [nodes[0].node_id] if index else [], **options)
+        join_through(node, [nodes[0].node_id] if index else [], topic, id_, **options)
         for index, node in enumerate(nodes)
     ]
     wait_until(lambda: all(swarm.neighbours() for swarm in swarms))

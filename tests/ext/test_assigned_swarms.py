@@ -6,11 +6,11 @@ import pytest
 
 from tests.ext.pair import wait_until
 from tests.ext.rig import link
-from tests.ext.swarms import ID, TOPIC, events, join, peers, publish, receive_events
+from tests.ext.swarms import ID, TOPIC, events, join, join_through, peers, publish, receive_events
 
 
 def assigned(nodes):
-    return [node.endpoint.join(TOPIC, ID, [], assigned=True) for node in nodes]
+    return [node.endpoint.join(TOPIC, ID) for node in nodes]
 
 
 def send(nodes, swarms, seq, *receivers):
@@ -73,8 +73,8 @@ def test_ended_swarms_leave_no_streams_open():
         lasting = join(nodes)
         for _ in range(22):  # a connection has 1,024 streams
             ids = [os.urandom(32) for _ in range(50)]
-            firsts = [nodes[0].endpoint.join(TOPIC, one, []) for one in ids]
-            seconds = [nodes[1].endpoint.join(TOPIC, one, [nodes[0].node_id]) for one in ids]
+            firsts = [join_through(nodes[0], [], TOPIC, one) for one in ids]
+            seconds = [join_through(nodes[1], [nodes[0].node_id], TOPIC, one) for one in ids]
             wait_until(lambda seconds=seconds: all(swarm.neighbours() for swarm in seconds))
             for swarm in seconds:
                 swarm.leave()

@@ -75,7 +75,7 @@ def test_batches_built_by_a_swarm_can_be_opened() -> None:
     own = f',"meta":{{"author":"{author.publisher}","epoch":"{EPOCH}","seq":1}}}}'
     frames = [author.publish({"n": n, text: [own, text]}, ts_ms=n) for n in range(40) for text in texts]
     with node(secret=AUTHOR, gossip_message_bytes=4_096) as one:
-        swarm = one.endpoint.join(TOPIC, bytes(32), [])
+        swarm = one.endpoint.join(TOPIC, bytes(32))
         assert swarm.publish(EPOCH, 1, frames)
         wait_until(lambda: swarm.counters()["events_out"] == len(frames))
         batches = swarm.batches(one.node_id, EPOCH, 1, len(frames), 1 << 22)

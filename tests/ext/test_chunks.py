@@ -10,13 +10,12 @@ from tests.ext import swarms
 from tests.ext.chunks import announcement, chunk
 from tests.ext.pair import Node, wait_until
 from tests.ext.rig import EPOCH, HONEST, OTHER, assert_rejected, publication, swarm_with_forger
-from tests.ext.swarms import join, peers, receive_events, reference_to, sized
+from tests.ext.swarms import MAX_EVENT_BYTES, join, peers, receive_events, reference_to, sized
 
 pytestmark = pytest.mark.timeout(120)
 
-MAX_EVENT_BYTES = 8 * 1024 * 1024
 MAX_HELD_BYTES = 2 * MAX_EVENT_BYTES
-"""Limits in gossip_ext/src/wire/chunk.rs."""
+"""A limit in gossip_ext/src/wire/chunk.rs."""
 
 EVENT = publication().publish("".join(f"{number:05}" for number in range(600)))
 END = len(EVENT)
@@ -35,10 +34,8 @@ def relay(forger: ext.Swarm, *messages: bytes) -> None:
 
 def test_a_large_event_arrives_in_chunks_between_its_neighbours_in_the_sequence() -> None:
     with peers(2) as (a, b):
-        at_a = a.endpoint.join(swarms.TOPIC, swarms.ID, [], chunks=True)
-        at_b = b.endpoint.join(swarms.TOPIC, swarms.ID, [a.node_id])
-        wait_until(lambda: at_a.neighbours() and at_b.neighbours())
-        assert (at_a.max_event_bytes(), at_b.max_event_bytes()) == (MAX_EVENT_BYTES, at_b.message_bytes())
+        at_a, at_b = join([a, b])
+        assert at_a.max_event_bytes() == MAX_EVENT_BYTES
         frames = [sized(a.node_id, seq, size) for seq, size in enumerate((200, 900_000, 200, 4_097, 200), 1)]
         assert at_a.publish(swarms.EPOCH, 1, frames)
         assert list(receive_events(b, at_b, 5).items()) == list(enumerate(frames, 1))
@@ -50,7 +47,7 @@ def test_a_large_event_arrives_in_chunks_between_its_neighbours_in_the_sequence(
 @pytest.mark.slow
 def test_the_largest_event_arrives_and_a_larger_one_is_a_reference() -> None:
     with peers(2, 65_536) as (a, b):
-        at_a, at_b = join([a, b], chunks=True)
+        at_a, at_b = join([a, b])
         largest, larger = sized(a.node_id, 1, MAX_EVENT_BYTES), sized(a.node_id, 2, MAX_EVENT_BYTES + 1)
         swarms.publish(a, at_a, 1, [largest])
         assert receive_events(b, at_b, 1) == {1: largest}

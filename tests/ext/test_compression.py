@@ -31,9 +31,8 @@ NOT_IN_A_STRING = bytes(range(32)) + b'"\\'
 
 def test_batches_and_chunks_arrive_whole_through_a_member_that_forwards_them_compressed() -> None:
     with peers(3) as nodes:
-        swarms = [node.endpoint.join(TOPIC, ID, [], assigned=True, chunks=True) for node in nodes]
+        swarms = [node.endpoint.join(TOPIC, ID, hubs=[nodes[0].node_id]) for node in nodes]
         link(nodes, swarms, [None, 0, 1])
-        swarms[0].compress(True)
         author = nodes[0].node_id
         frames = [*events(author, 1, 50, "x" * 500), sized(author, 51, 100_000)]
         publish(nodes[0], swarms[0], 1, frames)
@@ -49,8 +48,7 @@ def test_batches_and_chunks_arrive_whole_through_a_member_that_forwards_them_com
 
 def test_the_repair_caches_hold_uncompressed_batches() -> None:
     with peers(2) as (a, b):
-        at_a, at_b = join([a, b])
-        at_a.compress(True)
+        at_a, at_b = join([a, b], hubs=[a.node_id])
         frames = events(a.node_id, 1, 1, "x" * 3_000)
         publish(a, at_a, 1, frames)
         receive_events(b, at_b, 1)
@@ -66,11 +64,21 @@ def test_random_data_is_sent_as_it_is() -> None:
     with peers(2) as (a, b):
         at_a, at_b = join([a, b], hubs=[a.node_id])
         for seq in (1, 2):
-            at_a.compress(seq == 2)
             frame = event(HONEST, seq, "?").replace(b"?", Random(seq).randbytes(600).translate(None, NOT_IN_A_STRING))
             assert at_a.publish(EPOCH, seq, [frame], author=HONEST)
             assert receive_events(b, at_b, 1) == {seq: frame}
-        assert at_b.counters()["bytes_in"] == sum(map(len, at_a.batches(HONEST, EPOCH, 1, 2)))
+            if seq == 1:
+                before = at_b.counters()
+        (second,) = at_a.batches(HONEST, EPOCH, 2, 2)
+        assert at_b.counters()["bytes_in"] - before["bytes_in"] == len(second)
+        assert at_a.counters()["compression_saved_bytes_out"] == before["compression_saved_bytes_in"]
+
+
+def test_only_a_hub_compresses() -> None:
+    with peers(2) as (a, b):
+        at_a, at_b = join([a, b], hubs=[b.node_id])
+        publish(a, at_a, 1, events(a.node_id, 1, 1, "x" * 3_000))
+        receive_events(b, at_b, 1)
         assert at_a.counters()["compression_saved_bytes_out"] == 0
 
 

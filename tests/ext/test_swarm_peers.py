@@ -31,6 +31,7 @@ from tests.ext.swarms import (
     events,
     introduce_peers,
     join,
+    join_through,
     peers,
     publish,
     receive_events,
@@ -48,7 +49,9 @@ endpoint = ext.Endpoint.bind(bytes.fromhex(secret), accept=True, gossip_message_
 for node_id, addrs in others.items():
     endpoint.admit_peers([node_id])
     endpoint.learn(node_id, addrs)
-swarm = endpoint.join(topic, bytes.fromhex(id_), list(others))
+swarm = endpoint.join(topic, bytes.fromhex(id_))
+swarm.unassign()
+swarm.join_peers(list(others))
 print(json.dumps(endpoint.addrs()), flush=True)
 sys.stdin.read()
 """
@@ -58,7 +61,7 @@ def test_an_unlisted_peer_is_refused_in_the_handshake_and_counted() -> None:
     with hub(gossip_message_bytes=MESSAGE_BYTES) as a, hub(gossip_message_bytes=MESSAGE_BYTES) as b:
         b.endpoint.admit_peers([a.node_id])
         b.endpoint.learn(a.node_id, a.endpoint.addrs())
-        at_a, at_b = a.endpoint.join(TOPIC, ID, []), b.endpoint.join(TOPIC, ID, [a.node_id])
+        at_a, at_b = join_through(a, []), join_through(b, [a.node_id])
         wait_until(lambda: a.endpoint.counters()["refused_not_admitted"] == 1)
         a.endpoint.admit_peers([b.node_id])
         dial_until(at_b, a.node_id, at_a.neighbours)
@@ -154,7 +157,7 @@ def test_leaving_sends_the_queue_and_notifies_the_neighbours(dropped: bool) -> N
         swarms.clear()
         assert receive_events(b, at_b, 3000) == dict(enumerate(frames, 1))
         wait_for_neighbour(b, at_b, a.node_id, up=False)
-        wait_for_neighbour(a, a.endpoint.join(TOPIC, ID, [b.node_id]), b.node_id, up=True)
+        wait_for_neighbour(a, join_through(a, [b.node_id]), b.node_id, up=True)
 
 
 @pytest.mark.slow
@@ -174,36 +177,12 @@ def test_a_peer_that_could_not_be_dialled_is_dialled_again_where_it_is_now() -> 
     with peers(2) as (a, b), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as nobody:
         nobody.bind(("127.0.0.1", 0))
         b.endpoint.learn(a.node_id, [f"127.0.0.1:{nobody.getsockname()[1]}"])
-        at_a, at_b = a.endpoint.join(TOPIC, ID, []), b.endpoint.join(TOPIC, ID, [a.node_id])
+        at_a, at_b = join_through(a, []), join_through(b, [a.node_id])
         wait_until(lambda: b.endpoint.counters()["gossip_dials_failed"] == 1)
         b.endpoint.learn(a.node_id, a.endpoint.addrs())
         at_b.join_peers([a.node_id])
         wait_for_neighbour(b, at_b, a.node_id, up=True)
         assert at_a.neighbours() == [b.node_id]
-
-
-@pytest.mark.slow
-def test_four_of_the_candidates_become_neighbours() -> None:
-    with peers(7) as (newcomer, *others):
-        swarms = {one.node_id: one.endpoint.join(TOPIC, ID, []) for one in others}
-        at_newcomer = newcomer.endpoint.join(TOPIC, ID, [], candidates=list(swarms))
-        wait_until(lambda: len(at_newcomer.neighbours()) >= 4)
-        chosen = [one for one in others if one.node_id in at_newcomer.neighbours()]
-        assert at_newcomer.publish(EPOCH, 1, [event(newcomer.node_id, 1)])
-        for one in chosen:
-            assert receive_events(one, swarms[one.node_id], 1) == {1: event(newcomer.node_id, 1)}
-        assert len(chosen) == newcomer.endpoint.counters()["gossip_connections"] == 4
-
-
-def test_candidates_that_refuse_are_replaced_by_the_others() -> None:
-    with peers(6) as (newcomer, willing, *refusing):
-        for one in refusing:
-            one.endpoint.admit_peers([], [newcomer.node_id])
-        at_willing = willing.endpoint.join(TOPIC, ID, [])
-        at_newcomer = newcomer.endpoint.join(TOPIC, ID, [], candidates=[one.node_id for one in (*refusing, willing)])
-        wait_for_neighbour(newcomer, at_newcomer, willing.node_id, up=True)
-        assert at_willing.publish(EPOCH, 1, [event(willing.node_id, 1)])
-        assert receive_events(newcomer, at_newcomer, 1) == {1: event(willing.node_id, 1)}
 
 
 def test_a_partitioned_swarm_is_reunited_by_join_peers() -> None:
@@ -223,7 +202,7 @@ def test_a_partitioned_swarm_is_reunited_by_join_peers() -> None:
 @pytest.mark.slow
 def test_a_program_that_does_not_drain_gets_lagged_and_recovers() -> None:
     with peers(2) as (a, b):
-        at_a, at_b = a.endpoint.join(TOPIC, ID, []), b.endpoint.join(TOPIC, ID, [a.node_id], inbox_bytes=200_000)
+        at_a, at_b = join_through(a, []), join_through(b, [a.node_id], inbox_bytes=200_000)
         wait_for_neighbour(a, at_a, b.node_id, up=True)
         wait_for_neighbour(b, at_b, a.node_id, up=True)
         frames = events(a.node_id, 1, 60_000, "y" * 100)

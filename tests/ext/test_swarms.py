@@ -16,11 +16,13 @@ from tests.ext.pair import hub, wait_until
 from tests.ext.swarms import (
     EPOCH,
     ID,
+    MAX_EVENT_BYTES,
     TOPIC,
     dial_until,
     event,
     events,
     join,
+    join_through,
     peers,
     publish,
     receive_events,
@@ -67,8 +69,8 @@ def test_a_thousand_identical_payloads_all_arrive() -> None:
 def test_parts_decode_to_the_same_events_as_whole_messages() -> None:
     with peers(3) as (a, b, c):
         at_a, at_b, at_c = (
-            a.endpoint.join(TOPIC, ID, []),
-            *(node.endpoint.join(TOPIC, ID, [a.node_id], events="parts" if node is b else "frames") for node in (b, c)),
+            join_through(a, []),
+            *(join_through(node, [a.node_id], events="parts" if node is b else "frames") for node in (b, c)),
         )
         wait_until(lambda: all(swarm.neighbours() for swarm in (at_a, at_b, at_c)))
         first = event(a.node_id, 1, {"n": [1, "]}"]})
@@ -90,22 +92,23 @@ def test_parts_decode_to_the_same_events_as_whole_messages() -> None:
         pytest.param(lambda frame: frame[:-1] + b',"more":1}', id="more beside meta"),
         pytest.param(lambda frame: frame.replace(b'"x"', b'"x","y":1'), id="more beside detail"),
         pytest.param(lambda frame: frame.replace(b":", b": "), id="spaced"),
-        pytest.param(lambda frame: frame.replace(b'"x"', b'"%b"' % (b"x" * 5_000)), id="by reference"),
+        pytest.param(lambda frame: frame.replace(b'"x"', b'"%b"' % (b"x" * 5_000)), id="in chunks"),
+        pytest.param(lambda frame: frame.replace(b'"x"', b'"%b"' % (b"x" * MAX_EVENT_BYTES)), id="by reference"),
     ],
 )
 def test_a_batch_with_an_event_that_has_no_parts_comes_in_frames(odd: Callable[[bytes], bytes]) -> None:
     with peers(2) as (a, b):
-        at_a, at_b = a.endpoint.join(TOPIC, ID, []), b.endpoint.join(TOPIC, ID, [a.node_id], events="parts")
+        at_a, at_b = join_through(a, []), join_through(b, [a.node_id], events="parts")
         wait_until(lambda: bool(at_a.neighbours() and at_b.neighbours()))
         frames = [event(a.node_id, 1), odd(event(a.node_id, 2))]
         publish(a, at_a, 1, frames)
-        expected = frames if len(frames[1]) < 4_096 else [frames[0], reference_to(frames[1])]
+        expected = frames if len(frames[1]) <= MAX_EVENT_BYTES else [frames[0], reference_to(frames[1])]
         assert receive_events(b, at_b, 2) == dict(enumerate(expected, 1))
 
 
 def test_count_mode_gives_the_number_of_events_unless_one_is_a_reference() -> None:
     with peers(2) as (a, b):
-        at_a, at_b = a.endpoint.join(TOPIC, ID, []), b.endpoint.join(TOPIC, ID, [a.node_id], events="count")
+        at_a, at_b = join_through(a, []), join_through(b, [a.node_id], events="count")
         wait_until(lambda: bool(at_a.neighbours() and at_b.neighbours()))
         publish(a, at_a, 1, events(a.node_id, 1, 40))
         counted = 0
@@ -113,7 +116,7 @@ def test_count_mode_gives_the_number_of_events_unless_one_is_a_reference() -> No
             _, _, author, epoch, seq, count = b.wait(ext.BATCH, conn=at_b.id)
             assert (author, epoch, seq) == (a.node_id, EPOCH, counted + 1)
             counted += count
-        large = event(a.node_id, 42).replace(b'"x"', b'"%b"' % (b"x" * 5_000))
+        large = event(a.node_id, 42, "x" * MAX_EVENT_BYTES)
         frames = [event(a.node_id, 41), large]
         publish(a, at_a, 41, frames)
         assert receive_events(b, at_b, 2) == {41: frames[0], 42: reference_to(large)}
@@ -123,11 +126,10 @@ def test_count_mode_gives_the_number_of_events_unless_one_is_a_reference() -> No
 def test_a_cached_batch_reaches_each_swarm_of_the_process_in_its_own_format() -> None:
     """There are more batches than the process caches (wire/verify.rs), and most members get each from that cache."""
     formats: list[Literal["frames", "parts", "count"]] = ["frames", "parts", "count", "frames", "parts"]
-    # With more than six members a join can evict a neighbour, and a batch on its way to that one is lost.
     with peers(1 + len(formats)) as (author, *others):
-        own = author.endpoint.join(TOPIC, ID, [])
+        own = join_through(author, [])
         swarms = [
-            node.endpoint.join(TOPIC, ID, [author.node_id], events=event_format)
+            join_through(node, [author.node_id], events=event_format)
             for node, event_format in zip(others, formats, strict=True)
         ]
         wait_until(lambda: len(own.neighbours()) == len(swarms) and all(swarm.neighbours() for swarm in swarms))
@@ -152,22 +154,17 @@ def test_a_cached_batch_reaches_each_swarm_of_the_process_in_its_own_format() ->
 
 def test_an_unknown_event_format_is_rejected() -> None:
     with peers(1) as (a,), pytest.raises(ValueError, match='must be "frames", "parts" or "count", not "words"'):
-        a.endpoint.join(TOPIC, ID, [], events="words")  # type: ignore[arg-type]
+        a.endpoint.join(TOPIC, ID, events="words")  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("message_bytes", [512, 4096, 65_536])
-def test_an_event_of_the_limit_fits_and_one_byte_more_goes_by_reference(message_bytes: int) -> None:
+def test_an_event_of_the_limit_fits_and_one_byte_more_goes_in_chunks(message_bytes: int) -> None:
     with peers(2, message_bytes) as (a, b):
         at_a, at_b = join([a, b])
         limit = at_a.message_bytes()
-        frames = [sized(a.node_id, seq, size) for seq, size in enumerate((limit, limit + 1, 900 * 1024, limit), 1)]
+        frames = [sized(a.node_id, seq, size) for seq, size in enumerate((limit, limit + 1, 3 * limit, limit), 1)]
         publish(a, at_a, 1, frames)
-        assert receive_events(b, at_b, 4) == {
-            1: frames[0],
-            2: reference_to(frames[1]),
-            3: reference_to(frames[2]),
-            4: frames[3],
-        }
+        assert receive_events(b, at_b, 4) == dict(enumerate(frames, 1))
         assert at_a.counters()["references_out"] == 2
         assert at_b.counters()["malformed"] == 0
 
@@ -252,8 +249,8 @@ def test_a_full_queue_refuses_publishes_and_reports_when_it_has_capacity() -> No
 
 def test_two_hundred_topics_at_once() -> None:
     with peers(2) as (a, b):
-        at_a = [a.endpoint.join(f"t.{n}", bytes([n]) * 32, []) for n in range(200)]
-        at_b = [b.endpoint.join(f"t.{n}", bytes([n]) * 32, [a.node_id]) for n in range(200)]
+        at_a = [join_through(a, [], f"t.{n}", bytes([n]) * 32) for n in range(200)]
+        at_b = [join_through(b, [a.node_id], f"t.{n}", bytes([n]) * 32) for n in range(200)]
         wait_until(lambda: all(swarm.neighbours() for swarm in at_a + at_b))
         for n, swarm in enumerate(at_a):
             assert swarm.publish(EPOCH, 1, [event(a.node_id, 1, topic=f"t.{n}")])
@@ -277,7 +274,7 @@ def test_a_hub_publishes_on_behalf_of_others_and_nobody_else_does() -> None:
 
 def test_batches_of_a_forbidden_publisher_are_counted_and_dropped() -> None:
     with peers(2) as (a, b):
-        at_a, at_b = a.endpoint.join(TOPIC, ID, []), b.endpoint.join(TOPIC, ID, [a.node_id], authors=[])
+        at_a, at_b = join_through(a, []), join_through(b, [a.node_id], authors=[])
         wait_until(lambda: bool(at_a.neighbours() and at_b.neighbours()))
         assert at_a.publish(EPOCH, 1, [event(a.node_id, 1)])
         wait_until(lambda: at_b.counters()["not_allowed"] == 1)
@@ -289,7 +286,7 @@ def test_batches_of_a_forbidden_publisher_are_counted_and_dropped() -> None:
 
 def test_another_topic_on_the_same_id_is_counted_and_its_sender_blocked() -> None:
     with peers(2) as (a, b):
-        at_a, at_b = a.endpoint.join("orders.other", ID, []), b.endpoint.join(TOPIC, ID, [a.node_id])
+        at_a, at_b = join_through(a, [], "orders.other", ID), join_through(b, [a.node_id])
         wait_until(lambda: bool(at_a.neighbours() and at_b.neighbours()))
         for seq in range(1, 12):
             assert at_a.publish(EPOCH, seq, [event(a.node_id, seq, topic="orders.other")])
@@ -299,21 +296,21 @@ def test_another_topic_on_the_same_id_is_counted_and_its_sender_blocked() -> Non
         assert b.endpoint.counters()["gossip_cut"] == 1
         dial_until(at_a, b.node_id, lambda: b.endpoint.counters()["refused_banned"] >= 1)
         at_b.leave()  # this also unblocks the neighbour
-        again = b.endpoint.join("orders.other", ID, [a.node_id])
+        again = join_through(b, [a.node_id], "orders.other", ID)
         dial_until(again, a.node_id, again.neighbours)
 
 
 def test_malformed_arguments_say_what_is_wrong() -> None:
     with peers(1) as (a,), hub() as silent:
-        swarm = a.endpoint.join(TOPIC, ID, [])
+        swarm = join_through(a, [])
         with pytest.raises(RuntimeError, match="gossip_message_bytes"):
-            silent.endpoint.join(TOPIC, ID, [])
+            silent.endpoint.join(TOPIC, ID)
         with pytest.raises(ValueError, match="32 bytes, not 3"):
-            a.endpoint.join(TOPIC, b"abc", [])
+            a.endpoint.join(TOPIC, b"abc")
         with pytest.raises(ValueError, match="not a NodeId"):
-            a.endpoint.join(TOPIC, ID, ["xyz"])
+            swarm.join_peers(["xyz"])
         with pytest.raises(ValueError, match="topic name must be 1 to 255 bytes"):
-            a.endpoint.join("x" * 256, ID, [])
+            a.endpoint.join("x" * 256, ID)
         with pytest.raises(ValueError, match="not an epoch"):
             swarm.publish("7", 1, [b"{}"])
         with pytest.raises(ValueError, match="first_seq must be"):

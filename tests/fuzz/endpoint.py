@@ -84,7 +84,7 @@ class FakeEndpoint:
         if not all(":" in addr for addr in addrs):
             raise ValueError("no address")
 
-    def join(self, topic: str, id: bytes, peers: Sequence[str], **options: Any) -> FakeSwarm:
+    def join(self, topic: str, id: bytes, **options: Any) -> FakeSwarm:
         self.joined -= 1
         self.swarms[self.joined] = FakeSwarm(self, self.joined, topic)
         return self.swarms[self.joined]
@@ -207,9 +207,6 @@ class FakeSwarm:
 
     def allow(self, *, hubs: Sequence[str], authors: Sequence[str] | None) -> None:
         assert self.id in self.endpoint.swarms
-
-    def compress(self, enabled: bool) -> None:
-        self.compresses = enabled
 
     def batches(self, author: str, epoch: str, a: int, b: int, max_bytes: int = 262_144) -> list[bytes]:
         return []

@@ -4,7 +4,7 @@ It reproduces these properties of the real one, which were measured or read in i
 
 * Messages with equal content within 90 s are deduplicated.
 * A process that does not read loses what exceeds 256 messages, and learns only that it lagged.
-* A node dials its assigned neighbours until it has them, and takes a few guests. Otherwise it has up to five.
+* A node dials its assigned neighbours until it has them, and takes a few guests. Without a hub it takes anybody.
 * A joiner whose bootstrap peers are gone receives nothing, and a split swarm stays split until a peer joins across.
 * Messages overtake each other and arrive by several paths.
 * An event sent in chunks arrives whole, or as its size and hash if a chunk is lost.
@@ -34,11 +34,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Gossip", "SimSwarm", "SwarmHandler", "open_batch"]
 
-MAX_NEIGHBOURS = 5
 MAX_GUESTS = 6
 FIRST_RETRY = 0.5
-FIRST_NEIGHBOURS = 2
-"""Number of candidates that a new member dials."""
 MAX_EVENT_BYTES = 8 * 1024 * 1024
 MAX_PASSIVE = 30
 DEDUPLICATION_WINDOW = 90.0
@@ -142,22 +139,18 @@ class Gossip:
         blocked_until = self.blocked_until.get(a.host, 0.0) > now or self.blocked_until.get(b.host, 0.0) > now
         return a.alive and b.alive and not blocked_until and self.net.reach(a.host, b.host)
 
-    def connect(self, one: SimSwarm, node_id: str, *, urgent: bool = True) -> bool:
-        """Make a peer a neighbour of ``one``, and return False if that is not possible.
-
-        An ``urgent`` request displaces another neighbour if the peer has no free slot.
-        """
+    def connect(self, one: SimSwarm, node_id: str) -> bool:
+        """Make a peer a neighbour of ``one``, and return False if that is not possible."""
         other = self.swarms.get(one.swarm_id, {}).get(node_id)
         if other is None or other is one or other.ended or one.ended:
             return False
         admitted = node_id in one.endpoint.peers and one.endpoint.node_id in other.endpoint.peers
         if not admitted or not self.reach(one.process, other.process):
             return False
-        if (not urgent and other.full) or not (other.takes(one) and one.takes(other)):
+        if not (other.takes(one) and one.takes(other)):
             return False
         if other not in one.active:
             for a, b in ((one, other), (other, one)):
-                a.evict_if_full()
                 a.active[b] = 0
                 a.learn_neighbours_of(b)
                 a.notify_neighbour(b, up=True)
@@ -214,18 +207,12 @@ class SimSwarm:
         endpoint: SimEndpoint,
         topic: str,
         swarm_id: bytes,
-        peers: Sequence[str],
         hubs: Sequence[str],
         authors: Sequence[str] | None,
         events: str,
-        *,
-        chunks: bool,
-        candidates: Sequence[str],
-        assigned: bool,
     ) -> None:
-        self._parts, self._chunks = events == "parts", chunks
-        self._max_active = 512 if assigned else MAX_NEIGHBOURS
-        self.assigned: list[str] | None = [] if assigned else None
+        self._parts = events == "parts"
+        self.assigned: list[str] | None = []
         self._round = 0
         self._unfinished: dict[tuple[str, str, int], float] = {}
         """Events with a missing chunk, and the time at which their other chunks arrived."""
@@ -244,16 +231,8 @@ class SimSwarm:
         self._inbox = 0
         self._rng = gossip.world.rng("swarm", endpoint.process.name, topic)
         gossip.enter(self)
-        self.join_peers(peers)
-        self.passive.update(dict.fromkeys(candidates))
-        for node_id in self._rng.sample(list(candidates), min(len(candidates), FIRST_NEIGHBOURS)):
-            gossip.world.after(self._delay() * 3, partial(self._replace, node_id))
 
     # -- neighbours
-
-    @property
-    def full(self) -> bool:
-        return len(self.active) >= self._max_active
 
     def takes(self, other: SimSwarm) -> bool:
         if self.assigned is None or other.endpoint.node_id in self.assigned:
@@ -292,12 +271,7 @@ class SimSwarm:
         near = dict.fromkeys(far for one in [contact, *contact.active] for far in (one, *one.active))
         others = [one for one in near if one is not self and one not in self.active and one.assigned is None]
         for other in self._rng.sample(others, min(len(others), 2)):
-            self.gossip.connect(self, other.endpoint.node_id, urgent=False)
-
-    def evict_if_full(self) -> None:
-        if self.full:
-            victim = self._rng.choice(list(self.active))
-            self.gossip.disconnect(self, victim)
+            self.gossip.connect(self, other.endpoint.node_id)
 
     def learn_neighbours_of(self, other: SimSwarm) -> None:
         """Add a peer and its neighbours to the passive view. This stands in for HyParView's shuffles."""
@@ -316,9 +290,9 @@ class SimSwarm:
             self.gossip.world.after(self._delay() * 3, lambda: self._replace(node_id))
 
     def _replace(self, node_id: str) -> None:
-        if self.ended or not self.process.alive or self.full:
+        if self.ended or not self.process.alive:
             return
-        if not self.gossip.connect(self, node_id, urgent=not self.active):
+        if not self.gossip.connect(self, node_id):
             self.passive.pop(node_id, None)
             self.refill()
 
@@ -472,9 +446,6 @@ class SimSwarm:
     def allow(self, *, hubs: Sequence[str], authors: Sequence[str] | None) -> None:
         self._hubs, self._authors = frozenset(hubs), None if authors is None else frozenset(authors)
 
-    def compress(self, enabled: bool) -> None:
-        """Do nothing, because the simulator has no bytes to compress."""
-
     def batches(self, author: str, epoch: str, a: int, b: int, max_bytes: int = 262_144) -> list[bytes]:
         found: dict[int, bytes] = {}
         for one in self._cache:
@@ -490,7 +461,7 @@ class SimSwarm:
         return self.gossip.profile.message_bytes
 
     def max_event_bytes(self) -> int:
-        return MAX_EVENT_BYTES if self._chunks else self.message_bytes()
+        return MAX_EVENT_BYTES
 
     def arriving(self, within: float) -> list[tuple[str, str, int]]:
         return [origin for origin, at in self._unfinished.items() if self.gossip.world.now - at < within]

@@ -1,7 +1,6 @@
 //! The sending side of a swarm: collects events into batches, signs batches and heads, and broadcasts them in order.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -147,9 +146,8 @@ impl Sender<'_> {
                 && pending.epoch == epoch
                 && pending.builder.next_seq() == seq
         });
-        let large = self.shared.chunks
-            && (max_inline_event_bytes(self.shared) + 1..=chunk::MAX_EVENT_BYTES)
-                .contains(&frame.len());
+        let large = (max_inline_event_bytes(self.shared) + 1..=chunk::MAX_EVENT_BYTES)
+            .contains(&frame.len());
         if !continues || large {
             self.flush_batch().await;
         }
@@ -244,7 +242,7 @@ impl Sender<'_> {
         self.shared.totals.heads_out.inc();
     }
 
-    /// Sends a batch, head or chunk as soon as the neighbours' queues have capacity.
+    /// Sends a batch, head or chunk as soon as the neighbours' queues have capacity. A hub compresses it.
     async fn broadcast(&mut self, message: Bytes) {
         let shared = self.shared;
         // An oversized message would never be sent.
@@ -254,18 +252,14 @@ impl Sender<'_> {
             tokio::task::yield_now().await;
         }
         self.gossip.wait_for_capacity(shared, None).await;
-        let wanted = shared.compress.load(Ordering::Relaxed);
-        let compressed = wanted.then(|| compress(&message)).flatten();
+        let is_hub = shared.rules().hubs.contains(&self.core.id);
+        let compressed = is_hub.then(|| compress(&message)).flatten();
         let sent = compressed.as_ref().map_or(message.len(), Bytes::len);
         let saved = (message.len() - sent) as u64;
         shared.totals.bytes_out.add(sent as u64);
         shared.totals.compression_saved_bytes_out.add(saved);
-        let mut node = self.gossip.node(shared);
-        match compressed {
-            Some(compressed) => node.broadcast_as_forwarded(&compressed),
-            None if chunk::is_chunk(&message) => node.broadcast_as_forwarded(&message),
-            None => node.broadcast(message),
-        }
+        let content = compressed.unwrap_or(message);
+        self.gossip.node(shared).broadcast(content);
     }
 
     fn release_queued(&self, events: usize, bytes: usize) {

@@ -10,7 +10,6 @@ use iroh::{EndpointAddr, PublicKey, RelayUrl};
 use iroh_gossip::proto::{PeerData, topic};
 
 use crate::gossip::assignment::PayloadId;
-use crate::wire::batch;
 use crate::wire::frame;
 
 /// A message of one swarm.
@@ -19,7 +18,7 @@ pub type Message = topic::Message<PublicKey>;
 const MEMBERSHIP: u8 = 0;
 const BROADCAST: u8 = 1;
 
-/// The start of a [`Kind::Resume`]. It is a whole graft, and nodes without `gossip/3` ignore what follows.
+/// The start of a [`Kind::Resume`]. It is a whole graft, and iroh-gossip's decoder ignores what follows.
 pub const RESUME: [u8; 4] = [BROADCAST, 2, 0, 0];
 
 /// The kinds of message that are treated differently here.
@@ -100,15 +99,6 @@ pub fn decode(encoded: &[u8]) -> Option<Message> {
     postcard::from_bytes(encoded).ok()
 }
 
-/// Builds a payload message as its origin would send it. A state machine that receives it forwards it as the second
-/// hop.
-pub fn from_origin(content: &Bytes) -> Option<Message> {
-    let (kind, whole_swarm, hops) = (0u8, 0u8, 0u8);
-    let id = batch::hash(content);
-    let fields = (BROADCAST, kind, id, content, whole_swarm, hops);
-    decode(&postcard::to_allocvec(&fields).ok()?)
-}
-
 /// Builds a graft, which requests future payloads and the one with this id.
 pub fn graft(id: Option<PayloadId>) -> Option<Message> {
     let (kind, hops) = (2u8, 0u16);
@@ -139,12 +129,11 @@ pub fn disconnect() -> Option<Message> {
     decode(&[MEMBERSHIP, kind, alive, respond])
 }
 
-/// Builds a peer list as a member would send it. A state machine that receives it remembers the peers and asks one to
-/// become a neighbour.
-pub fn peer_list(peers: &[PublicKey]) -> Option<Message> {
-    let kind = 3u8;
-    let without_addresses: Vec<_> = peers.iter().map(|peer| (peer, None::<()>)).collect();
-    decode(&postcard::to_allocvec(&(MEMBERSHIP, kind, without_addresses)).ok()?)
+/// Builds an empty peer list. A state machine that receives it asks one of the peers that it knows to become a
+/// neighbour.
+pub fn empty_peer_list() -> Option<Message> {
+    let (kind, length) = (3, 0);
+    decode(&[MEMBERSHIP, kind, length])
 }
 
 type Addresses = (Option<RelayUrl>, BTreeSet<SocketAddr>);

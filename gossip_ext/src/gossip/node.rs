@@ -23,10 +23,8 @@ use crate::gossip::protocol::{
 use crate::gossip::swarm::SwarmState;
 use crate::runtime::counters::Traffic;
 
-/// The neighbours that a new member requests with high priority, so that they evict another neighbour if necessary.
-const FIRST_NEIGHBOURS: usize = 2;
-/// A member requests further neighbours up to this number, but only from peers that have a free slot.
-const ENOUGH_NEIGHBOURS: usize = 4;
+/// The numbers of neighbours at which a member without a hub asks a peer with a free slot for one more.
+const FEW_NEIGHBOURS: std::ops::Range<usize> = 2..4;
 
 /// The most guests of a spoke, and of a hub, whose uplink is scarcer.
 const MAX_GUESTS: usize = 6;
@@ -336,29 +334,20 @@ impl<'a, H: Host> Node<'a, H> {
         let count = self.protocol.neighbours.len();
         if count > self.protocol.peak_neighbours {
             self.protocol.peak_neighbours = count;
-            if (FIRST_NEIGHBOURS..ENOUGH_NEIGHBOURS).contains(&count) {
-                self.ask_one_of(&[]);
+            if FEW_NEIGHBOURS.contains(&count) {
+                self.ask_known_peer();
             }
         }
     }
 
-    /// Remembers these peers, and asks one of all known peers to become a neighbour.
-    fn ask_one_of(&mut self, peers: &[PublicKey]) {
-        self.inject(self.host.node_id(), message::peer_list(peers));
+    /// Asks one of the known peers to become a neighbour.
+    fn ask_known_peer(&mut self) {
+        self.inject(self.host.node_id(), message::empty_peer_list());
     }
 
     /// Asks a peer to let this node into the swarm.
     pub fn join(&mut self, peer: PublicKey) {
         self.handle(InEvent::Command(Command::Join(vec![peer])));
-    }
-
-    /// Enters the swarm by asking some of these peers to become neighbours; the others replace those that fail. A
-    /// regular join would bring five neighbours, each of which drops another: when 100 spokes joined at once, each made
-    /// ten connections.
-    pub fn join_candidates(&mut self, candidates: &[PublicKey]) {
-        for _ in 0..FIRST_NEIGHBOURS.min(candidates.len()) {
-            self.ask_one_of(candidates);
-        }
     }
 
     /// Handles the end of the last connection to a peer, or a failed dial. HyParView replaces a lost neighbour and a
@@ -367,20 +356,14 @@ impl<'a, H: Host> Node<'a, H> {
         let alone = self.protocol.neighbours.is_empty();
         self.handle(InEvent::PeerDisconnected(peer));
         if alone {
-            self.ask_one_of(&[]);
+            self.ask_known_peer();
         }
     }
 
-    /// Sends a batch or a head to the whole swarm.
+    /// Sends a batch, a head or a chunk to the whole swarm.
     pub fn broadcast(&mut self, content: Bytes) {
         self.protocol.recent.push(&content, Instant::now());
         self.handle(InEvent::Command(Command::Broadcast(content, Scope::Swarm)));
-    }
-
-    /// Sends a chunk or a compressed message to the whole swarm, as if this node only forwarded it. Versions that cannot
-    /// read those forward them like anything else, but disconnect a neighbour that is their origin.
-    pub fn broadcast_as_forwarded(&mut self, content: &Bytes) {
-        self.inject(self.host.node_id(), message::from_origin(content));
     }
 
     /// Notifies the neighbours that this node is leaving, and drops the state machine.
@@ -470,9 +453,6 @@ impl<'a, H: Host> Node<'a, H> {
             Event::Received(payload) => {
                 let from = payload.delivered_from;
                 protocol.recent.push(&payload.content, now);
-                if from == self.host.node_id() {
-                    return;
-                }
                 if let Some(assignment) = &mut protocol.assignment {
                     assignment.restore_at = Some(now + RESTORE_DELAY);
                 }

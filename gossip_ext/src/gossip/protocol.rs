@@ -43,27 +43,20 @@ const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(2);
 /// The size of one peer list entry: a NodeId and about 20 addresses. A small message limit forces shorter lists.
 const PEER_BYTES: usize = 480;
 
-/// The most neighbours of a hub and of a spoke in a swarm with assigned links. Both exceed what a hub assigns, so that
-/// HyParView evicts nobody. In other swarms it is five.
+/// The most neighbours of a hub and of a spoke. Both exceed what a hub assigns, so that HyParView evicts nobody.
 const MAX_HUB_NEIGHBOURS: usize = 512;
 const MAX_SPOKE_NEIGHBOURS: usize = 16;
 
-/// The hops that another parent must save before a member switches to it, when all messages start at the hub. With the
-/// default of 7, a tree that grew as members joined stayed deep, and a burst to 100 members took up to twice as long.
-/// With several origins, a low value would reshape the tree for each of them in turn.
-const SHORTCUT_HOPS: u16 = 2;
-
-fn config(message_bytes: usize, is_hub: bool, hub_fed: bool, assigned: bool) -> Config {
+fn config(message_bytes: usize, is_hub: bool) -> Config {
     // A list holds this node, 3 peers of the active view and 4 of the passive view, if they fit.
     let listed = (message_bytes / PEER_BYTES).saturating_sub(1);
     let defaults = HyparviewConfig::default();
     let active = defaults.shuffle_active_view_count.min(listed);
     Config {
         membership: HyparviewConfig {
-            active_view_capacity: match (assigned, is_hub) {
-                (true, true) => MAX_HUB_NEIGHBOURS,
-                (true, false) => MAX_SPOKE_NEIGHBOURS,
-                (false, _) => defaults.active_view_capacity,
+            active_view_capacity: match is_hub {
+                true => MAX_HUB_NEIGHBOURS,
+                false => MAX_SPOKE_NEIGHBOURS,
             },
             neighbor_request_timeout: NEIGHBOUR_TIMEOUT,
             shuffle_interval: SHUFFLE_INTERVAL,
@@ -76,12 +69,9 @@ fn config(message_bytes: usize, is_hub: bool, hub_fed: bool, assigned: bool) -> 
             message_id_retention: ID_RETENTION,
             cache_evict_interval: EVICTION_INTERVAL,
             dispatch_timeout: ANNOUNCE_DELAY,
-            optimization_threshold: match hub_fed && !assigned {
-                true => SHORTCUT_HOPS.into(),
-                false => PlumtreeConfig::default().optimization_threshold,
-            },
             graft_timeout_1: FIRST_GRAFT_DELAY,
             graft_timeout_2: NEXT_GRAFT_DELAY,
+            ..PlumtreeConfig::default()
         },
         max_message_size: message_bytes,
     }
@@ -130,16 +120,9 @@ pub struct Protocol {
 }
 
 impl Protocol {
-    /// Creates the state of a node that knows no peers yet.
-    pub fn new(
-        me: PublicKey,
-        address: PeerData,
-        message_bytes: usize,
-        is_hub: bool,
-        hub_fed: bool,
-        assigned: bool,
-    ) -> Self {
-        let config = config(message_bytes, is_hub, hub_fed, assigned);
+    /// Creates the state of a node that knows no peers yet, and waits for its neighbours to be assigned.
+    pub fn new(me: PublicKey, address: PeerData, message_bytes: usize, is_hub: bool) -> Self {
+        let config = config(message_bytes, is_hub);
         Self {
             state: Some(State::with_rng(me, Some(address), config, rand::make_rng())),
             timers: TimerMap::new(),
@@ -147,7 +130,7 @@ impl Protocol {
             alarm: None,
             shuffle: None,
             eviction: None,
-            assignment: assigned.then(Assignment::default),
+            assignment: Some(Assignment::default()),
             recent: Recent::default(),
             peer_lists: 0,
             busy: false,

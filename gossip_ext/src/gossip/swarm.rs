@@ -116,12 +116,6 @@ pub struct SwarmOptions {
     pub keep_bytes: usize,
     /// The form in which Python receives events.
     pub events: EventFormat,
-    /// Whether events that fit no batch are sent in chunks.
-    pub chunks: bool,
-    /// Whether messages are expected to start at the hub alone.
-    pub hub_fed: bool,
-    /// Whether a hub assigns the neighbours.
-    pub assigned: bool,
 }
 
 /// The state of one swarm.
@@ -137,10 +131,6 @@ pub struct SwarmState {
     pub payload_bytes: usize,
     /// The most payloads that may wait to be verified.
     pub max_received: usize,
-    /// Whether events that fit no batch are sent in chunks.
-    pub chunks: bool,
-    /// Whether batches and chunks are sent compressed.
-    pub compress: AtomicBool,
     /// When the swarm was joined.
     pub began: Instant,
     /// Signals a payload or a change of neighbours.
@@ -179,8 +169,6 @@ impl SwarmState {
             topic_id: options.topic_id,
             payload_bytes: batch::max_payload_bytes(message_bytes),
             max_received: fit.clamp(*MAX_RECEIVED_RANGE.start(), *MAX_RECEIVED_RANGE.end()),
-            chunks: options.chunks,
-            compress: AtomicBool::new(false),
             began: Instant::now(),
             arrived: Notify::new(),
             timers_changed: Notify::new(),

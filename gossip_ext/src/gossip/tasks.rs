@@ -1,4 +1,4 @@
-//! The tasks of one swarm: joining through peers, then sending, receiving and timers until the swarm is left.
+//! The tasks of one swarm: sending, receiving and timers until the swarm is left, and joining through peers.
 
 use std::sync::Arc;
 
@@ -11,14 +11,8 @@ use crate::gossip::receive;
 use crate::gossip::swarm::{Phase, SwarmState};
 use crate::net::core::Core;
 
-/// Joins through `peers`, sends and receives until the swarm is left, and then removes the swarm.
-pub async fn run(
-    core: Arc<Core>,
-    gossip: Arc<Gossip>,
-    shared: Arc<SwarmState>,
-    peers: Vec<PublicKey>,
-) {
-    join_through(&gossip, &shared, peers);
+/// Sends and receives until the swarm is left, and then removes the swarm.
+pub async fn run(core: Arc<Core>, gossip: Arc<Gossip>, shared: Arc<SwarmState>) {
     let sending = async {
         tokio::select! {
             () = broadcast::run(&core, &gossip, &shared) => {}

@@ -264,17 +264,6 @@ impl Endpoint {
         })
     }
 
-    fn rebuild(&self) -> Result<()> {
-        let relays = self.relays()?;
-        executor::runtime()?.spawn(rebuild::run(self.state.clone(), relays));
-        Ok(())
-    }
-
-    fn rebuilt(&self) -> Option<String> {
-        let made = self.state.relays.as_ref()?.take_rebuild_result()?;
-        Some(made.unwrap_or_default())
-    }
-
     fn lost_relays(&self) -> Vec<String> {
         let lost = self.state.relays.as_ref().map(|relays| relays.take_lost());
         let lost = lost.unwrap_or_default();
@@ -560,24 +549,19 @@ impl Endpoint {
     }
 
     #[pyo3(signature = (
-        topic, id, peers, *, hubs=Vec::new(), authors=None, inbox_bytes=4_194_304, keep_bytes=1_048_576,
-        events="frames", chunks=false, hub_fed=false, candidates=Vec::new(), assigned=false,
+        topic, id, *, hubs=Vec::new(), authors=None, inbox_bytes=4_194_304, keep_bytes=1_048_576,
+        events="frames",
     ))]
     #[expect(clippy::too_many_arguments, reason = "keyword-only in Python")]
     fn join(
         &self,
         topic: String,
         id: Vec<u8>,
-        peers: Vec<String>,
         hubs: Vec<String>,
         authors: Option<Vec<String>>,
         inbox_bytes: usize,
         keep_bytes: usize,
         events: &str,
-        chunks: bool,
-        hub_fed: bool,
-        candidates: Vec<String>,
-        assigned: bool,
     ) -> Result<Swarm> {
         self.check_open()?;
         let gossip = self.state.gossip().ok_or(Error::NoGossip)?;
@@ -588,11 +572,8 @@ impl Endpoint {
             rules: parse_rules(&hubs, authors.as_deref())?,
             inbox_bytes,
             keep_bytes,
-            chunks,
-            hub_fed,
-            assigned,
         };
-        Swarm::join(&self.state, gossip, options, &peers, &candidates)
+        Swarm::join(&self.state, gossip, options)
     }
 
     fn gossip_direct_only(&self, direct_only: bool) {

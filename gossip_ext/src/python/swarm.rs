@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -77,37 +76,25 @@ fn parse_peers(core: &Core, ids: &[String]) -> Result<Vec<PublicKey>> {
 }
 
 impl Swarm {
-    /// Joins the swarm and starts its tasks. `peers` are the members through which to join, and the first neighbours
-    /// are chosen from `candidates`.
+    /// Joins the swarm, as yet without any neighbour, and starts its tasks.
     pub fn join(
         endpoint: &Arc<EndpointState>,
         gossip: Arc<Gossip>,
         options: SwarmOptions,
-        peers: &[String],
-        candidates: &[String],
     ) -> Result<Self> {
         let core = &endpoint.core;
         let _inside = executor::runtime()?.enter();
         gossip.update_own_address();
         let (is_hub, message_bytes) = (options.rules.hubs.contains(&core.id), gossip.message_bytes);
-        let protocol = Protocol::new(
-            core.id,
-            gossip.own_address(),
-            message_bytes,
-            is_hub,
-            options.hub_fed,
-            options.assigned,
-        );
+        let protocol = Protocol::new(core.id, gossip.own_address(), message_bytes, is_hub);
         let shared = Arc::new(SwarmState::new(
             core.next_id(),
             options,
             message_bytes,
             protocol,
         ));
-        let (peers, candidates) = (parse_peers(core, peers)?, parse_peers(core, candidates)?);
         gossip.add_swarm(&shared);
-        gossip.node(&shared).join_candidates(&candidates);
-        executor::runtime()?.spawn(tasks::run(core.clone(), gossip, shared.clone(), peers));
+        executor::runtime()?.spawn(tasks::run(core.clone(), gossip, shared.clone()));
         Ok(Self {
             endpoint: endpoint.clone(),
             shared,
@@ -221,10 +208,6 @@ impl Swarm {
         Ok(())
     }
 
-    fn compress(&self, enabled: bool) {
-        self.shared.compress.store(enabled, Ordering::Relaxed);
-    }
-
     #[pyo3(signature = (author, epoch, a, b, max_bytes=262_144))]
     fn batches<'py>(
         &self,
@@ -253,10 +236,7 @@ impl Swarm {
     }
 
     fn max_event_bytes(&self) -> usize {
-        match self.shared.chunks {
-            true => chunk::MAX_EVENT_BYTES,
-            false => self.message_bytes(),
-        }
+        chunk::MAX_EVENT_BYTES
     }
 
     fn arriving(&self, within: f64) -> Result<Vec<(String, String, u64)>> {

@@ -4,7 +4,7 @@
 //! 1 version (1)   1 kind (3)   4 the size of the batch or chunk   the same in the Zstandard format
 //! ```
 //!
-//! The signature is inside, so the repair cache holds batches that every release can read.
+//! The signature is inside, so the repair cache holds ordinary batches.
 
 use std::cell::RefCell;
 

@@ -99,7 +99,8 @@ async def test_a_reconnected_spoke_without_a_swarm_forgets_its_old_peers() -> No
             connects = link_of(spoke).connects
             cut(hub, "s0")
             await until(lambda: spoke.connected and link_of(spoke).connects > connects)
-            swarm = stranger.endpoint.join("t", bytes(32), [spoke.node_id])
+            swarm = stranger.endpoint.join("t", bytes(32))
+            swarm.assign(spoke.node_id, [])
             endpoint = spoke.endpoint
             await until(lambda: endpoint.counters()["refused_not_admitted"])
             assert not swarm.neighbours()
