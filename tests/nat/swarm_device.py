@@ -1,4 +1,4 @@
-"""``swarm_device.py TICKET NAME RELAY_CA`` is a device for swarm_rig.py. It also runs with earlier releases.
+"""``swarm_device.py TICKET NAME RELAY_CA`` is a device for swarm_rig.py.
 
 Each line of its input is a JSON list: the name of a method of `Commands`, and its arguments. It prints each result as a
 line of JSON.
@@ -59,7 +59,7 @@ class Commands:
         return counters["relay_bytes_in"] + counters["relay_bytes_out"]
 
     async def links(self):
-        """Return the NodeIds of the neighbours and contacts. This reads internals, so it is not for releases."""
+        """Return the NodeIds of the neighbours and contacts. This reads internals."""
         topic = app._swarms._topics[TOPIC]  # noqa: SLF001
         neighbours = {node_id for swarm in topic.swarms.values() for node_id in swarm.neighbours()}
         return {"neighbours": list(neighbours), "contacts": topic.membership.contacts}

@@ -45,7 +45,7 @@ pub struct Request {
     pub id: PublicKey,
     /// The NodeId that signed its `vouch1` token.
     pub sponsor: Option<PublicKey>,
-    /// Its claim, which is the sponsor's if it has one. Older clients present none.
+    /// Its claim, which is the sponsor's if it has one. A plain iroh client presents none.
     pub claim: Option<Claim>,
     /// Whether the claim proves that its owner has the relay's ticket.
     pub has_pass: bool,
@@ -528,7 +528,7 @@ impl Roster {
         let connection = &self.connections[&id];
         let instance = connection.request.instance();
         if instance.is_none() {
-            return Decision::Admit; // an older client's reconnection cannot be told from a second program
+            return Decision::Admit; // without a claim, a reconnection cannot be told from a second program
         }
         let owner = connection.request.owner();
         let rivals = self.admitted(&owner);

@@ -41,7 +41,7 @@ const MAX_SILENCE: Duration = Duration::from_secs(50);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
 
-/// How often `Hello` is sent without a reply. An older relay never replies.
+/// How often `Hello` is sent without a reply. Only `broker relay` replies.
 const MAX_HELLOS: u8 = 3;
 
 /// How often invites are checked for expiry while one admits somebody, and the endpoint for having closed.
