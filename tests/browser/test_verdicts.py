@@ -76,6 +76,6 @@ async def test_a_revoked_subscription_is_unknown(page, site):
 async def test_a_gap_does_not_age_while_its_repair_may_be_on_the_way(page, site):
     event = {"type": "t", "detail": 2, "meta": {"author": "ann", "epoch": "1", "seq": 2}}
     steps = [["say", event], ["wait", 120], *[["say", {"type": "topic.sync", "detail": {}}], ["wait", 1]] * 31]
-    begin = [["down"], ["up", "syncs"], ["answer", {"tag": 1, "mark": ["l", 1], "at": []}]]
+    begin = [["down"], ["up", "slow"], ["answer", {"tag": 1, "mark": ["l", 1], "at": []}]]
     verdicts = await verdicts_after(page, site, [["t", "ann", "1", 1, 0]], *begin, *steps)
     assert verdicts[-3:] == ["pending", "pending", "lost([1, 1])"]

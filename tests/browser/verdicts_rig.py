@@ -7,7 +7,7 @@ from random import Random
 from broker.events import Event
 from broker.protocol.codec import encode
 from broker.protocol.registration import Registration
-from broker.protocol.wire import BEGIN, HUB_CAPABILITY
+from broker.protocol.wire import HUB_CAPABILITY
 from broker.spoke.component import ConnectedHub
 from broker.spoke.topics.manager import SubscriptionManager
 from broker.spoke.topics.subscription import Subscription
@@ -64,7 +64,7 @@ class History:
 
     def up(self, hub):
         self.answered = len(self.asked)
-        self.owner.on_hub_connected(ConnectedHub(hub, Registration(capabilities=(BEGIN, HUB_CAPABILITY)), 1 << 20))
+        self.owner.on_hub_connected(ConnectedHub(hub, Registration(capabilities=(HUB_CAPABILITY,)), 1 << 20))
 
     def some(self):
         key = self.rng.choice(list(self.newest))
