@@ -18,10 +18,10 @@ from pathlib import Path
 from selectors import EVENT_READ, EVENT_WRITE
 from unittest.mock import AsyncMock
 
-import broker.loop
 import pytest
 
 import broker
+import broker.runtime.loop
 from broker.runtime import cpython
 from broker.runtime import loop as runtime_loop
 
@@ -188,7 +188,7 @@ def test_the_modules_of_a_traceback():
     assert cpython.modules_in_traceback(raised.value)[:2] == [__name__, "re"]
 
 
-@pytest.mark.parametrize("new_loop", [asyncio.SelectorEventLoop, broker.loop.new_event_loop])
+@pytest.mark.parametrize("new_loop", [asyncio.SelectorEventLoop, broker.runtime.loop.new_event_loop])
 def test_the_running_loop_and_its_thread(new_loop):
     async def main():
         assert cpython.running_loop() is asyncio.get_running_loop()
