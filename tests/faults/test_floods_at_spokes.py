@@ -46,7 +46,7 @@ async def test_a_subscription_whose_hub_ignores_its_pause(monkeypatch: pytest.Mo
     bound, count = 10, 500
     owner = PauseIgnoringOwner()
     events = Subscription(("a",), since=None, policy="block", patience=2.0, bound=bound, owner=owner, gap_patience={})
-    events.without_marks()
+    events.on_plain_hub()
     for seq in range(1, count + 1):
         events.receive("a", "x", "e", seq, [Event("a", seq, {"author": "x", "epoch": "e", "seq": seq})], 0.0)
     assert events.queued == bound + 100
