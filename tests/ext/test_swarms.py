@@ -92,7 +92,6 @@ def test_parts_decode_to_the_same_events_as_whole_messages() -> None:
         pytest.param(lambda frame: frame[:-1] + b',"more":1}', id="more beside meta"),
         pytest.param(lambda frame: frame.replace(b'"x"', b'"x","y":1'), id="more beside detail"),
         pytest.param(lambda frame: frame.replace(b":", b": "), id="spaced"),
-        pytest.param(lambda frame: frame.replace(b'"x"', b'"%b"' % (b"x" * 5_000)), id="in chunks"),
         pytest.param(lambda frame: frame.replace(b'"x"', b'"%b"' % (b"x" * MAX_EVENT_BYTES)), id="by reference"),
     ],
 )

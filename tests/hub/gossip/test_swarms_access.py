@@ -278,7 +278,7 @@ async def test_a_members_loss_report_counts_once_the_publisher_is_presumed_gone(
 async def test_unrequested_batches_are_ignored() -> None:
     lone = ext.Endpoint.bind(ext.generate_secret(), gossip_message_bytes=4_096)
     try:
-        swarm = lone.join("a", b"1" * 32, [])
+        swarm = lone.join("a", b"1" * 32)
         swarm.publish(EPOCH, 1, [event(lone.node_id, 1)])
         await until(lambda: swarm.batches(lone.node_id, EPOCH, 1, 1))
         (data,) = swarm.batches(lone.node_id, EPOCH, 1, 1)
