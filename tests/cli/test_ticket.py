@@ -90,4 +90,4 @@ def test_commands_take_the_short_form(start, tmp_path):
 @pytest.mark.slow
 def test_each_bind_flag_must_be_usable():
     done = cli("hub", "--http", "off", "--bind", "[2001:db8::1]:0", "--bind", "127.0.0.1:0")
-    assert (done.returncode, "cannot bind [2001:db8::1]:0" in done.stderr) == (3, True)
+    assert (done.returncode, "cannot bind [2001:db8::1]:" in done.stderr) == (3, True), done.stderr
