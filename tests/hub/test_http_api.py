@@ -67,7 +67,7 @@ async def test_basic_authentication_null_and_text_from_windows():
     async with a_hub(**CONFIG) as hub, subscribed(hub) as events:
         await post(hub, "publish/t.a", Authorization=f"Basic {b64encode(f'any:{TOKEN}'.encode()).decode()}")
         await post(hub, "publish/t.a", b"null")
-        await post(hub, "publish/t.a", '"é"\r\n'.encode("utf-16"))
+        await post(hub, "publish/t.a", '"é"\r\n'.encode("utf-8-sig"))
         assert details(await take(events, 3)) == [1, None, "é"]
 
 
