@@ -15,8 +15,8 @@ from broker import Postpone, connect
 from broker import _gossip_ext as ext
 from broker.admin import mark_restored
 from broker.errors import ExecutionFailed
-from broker.hub.exchange.followers import Followers
 from broker.runtime.tasks import in_background
+from broker.spoke.files.follower import Follower
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, spokes, until
 
 TOPIC = "fleet.firmware"
@@ -85,8 +85,9 @@ async def a_rig(directory, **config):
 
 
 def use_events(monkeypatch):
-    """Have the hub refuse every exchange, so that files travel as events."""
-    monkeypatch.setattr(Followers, "_can_exchange", lambda *_: False)
+    """Have receivers use events from their first query on, as they do once the hub has refused an exchange."""
+    always = property(lambda _: True, lambda *_: None)
+    monkeypatch.setattr(Follower, "prefers_events", always, raising=False)
 
 
 def content(seed, size=100_000):

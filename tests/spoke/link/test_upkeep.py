@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from dataclasses import replace
+from unittest.mock import create_autospec
 
 import pytest
 
@@ -14,6 +15,7 @@ from broker.errors import Unreachable
 from broker.keys import save
 from broker.protocol.ticket import Ticket
 from broker.spoke.link import network
+from broker.spoke.link.upkeep import EndpointUpkeep
 from tests.discovery.rig import address_of, port_of, sockets_of, ticket_at
 from tests.relay_server.rig import RelayRig, relay_only_ticket
 from tests.rig import FAST, TIMEOUT, a_hub, serving, spokes, until
@@ -121,12 +123,14 @@ async def test_a_working_relay_connection_is_kept_while_the_hub_is_down(lab, key
                 assert spoke.endpoint.counters()["relay_connects"] == 1
 
 
-async def test_a_relay_connection_that_is_stuck_in_its_backoff_is_replaced(lab, key):
+async def test_a_relay_connection_that_is_stuck_in_its_backoff_is_replaced(lab, key, monkeypatch):
+    renew = create_autospec(EndpointUpkeep.renew, side_effect=EndpointUpkeep.renew)
+    monkeypatch.setattr(EndpointUpkeep, "renew", renew)
     async with lab.relay() as relay, lab.hub(relay.url, key=key) as hub:
         address, options = relay.relay.address(), replace(lab.relay_only_options, dial_timeout=0.5)
         async with serving(relay_only_ticket(hub), "waits", options=options) as spoke:
             await hub.__aexit__(None, None, None)
             await relay.__aexit__(None, None, None)
-            await until(lambda: len(sockets_of(spoke.endpoint)) > 1)
+            await until(lambda: renew.called)
             async with lab.relay(bind=address) as again, lab.hub(again.url, key=key):
                 await spoke.wait_connected(TIMEOUT)
