@@ -406,7 +406,8 @@ async def main():
     b.admit_peers([a.node_id])
     b.learn(a.node_id, a.addrs())
     at_a, at_b = Items(a), Items(b)
-    first, second = a.join("t", bytes(32), []), b.join("t", bytes(32), [a.node_id])
+    first, second = a.join("t", bytes(32)), b.join("t", bytes(32))
+    second.assign(a.node_id, [])
     await at_a.wait(ext.NEIGHBOUR)
     await at_b.wait(ext.NEIGHBOUR)
     for seq in range(1, 201):
