@@ -15,7 +15,7 @@ from broker.errors import Unreachable
 from broker.keys import save
 from broker.protocol.ticket import Ticket
 from broker.spoke.link import network
-from broker.spoke.link.upkeep import EndpointUpkeep
+from broker.spoke.link.upkeep import RelayRenewal
 from tests.discovery.rig import address_of, port_of, sockets_of, ticket_at
 from tests.relay_server.rig import RelayRig, relay_only_ticket
 from tests.rig import FAST, TIMEOUT, a_hub, serving, spokes, until
@@ -124,8 +124,8 @@ async def test_a_working_relay_connection_is_kept_while_the_hub_is_down(lab, key
 
 
 async def test_a_relay_connection_that_is_stuck_in_its_backoff_is_replaced(lab, key, monkeypatch):
-    renew = create_autospec(EndpointUpkeep.renew, side_effect=EndpointUpkeep.renew)
-    monkeypatch.setattr(EndpointUpkeep, "renew", renew)
+    renew = create_autospec(RelayRenewal.renew, side_effect=RelayRenewal.renew)
+    monkeypatch.setattr(RelayRenewal, "renew", renew)
     async with lab.relay() as relay, lab.hub(relay.url, key=key) as hub:
         address, options = relay.relay.address(), replace(lab.relay_only_options, dial_timeout=0.5)
         async with serving(relay_only_ticket(hub), "waits", options=options) as spoke:
