@@ -27,7 +27,7 @@ Name = tuple[str, ...]
 API_PAGE: Final = "docs/api.rst"
 NOT_FOR_USERS: Final = ("decisions", "internals")
 """Folders of docs/."""
-API_ENTRY: Final = re.compile(r"^\.\. auto\w+:: (?P<path>[\w.]+)(?P<signature>.*)\n(?P<body>(?:(?: .*)?\n)*)", re.M)
+API_ENTRY: Final = re.compile(r"^\.\. \w+:: (?P<path>[\w.]+)(?P<signature>.*)\n(?P<body>(?:(?: .*)?\n)*)", re.M)
 IMPORT: Final = re.compile(r"^ *from (broker[\w.]*) import (\([^)]*\)|[\w, ]+)", re.M)
 PYTHON: Final = "Python"
 
