@@ -144,7 +144,7 @@ async function storedKeyPair() {
     request.onerror = () => reject(request.error);
   });
   const fresh = await crypto.subtle.generateKey("Ed25519", false, ["sign"]), db = indexedDB.open("broker");
-  // The console takes over only a key without `forPages`, which it shared with pages in an earlier release (key.js).
+  // The console takes over only a key without `forPages` (key.js).
   db.onupgradeneeded = () => db.result.createObjectStore("keys").add({ ...fresh, forPages: true }, 0);
   const keys = await result((await result(db)).transaction("keys").objectStore("keys").get(0));
   db.result.close();
