@@ -363,7 +363,7 @@ class HubDialler:
         upkeep.update_relays()
         if upkeep.renewal is not None and upkeep.renewal.is_due(link.former_conn):
             self._cancel_dials()
-            await upkeep.renewal.renew(link.former_conn)
+            upkeep.renewal.renew()
 
     async def _dial(self, ticket: Ticket) -> None:
         """Dial a hub unless a recent dial of it is in progress, and wait until it is time to move on."""
