@@ -35,7 +35,7 @@ ALLOWED = frozenset(
         *("datetime.date", "datetime.datetime", "datetime.time", "datetime.timedelta"),  # as types; see CLOCKS
         "sys.intern",
         "uuid.UUID",
-        *("orjson", "pydantic", "pydantic_core", "broker.errors", "broker.protocol"),
+        *("idna", "orjson", "pydantic", "pydantic_core", "broker.errors", "broker.protocol"),
     }
 )
 FORBIDDEN_BUILTINS = frozenset({"open", "print", "input", "exec", "eval", "__import__", "breakpoint"})
