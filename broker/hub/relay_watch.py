@@ -53,7 +53,8 @@ class RelayWatch(Collector):
         self._on_addresses = on_addresses
         self._machine = RelayMonitor([relay_url(url) for url in urls], time.monotonic(), metered=metered)
         self._addrs = endpoint.addrs()
-        self._logged_reachability: dict[str, bool | None] = {}
+        self._logged: dict[str, tuple[bool | None, bool]] = {}
+        """By relay, the reachability that was logged last, and whether there was a problem."""
         self._probe_outcomes = Counter[Outcome]()
         self._last_probe_seconds = 0.0
 
@@ -142,20 +143,27 @@ class RelayWatch(Collector):
                 self._endpoint.insert_relay(url)
             case ReconnectRelay(url):
                 # While a relay is known to fail, that has been logged, and this repeats every few seconds.
-                level = logging.DEBUG if self._logged_reachability.get(url) is False else logging.WARNING
+                level = logging.DEBUG if self._logged.get(url) == (False, True) else logging.WARNING
                 log.log(level, "reconnecting to the relay %s", without_pin(url))
                 self._endpoint.renew_relay(url)
 
     def _log_changes(self) -> None:
         """Log each relay whose reachability has changed since it was last logged."""
         for url, (reachable, message) in self._machine.relays().items():
-            if self._logged_reachability.get(url) == reachable:
+            state = reachable, bool(message)
+            if self._logged.get(url) == state:
                 continue
-            self._logged_reachability[url] = reachable
+            self._logged[url] = state
             if reachable is False:
                 log.warning("this hub is not reachable through the relay %s: %s", without_pin(url), message)
             elif reachable:
                 log.info("this hub is reachable through the relay %s", without_pin(url))
+            elif message:
+                log.warning(
+                    "this hub can neither test the relay %s nor vouch for its devices there; if that is a `broker "
+                    "relay` that admits this hub, upgrade it (%s)",
+                    *(without_pin(url), message),
+                )
 
     def _describe_failures(self) -> str:
         relays = self._machine.relays().items()

@@ -17,15 +17,18 @@ INJECTED: Final = re.compile(
 """Matches the start of ``NAME=value`` for the variables that describe a Kubernetes service or a Docker link."""
 
 REMOVED: Final[dict[str, dict[str, str]]] = {
-    "hub": {"BROKER_NAMES_*": "the BROKER_GROUPS_* variable that `broker check --keys` lists"},
-    "group": {"BROKER_NAME_*": "the same name with BROKER_GROUP_"},
+    "hub": {
+        "BROKER_NAMES_*": "use the BROKER_GROUPS_* variable that `broker check --keys` lists",
+        "BROKER_REALM": "unset it",
+    },
+    "group": {"BROKER_NAME_*": "use the same name with BROKER_GROUP_"},
     "sub": {
-        "BROKER_SUB_NAME": "BROKER_SUB_GROUP",
-        "BROKER_SUB_AT_ONCE": "BROKER_SUB_CONCURRENCY",
-        "BROKER_SUB_PATIENCE": "BROKER_SUB_MAX_BLOCK",
+        "BROKER_SUB_NAME": "use BROKER_SUB_GROUP",
+        "BROKER_SUB_AT_ONCE": "use BROKER_SUB_CONCURRENCY",
+        "BROKER_SUB_PATIENCE": "use BROKER_SUB_MAX_BLOCK",
     },
 }
-"""By command, the patterns of the variables that it refuses, each with its replacement.
+"""By command, the patterns of the variables that it refuses, each with what to do instead.
 
 A command cannot refuse all that start with its name, because scripts keep their own there, such as BROKER_SUB_TOPIC.
 """
@@ -38,7 +41,7 @@ def is_injected(variable: str, value: str) -> bool:
 
 def refuse_removed(command: str, env: Mapping[str, str]) -> None:
     """Raise ConfigError for a variable in `REMOVED`, whose setting would otherwise fall to its default."""
-    for pattern, replacement in REMOVED.get(command, {}).items():
+    for pattern, advice in REMOVED.get(command, {}).items():
         for variable in env:
             if fnmatchcase(variable, pattern) and not is_injected(variable, env[variable]):
-                raise ConfigError(f"{variable} is not a setting; use {replacement}")
+                raise ConfigError(f"{variable} is not a setting; {advice}")

@@ -1,4 +1,4 @@
-"""A current private relay admits a hub of the last release by its relay ticket, and the devices that it vouches for."""
+"""Private relays and hubs, of which one is of the last release."""
 
 from dataclasses import replace
 
@@ -26,3 +26,10 @@ def test_an_invited_device_reaches_its_hub_through_the_relay(start, tmp_path):  
     relay_only = replace(Ticket.decode(invite), addrs=()).encode()
     done = broker("pub", relay_only, "news", "1", "--key", "device.key", cwd=tmp_path, **release)
     assert done.returncode == 0, done.stderr
+
+
+def test_a_hub_says_that_its_relay_must_be_upgraded(start, tmp_path):  # noqa: F811
+    options = "--data", "relay-data", "--bind", "127.0.0.1:0", "--http", "off", "--json"
+    start("relay", *options, cwd=tmp_path, **releases.environment(releases.LAST)).row()
+    hub = start("hub", "--data", "hub-data", "--relay", "@relay-data/relay.ticket", "--http", "off", cwd=tmp_path)
+    until(lambda: "if that is a `broker relay` that admits this hub, upgrade it" in hub.errors)

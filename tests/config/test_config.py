@@ -96,6 +96,7 @@ def test_variables_have_the_types_of_their_keys() -> None:
     [
         ("\nbnid = 'x'", "bnid", 2, "did you mean bind?"),
         ("[topics]\n\n# a comment = 1\nring_event = 5", "topics.ring_event", 4, "did you mean topics.ring_events?"),
+        ("[groups]\ntries = 3", "groups.tries", 2, "`broker check --keys` lists the keys"),
         ("max_block = 2", "max_block", 1, "did you mean topics.max_block?"),
         ("open = 'yes'", "open", 1, 'not "yes"'),
         ("open = true\nbind = 'nowhere'", "bind", 2, "HOST:PORT"),

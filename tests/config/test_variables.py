@@ -25,6 +25,7 @@ from tests.cli.processes import cli
         ("BROKER_GROUPS_TRIES", "`broker check --keys` lists the variables"),
         ("BROKER_METRICS_PORT", "`broker check --keys` lists the variables"),
         ("BROKER_NAMES_TRIES", "use the BROKER_GROUPS_* variable"),
+        ("BROKER_REALM", "unset it"),
     ],
 )
 def test_an_unknown_variable_of_a_table_is_an_error(variable: str, advice: str, tmp_path: Path) -> None:
