@@ -38,6 +38,9 @@ pytest.register_assert_rewrite(
 # A background job starts with SIGINT ignored. Child processes would inherit that, and tests could not interrupt them.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+# nohup does the same with SIGHUP. A handler protects this process as well, and is not inherited.
+if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+    signal.signal(signal.SIGHUP, lambda number, frame: None)
 
 # No profile has a deadline: one slow example only shows that the machine was busy. Speed is measured in benchmarks/.
 UNTIMED = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True)

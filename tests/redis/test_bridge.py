@@ -169,11 +169,7 @@ async def test_denied_access_ends_the_bridge(server, start, direction):
 
 
 async def test_sighup_stops_a_bridge_in_order(scene):
-    previous = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # under nohup the bridge would inherit that it is ignored
-    try:
-        bridge = await scene.bridge()
-    finally:
-        signal.signal(signal.SIGHUP, previous)
+    bridge = await scene.bridge()
     assert await asyncio.to_thread(bridge.end, signal.SIGHUP) == 129
     assert [row["event"] for row in bridge.rest()] == ["stopped"]
 
