@@ -10,8 +10,13 @@ from tests.rig import until
 from tests.transport.websocket.rig import dial, receive, send
 
 KIOSK = {"subscribe": ["fleet.config", "config.{name}"], "publish": ["sales.{name}"], "offer": ["status"]}
-CONFIG = {"open": False, "http": "127.0.0.1:0", "access": {"scopes": {"kiosk": KIOSK}}}
 SMALL, LARGE, TRIES = 20, 200, 5
+CONFIG = {
+    "open": False,
+    "http": "127.0.0.1:0",
+    "access": {"scopes": {"kiosk": KIOSK}},
+    "metrics": {"topic_labels": SMALL // 2},  # a topic past this limit costs more, so both fleets have reached it
+}
 
 
 class Fleet:
@@ -48,6 +53,13 @@ class Fleet:
         for number in numbers:
             self.clients.pop(number).transport.abort()
         await until(lambda: all(self.node_ids[one] not in self.hub.router.sessions.by_node for one in numbers))
+
+    async def settle(self):
+        """Wait until the changes so far are stored, and every hub has read them."""
+        stored = asyncio.Event()
+        self.hub.router.store.when_stored(stored.set)
+        await stored.wait()
+        await until(lambda: len({hub.router.store.head for hub in self._hubs}) == 1)
 
     async def grow(self, size):
         while (lacking := size - len(self.node_ids)) > 0:
@@ -86,7 +98,9 @@ async def lines_of_each_step(fleet):
 
         sys.settrace(lambda frame, *_: on_line if is_counted(frame) else None)
         try:
-            return await work
+            result = await work
+            await fleet.settle()  # or the work for a step's commit would count for whichever step runs then
+            return result
         finally:
             sys.settrace(None)
 
@@ -94,6 +108,7 @@ async def lines_of_each_step(fleet):
         fleet.hub.router.admission.assign(f"renamed{number}", fleet.node_ids[number])
 
     await fleet.cut(*list(fleet.clients)[::2])  # these leave reservations
+    await fleet.settle()
     for _ in range(TRIES):
         number = await measure("enrol", fleet.enrol())
         await measure("disconnect", fleet.cut(number))
@@ -109,7 +124,7 @@ async def check_that_no_step_visits_the_fleet(*hubs):
         await fleet.grow(LARGE)
         large = await lines_of_each_step(fleet)
     assert all(lines.total() > 100 for tries in large.values() for lines in tries)
-    # Commits run during some tries, so the best try in the large fleet is compared with the worst in the small one.
+    # The number of commits varies, so the best try in the large fleet is compared with the worst in the small one.
     growth = {
         (step, function): min(one[function] for one in tries) - max(one[function] for one in small[step])
         for step, tries in large.items()
