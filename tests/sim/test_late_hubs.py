@@ -25,7 +25,10 @@ def test_every_hub_keeps_the_order_of_turns():
 
 @pytest.mark.extended
 def test_a_hub_that_catches_up_one_publisher_at_a_time_is_found(monkeypatch):
-    monkeypatch.setattr("broker.hub.replication.linked.HUB_REPLAY", "unsupported")
+    def offer_no_replay(self, peer, link, state):
+        self._context.lagging.send_heads(state, peer)
+
+    monkeypatch.setattr("broker.hub.replication.linked.LinkedTopics._offer", offer_no_replay)
     assert any("unlike their turns" in str(find_failure(draw(seed))) for seed in SEEDS)
 
 
