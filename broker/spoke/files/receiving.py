@@ -86,11 +86,15 @@ async def receiving(
 ) -> AsyncIterator[Receiver]:
     """Open a path for receiving a topic's files, with at most ``rate`` bytes a second in each direction."""
     receiver = Receiver(runtime, topic, path, install, rate, may_postpone=may_postpone)
+    has_raised = False
     try:
         await receiver.start(follows=follows)
         yield receiver
+    except Exception:
+        has_raised = True
+        raise
     finally:
-        await receiver.close()
+        await receiver.close(has_raised=has_raised)
 
 
 async def follow(
@@ -177,6 +181,7 @@ class Receiver:
         return self._failure is not None
 
     async def start(self, *, follows: bool) -> None:
+        self._status.set_purpose(follows=follows)
         try:
             with suppress(PathHeld):  # `receive` tries again
                 await self._target.run(self._fetcher.refresh)
@@ -190,11 +195,12 @@ class Receiver:
             raise
         self._status.start()
 
-    async def close(self) -> None:
+    async def close(self, *, has_raised: bool) -> None:
         try:
             self._status.close()
             await self._by_exchange.stop()
             await self._by_events.stop()
+            self._status.leave(has_raised=has_raised)
         finally:
             # These refer back to this receiver.
             del self._context, self._status, self._fetcher, self._by_exchange, self._by_events

@@ -74,6 +74,12 @@ class StatusReporter:
         self._progress: FileProgress | None = None
         self._progress_at = 0.0
 
+    def set_purpose(self, *, follows: bool) -> None:
+        self._follows = follows
+
+    def leave(self, *, has_raised: bool) -> None:
+        self._is_broken = has_raised and (self._follows or self.receipt.step == "failed")
+
     def start(self) -> None:
         self._group.add(self)
 
