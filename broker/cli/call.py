@@ -52,7 +52,7 @@ def call(
     ] = None,
     all: Annotated[
         bool,
-        typer.Option("--all", help="Call every spoke that offers the operation, and list those that did not answer."),
+        typer.Option("--all", help="Call every spoke that offers the operation. Status 1 unless all succeed."),
     ] = False,
     stream: Annotated[
         bool, typer.Option("--stream", help="Call a streaming operation, and print each item as it arrives.")
@@ -148,9 +148,10 @@ async def _roll_call(
         result = await spoke.roll_call(operation, value, timeout=seconds, headers=headers)
     rows = [_row(answer.node_id, answer.name, answer.output, answer.error) for answer in result.answers]
     missing = [{"node_id": one.node_id, "name": one.name} for one in result.missing]
+    status = int(bool(missing) or not rows or any("error" in row for row in rows))
     if common.plain(writer):
         await writer.lines([*rows, {"event": "missing", "spokes": missing}])
-        return 0
+        return status
     columns = {
         "spoke": lambda row: row["name"] or row["node_id"][:10],
         "output": lambda row: row.get("output"),
@@ -159,7 +160,7 @@ async def _roll_call(
     await writer.table(operation, columns, rows)
     names = ", ".join(one.name or one.node_id[:10] for one in result.missing)
     await writer.text(Text(f"missing after {seconds:g} s: {names or 'nobody'}"))
-    return 0
+    return status
 
 
 def _row(node_id: str, name: str | None, output: Any, error: CallError | None) -> dict[str, Any]:

@@ -23,7 +23,7 @@ from broker.cli.options import (
     read_json,
 )
 from broker.cli.parsing import duration_option
-from broker.cli.pub_receipts import MaxOffline, ReceiptWait
+from broker.cli.pub_receipts import FailFast, MaxOffline, ReceiptWait
 from broker.cli.running import INTERRUPTED, run, stop_signal, wait_for_either
 from broker.cli.scraping import device_command
 from broker.errors import CallTimeout, ConnectionLost, EventTooLarge, UsageError
@@ -82,6 +82,7 @@ def pub(
         ),
     ] = None,
     max_offline: MaxOffline = None,
+    fail_fast: FailFast = False,
     drain_timeout: DrainTimeout = 10.0,
     *,
     common: ClientOptions,
@@ -94,7 +95,7 @@ def pub(
         raise UsageError("give the event as DATA or a --file of them, not both")
     if receipts is not None and carrier == "datagram":
         raise UsageError("--receipts does not work with --carrier datagram: datagrams are not reported")
-    wait = ReceiptWait.from_options(topic, receipts, max_offline)
+    wait = ReceiptWait.from_options(topic, receipts, max_offline, fail_fast=fail_fast)
     common.check_carrier(carrier)
     try:
         options = event_options(event_key, ttl, carrier) | {"headers": parse_headers(header)}

@@ -27,18 +27,22 @@ MaxOffline = Annotated[
     float | None,
     duration_option(
         min=0.0,
-        help="With --receipts: ignore subscribers offline for S seconds or longer; 24 hours by default.",
+        help="With --receipts: ignore subscribers offline for S seconds or longer. By default, only those without "
+        "a key are ignored, after 24 hours.",
     ),
 ]
 FailFast = Annotated[
-    bool, typer.Option("--fail-fast", help="End the wait, with status 1, as soon as a receiver of the file has failed.")
+    bool, typer.Option("--fail-fast", help="End the wait, with status 1, as soon as a receiver or handler has failed.")
 ]
 MAX_NAMED: Final = 5
 """The most failed devices that the line of ``--fail-fast`` names. The table has all."""
 PARTIAL: Final = {
     "cluster": "not every hub of the cluster has listed its subscribers",
     "restarted": "the hub has just restarted without a complete list, so subscribers may still be reconnecting",
-    "forgotten": "a hub has forgotten offline subscribers that may have had this topic; try a shorter --max-offline",
+    "forgotten": (
+        "a hub has dropped offline subscribers that may have had this topic, or could not read their list. Once they "
+        "have connected again, run `broker forget TICKET forgotten`"
+    ),
     "restored": (
         "a hub's store was restored or has lost data, so the hub may not know offline devices that subscribed after "
         "the backup. Once they have connected again, run `broker group TICKET --accept-loss`"
@@ -46,9 +50,9 @@ PARTIAL: Final = {
 }
 NOTHING: Final = "has no whole file or event; if a purge or retention has deleted it, send it again"
 LEFT_OUT: Final = {
-    "offline": "offline for longer than --max-offline",
+    "offline": "offline for longer than --max-offline, or for a day without a key",
     "closed": "without a key that closed normally",
-    "observer": "that only looked",
+    "observer": "that only looked or fetched once",
 }
 
 
@@ -72,7 +76,8 @@ def receipts(
     async def main() -> int:
         async with common.connect(ticket, "broker receipts") as spoke:
             found = await spoke.receipts(topic, timeout=wait, max_offline=max_offline, fail_fast=fail_fast)
-        is_file = bool(found.newest and found.newest.sha256) or any(one.step for one in found.subscribers)
+        has_steps = any(one.step and one.status != "missed" for one in found.subscribers)
+        is_file = bool(found.newest and found.newest.sha256) or has_steps
         if common.plain(writer := LineWriter()):
             received = [receipt_to_json(one, is_file=is_file) for one in found.received]
             await _print_receipts(writer, found, plain=True, is_file=is_file, newest=found.newest, received=received)
@@ -161,6 +166,8 @@ async def _print_receipts(
         }
         if is_file:
             columns = {**columns, "step": _format_step, "installed": _format_installed}
+        elif any("step" in row for row in missing):
+            columns = {**columns, "step": lambda row: row.get("step")}
         await writer.table("Missing", columns, missing)
     explained = [row for row in missing if row.get("error") not in (None, *ADVICE.values())]
     if reasons := Counter(row["error"] for row in explained if row["step"] == "postponed"):

@@ -98,8 +98,7 @@ class FileSearch:
 
     Args:
         is_behind: Returns whether this hub waits for another hub's events on a topic, or to hear if there are any.
-        on_query: Takes the NodeId and topic of a call, so that receipts can tell receivers of files from senders.
-            Returns whether all connections of that NodeId subscribe to the topic or follow it.
+        only_receives: Returns whether all connections of a NodeId subscribe to a topic or follow it.
         on_found: Takes a topic and the transfers that a call or `search` has found, so that followers hear of changes.
     """
 
@@ -112,12 +111,12 @@ class FileSearch:
         operations: HubOperations,
         clock: Clock,
         is_behind: Callable[[str], bool],
-        on_query: Callable[[str, str], bool],
+        only_receives: Callable[[str, str], bool],
         on_found: Callable[[str, list[Transfer]], None],
         losses: Losses,
     ) -> None:
         self._is_behind = is_behind
-        self._on_query = on_query
+        self._only_receives = only_receives
         self._on_found = on_found
         self._losses = losses
         self._refreshing: set[str] = set()
@@ -147,7 +146,7 @@ class FileSearch:
         permissions = self._admission.permissions_of(caller)
         if not (permissions.may("subscribe", query.topic) or permissions.may("publish", query.topic)):
             raise AccessDenied(f"the files of {query.topic!r} are only for NodeIds that may publish or subscribe to it")
-        is_receiver = self._on_query(caller, query.topic) or not permissions.may("publish", query.topic)
+        is_receiver = self._only_receives(caller, query.topic) or not permissions.may("publish", query.topic)
 
         def search(answer: Future[Row], was_behind: bool) -> None:
             then = partial(self._search, query, is_receiver, answer, was_behind)
@@ -290,10 +289,6 @@ class FileSearch:
         sequence = state.ring.sequences.get(*key[1:])
         has_file = file is not None and (file.author, file.epoch) == key[1:]
         return has_file or (sequence is not None and sequence.newest_index == state.ring.next_index - 1)
-
-    def has_published(self, peer: int, topic: str) -> bool:
-        """Return whether a connection has published to a topic."""
-        return topic in self._topics and peer in self._topics[topic].publishers.values()
 
     def refresh(self, state: TopicState) -> bool:
         """Search a topic again if it may have a new file. Return False until its first search has ended."""

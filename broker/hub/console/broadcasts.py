@@ -87,10 +87,12 @@ class Broadcasts(Component):
 
     def summaries(self) -> KeyedRows:
         """Return a row for each broadcast topic, with the number of subscribers in each status, state and step."""
-        return [
-            (topic, {"topic": topic, "counts": +one.counts, "states": one.states, "steps": +one.step_counts})
-            for topic, one in sorted(self._coverage.topics().items())
-        ]
+
+        def summary(topic: str, one: Broadcast) -> Row:
+            steps = +one.step_counts if one.has_file else {}
+            return {"topic": topic, "counts": +one.counts, "states": one.states, "steps": steps}
+
+        return [(topic, summary(topic, one)) for topic, one in sorted(self._coverage.topics().items())]
 
     def missing(self) -> KeyedRows:
         """Return a row for each subscriber that the metrics name as failed, missing, gone or shut down."""

@@ -1,13 +1,12 @@
 """Keeps the coverage of broadcast topics up to date, and exposes it as metrics.
 
-protocol/reports/coverage.py has the table, and handover.py makes sure that only one hub counts a subscriber.
-docs/decisions/0047-coverage.md gives the reasons.
+protocol/reports/coverage.py has the table, selection.py chooses its topics, and handover.py makes sure that only one
+hub counts a subscriber. docs/decisions/0047-coverage.md gives the reasons.
 """
 
 from __future__ import annotations
 
 import math
-from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache, partial
 from heapq import nlargest
@@ -23,6 +22,7 @@ from broker.hub.component import Component
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.reports.handover import Handover
 from broker.hub.reports.receipts import ReceiptService
+from broker.hub.reports.selection import Selection
 from broker.hub.sessions import Sessions
 from broker.hub.store.stored_topic import REPLACED
 from broker.hub.topics.lagging import LaggingSubscribers
@@ -33,7 +33,6 @@ from broker.protocol.files import Newest
 from broker.protocol.reports.coverage import MAX_TOPICS, STALL_SECONDS, Broadcast
 from broker.protocol.reports.files import STEPS
 from broker.protocol.reports.receipts import PRECEDENCE
-from broker.protocol.wire import HUB_TOPIC_PREFIXES
 from broker.runtime.clock import Clock
 
 __all__ = ["MAX_NAMED", "Coverage"]
@@ -50,8 +49,6 @@ MAX_SAVED = 1_000
 """The most subscribers in one save."""
 MAX_NAMED: Final = 100
 """The most series that name missing subscribers, and likewise those that have failed, are gone or have shut down."""
-FLEET_SIZE: Final = 10
-"""Fewer subscribers than this are collectors, not a fleet, if their pattern matches over this many topics for each."""
 
 
 class Named(NamedTuple):
@@ -93,7 +90,7 @@ class Coverage(Component, Collector):
         self._unsaved_offline: set[str] = set()
         """Offline subscribers cannot report again, so each update saves up to `MAX_SAVED` of their standings."""
         self._lagging = lagging
-        self._omitted_topics = 0
+        self._selection = Selection(self._table, topics, receipts.files)
         self._downloads: dict[tuple[str, str], float] = {}
         """By NodeId and topic, when each transfer that advances has last brought a piece."""
         self._no_file_ends: set[tuple[str, Newest]] = set()
@@ -115,8 +112,10 @@ class Coverage(Component, Collector):
             rows[node_id] = {"name": name, "status": one.status, "missing_for": one.since and now - one.since}
         return rows
 
-    def _name_of(self, node_id: str) -> str:
-        return self._shown_name(node_id, self._table.listings[node_id][-1].name)
+    def _name_of(self, node_id: str, broadcast: Broadcast) -> str:
+        """Return a subscriber's name or, if several programs have its key, that of the one which counts."""
+        listing = broadcast.members.get(node_id) if node_id in broadcast.records else None
+        return self._shown_name(node_id, (listing or self._table.listings[node_id][-1]).name)
 
     def named(self) -> tuple[list[Named], list[Named]]:
         """Return the newest missing subscribers, each once before any twice, and those that are gone or shut down."""
@@ -133,9 +132,11 @@ class Coverage(Component, Collector):
             known = ((one, since) for one, since in reversed(merged.items()) if one in heard)
             ranks = ((0.0 if one in postponed else min(since, heard[one]), one) for one, since in known)
             for _, one in nlargest(MAX_NAMED, ranks):  # which is fastest if the newest come first
-                name = self._name_of(one)
                 found = sorted((times[one], topic) for topic, times in by_topic.items() if one in times)
-                yield [Named(topic, name, one, state or topics[topic].statuses[one], since) for since, topic in found]
+                yield [
+                    Named(topic, self._name_of(one, topics[topic]), one, state or topics[topic].statuses[one], since)
+                    for since, topic in found
+                ]
 
         turns = zip_longest(*newest({topic: one.missing for topic, one in topics.items()}))
         gone = newest({topic: one.gone for topic, one in topics.items()}, "gone")
@@ -143,7 +144,7 @@ class Coverage(Component, Collector):
         return list(islice(filter(None, chain(*turns)), MAX_NAMED)), [rows[0] for rows in chain(gone, shut_down)]
 
     def failed(self) -> list[Named]:
-        """Return the missing subscribers whose download or installer has failed, newest first.
+        """Return the missing subscribers whose download, installer or handler has failed, newest first.
 
         The topics take turns, so that the alert about each can name some. This list is apart from `named`, because a
         change of step must not remove another subscriber from that one, and so restart the wait of an alert.
@@ -151,7 +152,7 @@ class Coverage(Component, Collector):
 
         def newest(topic: str, broadcast: Broadcast) -> Iterator[Named]:
             for since, one in nlargest(MAX_NAMED, ((broadcast.missing[one], one) for one in broadcast.failed)):
-                yield Named(topic, self._name_of(one), one, broadcast.statuses[one], since)
+                yield Named(topic, self._name_of(one, broadcast), one, broadcast.statuses[one], since)
 
         turns = zip_longest(*(newest(topic, one) for topic, one in self.topics().items()))
         return list(islice(filter(None, chain.from_iterable(turns)), MAX_NAMED))
@@ -175,10 +176,13 @@ class Coverage(Component, Collector):
         now = self._clock.monotonic()
         late = set[str]()
         searched = len(self._topics.by_name), self._handover.shares
-        if self._receipts.update_listings() or searched != self._searched or now >= self._search_at:
+        has_changed = self._receipts.update_listings()
+        has_changed |= self._selection.find_needs(now, REPORT_GRACE)
+        if has_changed or searched != self._searched or now >= self._search_at:
             self._searched = searched
             self._search_at = now + SEARCH_INTERVAL
-            self._search()
+            self._selection.choose(self._handover.patterns(), now)
+            self._metrics.label_broadcasts({topic: len(one.members) for topic, one in table.topics.items()})
             self._no_file_ends.clear()
             for broadcast in table.topics.values():
                 broadcast.review_reboots()
@@ -247,29 +251,10 @@ class Coverage(Component, Collector):
                 count += all((session.node_id, one.topic) in self._downloads for one in lags)
         return count
 
-    def _search(self) -> None:
-        """Choose among the topics of shared patterns, which take turns in proportion to their subscribers."""
-        table = self._table
-        weights = defaultdict[str, float](float)
-        for pattern, count in self._handover.patterns().items():
-            if count > 1 and not pattern.startswith(HUB_TOPIC_PREFIXES):
-                states = self._topics.matching([pattern])
-                if count >= FLEET_SIZE or len(states) <= count * FLEET_SIZE:
-                    for turn, topic in enumerate(sorted(state.topic for state in states), 1):
-                        weights[topic] += count / turn
-        # A topic stays while somebody lacks its event or its fleet is shut down, even if the topic itself is gone.
-        kept = (topic for topic, one in table.topics.items() if one.missing or len(one.shut_down) > 1)
-        for topic in table.inherited.union(kept):
-            weights.setdefault(topic, len(table.topics.get(topic, Broadcast()).members))
-        table.inherited.clear()
-        table.set_topics(sorted(weights, key=lambda topic: (-weights[topic], topic))[:MAX_TOPICS])
-        self._omitted_topics = len(weights) - len(table.topics)
-        self._metrics.label_broadcasts({topic: len(one.members) for topic, one in table.topics.items()})
-
     def _is_omitted(self, topic: str, node_id: str, index: int) -> bool:
         state = self._topics.by_name.get(topic)
         omissions = self._lagging.omissions
-        receivers = self._receipts.file_receivers  # which are never too late for a file
+        receivers = self._receipts.members.file_receivers  # which are never too late for a file
         peers = (peer for peer in self._sessions.by_node.get(node_id, ()) if not receivers.is_subscribed(peer, topic))
         return any(state and (one := omissions.get(state, peer)) and one.before > index for peer in peers)
 
@@ -294,9 +279,14 @@ class Coverage(Component, Collector):
         )
         yield GaugeTable(
             "broker_coverage_steps",
-            f"Receivers of a broadcast topic's newest file, also offline ones, by their step: {', '.join(STEPS)}.",
+            f"Receivers of a broadcast topic's newest file, also offline ones, by their step: {', '.join(STEPS)}. "
+            "A topic of events has only failed, for the subscribers whose handler has raised.",
             ("topic", "step"),
-            [((topic, step), one.step_counts[step]) for topic, one in files.items() for step in STEPS],
+            [
+                ((topic, step), one.step_counts[step])
+                for topic, one in topics.items()
+                for step in (STEPS if one.has_file else ("failed",))
+            ],
         )
         yield GaugeTable(
             "broker_coverage_missing_seconds",
@@ -323,7 +313,7 @@ class Coverage(Component, Collector):
         def omitted_rows() -> Rows:
             missing, _ = named()
             unnamed = sum(len(one.missing) for one in topics.values()) - len(missing)
-            return [(("topics",), self._omitted_topics), (("names",), unnamed)]
+            return [(("topics",), self._selection.omitted), (("names",), unnamed)]
 
         yield GaugeTable(
             "broker_coverage_missing_subscriber_seconds",
@@ -333,8 +323,8 @@ class Coverage(Component, Collector):
         )
         yield GaugeTable(
             "broker_coverage_failed_subscriber_seconds",
-            "The time for which a receiver with the step failed has lacked a receipt for a broadcast topic's file, for "
-            f"up to {MAX_NAMED} of them.",
+            "The time for which a subscriber with the step failed has lacked a receipt for a broadcast topic's file or "
+            f"event, for up to {MAX_NAMED} of them.",
             ("topic", "spoke", "node_id"),
             lambda: [(labels[:3], seconds) for labels, seconds in _durations(self.failed(), now)],
         )

@@ -108,7 +108,7 @@ class ReportHandler(Component):
             self._metrics.record_limit("reports")
             return
         report = SubscriberReport.read(detail)
-        bucket.take(MESSAGE_COST + len(report.sequences), now)
+        bucket.take(MESSAGE_COST + len(report.sequences) + len(report.failures), now)
         if report.skipped:
             self._metrics.record_limit("report_backlog")
         stats = self._transport.stats(session.peer)
@@ -120,6 +120,9 @@ class ReportHandler(Component):
             # Only a topic that the hub knows has a label: a report must not use labels up.
             if any(row.counts) and (state := self._topics.by_name.get(row.topic)) is not None:
                 self._count(session, state, row, now)
+        for failure in report.failures:
+            if self._subscriptions.matches(session.peer, failure.topic):
+                self._receipts.record_failure(session, failure, now)
 
     def _count(self, session: Session, state: TopicState, row: SequenceReport, now: float) -> None:
         key = session.node_id, state.topic

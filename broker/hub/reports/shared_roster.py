@@ -17,7 +17,7 @@ from typing import Final, Literal, Protocol, TypeVar
 from pydantic_core import ValidationError
 
 from broker.hub.cluster_state import Cluster
-from broker.hub.reports.roster import Subscriber
+from broker.hub.reports.roster import DAMAGE_ADVICE, Subscriber
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.topic_store import StoreListener
 from broker.protocol.reports.coverage import Standing
@@ -66,6 +66,7 @@ class _HubRecord:
 class _Owner(Protocol):
     def export(self, node_id: str, unix_now: float) -> SubscriberRecord | None: ...
     def adopt(self, node_id: str, record: SubscriberRecord, unix_now: float) -> None: ...
+    def on_damaged(self) -> None: ...
 
 
 class SharedRoster(StoreListener):
@@ -166,8 +167,8 @@ class SharedRoster(StoreListener):
                 self._take_over(hub)
         elif record.left_at is None:
             log.warning(
-                "hub %s has left without storing its subscribers, so receipts are partial until it returns, for up to "
-                "max_offline (24 hours by default). If it will not return, ban that NodeId to give up its subscribers",
+                "hub %s has left without storing its subscribers, so receipts are partial until it returns. "
+                "If it will not return, ban that NodeId to give up its subscribers",
                 hub,
             )
             self._put(hub, "", replace(record, left_at=self._store.now()))
@@ -183,7 +184,8 @@ class SharedRoster(StoreListener):
         if (record := self._read(hub, node_id, SubscriberRecord)) is not None:
             self._owner.adopt(node_id, record, self._store.now())
         else:
-            log.error("receipts will not list the subscriber %.10s: its record in the store is damaged", node_id)
+            log.error("the record of the subscriber %.10s in the store is damaged. %s", node_id, DAMAGE_ADVICE)
+            self._owner.on_damaged()
         return record
 
     def _hub(self, hub: str) -> _HubRecord:

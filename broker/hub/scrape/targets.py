@@ -104,11 +104,13 @@ class ScrapeTargets(Component, StoreListener):
         listed.set_result(self._list(Answers({}, [])))
         return listed
 
-    def forget(self, node_id: str) -> None:
-        """Remove a device from the targets, unless it can be scraped now."""
-        if node_id in self._records and not self.online_sources(node_id):
-            del self._records[node_id]
-            self._store.put(KIND, node_id, None)
+    def forget(self, node_id: str) -> bool:
+        """Remove a device from the targets, unless it can be scraped now. Return whether it was removed."""
+        if node_id not in self._records or self.online_sources(node_id):
+            return False
+        del self._records[node_id]
+        self._store.put(KIND, node_id, None)
+        return True
 
     def _list(self, answers: Answers) -> list[Device]:
         for answer in answers.by_hub.values():

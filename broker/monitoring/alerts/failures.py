@@ -1,4 +1,4 @@
-"""The templates with which the alerts for a fleet name the devices on which a file has failed.
+"""The templates with which the alerts for a fleet name the devices on which a file or event has failed.
 
 The names are in annotations, because Alertmanager notifies again for each change of a label. Prometheus runs a
 template's queries at each evaluation of an active alert.
@@ -38,7 +38,7 @@ def summary(selector: str) -> str:
         selector,
         '{{ $count := first . | value | printf "%.0f" }}'
         f'{{{{ $names := {newest} | sortByLabel "spoke" }}}}'
-        "; the file{{ if not $labels.topic }} of topic {{ $topic }}{{ end }} has failed on "
+        "; the broadcast{{ if not $labels.topic }} of topic {{ $topic }}{{ end }} has failed on "
         f"{names}{more}",
     )
 
@@ -48,7 +48,7 @@ def description(selector: str) -> str:
     return _if_failed(
         selector,
         "For the errors of the failed devices, run `broker receipts TICKET {{ $topic }} --key DATA/admin.key`, "
-        "or open the console's Rollouts page as an administrator.",
+        "or open the console as an administrator.",
     )
 
 

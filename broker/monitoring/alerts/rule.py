@@ -37,7 +37,7 @@ class Rule:
             - ``{hub}`` and ``{instance}`` name the process, with and without the word hub.
             - ``{value:UNIT}`` is the condition's value. The unit is ``number``, ``percent``, ``bytes`` or a noun.
             - ``{LABEL}`` is a label's value. ``{LABEL:TEXT}`` puts the text before it, or is empty without the label.
-        names_failures: Whether the notification goes on to name the devices on which a file has failed.
+        names_failures: Whether the notification goes on to name the devices on which a broadcast has failed.
         runbook: Markdown that says what the alert means and what to do. Links are relative to docs/.
         console: Set if a hub evaluates the alert for its web console. The condition must then be an expression.
     """

@@ -25,13 +25,13 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, get_args
 
 from broker.protocol.access.policy import MAX_ADMITTED
 from broker.protocol.files import Newest
 from broker.protocol.reports.departures import Visit
-from broker.protocol.reports.message import SequenceReport
-from broker.protocol.reports.positions import PositionTable
+from broker.protocol.reports.message import SequenceKey, SequenceReport
+from broker.protocol.reports.positions import Outcome, PositionTable, Reading, ReportedPosition
 from broker.protocol.topics.trie import TopicTrie
 
 __all__ = ["CLOSED", "MAX_TOPICS", "MISSING", "STALL_SECONDS", "Broadcast", "CoverageTable", "Listing", "Standing"]
@@ -112,7 +112,9 @@ class Broadcast:
     """The number of members with each status."""
     statuses: dict[str, str] = field(default_factory=dict)
     steps: dict[str, str] = field(default_factory=dict)
-    """How far each receiver is, if the target is a file."""
+    """How far each receiver is, if the target is a file. Otherwise only those whose handler has failed have a step."""
+    records: dict[str, str] = field(default_factory=dict)
+    """For each key that several programs have, the record in the `PositionTable` of the one that counts."""
     step_counts: Counter[str] = field(default_factory=Counter)
     _failed: set[str] = field(default_factory=set)
     _postponed: set[str] = field(default_factory=set)
@@ -143,11 +145,12 @@ class Broadcast:
     @property
     def has_file(self) -> bool:
         """Whether the target is a file. After a restart, only its receivers show that of a deleted one."""
-        return self.target is not None and bool(self.target.events.sha256 or self.steps)
+        events = self.target and self.target.events
+        return bool(events and (events.sha256 or (events.is_deleted and self.steps)))
 
     @property
     def failed(self) -> list[str]:
-        """The missing members whose download or installer has failed. Forgotten ones are left out immediately."""
+        """The missing members whose download, installer or handler has failed. Forgotten ones are left out."""
         return [one for one in self._failed if one in self.missing and one in self.members]
 
     @property
@@ -230,10 +233,19 @@ class Broadcast:
 
 
 class CoverageTable:
-    """The standing of each subscriber on each broadcast topic. Standings are saved, and follow a subscriber."""
+    """The standing of each subscriber on each broadcast topic. Standings are saved, and follow a subscriber.
 
-    def __init__(self, positions: PositionTable) -> None:
+    Args:
+        worst: Returns the reading that counts for some events, if several programs with one key follow their topic.
+    """
+
+    def __init__(
+        self,
+        positions: PositionTable,
+        worst: Callable[[str, SequenceKey, int, int], Reading | None] = lambda *_: None,
+    ) -> None:
         self._positions = positions
+        self._worst = worst
         self.topics: dict[str, Broadcast] = {}
         self._names = TopicTrie()
         self.listings: dict[str, list[Listing]] = {}
@@ -257,6 +269,8 @@ class CoverageTable:
         """With ``confirmed``, the NodeIds that have reported new events since the last update, by topic."""
         self.inherited: set[str] = set()
         """The topics on which adopted subscribers lack an event."""
+        self.failing: set[str] = set()
+        """The topics on which a subscriber has just reported a failure, or a reboot that may become one."""
         self._losses: dict[str, list[float]] = {}
         """The times at which each subscriber has last lost a connection, with the latest loss last."""
         self._just_lost: set[str] = set()
@@ -295,7 +309,8 @@ class CoverageTable:
 
     def patience(self, topic: str, node_id: str) -> float:
         """Return the seconds without progress after which a subscriber is stalled."""
-        file = self._positions.file_state(node_id, topic)
+        record = self.topics[topic].records.get(node_id, node_id)
+        file = self._positions.file_state(record, topic)
         return INSTALL_SECONDS if file and file.is_installing and node_id not in self._flapping else STALL_SECONDS
 
     def waiting_by_choice(self, topic: str) -> set[str]:
@@ -377,7 +392,7 @@ class CoverageTable:
             reporters = self.confirmed if is_confirmed else self.unconfirmed
             reporters.setdefault(row.topic, set()).add(node_id)
         broadcast = self.topics.get(row.topic)
-        if broadcast and broadcast.statuses.get(node_id) != "received":
+        if broadcast and (broadcast.statuses.get(node_id) != "received" or node_id in broadcast.records):
             broadcast.stale.add(node_id)
 
     def has_received(self, node_id: str, topic: str, events: Newest) -> bool:
@@ -385,16 +400,30 @@ class CoverageTable:
         standing = self.standings.get(node_id, {}).get(topic)
         return standing is not None and standing.status == "received" and standing == _received(events)
 
+    def lacks(self, node_id: str, topic: str, events: Newest) -> bool:
+        """Return whether a counted subscriber may lack some events, on a topic that is not tracked."""
+        key = topic, events.author, events.epoch
+        if (worst := self._worst(node_id, key, events.first, events.last)) is not None:
+            return worst.status in MISSING
+        if (outcome := self._positions.outcome(node_id, key, events.first, events.last)) is not None:
+            return outcome == "missed"
+        standing = self.standings.get(node_id, {}).get(topic)
+        is_final = standing is not None and standing.event == _received(events).event and not standing.since
+        return not is_final and self.listings[node_id][-1].status != "unreported"
+
     def is_end_of_file(self, topic: str, event: Newest) -> bool:
         """Return whether some receiver's receipt names an event as the last one of a file."""
         return self._positions.is_end_of_file((topic, event.author, event.epoch), event.last)
 
     def _judge_step(self, node_id: str, topic: str, events: Newest, status: str, now: float) -> None:
-        """Bring a subscriber's step up to date. It has one if it receives files and the events may be one."""
+        """Bring a subscriber's step up to date. It has one if it receives a file, or its handler has failed."""
         broadcast = self.topics[topic]
-        state = self._positions.file_state(node_id, topic)
+        record = broadcast.records.get(node_id, node_id)
+        state = self._positions.file_state(record, topic)
         if state is None or not _may_be_file(events):
-            broadcast.set_step(node_id, None)
+            key = topic, events.author, events.epoch
+            has_failed = status == "missed" and self._positions.has_failed(record, key, events.first, events.last)
+            broadcast.set_step(node_id, "failed" if has_failed else None)
             return
         describe = partial(state.describe, events._send, None, now, is_received=status == "received")
         own_step = describe(is_deleted=False).step
@@ -433,9 +462,11 @@ class CoverageTable:
             return []
         changed = []
         key = topic, target.events.author, target.events.epoch
+        first, last = target.events.first, target.events.last
         has_steps = _may_be_file(target.events) or bool(broadcast.steps)
         for node_id in stale:
             listing = broadcast.members.get(node_id)
+            broadcast.records.pop(node_id, None)
             if listing is None:
                 broadcast.set_standing(node_id, None)
                 broadcast.set_step(node_id, None)
@@ -443,11 +474,17 @@ class CoverageTable:
             standings = self.standings.setdefault(node_id, {})
             before = standings.get(topic)
             position = self._positions.get(node_id, key)
-            outcome = position.outcome(target.events.first, target.events.last) if position else None
+            outcome: str | None = position.outcome(first, last) if position else None
+            if (worst := self._worst(node_id, key, first, last)) is not None:
+                broadcast.records[node_id] = worst.record
+                outcome = worst.status if worst.status in get_args(Outcome) else None
+                status = listing.status if outcome else worst.status
+                listing = broadcast.members[node_id] = listing._replace(name=worst.name, status=status)
+                position = self._positions.get(worst.record, key)
             if not position and is_omitted(node_id, target.topic_index):
                 outcome = "late"
-            if outcome is None and before and before.event and self._positions.file(node_id, topic):
-                # A file's receipt can be withdrawn, so its status is never final.
+            may_lack = outcome not in ("received", "late")
+            if may_lack and before and before.event and self._is_open(node_id, topic, position):
                 before = Standing(before.status, since=before.since)
             if outcome == "received":
                 standing = target.received
@@ -457,7 +494,7 @@ class CoverageTable:
                 standing = _standing(before, outcome, listing, target)
             flapped_at = self._losses[node_id][-1] if node_id in self._flapping else None
             broadcast.set_standing(node_id, standing, flapped_at)
-            if has_steps:
+            if has_steps or outcome == "missed":
                 self._judge_step(node_id, topic, target.events, standing.status, now)
             if standing is not before:
                 standings[topic] = standing
@@ -465,6 +502,11 @@ class CoverageTable:
                 if len(standings) > 2 * MAX_TOPICS:  # most are of topics that are no longer broadcasts
                     self.standings[node_id] = {name: one for name, one in standings.items() if name in self.topics}
         return changed
+
+    def _is_open(self, node_id: str, topic: str, position: ReportedPosition | None) -> bool:
+        """Return whether a status is never final: a receipt can be withdrawn, and another program can lack an event."""
+        has_failure = position is not None and position.failure is not None
+        return has_failure or node_id in self.topics[topic].records or self._positions.file(node_id, topic) is not None
 
 
 def _is_flapping(losses: Sequence[float], now: float) -> bool:

@@ -6,7 +6,7 @@ on, the NodeId's reports no longer count for that topic. docs/decisions/0052-ins
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import field, replace
 from typing import Annotated, Final, Literal, get_args
 
 from broker.protocol.files import FileVersion, Send
@@ -93,6 +93,13 @@ class _Statement(Schema):
     epoch: Name = ""
     first: Number = 0
     last: Number = 0
+    follows: Flag = field(default=False, kw_only=True)
+    """Whether the receiver goes on to each later file."""
+
+    @property
+    def is_device(self) -> bool:
+        """Whether the receiver does more than a single download, which anybody with its key may make."""
+        return self.follows or self.has_installer
 
     @property
     def key(self) -> tuple[str, str, str]:
@@ -111,12 +118,9 @@ class _Statement(Schema):
         """Return whether this message counts instead of an earlier receipt of the same NodeId and topic."""
         if not self.last:
             return False  # the receiver only announces itself
-        # A second program with the device's key may download the file to another path. Its receipt would say that the
-        # file is installed, even if the installer has failed. A device that has moved to another path and dropped its
-        # installer looks the same, so it stays behind, with the step ``copied``.
-        is_other_path = self.receiver != earlier.receiver
-        is_mere_copy = is_other_path and earlier.has_installer and not self.has_installer
-        return not is_mere_copy
+        # Somebody with the device's key may download the file once to another path. That receipt would say that the
+        # file is installed, even if the installer has failed.
+        return self.is_device or self.receiver == earlier.receiver or not earlier.is_device
 
 
 class FileReceipt(_Statement):

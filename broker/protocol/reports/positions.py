@@ -12,21 +12,30 @@ from sys import intern
 from typing import Final, Literal, NamedTuple
 
 from broker.protocol.access.policy import MAX_ADMITTED
+from broker.protocol.reports.departures import MAX_PATTERNS
 from broker.protocol.reports.files import FileReceipt
-from broker.protocol.reports.message import MAX_LOST_RANGES, SequenceKey, SequenceReport
+from broker.protocol.reports.message import MAX_LOST_RANGES, HandlerFailure, SequenceKey, SequenceReport
 from broker.protocol.reports.steps import FileState
 from broker.protocol.topics.tracker import Range, add_range
 
-__all__ = ["MAX_AGE", "MAX_POSITIONS", "Outcome", "PositionTable", "Received", "ReportedPosition"]
+__all__ = [
+    "MAX_AGE",
+    "MAX_POSITIONS",
+    "Outcome",
+    "PositionTable",
+    "Reading",
+    "Received",
+    "ReportedPosition",
+    "program_record",
+]
 
 MAX_POSITIONS: Final = 250_000
 """The most records of what one subscriber has received from one publisher on one topic that the hub keeps for delivery
 receipts."""
 MAX_AGE: Final = 86_400.0
 """Seconds without a report after which a subscriber's positions are the first to be evicted from a full table."""
-MAX_FILE_RECEIVERS: Final = MAX_ADMITTED
-MAX_FILE_TOPICS: Final = 50
-"""The most NodeIds whose file receipts are kept, and the most topics of each. The oldest go first."""
+MAX_FILE_RECEIPTS: Final = 50 * MAX_ADMITTED
+"""The most file receipts of all NodeIds. Each has at most `MAX_PATTERNS`. The oldest go first."""
 SEARCHED_SUBSCRIBERS = 4
 """How many further subscribers one eviction searches for a position that is not of a topic's newest event. The next
 eviction goes on from there."""
@@ -38,6 +47,28 @@ Received = tuple[SequenceKey, tuple[Range, ...]]
 Outcome = Literal["received", "missed", "late"]
 
 
+class Reading(NamedTuple):
+    """The status of one of several programs with one key, and the record that it comes from."""
+
+    record: str
+    name: str
+    status: str
+    has_failed: bool
+
+
+class _Failure(NamedTuple):
+    """The first and the last event of a sequence for which a handler has raised, and the last one's error."""
+
+    first: int
+    last: int
+    error: str
+
+
+def program_record(node_id: str, connection: int) -> str:
+    """Return the name under which a `PositionTable` keeps one connection's reports apart. Those are not saved."""
+    return f"{node_id} {connection}"
+
+
 class ReportedPosition(NamedTuple):
     """The events of one publisher on one topic that one subscriber has reported as received."""
 
@@ -47,10 +78,11 @@ class ReportedPosition(NamedTuple):
     """The sequence number up to which the subscriber's report is final: events that are not in ``received`` will not
     arrive."""
     received: tuple[Range, ...]
+    failure: _Failure | None = None
 
     def merged(self, row: SequenceReport) -> ReportedPosition:
         """Return this record of a subscriber's received events, updated with a row of its newest report. What was once
-        received stays received."""
+        received stays received, unless a handler fails on it."""
         first = row.first
         last = row.last
         known = self.received
@@ -64,7 +96,20 @@ class ReportedPosition(NamedTuple):
                     add_range(received, start, end)
                 start = max(start, b + 1)
             known = tuple(received[-MAX_LOST_RANGES - 1 :])
-        return ReportedPosition(min(self.subscribed_from, first), max(self.settled, last), known)
+        return ReportedPosition(min(self.subscribed_from, first), max(self.settled, last), known, self.failure)
+
+    def failed(self, first: int, last: int, error: str) -> ReportedPosition:
+        """Return this record without some events on which a handler has failed, as it may when it runs again."""
+        parts = (part for a, b in self.received for part in ((a, min(b, first - 1)), (max(a, last + 1), b)))
+        received = tuple((a, b) for a, b in parts if a <= b)[-MAX_LOST_RANGES - 1 :]
+        failure = _Failure(min(first, self.failure.first) if self.failure else first, last, intern(error))
+        return self._replace(received=received, failure=failure)
+
+    def error(self, first: int, last: int) -> str | None:
+        """Return a handler's error if that is why some of the events ``first`` to ``last`` are missing."""
+        failure = self.failure
+        is_cause = failure and failure.first <= last and first <= failure.last and self.outcome(first, last) == "missed"
+        return failure.error if failure and is_cause else None
 
     def outcome(self, first: int, last: int) -> Outcome | None:
         """Return whether the subscriber ``received`` or ``missed`` the events ``first`` to ``last``, or subscribed too
@@ -100,6 +145,7 @@ class PositionTable:
         self._subscribers: OrderedDict[str, _Subscriber] = OrderedDict()
         self._files: OrderedDict[str, dict[str, FileState]] = OrderedDict()
         """The latest file receipts, by NodeId and topic. They overrule the positions."""
+        self._file_count = 0
 
     def __len__(self) -> int:
         return self._size
@@ -116,6 +162,15 @@ class PositionTable:
                 add_range(received, file.first, file.last)
         return ReportedPosition(1, 0, tuple(received[-MAX_LOST_RANGES - 1 :]))  # a file may always still arrive
 
+    def outcome(self, node_id: str, key: SequenceKey, first: int, last: int) -> Outcome | None:
+        return position.outcome(first, last) if (position := self.get(node_id, key)) else None
+
+    def has_failed(self, node_id: str, key: SequenceKey, first: int, last: int) -> bool:
+        """Return whether a handler or a receiver has failed on some events."""
+        if (file := self.file(node_id, key[0])) is not None:
+            return file.step == "failed" and file.is_about((*key[1:], first, last))
+        return (position := self.get(node_id, key)) is not None and position.error(first, last) is not None
+
     def file(self, node_id: str, topic: str) -> FileReceipt | None:
         return state.receipt if (state := self.file_state(node_id, topic)) else None
 
@@ -125,7 +180,7 @@ class PositionTable:
     def files(self, only: Iterable[str] | None) -> dict[str, tuple[FileReceipt, ...]]:
         """Return a copy of the file receipts by NodeId, of all subscribers or of ``only`` these."""
         held = self._files
-        nodes = held if only is None else (one for one in only if one in held)
+        nodes = (one for one in held if " " not in one) if only is None else (one for one in only if one in held)
         return {one: tuple(state.receipt for state in held[one].values()) for one in nodes}
 
     def is_end_of_file(self, key: SequenceKey, seq: int) -> bool:
@@ -134,10 +189,23 @@ class PositionTable:
         return any(one is not None and one.key == key and one.last == seq for one in receipts)
 
     def forget_file(self, node_id: str, topic: str) -> None:
-        del self._files[node_id][topic]
+        files = self._files[node_id]
+        del files[topic]
+        self._file_count -= 1
+        if not files:
+            del self._files[node_id]
 
-    def forget_files(self, node_id: str) -> None:
-        self._files.pop(node_id, None)
+    def close_file(self, node_id: str, topic: str, now: float) -> int:
+        """Let reports count again where a receiver has left. Its files stay received. Return the number evicted."""
+        if (known := self.file(node_id, topic)) is None:
+            return 0
+        evicted = self._keep_position(node_id, known, now)
+        self.forget_file(node_id, topic)
+        return evicted
+
+    def _keep_position(self, node_id: str, known: FileReceipt, now: float) -> int:
+        position = self.get(node_id, known.key) if known.last else None
+        return self._set(node_id, known.key, position, now) if position else 0
 
     def record_file(self, node_id: str, receipt: FileReceipt, now: float) -> int:
         """Store a file receipt if it replaces the known one, and return the number of records evicted."""
@@ -147,16 +215,47 @@ class PositionTable:
             if receipt.last:
                 self._files[node_id][receipt.topic].copy = receipt
             return 0
-        if known is not None and known.last and (position := self.get(node_id, known.key)):
-            evicted += self._set(node_id, known.key, position, now)  # for the receipts of earlier files
+        if known is None:
+            self._file_count += 1
+        else:
+            evicted += self._keep_position(node_id, known, now)  # for the receipts of earlier files
         files = self._files[node_id] = self._files.pop(node_id, {})
         files.pop(receipt.topic, None)
         files[receipt.topic] = FileState(receipt.after(known) if known else receipt)
-        for table, limit in (files, MAX_FILE_TOPICS), (self._files, MAX_FILE_RECEIVERS):
-            if len(table) > limit:
-                del table[next(iter(table))]
-                evicted += 1
+        if len(files) > MAX_PATTERNS or self._file_count > MAX_FILE_RECEIPTS:
+            victim = node_id if len(files) > MAX_PATTERNS else next(iter(self._files))
+            self.forget_file(victim, next(iter(self._files[victim])))
+            evicted += 1
         return evicted
+
+    def record_failure(self, node_id: str, failure: HandlerFailure, now: float) -> int:
+        """Store a handler's failure, and return the number of records evicted."""
+        known = self.get(node_id, key := failure[:3])
+        return self._set(node_id, key, known.failed(*failure[3:]), now) if known else 0
+
+    def merge(self, record: str, node_id: str, topic: str, now: float) -> int:
+        """Add what a program's record has of a topic to its NodeId's, and return the number of records evicted."""
+        evicted = 0
+        for key, own in self._of_topic(record, topic):
+            evicted += self._add(node_id, key, own.received, now, own)
+        if state := self.file_state(record, topic):
+            evicted += self.record_file(node_id, state.receipt, now)
+            known = self.file_state(node_id, topic)
+            if known and state.progress and state.progress.replaces(known.receipt):
+                known.progress = state.progress
+        return evicted
+
+    def discard(self, record: str, topic: str) -> None:
+        """Remove what a program's record has of a topic."""
+        for key, _ in self._of_topic(record, topic):
+            self._subscribers[record].positions.move_to_end(key, last=False)
+            self._evict(record)
+        if self.file(record, topic):
+            self.forget_file(record, topic)
+
+    def _of_topic(self, record: str, topic: str) -> list[tuple[SequenceKey, ReportedPosition]]:
+        positions = self._subscribers.get(record, _Subscriber()).positions
+        return [(key, one) for key, one in positions.items() if key[0] == topic]
 
     def rank(self, node_id: str, key: SequenceKey, seq: int) -> float:
         """Return the weight of what this hub knows of an event, against what other hubs know.
@@ -194,13 +293,22 @@ class PositionTable:
         here = self._subscribers.get(node_id, _Subscriber()).positions
         evicted = 0
         for key, ranges in [*((key, ()) for key in here if had_topic(key[0])), *received]:
-            known = self.get(node_id, key) or ReportedPosition(1, 0, ())
-            merged = list(known.received)
-            for first, last in ranges:
-                add_range(merged, first, last)
-            position = ReportedPosition(1, known.settled, tuple(merged[-MAX_LOST_RANGES - 1 :]))
-            evicted += self._set(node_id, key, position, now)
+            evicted += self._add(node_id, key, ranges, now)
         return evicted
+
+    def _add(
+        self, node_id: str, key: SequenceKey, ranges: Iterable[Range], now: float, own: ReportedPosition | None = None
+    ) -> bool:
+        """Add events that a NodeId has had elsewhere: at another hub, or in the position ``own`` of one program."""
+        known = self.get(node_id, key) or ReportedPosition(1, 0, ())
+        if own and own.failure:
+            known = known.failed(*own.failure)
+        received = list(known.received)
+        for first, last in ranges:
+            add_range(received, first, last)
+        known = known._replace(received=tuple(received[-MAX_LOST_RANGES - 1 :]))
+        known = known._replace(settled=max(known.settled, own.settled)) if own else known._replace(subscribed_from=1)
+        return self._set(node_id, key, known, now)
 
     def _set(self, node_id: str, key: SequenceKey, position: ReportedPosition, now: float) -> bool:
         if (subscriber := self._subscribers.get(node_id)) is None:

@@ -16,8 +16,8 @@ __all__ = ["ADVICE", "FileDetails", "FileState", "merge_details", "merge_step_si
 
 ADVICE: Final[Mapping[Step | None, str]] = {
     "copied": (
-        "the file is at a path without an installer, and this key's receipt waits for one at another path. "
-        "If that receiver is gone for good, add --exec true, or stop the device and run `broker forget`"
+        "a single download has the file, and this key's receipt waits for a follower or installer at another path. "
+        "Start that one or, if it is gone for good, run `broker forget TICKET NODE_ID --topic TOPIC`"
     ),
     "kept": (
         "the device keeps its own file, because the hub's may be older, as after a restore. Send the right file, "
@@ -58,7 +58,7 @@ class FileState:
     receipt: FileReceipt
     progress: FileProgress | None = None
     copy: FileReceipt | None = None
-    """A later receipt that does not count, because its path has no installer."""
+    """A later receipt that does not count, because it is of a single download to another path."""
 
     @property
     def is_installing(self) -> bool:

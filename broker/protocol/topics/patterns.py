@@ -295,6 +295,10 @@ class SubscriptionTable:
         """Return whether ``topic`` has any subscriber, without visiting them."""
         return bool(self._patterns) and any(self._matching(topic))
 
+    def patterns_matching(self, peer: Peer, topic: str) -> list[str]:
+        """Return those of a peer's patterns that match ``topic``."""
+        return [pattern for pattern in self._trie.patterns_matching(topic) if self.is_subscribed(peer, pattern)]
+
     def count_matching(self, peer: Peer, topic: str) -> int:
         """Return how many of a peer's patterns match ``topic``."""
         return sum(peer in subscribers for subscribers in self._matching(topic))

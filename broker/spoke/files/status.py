@@ -8,7 +8,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Final
-from weakref import WeakValueDictionary
 
 from broker.protocol.files import FileVersion, Transfer
 from broker.protocol.reports.files import FileProgress, FileReceipt, Installed, Step, error_line
@@ -31,12 +30,9 @@ MIN_QUIET_RETRY: Final = 5.0
 MAX_QUIET_RETRY: Final = 60.0
 """With `MIN_QUIET_RETRY`, the bounds of the seconds for which a postponed installer runs again without a report."""
 
-_groups = WeakValueDictionary[tuple[SpokeRuntime, str, bool], set["StatusReporter"]]()
-"""A spoke's open receivers of a topic, with an installer or without. They share the spoke's one receipt."""
-
 
 class StatusReporter:
-    """Owns one receiver's receipt.
+    """Owns one receiver's receipt. A spoke's open receivers of a topic share the one receipt that the hub keeps.
 
     Args:
         count_bytes: Returns how much of a file has arrived.
@@ -60,9 +56,8 @@ class StatusReporter:
         self._subscribed = subscribed
         name = hashlib.sha256(bytes(target.given)).hexdigest()[:16]
         self.receipt = FileReceipt(topic, name, has_installer)
-        self._group = _groups.setdefault((runtime, topic, has_installer), set())
-        self._is_held_back = False
-        """Whether the receipt was last sent as not installed, only because another path lacked the file."""
+        self._has_started = self._is_held_back = False
+        """The latter is whether the hub lacks this receiver's receipt, only because of another path."""
         self._alarm = Alarm(self._clock, self._on_due)
         self._undecided: tuple[Transfer, Failure] | None = None
         """An installer's failure that may yet turn out to be a reboot."""
@@ -75,13 +70,32 @@ class StatusReporter:
         self._progress_at = 0.0
 
     def set_purpose(self, *, follows: bool) -> None:
-        self._follows = follows
-
-    def leave(self, *, has_raised: bool) -> None:
-        self._is_broken = has_raised and (self._follows or self.receipt.step == "failed")
+        self.receipt = replace(self.receipt, follows=follows)
 
     def start(self) -> None:
-        self._group.add(self)
+        self._has_started = True
+        self._runtime.following.receivers.setdefault(self.receipt.topic, []).append(self)
+
+    @property
+    def _open(self) -> list[StatusReporter]:
+        return self._runtime.following.receivers.get(self.receipt.topic, [])
+
+    def _counted(self) -> list[StatusReporter]:
+        """Return the receivers that the receipt waits for: those with an installer, or else followers, or else all."""
+        receivers = dict.fromkeys([*self._open, self])
+        most = max(_weight(one.receipt) for one in receivers)
+        return [one for one in receivers if _weight(one.receipt) == most]
+
+    def leave(self, *, has_raised: bool) -> None:
+        """Stay a member of the topic, or leave it. Call this last, when the receiver has unsubscribed."""
+        runtime = self._runtime
+        own = self.receipt
+        if has_raised and ((own.follows and self._has_started) or own.step == "failed"):
+            runtime.following.on_receiver_failed(own.topic, own.receiver, follows=own.follows)
+            return
+        is_deliberate = self._has_started and not runtime.is_ending
+        if is_deliberate and runtime.following.on_receiver_ended(own.topic, own.receiver, follows=own.follows):
+            runtime.reporter.on_files_left(own.topic)
 
     def close(self) -> None:
         try:
@@ -93,8 +107,11 @@ class StatusReporter:
             self._alarm.cancel()
             self._retry_alarm.cancel()
             del self._alarm, self._retry_alarm  # they refer back to this object
-            self._group.discard(self)
-        for other in self._group:
+            if self._has_started:
+                self._open.remove(self)
+                if not self._open:
+                    del self._runtime.following.receivers[self.receipt.topic]
+        for other in self._open:
             if other._is_held_back and not self._runtime.is_ending:
                 other.send()
 
@@ -193,6 +210,7 @@ class StatusReporter:
             before.receiver,
             before.has_installer,
             *transfer.send,
+            follows=before.follows,
             is_installed=step == "installed",
             is_installing=step in ("installing", "rebooting") and not is_guess,
             step=step,
@@ -216,16 +234,21 @@ class StatusReporter:
 
     def send(self) -> None:
         """Send the receipt and any progress, as each new connection and subscription needs."""
-        receipt = self._shared_receipt()
+        counted = self._counted()
+        if self not in counted:
+            self._is_held_back = True
+            return
+        for other in self._open:  # this receipt replaces theirs
+            other._is_held_back |= other not in counted
+        receipt = self._shared_receipt([one.receipt for one in counted])
         self._is_held_back = self.receipt.is_installed and not receipt.is_installed
         with self._subscribed():
             self._runtime.reporter.report_file(receipt)
         self._send_progress()
 
-    def _shared_receipt(self) -> FileReceipt:
-        """Return the receipt for all paths of the group. Once this one has the file, another's step is shown."""
+    def _shared_receipt(self, receipts: list[FileReceipt]) -> FileReceipt:
+        """Return the receipt for all paths that count. Once this one has the file, another's step is shown."""
         own = self.receipt
-        receipts = [one.receipt for one in self._group]
         if any(one.installed != own.installed for one in receipts):
             own = replace(own, installed=None)
         lacking = [one for one in receipts if not (one.is_installed and one.send == own.send)]
@@ -261,12 +284,16 @@ class StatusReporter:
     def _report_progress(self, transfer: Transfer, percent: int, *, is_installing: bool = False) -> None:
         own = self.receipt
         self._progress = FileProgress(
-            own.topic, own.receiver, own.has_installer, *transfer.send, percent, is_installing
+            own.topic, own.receiver, own.has_installer, *transfer.send, percent, is_installing, follows=own.follows
         )
         self._progress_at = self._clock.monotonic()
         self._send_progress()
 
     def _send_progress(self) -> None:
         link = self._runtime.link
-        if self._progress is not None and link.up and not link.hub_is_plain:
+        if self._progress is not None and link.up and not link.hub_is_plain and self in self._counted():
             link.send_control_frame(self._progress.frame())
+
+
+def _weight(receipt: FileReceipt) -> int:
+    return 2 if receipt.has_installer else receipt.follows

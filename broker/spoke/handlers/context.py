@@ -26,6 +26,7 @@ class SerialRunner:
 
     Attributes:
         is_waiting: Whether ``run`` has started on a message and is waiting for something.
+        current: The message for which ``run`` has neither returned nor failed. One that is cancelled stays here.
         is_cancelled: Set this when cancelling the task. Any other cancellation, except that of all tasks, counts as a
             failure of ``run``.
         teardown: Notices the cancellation of all tasks. Enter it around `process`.
@@ -35,6 +36,7 @@ class SerialRunner:
         self._run = run
         self._on_error = on_error
         self.is_waiting = self.is_cancelled = False
+        self.current: Any = None
         self.teardown = TeardownWatch()
 
     @coroutine
@@ -54,6 +56,7 @@ class SerialRunner:
                 self._on_exception(error)
                 continue
             context = copy_context()
+            self.current = message
             try:
                 steps = run(message).__await__()
                 waits_for = context.run(next, steps, DONE)
@@ -79,6 +82,7 @@ class SerialRunner:
                 context.run(self._on_exception, error)
             finally:
                 self.is_waiting = False
+            self.current = None
 
     def _on_exception(self, error: BaseException) -> None:
         """Report a failure, or raise it if it is the cancellation that ends the task."""

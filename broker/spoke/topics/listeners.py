@@ -360,7 +360,7 @@ class Listener:
             _request_backlog(events)
 
     async def stop(self, deadline: float, *, is_caller: bool) -> None:
-        """Receive the events that wait at the hub, and unsubscribe. `serve` returns when it has processed the queue.
+        """Receive the events that wait at the hub, and no more. `serve` returns when it has processed the queue.
 
         Args:
             deadline: The time of the event loop at which to give up on the hub's events.
@@ -374,7 +374,7 @@ class Listener:
             if not self._is_stopped:  # by a concurrent drain
                 self._discarded = backlog.count() + events.losses()[0] - lost_before
                 self.has_unknown_backlog = not backlog.is_known
-                await events.__aexit__(None, None, None)
+                events.finish(None)  # the hub takes receipts until `serve` unsubscribes
         self._is_stopped = True
 
     def abandon(self) -> None:
@@ -389,6 +389,8 @@ class Listener:
             return True
         try:
             async with self._subscribe(*declared.patterns, carrier=declared.carrier, since=self._since) as self._events:
+                if isinstance(self._events, Subscription):  # the log has no receipts
+                    self._events.set_handler(lambda: self._runner.current)
                 try:
                     with self._runner.teardown:
                         await self._runner.process(self._events)
@@ -408,6 +410,8 @@ class Listener:
 
     def _on_error(self, error: BaseException) -> None:
         self._pipeline.errors["listener"] += 1
+        if isinstance(self._events, Subscription) and (event := self._runner.current) is not None:
+            self._events.on_handler_failed(event, f"{type(error).__name__}: {error}".removesuffix(": "))
         message = "the listener of %s failed on an event; it continues with the next one"
         self._pipeline.report(error, message, ", ".join(self.declared[0].patterns))
 

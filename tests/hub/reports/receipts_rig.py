@@ -2,13 +2,36 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
+from dataclasses import replace
+
 from broker.protocol.reports.message import REPORTS
+from broker.protocol.ticket import Ticket
+from tests.rig import TIMEOUT
 
 TOPIC = "fleet.config"
 
 
 def statuses(receipts):
     return {one.name: one.status for one in receipts.subscribers}
+
+
+async def until_statuses(spoke, topic, **wanted):
+    """Wait until the receipts of a topic's newest file or event list exactly these subscribers."""
+    deadline = time.monotonic() + TIMEOUT
+    while (found := statuses(await spoke.receipts(topic))) != wanted:
+        assert time.monotonic() < deadline, found
+        await asyncio.sleep(0.01)
+
+
+def has_stopped_receiving(spoke):
+    return all(one._ended for one in spoke._runtime.subscriptions.matching(TOPIC))
+
+
+def pinned(hub):
+    """Return a ticket that names no other hub of the cluster."""
+    return replace(Ticket.decode(hub.ticket), others=()).encode()
 
 
 async def subscribed(stack, spoke, pattern=TOPIC, **options):

@@ -3,7 +3,6 @@
 import asyncio
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
-from dataclasses import replace
 from itertools import count
 
 import orjson
@@ -17,7 +16,7 @@ from broker.hub.reports.roster import RosterFile
 from broker.protocol.codec import encode
 from broker.protocol.reports.files import FileReceipt
 from broker.protocol.reports.message import REPORTS
-from broker.protocol.ticket import Ticket
+from tests.hub.reports.receipts_rig import pinned
 from tests.hub.stepped import event, stepped_hub
 from tests.rig import TIMEOUT, cut, until
 from tests.spoke.files.rig import pieces
@@ -86,20 +85,24 @@ class Devices:
     """Real subscribers of `TOPIC`. A name keeps its key."""
 
     def __init__(self):
-        self._keys, self._running, self._spokes = {}, {}, {}
+        self._keys, self._running, self._spokes, self._events = {}, {}, {}, {}
 
     def node_id(self, name):
         return ext.node_id(self._keys[name])
 
     async def start(self, hub, *names, has_key=True, **options):
-        ticket = replace(Ticket.decode(hub.ticket), others=()).encode()
+        ticket = pinned(hub)
         for name in names:
             key = self._keys.setdefault(name, ext.generate_secret()) if has_key else None
             stack = self._running[name] = AsyncExitStack()
             patient = SpokeOptions(backoff_first=0.3, backoff_most=0.3)
             spoke = await stack.enter_async_context(connect(ticket, name=name, secret=key, options=patient))
             self._spokes[name] = spoke
-            await (await stack.enter_async_context(spoke.subscribe(TOPIC, **options))).settle(TIMEOUT)
+            self._events[name] = await stack.enter_async_context(spoke.subscribe(TOPIC, **options))
+            await self._events[name].settle(TIMEOUT)
+
+    async def unsubscribe(self, name):
+        await self._events[name].__aexit__(None, None, None)
 
     async def stop(self, *names):
         await asyncio.gather(*(self._running.pop(name).aclose() for name in names or list(self._running)))
@@ -129,6 +132,7 @@ class Fleet:
 
     def __init__(self, hub):
         self.hub, self._conns, self.newest = hub, count(1), Counter()
+        self._silent = {}
         self._publisher = self.join(name="publisher")
 
     def join(self, *patterns, name=None, node=None, capabilities=(REPORTS,)):
@@ -162,6 +166,17 @@ class Fleet:
         receipt = FileReceipt(topic, "path", True, *send, step == "installed", step=step)
         for conn in conns:
             self.hub.send(conn, receipt.frame())
+
+    def receipts(self, topic=TOPIC, **query):
+        """Return each subscriber's status for a topic's newest event, by name."""
+        query |= {"topic": topic, "epoch": "0" * 16, "seq": self.newest[topic]}
+        rows = self.hub.router.receipts._answer(query, f"{self._publisher:064x}")["rows"]
+        return {row["name"]: row["status"] for row in orjson.loads(orjson.dumps(rows))}
+
+    def silence(self, conn):
+        """Have the transport find that a connection has sent nothing for a minute."""
+        self._silent[conn] = 60.0
+        self.hub.endpoint.silences = lambda: list(self._silent.items())
 
     def end(self, *conns, code=None, reason="timed out"):
         for conn in conns:

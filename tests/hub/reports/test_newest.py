@@ -11,13 +11,14 @@ from broker import _gossip_ext as ext
 from broker import connect
 from broker.errors import AccessDenied, FileError
 from broker.protocol import files
-from broker.protocol.reports import departures
+from broker.runtime.tasks import in_background
 from tests.hub.cluster.rig import two_hubs
 from tests.hub.reports.receipts_rig import statuses, subscribed
 from tests.hub.reports.rig import TOPIC, counts, devices, reaches  # noqa: F401 - devices is a fixture
 from tests.rig import TIMEOUT, MetricValues, a_hub, spokes, until
 from tests.spoke.files.rig import TOPIC as FILES
 from tests.spoke.files.rig import (
+    Installer,
     content,
     pieces,
     publish,
@@ -90,11 +91,10 @@ async def test_subscribers_that_cannot_return_are_left_out_and_counted(is_cluste
         await devices.stop()
 
 
-async def test_a_busy_or_failed_receiver_of_files_stays_listed(rig, devices, monkeypatch):
+async def test_a_receiver_that_has_failed_stays_listed_and_one_that_has_finished_does_not(rig, devices, monkeypatch):
     def no_space(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(departures, "UNSUBSCRIBE_GRACE", 0)
     await rig.send(content(1))
     await rig.receive()
     for fails in (False, True):
@@ -106,22 +106,28 @@ async def test_a_busy_or_failed_receiver_of_files_stays_listed(rig, devices, mon
     await until(lambda: len(rig.hub.router.sessions) == 3)
     sent = await rig.send(content(2))
     receipts = await rig.other.receipts(FILES)
-    assert statuses(receipts) == {"device": "behind", name: "offline"}
-    assert (receipts.newest.sha256, receipts.left_out) == (sent.sha256, {"closed": 1})
-    await until(lambda: counts(rig.hub, topic=FILES) == {"behind": 1, "offline": 1})
+    assert statuses(receipts) == {name: "offline"}
+    assert (receipts.newest.sha256, receipts.left_out) == (sent.sha256, {"closed": 1, "observer": 1})
+    await until(lambda: counts(rig.hub, topic=FILES) == {"offline": 1})
 
 
 async def test_an_abandoned_transfer_is_not_judged(rig, devices):
     sent = await rig.send(content(1))
-    await rig.receive()
-    await rig.other.receive_file(FILES, rig.directory / "copy")
-    await publish(rig.sender, pieces(content(2))[:50])
-    receipts = await rig.sender.receipts(FILES, timeout=TIMEOUT)
-    assert (receipts.complete, receipts.newest.sha256) == (True, sent.sha256)
-    rig.hub.router.coverage.update()
-    assert counts(rig.hub, topic=FILES) == {"received": 2}
-    await publish(rig.sender, pieces(content(3)))
-    await until(lambda: counts(rig.hub, topic=FILES) == {"behind": 2})
+    installers = {"a": Installer(), "b": Installer()}
+    async with (
+        in_background(rig.device.follow_file(FILES, rig.path, installers["a"])),
+        in_background(rig.other.follow_file(FILES, rig.directory / "copy", installers["b"])),
+    ):
+        for installer in installers.values():
+            installer.finish()
+        await until(lambda: counts(rig.hub, topic=FILES) == {"received": 2})
+        await publish(rig.sender, pieces(content(2))[:50])
+        receipts = await rig.sender.receipts(FILES, timeout=TIMEOUT)
+        assert (receipts.complete, receipts.newest.sha256) == (True, sent.sha256)
+        rig.hub.router.coverage.update()
+        assert counts(rig.hub, topic=FILES) == {"received": 2}
+        await publish(rig.sender, pieces(content(3)))
+        await until(lambda: counts(rig.hub, topic=FILES) == {"behind": 2})
 
 
 @pytest.mark.parametrize("overlap", [0, 50])

@@ -208,7 +208,7 @@ async def test_max_offline_reaches_back_for_days_and_says_if_the_hub_has_forgott
 
 
 async def test_patterns_that_are_too_many_to_save_make_receipts_partial_after_a_crash(tmp_path, monkeypatch):
-    monkeypatch.setattr("broker.hub.reports.receipts.MAX_DEPARTURES", 0)
+    monkeypatch.setattr("broker.hub.reports.members.MAX_DEPARTURES", 0)
     monkeypatch.setattr("broker.hub.reports.receipts.RESTART_GRACE", 0)
     file = tmp_path / "subscribers.json"
     async with a_hub(data=tmp_path) as hub, spokes(hub.ticket, "a") as (a,), a.subscribe(TOPIC):
@@ -232,8 +232,8 @@ async def test_a_device_that_is_shutting_down_when_the_hub_is_killed_stays_liste
 
 
 async def test_a_subscriber_that_unsubscribes_and_stays_connected_leaves_the_saved_list(tmp_path, monkeypatch):
-    monkeypatch.setattr("broker.hub.reports.receipts.EXPIRY_INTERVAL", 0.05)
-    monkeypatch.setattr("broker.protocol.reports.departures.UNSUBSCRIBE_GRACE", 0.2)
+    monkeypatch.setattr("broker.hub.reports.receipts.ENDING_INTERVAL", 0.05)
+    monkeypatch.setattr("broker.hub.reports.members.LEAVE_GRACE", 0.2)
     file = tmp_path / "subscribers.json"
     async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as device:
         async with device.subscribe(TOPIC):

@@ -382,7 +382,7 @@ async def test_a_copy_without_the_installer_stays_behind_and_names_the_remedy(tm
             await moved.receive_file(TOPIC, tmp_path / "moved")
             copied = await reaches(rig.sender, "copied")
             assert copied.status == "behind"
-            assert "--exec true" in copied.error
+            assert "--topic TOPIC" in copied.error
         await boot(rig.hub, tmp_path / "moved", rig.admin, succeeds=True)
 
 
@@ -406,7 +406,7 @@ async def test_a_sender_does_not_wait_for_itself_unless_it_follows(tmp_path):
     ):
         await rig.send(content(1))
         await rig.sender.receive_file(TOPIC, tmp_path / "current")
-        await until(lambda: counts(rig.hub, topic=TOPIC) == {"received": 3})
+        assert len((await rig.sender.receipts(TOPIC, timeout=TIMEOUT)).received) == 3
         await rig.send(content(2))
         await until(lambda: counts(rig.hub, topic=TOPIC) == {"received": 2})
         await rig.sender.close()

@@ -11,22 +11,24 @@ pytestmark = pytest.mark.system
 
 ERRORS = (
     "For the errors of the failed devices, run `broker receipts TICKET {} --key DATA/admin.key`, "
-    "or open the console's Rollouts page as an administrator."
+    "or open the console as an administrator."
 )
 
 
-def hub(labels, topic, failed, *, stalled=None, names=None):
-    """Return the series of a hub at which ``failed`` of 20 devices have failed. ``names`` has them by number."""
+def hub(labels, topic, failed, *, stalled=None, names=None, size=20, has_file=True):
+    """Return the series of a hub at which ``failed`` of ``size`` devices have failed. ``names`` has them by number."""
     stalled = failed if stalled is None else stalled
     series = [
         ("broker_connects_total", {}, 0),
         ("process_start_time_seconds", {}, 0),
         ("broker_coverage_missing_seconds", {"topic": topic}, 90),
-        ("broker_coverage_subscribers", {"topic": topic, "status": "received"}, 20 - stalled),
+        ("broker_coverage_subscribers", {"topic": topic, "status": "received"}, size - stalled),
         ("broker_coverage_subscribers", {"topic": topic, "status": "behind"}, stalled),
         ("broker_coverage_states", {"topic": topic, "state": "stalled"}, stalled),
         ("broker_coverage_steps", {"topic": topic, "step": "failed"}, failed),
     ]
+    if has_file:
+        series.append(("broker_coverage_postponed_seconds", {"topic": topic}, 0))
     for number, name in (names or {}).items():
         device = {"topic": topic, "spoke": name, "node_id": str(number) * 64}
         series.append(("broker_coverage_failed_subscriber_seconds", device, 90 + number))
@@ -41,20 +43,25 @@ def incomplete(labels, topic, subscribers, failure=""):
     return (
         "BroadcastIncomplete",
         labels | {"topic": topic, "severity": "warn"},
-        summary + (failure and f"; the file has failed on {failure}"),
+        summary + (failure and f"; the broadcast has failed on {failure}"),
         failure and ERRORS.format(topic),
     )
 
 
 def outage(labels, devices, topic, failure):
     summary = f"{devices} of job {labels['job']} are gone or have not confirmed a broadcast"
-    summary += f"; the file of topic {topic} has failed on {failure}"
+    summary += f"; the broadcast of topic {topic} has failed on {failure}"
     return "FleetOutage", labels | {"severity": "page"}, summary, ERRORS.format(topic)
+
+
+def rollout(labels, topic, devices, failure):
+    summary = f"the rollout of topic {topic} has stopped at {devices}; the broadcast has failed on {failure}"
+    return "RolloutFailed", labels | {"topic": topic, "severity": "page"}, summary, ERRORS.format(topic)
 
 
 def assert_alerts(folder, series, *alerts, selector=""):
     """Assert that these are all the alerts for a fleet, after five minutes of the same values."""
-    expected = {"BroadcastIncomplete": [], "FleetOutage": []}
+    expected = {"BroadcastIncomplete": [], "FleetOutage": [], "RolloutFailed": []}
     for name, labels, summary, description in alerts:
         annotations = {"summary": summary, "description": description, "runbook": f"docs/runbook.md#{name.lower()}"}
         expected[name].append({"exp_labels": labels | {"product": "broker"}, "exp_annotations": annotations})
@@ -95,6 +102,23 @@ def test_an_alert_names_the_failed_devices_of_its_own_group_and_topic(tmp_path):
         incomplete(test, "fw.1", "1 subscriber", '"rome" (8888888888)'),
         incomplete(bare, "fw.1", "2 subscribers", '"bern" (9999999999), "riga" (0000000000)'),
         outage(prod, "7 devices", "fw.1", newest),
+    )
+
+
+def test_a_failed_canary_pages_and_one_failure_in_a_fleet_or_a_service_does_not(tmp_path):
+    job = {"job": "hubs"}
+    labels = job | {"instance": "a"}
+    series = hub(labels, "canary", 1, names={1: "oslo"}, size=1)
+    series |= hub(labels, "config.canary", 1, names={2: "lima"}, size=2, has_file=False)
+    series |= hub(labels, "stable", 1, names={3: "pune"})
+    series |= hub(labels, "orders", 1, names={4: "billing"}, size=1, has_file=False)
+    names = {"canary": '"oslo" (1111111111)', "config.canary": '"lima" (2222222222)'}
+    others = {"stable": '"pune" (3333333333)', "orders": '"billing" (4444444444)'}
+    assert_alerts(
+        tmp_path,
+        series,
+        *(incomplete(job, topic, "1 subscriber", name) for topic, name in (names | others).items()),
+        *(rollout(job, topic, "1 device", name) for topic, name in names.items()),
     )
 
 

@@ -19,7 +19,12 @@ pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(600)
 
 FULL_DISK = "echo 'No space left on device' >&2; exit 28"
 ENDLESS = "while kill -0 $PPID; do sleep 1; done"
-FLEETS = {"shop": [FULL_DISK, "true", ENDLESS], "depot": [FULL_DISK] * 5 + ["true"]}
+FLEETS = {
+    "shop": [FULL_DISK, ENDLESS] + ["true"] * 9,
+    "depot": [FULL_DISK] * 5 + ["true"],
+    "canary": [FULL_DISK],
+    "healthy": ["true"] * 3,
+}
 """The installer of each device, by the job of its hub."""
 DEPEND_ON_LOAD = ("LoopLag", "StoreSlow")
 TIME_TO_PAGE = 360
@@ -100,11 +105,14 @@ async def test_a_failed_installer_gives_one_notification_that_names_its_device_a
         await until(lambda: site.annotations("depot", "FleetOutage"), TIME_TO_PAGE)
         assert site.notifications("shop") == [("BroadcastIncomplete", "firing")]
         assert site.notifications("depot") == [("BroadcastIncomplete", "firing"), ("FleetOutage", "firing")]
+        assert site.notifications("canary") == [("BroadcastIncomplete", "firing"), ("RolloutFailed", "firing")]
+        assert 'has failed on "canary-0"' in site.annotations("canary", "RolloutFailed")["summary"]
+        assert site.notifications("healthy") == []
 
         page = site.annotations("depot", "FleetOutage")
         names = ", ".join([r'"depot-[0-4]" \(\w{10}\)'] * 3)
         assert re.fullmatch(
-            f"5 devices .*; the file of topic firmware has failed on {names} and 2 more", page["summary"]
+            f"5 devices .*; the broadcast of topic firmware has failed on {names} and 2 more", page["summary"]
         )
 
         warning = site.annotations("shop", "BroadcastIncomplete")
@@ -114,7 +122,7 @@ async def test_a_failed_installer_gives_one_notification_that_names_its_device_a
         assert failed["error"] == "sh ended with status 28: No space left on device"
         assert warning["summary"] == (
             "the newest event or file of topic firmware is not confirmed by 1 subscriber; "
-            f'the file has failed on "shop-0" ({failed["node_id"][:10]})'
+            f'the broadcast has failed on "shop-0" ({failed["node_id"][:10]})'
         )
 
         await asyncio.to_thread(site.running["shop-0"].end, signal.SIGTERM)

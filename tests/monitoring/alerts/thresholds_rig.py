@@ -45,6 +45,7 @@ DEPARTURES = "cluster_departures_total reason="
 LACKING = {"process_start_time_seconds": 1, "coverage_subscribers topic=t status=offline": 1}
 FLEET = {"process_start_time_seconds": 1, "coverage_missing_seconds topic=t": 0}
 STATUS, STATE = "coverage_subscribers topic=t status=", "coverage_states topic=t state="
+CANARY = FLEET | {f"{STATUS}missed": 1, "coverage_steps topic=t step=failed": 1}
 BACKLOG = {"name_due_seconds": 301, "name_members": 1, "name_waiting": 9, "name_out": 1}
 # Each row has an alert and the series of one target: a constant, or a value for each minute. Names lack `broker_`.
 # `up` is 0 for a failed scrape and None while the target is not listed.
@@ -110,6 +111,8 @@ ROWS = [
     ("BroadcastIncomplete", LACKING | {"coverage_missing_seconds topic=t": Either(5, 6)}),
     ("FleetOutage", FLEET | {f"{STATUS}received": 100, f"{STATE}gone": Either(10, 11), f"{STATE}shut_down": 50}),
     ("FleetOutage", FLEET | {f"{STATUS}offline": 1, f"{STATUS}missed": 1, f"{STATE}stalled": ONE}),
+    ("RolloutFailed", FLEET | {f"{STATUS}received": 100, "coverage_steps topic=t step=failed": Either(10, 11)}),
+    ("RolloutFailed", CANARY | {f"{STATUS}received": ONE}),
     ("NameLoses", {"name_lost_total": ONE_MORE}),
     ("NameHistoryUnknown", {"name_unknown": ONE}),
     ("NameNearLoss", {"name_aged_ratio": Either(0.5, 0.51)}),

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from broker.protocol.reports.allowance import Allowances
 from broker.protocol.reports.clocks import ClockOffsets
-from broker.protocol.reports.departures import FORGOTTEN, MAX_PATTERNS, UNSUBSCRIBE_GRACE, Departures
+from broker.protocol.reports.departures import FORGOTTEN, MAX_PATTERNS, Departures, Visit
 from broker.protocol.reports.message import MAX_SAMPLES, Counts, SequenceReport
 from broker.protocol.reports.positions import MAX_AGE, PositionTable
 from broker.protocol.reports.savings import Totals, diagnose
@@ -109,25 +109,26 @@ def test_positions_are_bounded_and_a_flood_evicts_only_its_own():
     assert (len(table), table.get("honest", KEY)) == (10, None)
 
 
-def test_an_unsubscribe_is_forgotten_unless_a_disconnect_follows():
-    departures = Departures()
-    for node_id in ("stays", "stops"):
-        departures.on_unsubscribe(node_id, node_id, ["a.*"], 0.0)
-    departures.on_disconnect("stops", "stops", [], 1.0)
-    departures.on_disconnect("stays", "stays", [], UNSUBSCRIBE_GRACE + 1)
-    assert set(departures.of_topic("a.b", UNSUBSCRIBE_GRACE + 2)) == {"stops"}
-    departures.on_unsubscribe("later", "later", ["a.*"], 1e9 - 1)
-    departures.expire(1e9)
-    departures.expire(2e9)
-    assert (len(departures), set(departures.of_topic("a.b", 1e9))) == (1, {"stops"})
+def test_members_without_a_lasting_key_are_evicted_first_and_leave_a_trace_that_expires():
+    departures = Departures(capacity=2)
+    keyless = Visit(is_keyless=True)
+    departures.add("device", "device", ["a"], 0.0)
+    for number in range(3):
+        departures.add(f"crashed {number}", "crashed", ["a"], 5.0 + number, keyless)
+    listed = departures.of_topic("a")
+    assert (set(listed), listed[FORGOTTEN].visit) == ({"device", "crashed 2", FORGOTTEN}, keyless)
+    for number in range(2):
+        departures.add(f"new {number}", "new", ["a"], 9.0)
+    departures.add("crashed again", "crashed", ["a"], 10.0, keyless)
+    assert not departures.of_topic("a")[FORGOTTEN].visit.is_keyless
 
 
 def test_departures_are_bounded():
     departures = Departures(capacity=MAX_PATTERNS + 5)
-    departures.on_disconnect("first", "", ["a"], 0.0)
-    assert departures.on_disconnect("flood", "", map(str, range(MAX_PATTERNS + 7)), 0.0) == 7
-    assert set(departures.of_topic("a", 0.0)) == {"first"}
-    assert sum(departures.on_disconnect(str(number), "", ["a"], 0.0) for number in range(10)) == 6
+    departures.add("first", "", ["a"], 0.0)
+    assert departures.add("flood", "", map(str, range(MAX_PATTERNS + 7)), 0.0) == 7
+    assert set(departures.of_topic("a")) == {"first"}
+    assert sum(departures.add(str(number), "", ["a"], 0.0) for number in range(10)) == 6
     assert len(departures) == MAX_PATTERNS + 5
 
 
@@ -139,19 +140,19 @@ def test_an_evicted_subscriber_leaves_a_trace_that_is_no_older(ended):
     departures, topics = Departures(capacity=3), ("a", "a.x", "a.x.z", "b.y", "e", "e.x")
     with patch("broker.protocol.reports.departures.MAX_PATTERNS", 2):
         for node_id, pattern, at in ended:
-            departures.restore(node_id, "", [pattern], at)
-    assert sum(len(patterns) for one in departures for patterns in departures.offline(one, 10).values()) <= 3 + 2
+            departures.add(node_id, "", [pattern], at)
+    assert sum(len(patterns) for one in departures for patterns in departures.of_node(one).values()) <= 3 + 2
     for node_id, pattern, at in ended:
-        for listed in (departures.of_topic(topic, 10) for topic in topics if matches(pattern, topic)):
+        for listed in (departures.of_topic(topic) for topic in topics if matches(pattern, topic)):
             assert any(one in listed and listed[one].at >= at for one in (node_id, FORGOTTEN))
 
 
 def test_eviction_takes_the_longest_offline_and_casts_doubt_only_on_its_topics():
     departures = Departures(capacity=2)
     for node_id, at in (("returned", 0.0), ("recent", 9.0), ("returned", 8.0), ("old", 1.0)):
-        departures.restore(node_id, "", ["a.b"], at)
-    listed = {node_id: one.at for node_id, one in departures.of_topic("a.b", 10.0).items()}
-    assert (listed, departures.of_topic("a.c", 10.0)) == ({"recent": 9.0, "returned": 8.0, FORGOTTEN: 1.0}, {})
+        departures.add(node_id, "", ["a.b"], at)
+    listed = {node_id: one.at for node_id, one in departures.of_topic("a.b").items()}
+    assert (listed, departures.of_topic("a.c")) == ({"recent": 9.0, "returned": 8.0, FORGOTTEN: 1.0}, {})
 
 
 def test_counts_ahead_of_the_hub_are_credited_later_and_accounts_are_bounded():

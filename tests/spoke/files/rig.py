@@ -179,6 +179,12 @@ async def booted(hub, path):
         yield installer
 
 
+async def until_installed(spoke):
+    """Wait until a spoke's only receiver has installed its file, and the hub has heard that."""
+    await until(lambda: spoke._runtime.following.receivers[TOPIC][0].receipt.is_installed)
+    await spoke.call("hub.topics")
+
+
 async def status(spoke, name="lima"):
     return {one.name: one.status for one in (await spoke.receipts(TOPIC)).subscribers}.get(name)
 

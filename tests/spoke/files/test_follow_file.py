@@ -28,6 +28,7 @@ from tests.spoke.files.rig import (
     a_rig,
     booted,
     content,
+    reaches,
     restored,
     status,
     until_status,
@@ -226,8 +227,8 @@ async def test_after_a_restore_only_a_device_without_a_file_gets_the_backups(tmp
         assert (kept.size, kept.author, kept.changed, rig.path.read_bytes()) == (len(OLD), "", False, OLD)
         assert "keeps its file: the hub's store was restored" in caplog.text
         assert (await rig.other.receive_file(TOPIC, tmp_path / "new")).changed
-        assert [one.name for one in (await rig.sender.receipts(TOPIC)).missing] == ["device"]
         waiting = await rig.start_receiving(until_changed=True)
+        await reaches(rig.sender, "kept", "device")
         async with connect(rig.hub.ticket, secret=keys.load(data / "admin.key")) as admin:
             await Admin(admin).accept_loss()
         assert f"may be older than theirs: {TOPIC}" in caplog.text

@@ -10,7 +10,7 @@ export const STATUSES = { // in the order of the table
   received: ["good", "has it"],
 };
 export const STEPS = { // of a device that receives a file, in the order of the table
-  failed: ["bad", "failed to receive or install the file"],
+  failed: ["bad", "has failed in its download, installer or handler"],
   unavailable: ["bad", "cannot get the file, which the hub no longer has"],
   kept: ["warn", "keeps its own file, because the hub's may be older"],
   copied: ["warn", "has the file, but its installer has not confirmed it"],
@@ -25,7 +25,7 @@ export const steps = { title: "Step", value: row => row.step, tone: row => STEPS
 export const PARTIAL = {
   restarted: "The hub has just restarted, so subscribers may be missing from this list.",
   restored: "The store was restored or has lost data, so offline subscribers may be missing from this list. Once they have connected again, run: broker group TICKET --accept-loss",
-  forgotten: "The hub has forgotten offline subscribers, so some may be missing from this list.",
+  forgotten: "The hub has dropped offline subscribers or could not read their list, so some may be missing here. Once they have connected again, run: broker forget TICKET forgotten",
 };
 
 export const preview = ({ detail = null, cut }) => (cut ? "(too large to show)" : clip(JSON.stringify(detail), 300));
@@ -47,7 +47,7 @@ export const statusTable = (ariaLabel, last, options) => table(ariaLabel, [
   { title: "Subscriber", value: row => row.name, width: 2 },
   nodeIds,
   { title: "Status", value: row => row.status, tone: row => STATUSES[row.status]?.[0] },
-  { title: "Meaning", value: row => (STEPS[row.step] ?? STATUSES[row.status])?.[1], width: 3 },
+  { title: "Meaning", value: row => row.error ?? (STEPS[row.step] ?? STATUSES[row.status])?.[1], width: 3 },
   last,
 ], { ...options, rank: row => -Object.keys(STATUSES).indexOf(row.status) });
 
