@@ -166,10 +166,7 @@ def receive(
     async def receive_files(spoke: Spoke) -> None:
         nonlocal status
         installer = install if command else None
-        may_postpone = statuses.postpone is not None
-        async with receiving(
-            spoke._runtime, topic, target, installer, rate, follows=follow, may_postpone=may_postpone
-        ) as receiver:
+        async with receiving(spoke._runtime, topic, target, installer, rate, follows=follow) as receiver:
             while True:
                 bar = ProgressBar.on_terminal("-", quiet=common.json or command is not None)
                 with bar.shown():

@@ -488,7 +488,7 @@ class Blocking(ABC):
         *,
         progress: Progress | None = None,
         limit_rate: float | str | None = None,
-        may_postpone: bool = False,
+        may_postpone: bool = True,
     ) -> None:
         """Keep a path at the newest file of a topic, and install each, until the client or spoke closes.
 
@@ -500,7 +500,7 @@ class Blocking(ABC):
             install: Installs the file, as for `Spoke.follow_file`. It runs in another thread, and may use this client.
             progress: Called in the spoke's thread with the bytes that have arrived and the file's size.
             limit_rate: The most bytes a second in each direction, as a number or a text such as ``"500kB"``.
-            may_postpone: Declares that ``install`` may raise `Postpone`, as for `Spoke.follow_file`.
+            may_postpone: If False, a `Postpone` from ``install`` is a failure like any other exception.
         Raises:
             BrokerError: The path or the topic cannot be used, as for `Spoke.follow_file`.
         """

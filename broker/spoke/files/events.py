@@ -84,7 +84,7 @@ class EventFetcher(Fetcher):
 
     async def fetch_during(self, installing: asyncio.Future[Any], choose: Choose) -> None:
         """Keep reading, because a full queue would delay the sender."""
-        installing.add_done_callback(lambda _: self._interrupt())
+        installing.add_done_callback(lambda _: self.interrupt())
         while not installing.done():
             self._must_ask = False
             with suppress(FileError):
@@ -157,7 +157,7 @@ class EventFetcher(Fetcher):
             finally:
                 self._silence = None
 
-    def _interrupt(self) -> None:
+    def interrupt(self) -> None:
         """End `wait`. Cancelling it could lose the events that it has taken from the queue."""
         self._must_ask = True
         if self._silence is not None and not self._silence.expired():

@@ -59,9 +59,10 @@ class Context:
         self.target.append(piece.sha256, piece.size, data[overlap:], goal.sha256 if goal else "")
         return True
 
-    def not_retained(self, files: FileList) -> Unavailable:
+    def not_retained(self, files: FileList, result: str = "") -> Unavailable:
+        result = result or f"{self.path} is unchanged"
         return Unavailable(
-            f"the hub no longer has a whole file of {self.topic}, so {self.path} is unchanged; send the file again\n"
+            f"the hub no longer has a whole file of {self.topic}, so {result}; send the file again\n"
             f"unless it was purged, first raise its limit\n{files.retention}"
         )
 
@@ -133,6 +134,10 @@ class Fetcher(ABC):
         """Return when there is a reason to ask the hub, at the latest after ``patience`` seconds without a piece."""
 
     @abstractmethod
+    def interrupt(self) -> None:
+        """End the current `wait` within a few seconds."""
+
+    @abstractmethod
     async def fetch_during(self, installing: asyncio.Future[Any], choose: Choose) -> None:
         """Fetch newer files until the installer has ended. An error does not interrupt it, and recurs afterwards."""
 
@@ -158,8 +163,12 @@ class Fetcher(ABC):
 
     def refresh(self) -> None:
         """Look at the path again. This blocks."""
-        self._open(to_write=False)
-        self._target.refresh()
+        try:
+            self._open(to_write=False)
+            self._target.refresh()
+        except Exception:
+            self._target.forget()  # no receipt may rest on an earlier look
+            raise
 
     def _open(self, *, to_write: bool) -> None:
         has_other_parts = self._target.open(to_write=to_write)
@@ -200,6 +209,9 @@ class ExchangeFetcher(Fetcher):
 
     async def wait(self, progress: Progress | None, *, expects_pieces: bool, patience: float | None = None) -> None:
         await self._follower.wait(progress, longest_silence(patience, expects_pieces))
+
+    def interrupt(self) -> None:
+        self._follower.interrupt()
 
     async def fetch_during(self, installing: asyncio.Future[Any], choose: Choose) -> None:
         async with in_background(self._fetch_ahead(choose)):

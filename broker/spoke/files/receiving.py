@@ -3,21 +3,19 @@
 Arriving pieces only go into parts (target.py). Whenever a transfer ends, lacks a piece or falls silent, the receiver
 asks the hub which file is the newest. That becomes its *goal*: it replaces the path if its part is whole, and otherwise
 it fetches the pieces that it lacks. So all receivers of a hub end with the same file, in whatever order the events
-reach them. A goal whose pieces are on their way is finished first, or a slow device might never get any file.
+reach them. Without an installer, a goal whose pieces are on their way is finished first, or a slow device might never
+get any file. A file that the path loses is fetched again (watch.py), unless the installer has moved or changed it.
 
 A fetcher (fetcher.py) brings the pieces: from an exchange or, where that is not possible or has failed, as events.
 
-An installer can postpone a file, and is then run again. Its operator relies on being able to withdraw that file
-meanwhile. So a receiver whose installer *may postpone* is stricter, and runs it only straight after an answer of the
-hub by which the goal is the newest file and beyond doubt:
+An operator relies on being able to withdraw a file. So an installer runs only straight after an answer of the hub by
+which the goal is the newest file and beyond doubt. Its receiver:
 
-- It finishes no older goal first, and asks again after it has replaced the path, which can take minutes.
-- It asks again if the answer has come late, as after an outage. The file may have been withdrawn since the hub sent it.
-- It waits while another file is being sent, which may be a rollback.
-- It does not trust a restored hub or one that has only an older file, even if the path has that very file.
-- It takes a file whose start the hub has deleted for withdrawn.
-
-Other receivers do without these rules, under which a stream of files might never be installed.
+- finishes no older goal first, and asks again after it has replaced the path, which can take minutes
+- asks again if the answer has come late, as after an outage (answer_age.py)
+- waits while another file is being sent, which may be a rollback
+- does not trust a restored hub or one that has only an older file, even if the path has that very file
+- takes a file whose start the hub has deleted for withdrawn
 
 A receiver *follows* a topic if it goes on to each later file, as with ``--follow``. `Follower` is something else: the
 side of an exchange that every receiver has, also for a single download.
@@ -40,6 +38,7 @@ from broker.errors import BrokerError, CallError, CallTimeout, FileError, Postpo
 from broker.protocol.files import FileList, Transfer
 from broker.protocol.topics.positions import Origin
 from broker.runtime.tasks import in_background
+from broker.spoke.files.answer_age import AnswerAge
 from broker.spoke.files.events import EventFetcher
 from broker.spoke.files.failure import CommandFailed, Failure, Postponement
 from broker.spoke.files.fetcher import Context, ExchangeFetcher, Fetcher, Unavailable
@@ -50,6 +49,7 @@ from broker.spoke.files.search import list_files
 from broker.spoke.files.stalled import StalledPart
 from broker.spoke.files.status import StatusReporter
 from broker.spoke.files.target import PathHeld, PathInUse, Target
+from broker.spoke.files.watch import PathWatch
 from broker.spoke.runtime import SpokeRuntime
 
 __all__ = ["Receiver", "follow", "receiving"]
@@ -64,8 +64,6 @@ HELD_INTERVAL: Final = 5.0
 """Seconds between a following receiver's attempts at a path that another program holds open."""
 QUICK_RETRY: Final = 1.0
 """Seconds within which an installer that postpones again costs the hub no further query."""
-MAX_ANSWER_AGE: Final = 5.0
-"""Seconds after a query for which its answer lets an installer that may postpone run."""
 TIMER_SLACK: Final = 0.01
 """Seconds that are added to the wait for a retry, because a timer may fire a little early."""
 MAX_PAST_GOALS: Final = 64
@@ -82,7 +80,7 @@ async def receiving(
     rate: float = math.inf,
     *,
     follows: bool = False,
-    may_postpone: bool = False,
+    may_postpone: bool = True,
 ) -> AsyncIterator[Receiver]:
     """Open a path for receiving a topic's files, with at most ``rate`` bytes a second in each direction."""
     receiver = Receiver(runtime, topic, path, install, rate, may_postpone=may_postpone)
@@ -134,9 +132,9 @@ class Receiver:
         self._topic = topic
         self._path = path
         self._installer = install
-        self._may_postpone = may_postpone and install is not None
-        """Whether the installer was declared as one that may postpone, or has done so."""
+        self._may_postpone = may_postpone
         self._target = Target(path)
+        self._watch = PathWatch(runtime.link.clock, self._target)
         self._stalled = StalledPart(self._target)
         self._follower = Follower(runtime, topic, self._target, rate)
         self._status = StatusReporter(
@@ -156,19 +154,22 @@ class Receiver:
         """The one of those two that is in use."""
         self._files: FileList | None = None
         """The hub's last answer."""
-        self._asked_at = 0.0
-        """A monotonic time before the hub gave that answer."""
+        self._answer_age = AnswerAge(runtime.link.clock)
         self._is_following = False
         self._goal: Transfer | None = None
         self._past_goals = deque[Origin](maxlen=MAX_PAST_GOALS)
         """The goals so far, with the latest last. A hub that names an earlier one has only an older file."""
         self._last_goal_at = 0.0
         self._attempted: Origin | None = None
-        """The transfer for which the installer has run last, unless it has postponed that or the path has changed."""
+        """The transfer for which the installer has run last, unless it has postponed that or another has followed."""
+        self._is_used_up = False
+        """Whether that run has moved or changed the file."""
         self._failure: Failure | None = None
         """How that run has failed, if it has."""
         self._postponed: dict[Origin, Postponement] = {}
         """The transfer that the installer's last run has postponed, if it has."""
+        self._hindrance = ""
+        """Why the last answer about the goal has not let the installer run, if it has not."""
         self._replaced: ReceivedFile | None = None
         """The file with which the current call of `receive` has replaced the path."""
         self._is_path_new = False
@@ -225,6 +226,8 @@ class Receiver:
             kept = "; what has arrived is kept for the next attempt" if self._target.parts else ""
             message = f"no file of {self._topic} was installed at {self._path} in {timeout:g} s{kept}"
             self._status.on_unavailable(message)
+            if self._hindrance and self._held():
+                message += f"; the installer has waited, because {self._hindrance}"
             if self._goal and self._status.is_postponed(self._goal):  # a later start may install it, as from cron
                 message += f"; the installer has postponed it: {self._status.receipt.error}"
             elif self._goal and self._awaits_installer(self._goal):
@@ -252,8 +255,10 @@ class Receiver:
         # A transfer that ran beside the newest file will replace it. One that began later need not be waited for.
         awaited = set[str]()
         while True:
-            self._asked_at = self._now()
-            files = self._files = await self._ask()
+            self._answer_age.on_asking()
+            async with in_background(self._watch_path()):
+                files = self._files = await self._ask()
+            self._report_loss()
             if files.is_behind:
                 await self._wait_for_hub(files, progress)
                 continue
@@ -268,19 +273,21 @@ class Receiver:
                 return self._replaced
             if must_ask:
                 continue
-            wanted = self._wanted(files)
+            if delay := self._watch.until_due(self._goal):
+                self._report_delay()
+            wanted = files.with_state("sending") if delay else self._wanted(files)
             awaits_overlapping = bool(awaited & sending)
             held = self._held()
             is_final = not (until_changed or self._lacking() or awaits_overlapping or held)
             try:
                 if held and _is_cut(held) and not wanted:
-                    raise self._context.not_retained(files)
+                    raise self._not_retained(files)
                 if not wanted:
                     self._check_stalled(files, set() if self._replaced else awaited)
                 if is_final and files.newest is not None:
                     return await self._result(files.newest, is_kept=is_kept)
                 await self._fetcher.want(wanted, files)
-                if files.newest is not None and files.newest in wanted:
+                if files.newest is not None and files.newest in wanted and not self._has_failed_at(files.newest):
                     self._status.on_downloading(files.newest)
             except Unavailable as error:
                 if not until_changed:
@@ -288,12 +295,14 @@ class Receiver:
                 self._report_unavailable(error)
                 wanted = []
                 awaited.clear()
-            if not (wanted or until_changed or held):
+            if not (files.transfers or files.is_cut or wanted) and (self._installer is not None or not until_changed):
                 self._log_once(logging.INFO, f"{self._topic} has no file yet; waiting for one")
             patience = RESTORED_INTERVAL if is_kept else self._until_retry(files)
+            if delay and not wanted:
+                patience = delay + TIMER_SLACK
             # Nothing announces that a send has stalled, which ends the installer's wait for it.
             expects_pieces = bool(wanted or (held and sending))
-            await self._fetcher.wait(progress, expects_pieces=expects_pieces, patience=patience)
+            await self._wait(progress, expects_pieces=expects_pieces, patience=patience)
 
     def _now(self) -> float:
         return self._runtime.link.clock.monotonic()
@@ -313,12 +322,22 @@ class Receiver:
         self._log_once(logging.INFO, f"the hub is catching up on {self._topic} with another hub; waiting")
         with suppress(Unavailable):
             await self._fetcher.want(files.with_state("sending"), files)
-        await self._fetcher.wait(progress, expects_pieces=True, patience=BEHIND_INTERVAL)
+        await self._wait(progress, expects_pieces=True, patience=BEHIND_INTERVAL)
+
+    async def _wait(self, progress: Progress | None, *, expects_pieces: bool, patience: float | None) -> None:
+        async with in_background(self._watch_path()):
+            await self._fetcher.wait(progress, expects_pieces=expects_pieces, patience=patience)
+
+    async def _watch_path(self) -> None:
+        """Run while the receiver waits, even for a connection, on which it would otherwise repeat a false receipt."""
+        await self._watch.wait_for_loss(self._fetcher.refresh)
+        self._report_loss()
+        self._fetcher.interrupt()
 
     async def _result(self, newest: Transfer, *, is_kept: bool) -> ReceivedFile:
         if is_kept:
             status = await self._target.run(self._path.stat)
-            return ReceivedFile(status.st_size, self._target.sha256, "", False)
+            return ReceivedFile(status.st_size, self._target.sha256, "", self._replaced is not None)
         return ReceivedFile(newest.size, newest.sha256, newest.author, self._replaced is not None)
 
     # Choosing.
@@ -341,8 +360,8 @@ class Receiver:
         return [*newest, *files.with_state("sending")]
 
     def _has(self, transfer: Transfer) -> bool:
-        """Return whether a file need not be fetched. The installer may have moved it away."""
-        return transfer.sha256 == self._target.sha256 or _origin(transfer) == self._attempted
+        """Return whether a file need not be fetched, because the path has it or the installer has used it up."""
+        return transfer.sha256 == self._target.sha256 or (self._is_used_up and _origin(transfer) == self._attempted)
 
     def _is_whole(self, transfer: Transfer) -> bool:
         return self._has(transfer) or self._target.has(transfer)
@@ -360,7 +379,7 @@ class Receiver:
         has_own_file = self._target.sha256 or self._attempted
         if newest is None or not has_own_file:
             return False
-        if self._has(newest) and not (self._may_postpone and self._awaits_installer(newest)):
+        if (self._has(newest) or self._watch.expects(newest)) and not self._awaits_installer(newest):
             return False
         if files.is_restored or self._last_goal_at < files.lost_at:
             self._past_goals.clear()  # an operator decides, or has decided
@@ -370,13 +389,14 @@ class Receiver:
             why = "this hub has only an older one"
         else:
             return False
-        self._log_once(logging.WARNING, f"{self._path} keeps its file: {why}; send the right file to {self._topic}")
+        keeps = f"{self._path} keeps its file{', and the installer does not run' if self._installer else ''}"
+        self._log_once(logging.WARNING, f"{keeps}: {why}; send the right file to {self._topic}")
         return True
 
     async def _advance(self, files: FileList, newest: Transfer | None, progress: Progress | None) -> bool:
         """Choose the goal, and install it if its part is whole. Return whether ``files`` is out of date after that."""
         await self._drop_unlisted(files)
-        if files.newest is not None and not self._has(files.newest):
+        if files.newest is not None and not (self._has(files.newest) or self._has_failed_at(files.newest)):
             self._status.on_lacking(files.newest)
         if newest is None:
             self._goal = None
@@ -388,14 +408,16 @@ class Receiver:
             return False
         self._fetcher.coming.discard(goal.sha256)
         file = ReceivedFile(goal.size, goal.sha256, goal.author, not self._has(goal))
-        if file.changed:
-            is_replaced = await self._replace(file, progress)
-            if self._may_postpone or not is_replaced:
-                return True
+        if file.changed and not await self._replace(goal, file, progress):
+            return True
+        if not (self._is_used_up and _origin(goal) == self._attempted):
+            self._watch.expect(goal)
         must_ask = goal is not newest
         if self._awaits_installer(goal) and self._may_install(goal, files):
-            if self._may_postpone and self._now() - self._asked_at > MAX_ANSWER_AGE:
-                self._log_once(logging.INFO, f"the hub's answer about {self._topic} came too late to install on it")
+            if file.changed:
+                return True
+            if not self._answer_age.accept():
+                self._hold(logging.WARNING, f"the hub's answer about {self._topic} came too late to install on it")
                 return True
             must_ask |= await self._install(goal, file._replace(changed=self._is_path_new))
         self._report_outcome(goal)
@@ -413,9 +435,10 @@ class Receiver:
         self._target.keep({*listed, self._stalled.sha256} - {self._target.sha256})
 
     def _choose_goal(self, newest: Transfer) -> Transfer:
-        """Make the newest file the goal, unless it is incomplete and the present goal is on its way."""
+        """Make the newest file the goal. Without an installer, one on its way comes before an incomplete one."""
         goal = self._goal
-        if goal is None or self._may_postpone or self._has(goal) or self._is_whole(newest) or not self._is_coming(goal):
+        may_finish = self._installer is None
+        if goal is None or not may_finish or self._has(goal) or self._is_whole(newest) or not self._is_coming(goal):
             self._goal = goal = newest
         if _origin(goal) not in self._past_goals:
             self._past_goals.append(_origin(goal))
@@ -425,21 +448,26 @@ class Receiver:
 
     # Installing.
 
-    async def _replace(self, file: ReceivedFile, progress: Progress | None) -> bool:
+    async def _replace(self, goal: Transfer, file: ReceivedFile, progress: Progress | None) -> bool:
         """Replace the path with a whole part. Return False if that was damaged."""
         if not await self._target.run(self._target.replace, file.sha256):
             log.warning("%s: the file does not match its hash, and is fetched again", self._topic)
             self._follower.use_events()
             return False
         self._replaced = file
-        self._is_path_new = True
-        self._attempted = None
+        if _origin(goal) != self._attempted:  # a file that is only put back is not installed again
+            self._is_path_new = True
+            self._attempted = None
         self._follower.prefers_events = False
         self._fetcher.on_replaced(progress)
         return True
 
     def _awaits_installer(self, transfer: Transfer) -> bool:
         return self._installer is not None and self._attempted != _origin(transfer)
+
+    def _has_failed_at(self, transfer: Transfer) -> bool:
+        """Return whether the installer has failed or begun a reboot for a file, which its download must not hide."""
+        return self.has_failed and self._attempted == _origin(transfer)
 
     def _held(self) -> Transfer | None:
         """Return the goal if the path has it, and its installer has yet to run or to run again."""
@@ -448,10 +476,17 @@ class Receiver:
 
     def _may_install(self, goal: Transfer, files: FileList) -> bool:
         """Return whether the hub's answer lets the installer run now."""
-        if self._may_postpone and _is_in_doubt(goal, files):
+        self._hindrance = ""
+        if files.with_state("sending"):
+            self._hold(logging.INFO, f"another file is being sent to {self._topic}")
+        if _is_in_doubt(goal, files):
             return False
         postponement = self._postponed.get(_origin(goal))
-        return postponement is None or postponement.retry_at <= self._asked_at
+        return postponement is None or postponement.retry_at <= self._answer_age.asked_at
+
+    def _hold(self, level: int, why: str) -> None:
+        self._hindrance = why
+        self._log_once(level, f"the installer of {self._path} waits, because {why}")
 
     def _until_retry(self, files: FileList) -> float | None:
         """Return the seconds until the hub must be asked for a postponed installer, if that waits only for its time."""
@@ -473,7 +508,6 @@ class Receiver:
                 await self._fetcher.fetch_during(installing, self._wanted_during_install)
             outcome = installing.result()
         if isinstance(outcome, Postponement):
-            self._may_postpone = True
             self._postponed = {_origin(goal): outcome}
             self._attempted = self._failure = None
             return is_slow
@@ -481,7 +515,18 @@ class Receiver:
         self._attempted = _origin(goal)
         self._failure = outcome
         self._is_path_new = False
+        await self._look_after_install(goal)
         return True
+
+    async def _look_after_install(self, goal: Transfer) -> None:
+        """Find out whether the installer has used the file up, before another program can have changed it."""
+        self._is_used_up = True  # also if the path cannot be read
+        self._watch.forget()
+        self._report_outcome(goal)  # hashing a changed file can take longer than a shutdown
+        await self._target.run(self._fetcher.refresh)
+        if self._target.sha256 == goal.sha256:
+            self._is_used_up = False
+            self._watch.expect(goal)
 
     async def _call_installer(self, file: ReceivedFile) -> Failure | Postponement | None:
         assert self._installer is not None
@@ -489,9 +534,9 @@ class Receiver:
         try:
             if inspect.isawaitable(result := await asyncio.to_thread(self._installer, file)):
                 await result
-        except Postpone as error:
-            return Postponement.of(error, began_at, self._now(), self._runtime.link.rng)
         except (Exception, SystemExit) as error:
+            if isinstance(error, Postpone) and self._may_postpone:
+                return Postponement.of(error, began_at, self._now(), self._runtime.link.rng)
             failure = Failure.of(error, self._now(), is_following=self._is_following)
             self._log_failure(error, failure)
             return failure
@@ -506,11 +551,26 @@ class Receiver:
         elif (postponement := self._postponed.get(_origin(goal))) and self._status.on_postponed(goal, postponement.why):
             log.info("%s is not installed yet: %s", self._path, self._status.receipt.error)
 
+    def _report_loss(self) -> None:
+        """Withdraw the receipt for a file that the path has lost, even if the hub has deleted that file."""
+        if lost := self._watch.take_loss():
+            log.warning("%s was deleted or changed, so it lacks the file of %s", self._path, self._topic)
+            if self._status.receipt.send == lost.send and not self._has_failed_at(lost):
+                self._status.on_lacking(lost)
+
+    def _report_delay(self) -> None:
+        assert self._goal is not None
+        message = f"{self._path} keeps being deleted or changed, so it is fetched again later; stop what changes it"
+        self._log_once(logging.WARNING, message)
+        if not self._has_failed_at(self._goal):
+            self._status.on_failed(self._goal, message)
+
     def _subscribed(self) -> AbstractContextManager[None]:
         return self._fetcher.subscribed()
 
     async def _report_error(self, message: str, deadline: float | None) -> None:
         """Tell the hub why this receiver fails. A piece can fail to be written before the hub has named its send."""
+        self._report_loss()
         files = self._files
         latest = asyncio.get_running_loop().time() + LAST_QUERY_TIMEOUT
         with suppress(BrokerError, TimeoutError):
@@ -545,7 +605,12 @@ class Receiver:
                 raise Unavailable(f"{self._path} is unchanged: {message}")
             self._log_once(logging.WARNING, message)
         if files.newest is None and files.is_cut:
-            raise self._context.not_retained(files)
+            raise self._not_retained(files)
+
+    def _not_retained(self, files: FileList) -> Unavailable:
+        if self._installer is not None and self._attempted is None:
+            return self._context.not_retained(files, f"the installer of {self._path} does not run")
+        return self._context.not_retained(files)
 
     def _log_once(self, level: int, message: str) -> None:
         if message != self._logged:

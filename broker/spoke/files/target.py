@@ -12,6 +12,7 @@ import errno
 import hashlib
 import os
 import shutil
+import stat
 import tempfile
 import threading
 from collections.abc import Callable, Container
@@ -54,6 +55,10 @@ class Target:
         self._verified: tuple[str, tuple[int, ...]] | None = None
         """The name and stamp of the whole part that was last found to match its hash."""
         self._stamp: tuple[int, ...] | None = None
+        self._mode: int | None = None
+        """The permissions of the last file that was seen at the path."""
+        self._parents: dict[Path, os.stat_result] = {}
+        """The directories above the path when it was last taken, from the root down."""
         self.sha256 = ""
         """The hash of the file at the path, as of the last `refresh` or `replace`; empty if there is none."""
         self.parts: dict[str, int] = {}
@@ -92,18 +97,29 @@ class Target:
                 return False
         self.close()
         if path.exists() and not path.is_file():
-            raise UsageError(f"{path} is not a regular file; give the path of the file itself")
+            raise _not_regular(path)
         name = os.fsdecode(os.fsencode(path.name)[:MAX_NAME_BYTES])
         self._path, self._directory = path, path.with_name(f".{name}.parts")
+        was_taken = path.parent in self._parents
         try:
+            if to_write and was_taken:
+                self._restore_parents()
             system.make_private_directory(self._directory)
         except OSError:
-            if to_write or not path.exists():  # a read-only path may have the newest file already
+            # A read-only path may have the newest file already, and an installer may have moved the directory away.
+            if to_write or not (was_taken or path.exists()):
                 raise
             return True
         self._lock = self._lock_directory()
+        self._parents = {one: one.stat() for one in reversed(path.parents)}
         self.parts = {part.name: part.stat().st_size for part in self._directory.iterdir()}
         return True
+
+    def _restore_parents(self) -> None:
+        """Create the directories that were deleted, but none on the disk below a volume that was unmounted."""
+        for directory, was in self._parents.items():
+            if not directory.exists() and directory.parent.stat().st_dev == was.st_dev:
+                directory.mkdir(stat.S_IMODE(was.st_mode), exist_ok=True)
 
     def _lock_directory(self) -> system.DirectoryLock:
         try:
@@ -128,14 +144,23 @@ class Target:
         self.parts = {}
 
     def refresh(self) -> None:
-        """Update `sha256` if the file at the path has changed."""
+        """Update `sha256` if the file at the path has changed. An unchanged one is not even opened."""
         try:
-            with system.open_reader(self._path) as file:
-                if (stamp := _stamp(os.fstat(file.fileno()))) != self._stamp:
-                    self._stamp, self.sha256 = stamp, hashlib.file_digest(file, "sha256").hexdigest()
+            status = self._path.stat()
+            if not stat.S_ISREG(status.st_mode):
+                raise _not_regular(self._path)
+            self._mode = status.st_mode
+            if _stamp(status) != self._stamp:
+                with system.open_reader(self._path) as file:
+                    if (stamp := _stamp(os.fstat(file.fileno()))) != self._stamp:
+                        self._stamp, self.sha256 = stamp, hashlib.file_digest(file, "sha256").hexdigest()
         except FileNotFoundError:
-            self._stamp = None
-            self.sha256 = ""
+            self.forget()
+
+    def forget(self) -> None:
+        """Take the path for empty until the next `refresh`."""
+        self._stamp = None
+        self.sha256 = ""
 
     def check_room(self, file: Transfer) -> None:
         """Raise OSError if no part can be written, or if a file would not fit even in place of all parts."""
@@ -233,6 +258,9 @@ class Target:
         try:
             if not self._verify(sha256):
                 return False
+            if self._mode is not None and not self._path.exists():  # a private file must not return as a public one
+                with suppress(OSError):  # FAT has no permissions
+                    (self._directory / sha256).chmod(self._mode & 0o777 | stat.S_IRUSR | stat.S_IWUSR)
             status = system.move_into_place(self._directory / sha256, self._path)
         except system.FileInUse:
             raise  # the part stays for the next attempt
@@ -268,6 +296,10 @@ class Target:
         if self._verified is not None and self._verified[0] == name:
             self._verified = None
         (self._directory / name).unlink(missing_ok=True)
+
+
+def _not_regular(path: Path) -> UsageError:
+    return UsageError(f"{path} is not a regular file; give the path of the file itself")
 
 
 def _no_room(size: int, free: int) -> OSError:

@@ -192,12 +192,16 @@ async def test_a_follower_does_not_go_back_at_a_hub_that_lacks_its_file(tmp_path
         assert running.read_bytes() == content(2)
 
 
-async def test_a_slow_device_finishes_its_file_and_then_skips_to_the_newest(tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_installer", [False, True])
+async def test_a_slow_device_skips_to_the_newest_file_and_installs_no_other(tmp_path, monkeypatch, has_installer):
     """Two newer files are sent during its download, and the hub holds them back while the queue is full."""
     use_events(monkeypatch)
     monkeypatch.setattr("broker.spoke.files.events.QUEUE_EVENTS", 1)
     monkeypatch.setattr(Subscription, "_resume_if_drained", lambda _: None)
-    write, installed, seeds = EventFetcher._write_queued, [], [1, 2]  # noqa: SLF001
+    write, seeds = EventFetcher._write_queued, [1, 2]  # noqa: SLF001
+    move, replaced, installed = system.move_into_place, [], []
+    install = (lambda _: installed.append(rig.path.read_bytes()[:8])) if has_installer else None
+    monkeypatch.setattr(system, "move_into_place", lambda *paths: replaced.append(paths[0].name) or move(*paths))
 
     async def write_slowly(receiver, events, *args):
         if seeds:
@@ -209,12 +213,11 @@ async def test_a_slow_device_finishes_its_file_and_then_skips_to_the_newest(tmp_
 
     monkeypatch.setattr(EventFetcher, "_write_queued", write_slowly)
     async with a_rig(tmp_path) as rig:
-        await rig.send(content(0, 8))
-        async with in_background(
-            rig.device.follow_file(TOPIC, rig.path, lambda _: installed.append(rig.path.read_bytes()[:8]))
-        ):
-            await until(lambda: content(2, 8) in installed)
-        assert installed == [content(0, 8), content(2, 8)]
+        first = await rig.send(content(0, 8))
+        async with in_background(rig.device.follow_file(TOPIC, rig.path, install)):
+            await until(lambda: content(2, 8) in installed if has_installer else rig.path.read_bytes() == content(2))
+        assert installed == [content(2, 8)] * has_installer
+        assert replaced[:-1] == ([] if has_installer else [first.sha256])  # without an installer, it finishes that
         assert rig.device.stats().bytes_received < 2 * len(content(2))
 
 
@@ -264,8 +267,8 @@ async def test_a_receipt_in_a_backup_counts_only_when_its_device_repeats_it(tmp_
     data = tmp_path / "data"
 
     async def boot():
-        async with booted(rig.hub, tmp_path / "firmware") as installer:
-            installer.finish()
+        async with connect(rig.hub.ticket, name="lima", secret=KEY) as spoke:
+            await spoke.receive_file(TOPIC, tmp_path / "firmware", timeout=TIMEOUT)
             await until_status(rig.sender, "received")
 
     async with a_rig(tmp_path, data=data) as rig:

@@ -20,7 +20,7 @@ from broker.protocol import files
 from broker.protocol.exchange.peer import Peer
 from broker.protocol.files import FileList
 from broker.runtime.tasks import in_background
-from broker.spoke.files import failure, fetcher, receiving, status
+from broker.spoke.files import answer_age, failure, fetcher, receiving, status
 from tests.hub.reports.rig import counts, devices, missing, series  # noqa: F401 - devices is a fixture
 from tests.rig import FAST, TIMEOUT, MetricValues, cut, until
 from tests.spoke.files.rig import (
@@ -134,7 +134,7 @@ async def test_a_file_that_was_purged_during_its_send_is_not_installed(tmp_path,
     use_events(monkeypatch)
     async with (
         administered(tmp_path, data=tmp_path / "data") as rig,
-        following(rig, Window(rig.path, is_open=True), may_postpone=True) as window,
+        following(rig, Window(rig.path, is_open=True)) as window,
     ):
         *most, last = pieces(BAD)
         await publish(rig.sender, most)
@@ -169,12 +169,12 @@ async def test_an_answer_that_an_outage_has_held_back_lets_no_installer_run(tmp_
         return answer
 
     async with administered(tmp_path) as rig, postponed(rig) as window:
-        monkeypatch.setattr(receiving, "MAX_ANSWER_AGE", 0.5)
+        monkeypatch.setattr(answer_age, "PROMPT_AGE", 0.5)
         monkeypatch.setattr(fetcher, "list_files", list_files)
         await is_cut.wait()
         await rig.send(NEXT)
         window.is_open = True
-        await asyncio.sleep(receiving.MAX_ANSWER_AGE)
+        await asyncio.sleep(answer_age.PROMPT_AGE)
         is_mended.set()
         await reaches(rig.admin, "installed", "device")
         assert window.flashed == [GOOD, NEXT]
@@ -190,7 +190,7 @@ async def test_the_installer_waits_for_a_rollback_that_is_being_sent(tmp_path, r
         await outlast_retries(rig)
         if restarts:
             await running.aclose()
-            await running.enter_async_context(following(rig, window, may_postpone=True))
+            await running.enter_async_context(following(rig, window))
         window.is_open = True
         await outlast_retries(rig)
         await publish(rig.other, [last])
@@ -256,7 +256,7 @@ async def test_the_hub_is_asked_again_after_the_path_was_replaced(tmp_path, monk
     monkeypatch.setattr(receiving.Target, "replace", move_slowly)
     async with administered(tmp_path) as rig:
         await rig.send(BAD)
-        async with following(rig, Window(rig.path, is_open=True), may_postpone=True) as window:
+        async with following(rig, Window(rig.path, is_open=True)) as window:
             await until(lambda: GOOD in window.flashed)
         assert window.flashed == [GOOD]
 
@@ -290,7 +290,7 @@ async def test_the_step_outlasts_a_restart_and_a_restored_file_waits_for_the_ope
     async def booted():
         async with (
             connect(rig.hub.ticket, name="lima", secret=KEY, options=FAST) as spoke,
-            in_background(spoke.follow_file(TOPIC, window.path, window, may_postpone=True)),
+            in_background(spoke.follow_file(TOPIC, window.path, window)),
         ):
             yield
 
@@ -443,12 +443,20 @@ async def test_a_device_that_stops_while_it_installs_a_postponed_file_is_missed(
         await until(lambda: counts(rig.hub, topic=TOPIC) == {"received": 1, "offline": 1})
 
 
+async def test_an_installer_that_may_not_postpone_fails_if_it_does(tmp_path, monkeypatch):
+    monkeypatch.setattr(failure, "SHUTDOWN_SECONDS", 0)
+    async with administered(tmp_path) as rig, following(rig, may_postpone=False) as window:
+        await rig.send(GOOD)
+        assert (await reaches(rig.admin, "failed", "device")).error == f"Postpone: {NIGHT}"
+        assert len(window.runs) == 1
+
+
 async def test_the_blocking_client_postpones(tmp_path):
     window = Window(tmp_path / "copy")
     async with administered(tmp_path) as rig:
         await rig.send(GOOD)
         client = Client(rig.hub.ticket, name="lima")
-        thread = asyncio.to_thread(client.follow_file, TOPIC, window.path, window, may_postpone=True)
+        thread = asyncio.to_thread(client.follow_file, TOPIC, window.path, window)
         follower = asyncio.create_task(thread)
         try:
             await reaches(rig.admin, "postponed")
