@@ -98,8 +98,12 @@ async def test_a_single_run_waits_for_a_send_and_says_so(tmp_path, caplog):
         rig.path.write_bytes(DATA)
         await rig.send(DATA)
         await publish(rig.other, most)
-        with pytest.raises(CallTimeout, match="because another file is being sent"):
-            await receive_once(rig, runs, timeout=0.5)
+        message, timeout = "", 0.05
+        while "because another file is being sent" not in message:  # the timeout can pass before the hub answers
+            assert timeout < TIMEOUT
+            with pytest.raises(CallTimeout) as error:
+                await receive_once(rig, runs, timeout)
+            message, timeout = str(error.value), 2 * timeout
         caplog.clear()
         async with in_background(receive_once(rig, runs)) as run:
             await until(lambda: "because another file is being sent" in caplog.text)
