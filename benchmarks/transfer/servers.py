@@ -78,7 +78,7 @@ class HubServer(Spokes, Server):
 
     async def send(self, host: int = HUB) -> None:
         retained = RETAINED_COPIES * (self._lab.directory / path_of(host)).stat().st_size
-        config = f'[topics.retention]\n"{TOPIC}" = {{age = 0, bytes = {retained}}}\n'
+        config = f'[topics.retention]\n"{TOPIC}" = {{bytes = {retained}}}\n'
         await self._lab.start_hub("--data", "data", config=config, env=self._env)
         self.pid = self._lab.hub.pid
         await self.start_sender(self._env)

@@ -259,8 +259,8 @@ class GroupLog(StoreListener):
 
     def on_spared(self, stored: StoredTopic) -> None:
         for group, track in self.tracks_of(stored.name):
-            if stored.aged_at <= group.progress.began:  # no loss: retention had merely not found it yet
-                group.progress.skip(track, stored.aged - 1, stored.aged)
+            if stored.aged_at <= group.progress.began:  # no loss: retention had merely not found them yet
+                group.progress.skip(track, stored.first, stored.aged)
         self.on_events_removed(stored.name)
 
     def on_topic_deleted(self, topic: str) -> None:

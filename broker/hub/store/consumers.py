@@ -131,7 +131,7 @@ class Consumption:
         if index is not None:
             return max(index, topic.first)
         is_orphan = self.first_unfinished is not None and topic.name.startswith(DEAD_LETTER_PREFIX)
-        return topic.first if topic.policy.until_acked and not is_orphan else topic.next
+        return max(topic.first, topic.aged) if topic.policy.until_acked and not is_orphan else topic.next
 
     def is_consumed(self, topic: str) -> bool:
         """Return whether some consumer group is known to consume a topic."""

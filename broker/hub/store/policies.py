@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import orjson
 
-from broker.config import HubConfig
+from broker.config import HubConfig, RetentionConfig
 from broker.hub.store import StoreState
 from broker.protocol.topics.retention import RetentionPolicy, any_protected, matching_rule
 from broker.protocol.wire import DEAD_LETTER_PREFIX, PRESENCE_PREFIX
@@ -54,9 +54,7 @@ class Policies:
         last = orjson.loads(state.records.get(SETTINGS_RECORD, b"{}"))
         self.limits = _limits(config, last)
         if "keep" in last:
-            self._compare(
-                {pattern: one and RetentionPolicy(*one) for pattern, one in last["keep"].items()}, state.topics
-            )
+            self._compare(_recorded_rules(last), state.topics)
         else:
             self.shortened = list(state.topics)  # the last start has left no rules to compare with
         self.stored_patterns = {pattern: one is not None for pattern, one in self._rules.items()}
@@ -70,13 +68,16 @@ class Policies:
     def record(self) -> dict[str, Any]:
         """Return the retention rules and store limits in force, as JSON to store for comparison at the hub's next
         start."""
-        return {"keep": {pattern: one and list(one) for pattern, one in self._rules.items()}, **self.limits._asdict()}
+        keep = {pattern: one and list(one[:-1]) for pattern, one in self._rules.items()}
+        spares = sorted(pattern for pattern, one in self._rules.items() if one and one.spares)
+        return {"keep": keep, "spares": spares, **self.limits._asdict()}
 
     def warn_if_different(self, record: Mapping[str, Any]) -> None:
         """Warn about each setting that differs in the `record` of another hub on the same log."""
         own = self.record()
-        keys = {"keep": "topics.retention", "bytes": "store.bytes", "most_topics": "topics.max_topics"}
-        if different := [key for field, key in keys.items() if record.get(field, own[field]) != own[field]]:
+        rules = dict.fromkeys(("keep", "spares"), "topics.retention")
+        keys = rules | {"bytes": "store.bytes", "most_topics": "topics.max_topics"}
+        if different := {key: None for field, key in keys.items() if record.get(field, own[field]) != own[field]}:
             log.warning(
                 "another hub on this Redis has started with a different %s. The group coordinator deletes events by "
                 "its own config, so give all hubs the same",
@@ -116,10 +117,10 @@ class Policies:
         if rule is not None:
             return rules[rule]
         if topic.startswith(DEAD_LETTER_PREFIX):  # a dead letter must outlast its source, which may be any topic
-            return _loosest(RetentionPolicy(), *filter(None, self._rules.values()))
+            return _loosest(RetentionPolicy(), *filter(None, self._rules.values()))._replace(spares=False)
         if topic.startswith(PRESENCE_PREFIX):
-            return RetentionPolicy(age=0, events=1)
-        return RetentionPolicy() if topic.startswith("hub.") else self._default
+            return RetentionPolicy(age=0, events=1, spares=False)
+        return RetentionPolicy(spares=False) if topic.startswith("hub.") else self._default
 
     def _compare(self, last: Rules, topics: Iterable[str]) -> None:
         """Compare the configured retention rules with the ``last`` start's, and warn about stored topics that would now
@@ -136,8 +137,6 @@ class Policies:
         for topic in topics:
             old_rule, new_rule = (_effective_rule(rules, topic) for rules in (last, configured))
             old, new = self._policy(last, old_rule, topic), self._policy(configured, new_rule, topic)
-            if old_rule is None and new_rule is not None:  # any rule's age also deletes the last value
-                shortened.append(topic)
             if old is None or (new is not None and _loosest(old, new) == new):
                 continue
             if old_rule is not None and old_rule not in configured and _effective_rule(both, topic) == old_rule:
@@ -162,17 +161,26 @@ class Policies:
 
 def describe_rules(config: HubConfig) -> list[str]:
     """Return a line for each retention rule of a config, with all its values, including those left to the defaults."""
-    lines = []
-    for pattern, policy in _configured_rules(config).items():
-        line = f'retention of "{pattern}": {_describe(policy)}'
-        if (rule := config.topics.retention[pattern]) and "age" not in rule.model_fields_set:
-            line += f"; the age is the default of {rule.age / 86_400:g} days, and age = 0 removes that limit"
-        lines.append(line)
-    return lines
+    return [f'retention of "{pattern}": {_describe(policy)}' for pattern, policy in _configured_rules(config).items()]
 
 
 def _configured_rules(config: HubConfig) -> Rules:
-    return {pattern: RetentionPolicy(**dict(one)) if one else None for pattern, one in config.topics.retention.items()}
+    return {pattern: _policy_of(pattern, one) if one else None for pattern, one in config.topics.retention.items()}
+
+
+def _policy_of(pattern: str, rule: RetentionConfig) -> RetentionPolicy:
+    """Return a rule's policy. It spares nothing if it sets an age, or if it is for the hub's own topics."""
+    deletes_last = pattern.startswith("hub.") or ("age" in rule.model_fields_set and rule.age > 0)
+    return RetentionPolicy(**dict(rule), spares=not deletes_last)
+
+
+def _recorded_rules(record: Mapping[str, Any]) -> Rules:
+    """Return the rules of a `Policies.record`."""
+    spares = record.get("spares", ())
+    return {
+        pattern: one and RetentionPolicy(*one)._replace(spares=pattern in spares)
+        for pattern, one in record["keep"].items()
+    }
 
 
 def _effective_rule(rules: Rules, topic: str) -> str | None:
@@ -202,12 +210,14 @@ def _limits(config: HubConfig, last: Mapping[str, Any]) -> StoreLimits:
 
 def _loosest(*policies: RetentionPolicy) -> RetentionPolicy:
     """Return the strictest retention policy that keeps every event that any of the given policies keeps."""
-    *limits, until_acked = zip(*policies, strict=True)
-    return RetentionPolicy._make([*(max(bounds) if all(bounds) else 0 for bounds in limits), any(until_acked)])
+    *limits, until_acked, spares = zip(*policies, strict=True)
+    loosest = (max(bounds) if all(bounds) else 0 for bounds in limits)
+    return RetentionPolicy._make([*loosest, any(until_acked), any(spares)])
 
 
 def _describe(policy: RetentionPolicy | None) -> str:
     if policy is None:
         return "false"
     protection = ", until_acked = true" if policy.until_acked else ""
-    return f"{{age = {policy.age:.15g}, bytes = {policy.bytes}, events = {policy.events}{protection}}}"
+    exception = " except for the last value and newest files" if policy.spares and policy.age else ""
+    return f"{{age = {policy.age:.15g}{exception}, bytes = {policy.bytes}, events = {policy.events}{protection}}}"

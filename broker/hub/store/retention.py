@@ -4,8 +4,9 @@ the whole store is out of space.
 shortage.py says which events go first for space. A topic whose policy has ``until_acked`` (a *protected*
 topic) gives up a needed event only when its own ttl has passed; topics/holding.py makes its publishers wait instead.
 
-The default age *spares* a topic's newest event, its last value, for subscribers. Consumer groups lose it as if it were
-deleted.
+An age that no rule has set *spares* a topic's last value, its newest file and the earlier files that patches need
+(hub/spared_files.py). Consumer groups lose these events as if they were deleted. A topic whose events are all spared
+is not checked again until it changes.
 
 A topic's newest file is not deleted for the size of the unfinished transfers behind it
 (docs/decisions/0053-the-newest-file.md). A cut for space stops at that file, or else at the row with the topic's last
@@ -23,7 +24,7 @@ import math
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final, NamedTuple, Protocol, TypeVar
 
 from broker.hub.store import StoredRun, StoreReader, TopicRow
@@ -56,6 +57,9 @@ class KeptFiles(NamedTuple):
 KeptSearch = Callable[[StoreReader, bytes | None], KeptFiles | None]
 """Finds a topic's files, if it has any. It gets the newest stored event, if that has been read."""
 
+SparedSearch = Callable[[StoreReader, str, range, float], int]
+"""Finds the index from which a topic's stored events are spared, if those up to the given time are too old."""
+
 CHECK_INTERVAL: Final = 1.0
 """Seconds between retention checks, and so the time for which a topic may exceed its limits."""
 URGENT_INTERVAL: Final = 0.02
@@ -73,6 +77,8 @@ MAX_FIRST_ROWS_PER_STEP: Final = 128
 """Maximum number of topics of which one retention check reads only the oldest row, to learn when it is due."""
 NEWEST_ROWS_BYTES: Final = 4 << 20
 """The most bytes that a step reads of the topics' newest rows, which spare most of them a search for files."""
+MAX_SPARED_ROWS: Final = 256
+"""The most headers of a topic's spared rows that one check reads, to learn which are too old for consumer groups."""
 MAX_UNREAD_ROWS: Final = 64
 """The most rows that other hubs are assumed to add to a topic between two polls. Further events share these rows."""
 MIN_RETAINED_BYTES: Final = 64 << 20
@@ -119,6 +125,14 @@ class _Check:
     is_for_size: bool
     """Whether events may be deleted for a size or for space. Only that needs a search for the topic's files."""
     search: KeptSearch | None
+    old_until: float
+    """The time up to which the topic's events are too old, unless they are spared."""
+    spared_from: int
+    """The index from which the topic's events may be spared. It is searched anew when an old row reaches it."""
+    aged: int
+    """The index before which consumer groups have lost the topic's events."""
+    spared_runs: list[StoredRun] | None = None
+    """The headers of the rows from ``aged`` on, if a search has found that all the topic's events are spared."""
     runs: list[StoredRun] = field(default_factory=list)
     """The headers of the oldest rows. The topic's newest row has its frames if it may clear the last value."""
     file: int | None = None
@@ -163,6 +177,8 @@ class Retention:
         self.consumption = Consumption(store.topics)
         self.find_file: Callable[[StoredTopic], KeptSearch | None] = lambda _: None
         """Returns the read that finds the topic index from which a topic's files are kept, if it may have any."""
+        self.find_spared: SparedSearch = lambda _store, _topic, stored, _old_until: stored[-1]
+        """The search for what the default age spares. Until the hub sets one that knows files, it is the last value."""
         self.cached_bytes: Callable[[], int] = lambda: 0
         """Returns the disk space of caches that give way to the store, and so counts as free."""
         self.capacity = max_bytes
@@ -201,8 +217,8 @@ class Retention:
         are stale."""
         self._spared = SizeIndex()
         """The topics that have only a spared last value."""
-        self._cleared: set[str] = set()
-        """The topics whose only row is kept because it ends with an event that clears the last value."""
+        self._held: set[str] = set()
+        """The topics whose oldest row a newer event may release, as it is spared or it clears the last value."""
         self._unsearched: OrderedDict[str, None] = OrderedDict()
         """The topics that may have come to begin with a replaced file. They are searched when the store is full."""
         self._budget = StepBudget()
@@ -225,7 +241,7 @@ class Retention:
         self._unsearched[topic.name] = None
         if self._is_behind:
             self._budget.debt += len(runs) or min(unread_events, MAX_UNREAD_ROWS)
-        if (topic.aged and topic.name in self._spared) or topic.name in self._cleared:
+        if topic.name in self._held:
             self._cancel_check(topic.name)
         if topic.name not in self._due:
             if runs and runs[0].start == topic.first:
@@ -265,7 +281,7 @@ class Retention:
         self._soon.pop(name, None)
         self._unread.pop(name, None)
         self._spared.discard(name)
-        self._cleared.discard(name)
+        self._held.discard(name)
 
     def review(self, topic: StoredTopic) -> None:
         """Schedule a retention check of a topic whose policy has changed."""
@@ -297,19 +313,18 @@ class Retention:
             self._check_size(topic)
 
     def as_jobs(self, runs: list[StoredRun]) -> list[StoredRun]:
-        """Return stored rows as consumer groups must see them: expired if they are older than the default age.
+        """Return stored rows as consumer groups must see them: expired if they are too old, and only spared.
 
-        A hub that has just started has yet to find the spared last values, and a group may read one before that.
+        A hub that has just started has yet to find the spared events, and a group may read one before that.
         """
-        age = RetentionPolicy().age
-        now = self._store.now()
-        has_rule = self.policies.has_rule
-        return [
-            run
-            if run.at + age > now or has_rule(run.topic)
-            else run._replace(expires=min(run.expires or math.inf, run.at + age))
-            for run in runs
-        ]
+        old_until = self._store.now() - RetentionPolicy().age  # no shorter age spares anything
+        return [run if run.at > old_until else self._as_job(run) for run in runs]
+
+    def _as_job(self, run: StoredRun) -> StoredRun:
+        topic = self._store.topics.get(run.topic)
+        if topic is None or topic.policy.until_acked or not _spares(topic):
+            return run
+        return run._replace(expires=min(run.expires or math.inf, run.at + topic.policy.age))
 
     def is_protected(self, name: str) -> bool:
         """Return whether a topic's retention policy has ``until_acked``."""
@@ -375,6 +390,8 @@ class Retention:
 
         def read(store: StoreReader) -> tuple[dict[str, StoredRun | None], _Space]:
             _read_checks(store, step.checks)
+            for check in step.checks.values():
+                _read_spared(store, check, self.find_spared)
             first_rows = store.rows_at(firsts, None) if firsts else {}
             return first_rows, store.free_space(self.limits.free_bytes - self.cached_bytes())
 
@@ -385,6 +402,7 @@ class Retention:
     def _plan_step(self) -> _Step:
         topics = self._store.topics
         step = _Step(self._store.size, self._find_shortage(self._store.size))
+        now = self._store.now()
         self._queue_due()
         due = self._budget.select(self._soon)
         for_space = self._plan_for_space(step, step.shortage) if step.shortage else {}
@@ -393,7 +411,9 @@ class Retention:
             rows = max(due.get(name, 0), for_space.get(name, 0))
             is_for_size = name in for_space or self.consumption.begins_with_file(name) or _is_too_large(topic)
             search = self.find_file(topic) if is_for_size else None
-            step.checks[name] = _Check(topic, topic.first, topic.stored, rows, is_for_size, search)
+            old_until = now - topic.policy.age if _spares(topic) else -math.inf
+            ages = old_until, topic.spared_from, max(topic.first, topic.aged)
+            step.checks[name] = _Check(topic, topic.first, topic.stored, rows, is_for_size, search, *ages)
         step.unread = {name: topics[name] for name in islice(self._unread, MAX_FIRST_ROWS_PER_STEP)}
         for name in step.unread:
             del self._unread[name]
@@ -602,6 +622,10 @@ class Retention:
         takes_newest = shortage is not None and shortage.takes_newest
         keeps_last = not (takes_newest or policy.until_acked) and check.file is None
         kept_from = check.file if check.is_for_size else first
+        topic.spared_from = check.spared_from
+        # A job that is still needed stops the deletion by itself, and the group's progress resumes it.
+        is_pinned_first = policy.until_acked and needed <= max(first, check.spared_from)
+        spared_from = check.spared_from if policy.spares and not is_pinned_first else check.stored
         oldest = first
         self._cancel_check(topic.name)
         for run in check.runs:
@@ -612,7 +636,7 @@ class Retention:
             is_short = topic.size > level
             stops_at_last = is_short and keeps_last and run.end == topic.stored
             for_space = is_short and not stops_at_last and (run.end <= needed or takes_awaited)
-            reason, end = _verdict(topic, run, now, for_space=for_space, spares_last=self._spares_last(topic, run))
+            reason, end = _verdict(topic, run, now, for_space=for_space, spared_from=spared_from)
             if kept_from is not None and reason in ("size", "room") and not (for_space and takes_newest):
                 end = min(end, kept_from)
             is_kept = policy.until_acked and end > needed and reason != "expired"
@@ -627,8 +651,12 @@ class Retention:
                 if stops_at_last:
                     self.consumption.on_only_last(topic)
                 if is_cleared:
-                    self._cleared.add(topic.name)
-                self._schedule_check(topic, run)
+                    self._held.add(topic.name)
+                is_unchanged = (topic.first, topic.stored) == (check.first, check.stored)
+                if check.spared_runs is not None and is_unchanged and spared_from < check.stored:
+                    self._spare(topic, run, check.spared_runs)
+                else:
+                    self._schedule_check(topic, run)
                 oldest = run.start  # later than the first index if rows are missing
                 break
         else:
@@ -672,22 +700,41 @@ class Retention:
         elif reason != "size" and topic.name in self._unchecked:
             self._overdue[label] += count
 
-    def _spares_last(self, topic: StoredTopic, run: StoredRun) -> bool:
-        """Return whether a row ends with a topic's last value, which is older than the default age that applies."""
-        if run.end != topic.stored or run.at + topic.policy.age > (now := self._store.now()):
-            return False
-        return not (0 < run.expires <= now or self.policies.has_rule(topic.name))
-
     def _schedule_check(self, topic: StoredTopic, oldest: StoredRun) -> None:
         """Schedule a topic's next check for when its oldest stored row becomes too old or expires."""
         age = 0 if self.consumption.is_pinned(topic.name) else topic.policy.age
-        if oldest.end == topic.first + 1 and self._spares_last(topic, oldest):
-            topic.aged = oldest.end
-            topic.aged_at = oldest.at + age
-            age = 0
+        now = self._store.now()
+        is_old_last = oldest.end == topic.stored == topic.first + 1 and oldest.at + age <= now
+        if age and is_old_last and topic.policy.spares and not (0 < oldest.expires <= now or self._is_job(oldest)):
             self._spared.put(topic.name, topic.size)
+            self._spare(topic, oldest, [oldest])
+        else:
+            self._set_due(topic, min(oldest.at + (age or math.inf), oldest.expires or math.inf))
+
+    def _is_job(self, run: StoredRun) -> bool:
+        """Return whether ``until_acked`` keeps a row for the consumer groups, however old it is."""
+        topic = self._store.topics[run.topic]
+        return topic.policy.until_acked and run.end > self.consumption.first_needed(topic)
+
+    def _spare(self, topic: StoredTopic, oldest: StoredRun, runs: list[StoredRun]) -> None:
+        """Leave a topic whose events are all spared, but take the old ones of its rows ``runs`` from the groups."""
+        age = topic.policy.age
+        now = self._store.now()
+        old = list(takewhile(lambda run: run.at + age <= now and not self._is_job(run), runs))
+        due = oldest.expires or math.inf
+        if len(old) == MAX_SPARED_ROWS:
+            self._soon[topic.name] = None
+        elif len(old) < len(runs) and (aged_at := runs[len(old)].at + age) > now:
+            due = min(due, aged_at)
+        self._held.add(topic.name)
+        self._set_due(topic, due)
+        if old:
+            topic.aged = old[-1].end
+            topic.aged_at = old[-1].at + age
             self._store.on_spared(topic)
-        due = self._due[topic.name] = min(oldest.at + (age or math.inf), oldest.expires or math.inf)
+
+    def _set_due(self, topic: StoredTopic, due: float) -> None:
+        self._due[topic.name] = due
         if len(self._later) > 2 * len(self._due):
             self._later = sorted((at, name) for name, at in self._due.items())
         else:
@@ -713,6 +760,22 @@ def _read_checks(store: StoreReader, checks: Mapping[str, _Check]) -> None:
                     runs[at] = store.rows_at({name: run.start}, 1).get(name) or run
 
 
+def _read_spared(store: StoreReader, check: _Check, find_spared: SparedSearch) -> None:
+    """Search a topic for spared events, if some that are too old may be among them."""
+    stored = range(check.first, check.stored)
+    if len(stored) > 1 and any(run.at <= check.old_until and run.end > check.spared_from for run in check.runs):
+        name = check.topic.name
+        check.spared_from = find_spared(store, name, stored, check.old_until)
+        if check.spared_from <= max(check.first, check.runs[0].start):  # later than the first index if rows are missing
+            runs = store.oldest(name, check.aged, MAX_SPARED_ROWS)
+            check.spared_runs = [run for run in runs if run.end <= check.stored]
+
+
+def _spares(topic: StoredTopic) -> bool:
+    """Return whether a topic has an age that spares some of its events."""
+    return topic.policy.spares and topic.policy.age > 0
+
+
 def _is_too_large(topic: StoredTopic) -> bool:
     return topic.size > _byte_limit(topic) or 0 < topic.policy.events < topic.stored - topic.first
 
@@ -722,14 +785,14 @@ def _byte_limit(topic: StoredTopic) -> float:
     return topic.policy.bytes * (HEADROOM_SHARE if topic.policy.until_acked else 1) or math.inf
 
 
-def _verdict(topic: StoredTopic, run: StoredRun, now: float, *, for_space: bool, spares_last: bool) -> tuple[str, int]:
+def _verdict(topic: StoredTopic, run: StoredRun, now: float, *, for_space: bool, spared_from: int) -> tuple[str, int]:
     """Return why, and up to which topic index, a topic's oldest stored row exceeds a limit. With ``for_space``, the
-    store needs its bytes. With ``spares_last``, its last event is not deleted for its age."""
+    store needs its bytes. The events from the index ``spared_from`` on are not deleted for their age."""
     policy = topic.policy
     if 0 < run.expires <= now:
         return "expired", run.end
-    if policy.age and run.at + policy.age <= now and run.end - spares_last > topic.first:
-        return "age", run.end - spares_last
+    if policy.age and run.at + policy.age <= now and spared_from > max(topic.first, run.start):
+        return "age", min(run.end, spared_from)
     if topic.size > _byte_limit(topic) and run.end < topic.stored:
         return "size", run.end
     if for_space:

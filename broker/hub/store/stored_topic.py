@@ -75,6 +75,7 @@ class StoredTopic:
         "runs",
         "sequences",
         "size",
+        "spared_from",
         "tail",
         "waiting_bytes",
     )  # fmt: skip
@@ -92,10 +93,12 @@ class StoredTopic:
         self.created_offset = row.created_offset
         self.forgot = row.forgot
         self.aged = 0
-        """The index after the latest event that retention has spared as the last value. Consumer groups regard that
-        event as deleted. The index is not stored, because retention finds it again."""
+        """The index after the latest event that retention has spared although it is too old. Consumer groups regard
+        the events before it as deleted. The index is not stored, because retention finds it again."""
         self.aged_at = 0.0
         """When the event before ``aged`` became too old. This is not stored either."""
+        self.spared_from = 0
+        """The index before which the last search has found nothing to spare. Later events cannot lower it."""
         self.waiting_bytes = 0
         """Bytes of this topic's events that are not committed yet, as last added to the store's total."""
         self.runs: list[StoredRun] = []

@@ -234,7 +234,7 @@ class TopicRegistry:
         has_subscribers = _is_in_use(state)
         if stored is None or stored.first == stored.next:
             return _Rank(has_subscribers=has_subscribers)
-        if stored.aged == stored.next:
+        if stored.aged == stored.next == stored.first + 1:
             return _Rank(events=1, has_subscribers=has_subscribers)
         is_awaited = self._consumption.first_needed(stored) < stored.next
         is_protected = is_awaited and stored.policy.until_acked

@@ -34,7 +34,7 @@ class TopicBounds(NamedTuple):
         stored: The index after its newest committed event.
         last_offset: The offset of that event.
         removal_reason: Why events were last removed.
-        aged: The index after a last value that is retained although it is too old for consumer groups.
+        aged: The index after the events that are retained although they are too old for consumer groups.
     """
 
     topic: str

@@ -28,12 +28,14 @@ MAX_TTL: Final = 10 * 365 * 86_400
 
 class RetentionPolicy(NamedTuple):
     """The limits beyond which a durable topic's oldest events are deleted: seconds, bytes and events. 0
-    means no limit. With ``until_acked``, no limit deletes an event that a consumer group has yet to acknowledge."""
+    means no limit. With ``until_acked``, no limit deletes an event that a consumer group has yet to acknowledge.
+    With ``spares``, the age leaves the topic's last value, its newest file, and the files that patches need."""
 
     age: float = 604_800.0
     bytes: int = 1 << 30
     events: int = 0
     until_acked: bool = False
+    spares: bool = True
 
 
 def matching_rule(rules: Mapping[str, object], topic: str) -> str | None:

@@ -1,62 +1,38 @@
 """The default age spares a topic's last value for subscribers, and not for consumer groups."""
 
-import asyncio
-import time
-
 import pytest
 
 from broker.hub.store import retention
-from broker.runtime.clock import SystemClock
 from tests.groups.rig import stage
-from tests.hub.store.retention_rig import DAY, prompt_retention, retention_has_run, set_clock, start_hub
+from tests.hub.store.retention_rig import (
+    DAY,
+    backlog,
+    days_pass,
+    prompt_retention,
+    retention_has_run,
+    set_clock,
+    start_hub,
+    work,
+)
 from tests.hub.store.rig import last_values, publish_all, read, retained
 from tests.rig import TIMEOUT, MetricValues, a_hub, spokes, take, until
 
-__all__ = ["prompt_retention", "set_clock", "start_hub"]
-
-
-async def work(hub, group, pattern="t", since="start"):
-    """Acknowledge all jobs of a group, and return them."""
-    jobs = []
-
-    async def collect(events):
-        async for job in events:
-            jobs.append(job.detail)  # noqa: PERF401 - the loop is cancelled
-
-    async with spokes(hub.ticket, "worker") as (worker,), worker.subscribe(pattern, group=group, since=since) as events:
-        collecting = asyncio.create_task(collect(events))
-        await until(lambda: group in hub.router.groups.rows() and not backlog(hub, group)[0])
-        collecting.cancel()
-    return jobs
-
-
-def backlog(hub, group):
-    """Return a group's unfinished and lost events, and the share of the age that the oldest has used."""
-    row = hub.router.groups.rows()[group]
-    return row["waiting"] + row["out"], row["lost"], round(row["aged"])
-
-
-@pytest.fixture
-def days_pass(monkeypatch):
-    """Return a function that lets days pass for a running hub, as in a suspend."""
-    passed = []
-    monkeypatch.setattr(SystemClock, "suspended", staticmethod(lambda: sum(passed) * DAY))
-    monkeypatch.setattr(SystemClock, "time", staticmethod(lambda: time.time() + sum(passed) * DAY))
-    return passed.append
+__all__ = ["days_pass", "prompt_retention", "set_clock", "start_hub"]
 
 
 @pytest.mark.slow
 async def test_only_the_default_age_spares_a_last_value_and_only_until_the_next(start_hub, set_clock):
-    rules = {"t.aged": {"age": 7 * DAY}, "t.ruled": True}
+    rules = {"t.aged": {"age": 7 * DAY}, "t.ruled": True, "t.sized": {"bytes": "1MB"}, "t.counted": {"events": 1}}
     async with start_hub(rules) as hub:
         await publish_all(hub, "t.burst", ["old", "older", "burst"])
         await publish_all(hub, "t.apart", ["old", "apart"], apart=True)
-        for topic in ("t.aged", "t.ruled", "t.cleared"):
+        for topic in ("t.aged", "t.ruled", "t.sized", "t.counted", "t.cleared"):
             await publish_all(hub, topic, [topic])
         await publish_all(hub, "t.cleared", [None], ttl=0)
         await publish_all(hub, "t.short", ["short"], ttl=DAY)
         await publish_all(hub, "t.long", ["long"], ttl=9 * DAY)
-    for days, expected in ((8, ["apart", "burst", "long"]), (10, ["apart", "burst"])):
+    ruled = ["t.counted", "t.ruled", "t.sized"]
+    for days, expected in ((8, ["apart", "burst", "long", *ruled]), (10, ["apart", "burst", *ruled])):
         set_clock(days * DAY)
         async with start_hub(rules) as hub:
             await retention_has_run(hub)
@@ -67,7 +43,7 @@ async def test_only_the_default_age_spares_a_last_value_and_only_until_the_next(
         await publish_all(hub, "t.burst", ["new"])
         await publish_all(hub, "t.apart", [None], ttl=0)
         await until(lambda: (retained(hub, "t.burst"), retained(hub, "t.apart")) == (1, 1))
-        assert await last_values(hub, "t.*") == ["new"]
+        assert await last_values(hub, "t.*") == ["new", *ruled]
 
 
 @pytest.mark.slow
@@ -115,6 +91,28 @@ async def test_a_job_that_becomes_too_old_in_progress_is_not_retried_but_stays_t
         job.retry()
         await until(lambda: backlog(hub, "g") == (0, 1, 0))
         assert await last_values(hub, "t") == [1]
+
+
+async def test_until_acked_keeps_an_old_job_for_its_group_and_then_as_the_last_value(days_pass):
+    async with a_hub(topics={"retention": {"t": {"until_acked": True}}}) as hub:
+        await publish_all(hub, "t", [1, 2])
+        days_pass(8)
+        await retention_has_run(hub)
+        assert await work(hub, "g") == [1, 2]
+        await until(lambda: retained(hub, "t") == 1)
+        await retention_has_run(hub)
+        assert (await last_values(hub, "t"), await work(hub, "new")) == ([2], [])
+
+
+async def test_a_missing_rule_goes_on_sparing_until_an_age_is_written_in_its_place(tmp_path, set_clock, caplog):
+    week = {"age": 7 * DAY}
+    async with a_hub(data=tmp_path, topics={"retention": {">": week, "t": True}}) as hub:
+        await publish_all(hub, "t", [1])
+    set_clock(8 * DAY)
+    for rules, count in (({">": week}, 1), ({"t": week}, 0)):
+        async with a_hub(data=tmp_path, topics={"retention": rules}) as hub:
+            await retention_has_run(hub)
+            assert (retained(hub, "t"), "shortens the retention" in caplog.text) == (count, not count)
 
 
 async def test_a_purged_topic_ages_again(tmp_path, days_pass):

@@ -54,7 +54,8 @@ async def test_only_a_rule_at_least_as_specific_ends_a_missing_one(tmp_path, set
         for topic in ("audit.login", "audit.debug", "other"):
             await publish_all(hub, topic, [topic])
     set_clock(8 * DAY)
-    async with a_hub(data=tmp_path, topics={"retention": {">": after, "audit.debug": {}, "probe": {}}}) as hub:
+    rules = {">": after, "audit.debug": {"age": DAY}, "probe": {}}
+    async with a_hub(data=tmp_path, topics={"retention": rules}) as hub:
         await retention_has_run(hub)
         assert [(await read(hub, pattern))[0] for pattern in ("audit.>", "other")] == [["audit.login"], []]
     assert 'no longer has the rule "audit.>"' in caplog.text
@@ -62,7 +63,7 @@ async def test_only_a_rule_at_least_as_specific_ends_a_missing_one(tmp_path, set
 
 @pytest.mark.parametrize(("old", "is_logged"), [(1, False), (5, True)])
 async def test_a_large_deletion_by_age_after_a_start_is_logged(tmp_path, set_clock, caplog, old, is_logged):
-    keep = {"audit": FOREVER, "jobs": True}
+    keep = {"audit": FOREVER, "jobs": {"age": 7 * DAY}}
     async with a_hub(data=tmp_path, topics={"retention": keep}) as hub:
         await publish_all(hub, "audit", range(20))
         await publish_all(hub, "jobs", range(old))

@@ -4,9 +4,11 @@
 import shutil
 
 import pytest
+import redis
 
 from broker import connect
 from broker.errors import AccessDenied, Refused
+from broker.hub.store import retention
 from tests.hub.store.released_stores_rig import (
     NO_AGE_LIMIT,
     copy_data,
@@ -17,6 +19,7 @@ from tests.hub.store.released_stores_rig import (
     written_by,
     written_on,
 )
+from tests.hub.store.retention_rig import DAY, set_clock, set_log_clock  # noqa: F401 - a fixture
 from tests.hub.store.rig import enrol
 from tests.hub.store.write_fixtures import FILE_TOPIC, FIRMWARE, FLEET_ADMIN, KIOSK, REPLACED, SPARE, prepare_fleet_hub
 from tests.rig import TIMEOUT, MetricValues, a_hub, serving, until
@@ -34,10 +37,14 @@ def fixture(kind, release):
 
 
 @pytest.fixture
-async def hub(fixture, engine, tmp_path):
+async def config(fixture, engine, tmp_path):
     if fixture.name == "sqlite":
         await copy_data(fixture, tmp_path / "data", engine)
-    config = prepare_fleet_hub(tmp_path / "data", fixture.name) | {"store": {"engine": engine}}
+    return prepare_fleet_hub(tmp_path / "data", fixture.name) | {"store": {"engine": engine}}
+
+
+@pytest.fixture
+async def hub(config):
     async with a_hub(**config, topics=NO_AGE_LIMIT) as hub:
         yield hub
 
@@ -72,6 +79,20 @@ async def test_the_stored_file_is_received(hub, expected, tmp_path):
         received = await device.receive_file(FILE_TOPIC, tmp_path / "firmware", timeout=TIMEOUT)
     assert ((tmp_path / "firmware").read_bytes(), received.author) == (FIRMWARE, expected["sender"])
     assert MetricValues(hub)("file_pieces_total") == PIECES
+
+
+async def test_the_stored_file_outlives_the_default_age(config, engine, set_clock, tmp_path, monkeypatch):
+    monkeypatch.setattr(retention, "CHECK_INTERVAL", 0.01)
+    set_clock(400 * DAY)
+    if engine != "sqlite":
+        with redis.Redis.from_url(engine) as client:
+            set_log_clock(client)
+    async with a_hub(**config, topics={"retention": {FILE_TOPIC: {"bytes": "1GB"}}}) as hub:
+        stored = hub.router.store.topics[FILE_TOPIC]
+        await until(lambda: stored.next in (stored.aged, stored.first))
+        async with connect(hub.ticket, secret=SPARE, timeout=TIMEOUT) as device:
+            await device.receive_file(FILE_TOPIC, tmp_path / "firmware", timeout=TIMEOUT)
+    assert (tmp_path / "firmware").read_bytes() == FIRMWARE
 
 
 async def test_a_half_received_file_resumes_with_only_the_rest(hub, fixture, tmp_path):

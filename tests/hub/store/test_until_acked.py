@@ -87,7 +87,7 @@ async def test_protected_jobs_outlive_their_age_without_a_group_and_without_the_
     async with stage(data=tmp_path) as (hub, admin):
         await retention_has_run(hub)
         assert details(await handle(admin, 3, "jobs.>")) == [0, 1, 2]
-        await until(lambda: not retained(hub, "jobs.a"))
+        await until(lambda: retained(hub, "jobs.a") == 1)  # without the config, the default age spares the last value
         assert row(hub)["lost"] == 0
 
 
@@ -133,7 +133,7 @@ async def test_an_open_dead_letter_stays_protected_when_a_later_one_is_retried(t
             await admin.call("hub.name", {"name": "w", "retryDead": True, "ids": [1]})
             await (await anext(events)).ack()
     set_clock(30 * DAY)
-    async with stage(data=tmp_path, topics=rules()) as (hub, admin):
+    async with stage(data=tmp_path, topics=rules(age=DAY)) as (hub, admin):
         await until(lambda: not retained(hub, "jobs.a"))
         await retention_has_run(hub)
         assert (await admin.call("hub.name", {"name": "w", "retryDead": True}))["retried"] == 1
@@ -309,6 +309,5 @@ async def test_the_first_events_of_many_topics_cause_no_reads(tmp_path, monkeypa
 def test_check_shows_the_defaults_that_a_rule_leaves_in_force(tmp_path, capsys):
     (path := tmp_path / "hub.toml").write_text('[topics.retention]\n">" = {age = 0}\n"state.>" = {events = 1}\n')
     assert not main(["check", str(path)])
-    assert (
-        '"state.>": {age = 604800, bytes = 1073741824, events = 1}; the age is the default' in capsys.readouterr().err
-    )
+    rule = '"state.>": {age = 604800 except for the last value and newest files, bytes = 1073741824, events = 1}'
+    assert rule in capsys.readouterr().err
