@@ -290,6 +290,10 @@ class FileSearch:
         has_file = file is not None and (file.author, file.epoch) == key[1:]
         return has_file or (sequence is not None and sequence.newest_index == state.ring.next_index - 1)
 
+    def has_published(self, peer: int, topic: str) -> bool:
+        """Return whether a connection has published to a topic."""
+        return topic in self._topics and peer in self._topics[topic].publishers.values()
+
     def refresh(self, state: TopicState) -> bool:
         """Search a topic again if it may have a new file. Return False until its first search has ended."""
         if state.file_search.end == state.ring.next_index or not _may_have_files(state):

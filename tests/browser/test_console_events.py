@@ -4,6 +4,7 @@ import re
 
 from playwright.async_api import expect
 
+from broker import Spoke
 from tests.browser.pages import IN_A_BROWSER
 from tests.browser.rig import HTML, ID, console, go, press, rows, shows
 from tests.hub.cluster.rig import invite_ticket
@@ -76,6 +77,23 @@ async def test_an_event_shows_who_has_it_and_which_hub_did_not_answer(page, tmp_
             await until(lambda: east.router.sessions.hubs())
         await press(page, "Ask again")
         await shows(page, "This list lacks the hubs that did not answer: west (unreachable).")
+
+
+async def test_a_handlers_failure_is_shown_with_its_event(page):
+    kiosk = Spoke("kiosk")
+
+    @kiosk.on("config")
+    async def configure(event):
+        raise OSError(HTML)
+
+    async with console(page) as hub, kiosk.running(hub.ticket), spokes(hub.ticket, "operator") as (operator,):
+        await until(lambda: kiosk.ready)
+        await go(page, "tail/config")
+        await shows(page, "The hub has no earlier event")
+        await operator.receipts("config", await operator.publish("config", 1), timeout=10)
+        await page.locator("summary").click()
+        await press(page, "Who has received it?")
+        await expect(rows(page, "Receipts")).to_have_text([re.compile(f"^kiosk.*missed.*{re.escape(HTML)}")])
 
 
 async def test_dead_letters_outlast_a_restart_and_are_retried_or_discarded(page, tmp_path):

@@ -65,7 +65,7 @@ def test_commands_enrol_replace_and_withdraw(start: Start, tmp_path: Path) -> No
     assert admin(data, "assign", hub.ticket, "k1", new_id)["replaced"] == old_id
     assert [cli("ls", fleet["ticket"], "--key", key).returncode for key in (old, new)] == [3, 0]
     assert admin(data, "assign", hub.ticket, "Lima", "k1")["node_id"] == new_id
-    for command in "kick", "forget", "ban", "unban":
+    for command in "kick", "ban", "unban":
         assert admin(data, command, hub.ticket, "Lima")["node_id"] == new_id
     unknown = cli("ban", "k1", "--key", data / "admin.key", BROKER_TICKET=hub.ticket)
     assert (unknown.returncode, "no device has the recorded name 'k1'" in unknown.stderr) == (1, True)
@@ -85,8 +85,11 @@ def test_an_administrator_forgets_a_subscriber_also_across_a_restart(start: Star
     done = cli("sub", hub.ticket, "a", "--since", "last", "--count", 1, "--key", key, "--spoke-name", "desk")
     assert done.returncode == 0
     (own,) = missing()
-    assert admin(tmp_path, "forget", hub.ticket, own)["subscriptions"] == 1
+    wrong = cli("forget", hub.ticket, own, "--topic", "b", "--key", key)
+    assert (wrong.returncode, "nothing was removed" in wrong.stderr, missing()) == (1, True, [own])
+    assert admin(tmp_path, "forget", hub.ticket, own, "--topic", "a")["subscriptions"] == 1
     assert missing() == []
+    assert cli("forget", hub.ticket, own, "--key", key).returncode == 1
     assert hub.end(signal.SIGTERM) == 0
     hub = a_hub(start, tmp_path)
     assert missing() == []

@@ -91,8 +91,11 @@ def test_variables_are_named_after_their_flags(start: Start, hub: Running) -> No
 
 def test_call_all_asks_every_provider(start: Start, hub: Running) -> None:
     one = serve(start, hub, "--exec", "who.is='echo' '1'", "--name", "one")
-    serve(start, hub, "--exec", "who.is=sleep 30", "--name", "two")
+    assert cli("call", hub.ticket, "who.is", "--all").returncode == 0
     failing = serve(start, hub, "--exec", "who.is=false", "--name", "three")
+    assert cli("call", hub.ticket, "who.is", "--all").returncode == 1
+    serve(start, hub, "--exec", "who.is=sleep 30", "--exec", "who.hangs=sleep 30", "--name", "two")
+    assert cli("call", hub.ticket, "who.hangs", "--all", "--timeout", "0.1").returncode == 1
     *answers, last = rows(cli("call", hub.ticket, "who.is", "--all", "--timeout", "2", "--json").stdout)
     assert {row["name"]: row.get("output", "error" in row) for row in answers} == {"one": 1, "three": True}
     assert {row["node_id"] for row in answers} == {one.ready["node_id"], failing.ready["node_id"]}

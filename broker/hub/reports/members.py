@@ -6,7 +6,8 @@ an administrator forgets it. Until that is decided, the pattern is *ending*.
 
 Two kinds of reader are only *looks*, which receipts list if they have the event and never wait for:
 
-- A program that has fetched one file and goes on running. If it exits instead, as from cron, it is a member.
+- A program that has fetched one file and goes on running, or sends the next. If it just exits, as from cron, it is a
+  member.
 - An observer and, once it has gone, a program with an administrator's key and no name.
 
 Looks are kept apart from the members that are away. So a look never excuses a device that has the same key, and never
@@ -76,6 +77,7 @@ class _Ending(NamedTuple):
 class _Owner(Protocol):
     def file_receipt(self, node_id: str, topic: str) -> FileReceipt | None: ...
     def is_following(self, peer: int, pattern: str) -> bool: ...
+    def has_published(self, peer: int, topic: str) -> bool: ...
     def lacks_file(self, session: Session, topic: str) -> bool: ...
     def on_member_changed(self, node_id: str) -> None: ...
     def close_file(self, node_id: str, topic: str) -> None: ...
@@ -306,14 +308,16 @@ class Members:
         ended = {pattern: one for pattern, one in endings.items() if one.was_following}
         # A crash unsubscribes first.
         visits = {pattern: visit if crashed else one.visit for pattern, one in ended.items()}
-        visits |= dict.fromkeys(self.patterns(session), visit)
+        following = dict.fromkeys(self.patterns(session), visit)
+        visits |= following
         file_topics = {*self.file_receivers.remove_peer(session.peer), *(key for key in ended if ended[key].has_files)}
         is_succeeded = session.peer in self._succeeded
         self._succeeded.discard(session.peer)
         if session.is_hub or not (self.is_listed(session) or REPORTS in session.registration.capabilities):
             return
         for pattern, last_visit in visits.items():
-            if not self._stays(session, pattern):
+            is_fetch = pattern in ended and ended[pattern].receiver and pattern not in following
+            if not self._stays(session, pattern) or (is_fetch and self._owner.has_published(session.peer, pattern)):
                 self._add_look(session, [pattern], since)
                 self._check_receivers(session.node_id, pattern)
                 continue

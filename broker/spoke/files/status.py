@@ -90,7 +90,9 @@ class StatusReporter:
         """Stay a member of the topic, or leave it. Call this last, when the receiver has unsubscribed."""
         runtime = self._runtime
         own = self.receipt
-        if has_raised and ((own.follows and self._has_started) or own.step == "failed"):
+        has_failed = own.step in ("failed", "kept")
+        is_broken = has_raised and (self._has_started or has_failed) if own.follows else has_failed
+        if is_broken:
             runtime.following.on_receiver_failed(own.topic, own.receiver, follows=own.follows)
             return
         is_deliberate = self._has_started and not runtime.is_ending

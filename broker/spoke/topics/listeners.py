@@ -374,7 +374,10 @@ class Listener:
             if not self._is_stopped:  # by a concurrent drain
                 self._discarded = backlog.count() + events.losses()[0] - lost_before
                 self.has_unknown_backlog = not backlog.is_known
-                events.finish(None)  # the hub takes receipts until `serve` unsubscribes
+                if isinstance(events, Subscription):  # the hub takes receipts only until `serve` unsubscribes
+                    events.finish(None)
+                else:
+                    await events.__aexit__(None, None, None)
         self._is_stopped = True
 
     def abandon(self) -> None:

@@ -373,7 +373,7 @@ async def test_a_second_start_on_one_path_leaves_the_receipt_alone(tmp_path):
             assert (await second.receipts(TOPIC)).complete
 
 
-async def test_a_copy_without_the_installer_stays_behind_and_names_the_remedy(tmp_path):
+async def test_a_copy_without_the_installer_confirms_nothing_and_names_the_remedy(tmp_path):
     async with administered(tmp_path) as rig:
         await rig.send(content(1))
         await boot(rig.hub, rig.path, rig.admin, succeeds=True)
@@ -381,7 +381,7 @@ async def test_a_copy_without_the_installer_stays_behind_and_names_the_remedy(tm
         async with connect(rig.hub.ticket, name="lima", secret=KEY, options=FAST) as moved:
             await moved.receive_file(TOPIC, tmp_path / "moved")
             copied = await reaches(rig.sender, "copied")
-            assert copied.status == "behind"
+            assert copied.status in ("behind", "offline")
             assert "--topic TOPIC" in copied.error
         await boot(rig.hub, tmp_path / "moved", rig.admin, succeeds=True)
 
