@@ -326,6 +326,7 @@ class Listener:
         self._events: Subscription | None = None
         self._runner = SerialRunner(declared.handler.run, self._on_error)
         self._since = declared.since
+        self._has_receipts = declared.carrier != "log"
         self._is_stopped = False
         self._discarded = 0
         """The number of events that were lost during the drain, or had not arrived when the subscription ended."""
@@ -374,7 +375,7 @@ class Listener:
             if not self._is_stopped:  # by a concurrent drain
                 self._discarded = backlog.count() + events.losses()[0] - lost_before
                 self.has_unknown_backlog = not backlog.is_known
-                if isinstance(events, Subscription):  # the hub takes receipts only until `serve` unsubscribes
+                if self._has_receipts:  # the hub takes receipts only until `serve` unsubscribes
                     events.finish(None)
                 else:
                     await events.__aexit__(None, None, None)
@@ -392,7 +393,7 @@ class Listener:
             return True
         try:
             async with self._subscribe(*declared.patterns, carrier=declared.carrier, since=self._since) as self._events:
-                if isinstance(self._events, Subscription):  # the log has no receipts
+                if self._has_receipts:
                     self._events.set_handler(lambda: self._runner.current)
                 try:
                     with self._runner.teardown:
@@ -413,7 +414,7 @@ class Listener:
 
     def _on_error(self, error: BaseException) -> None:
         self._pipeline.errors["listener"] += 1
-        if isinstance(self._events, Subscription) and (event := self._runner.current) is not None:
+        if self._has_receipts and self._events is not None and (event := self._runner.current) is not None:
             self._events.on_handler_failed(event, f"{type(error).__name__}: {error}".removesuffix(": "))
         message = "the listener of %s failed on an event; it continues with the next one"
         self._pipeline.report(error, message, ", ".join(self.declared[0].patterns))
