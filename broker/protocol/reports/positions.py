@@ -34,8 +34,9 @@ MAX_POSITIONS: Final = 250_000
 receipts."""
 MAX_AGE: Final = 86_400.0
 """Seconds without a report after which a subscriber's positions are the first to be evicted from a full table."""
+MAX_FILE_RECEIVERS: Final = MAX_ADMITTED
 MAX_FILE_RECEIPTS: Final = 50 * MAX_ADMITTED
-"""The most file receipts of all NodeIds. Each has at most `MAX_PATTERNS`. The oldest go first."""
+"""The most NodeIds with file receipts, and the most receipts of all. Each has up to `MAX_PATTERNS`. The oldest go."""
 SEARCHED_SUBSCRIBERS = 4
 """How many further subscribers one eviction searches for a position that is not of a topic's newest event. The next
 eviction goes on from there."""
@@ -222,7 +223,9 @@ class PositionTable:
         files = self._files[node_id] = self._files.pop(node_id, {})
         files.pop(receipt.topic, None)
         files[receipt.topic] = FileState(receipt.after(known) if known else receipt)
-        if len(files) > MAX_PATTERNS or self._file_count > MAX_FILE_RECEIPTS:
+        while (
+            len(files) > MAX_PATTERNS or len(self._files) > MAX_FILE_RECEIVERS or self._file_count > MAX_FILE_RECEIPTS
+        ):
             victim = node_id if len(files) > MAX_PATTERNS else next(iter(self._files))
             self.forget_file(victim, next(iter(self._files[victim])))
             evicted += 1

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from broker.protocol.reports.allowance import Allowances
 from broker.protocol.reports.clocks import ClockOffsets
 from broker.protocol.reports.departures import FORGOTTEN, MAX_PATTERNS, Departures, Visit
+from broker.protocol.reports.files import FileReceipt
 from broker.protocol.reports.message import MAX_SAMPLES, Counts, SequenceReport
 from broker.protocol.reports.positions import MAX_AGE, PositionTable
 from broker.protocol.reports.savings import Totals, diagnose
@@ -121,6 +122,15 @@ def test_members_without_a_lasting_key_are_evicted_first_and_leave_a_trace_that_
         departures.add(f"new {number}", "new", ["a"], 9.0)
     departures.add("crashed again", "crashed", ["a"], 10.0, keyless)
     assert not departures.of_topic("a")[FORGOTTEN].visit.is_keyless
+
+
+@pytest.mark.parametrize(("limit", "kept"), [("MAX_FILE_RECEIVERS", 6), ("MAX_FILE_RECEIPTS", 2), ("MAX_PATTERNS", 6)])
+def test_file_receipts_are_bounded(limit, kept):
+    table = PositionTable()
+    with patch(f"broker.protocol.reports.positions.{limit}", 2):
+        evicted = sum(table.record_file(node_id, FileReceipt(topic, "r"), 0) for node_id in "uvw" for topic in "abc")
+    assert (sum(map(len, table.files(None).values())), evicted) == (kept, 9 - kept)
+    assert table.file("w", "c")
 
 
 def test_departures_are_bounded():
