@@ -43,5 +43,5 @@ async def test_only_a_look_is_left_out(start, tmp_path):
         await look("device", "--observer")  # neither excuses nor confirms for the device with that key
         third = await far_spoke.publish("price", 3, confirm=True)
         for receipts in (await spoke.receipts("price", second), await far_spoke.receipts("price", third)):
-            assert {one.node_id for one in receipts.missing} == {ids[name] for name in ("stopped", "named", "device")}
-            assert receipts.left_out == {"observer": 2}
+            assert {one.node_id for one in receipts.missing} == {ids[name] for name in ("named", "device")}
+            assert receipts.left_out == {"observer": 3}
