@@ -77,9 +77,9 @@ class Programs:
         if len(sessions := list(self._following(node_id, key[0]))) < 2:
             return None
         live = [one for one in sessions if one.liveness is not Liveness.ABSENT] or sessions
-        # Of equal ones the newest counts, because the other may be its predecessor.
-        readings = (self._read(one, key, first, last) for one in reversed(live))
-        worst = max(readings, key=lambda one: (one.has_failed, severity(one.status)))
+        # Of equal ones, one that has spoken counts, or else the oldest: the others may only have inherited its status.
+        readings = (self._read(one, key, first, last) for one in live)
+        worst = max(readings, key=lambda one: (one.has_failed, severity(one.status), one.record != node_id))
         # The NodeId was a member before, so it is late only if its own record says so.
         return worst._replace(status="missed") if worst.status == "late" and worst.record != node_id else worst
 
