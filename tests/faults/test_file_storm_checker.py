@@ -1,12 +1,13 @@
-"""The checker of the file storm accepts correct records, and finds each kind of violation."""
+"""The checkers of the file storm accept correct records, and find each kind of violation."""
 
 import pytest
 
 from tests.faults.storm.files.checker import check_records
+from tests.faults.storm.files.fleet import checker as fleet_checker
+from tests.faults.storm.files.fleet import plan as fleet_plan
 from tests.faults.storm.files.plan import draw
 
 STORM = {"what": "storm", "receivers": {"lima": {}, "oslo": {"installs": True}}, "uninstallable": ["bad"]}
-DECLARED = STORM | {"receivers": {"lima": {}, "oslo": {"installs": True, "keywords": {"may_postpone": True}}}}
 
 
 def begin(sha256, change="new"):
@@ -35,13 +36,14 @@ def answer(what, number, sha256, *received, **paths):
 
 SETTLED = answer("settled", 1, "a", "lima", "oslo", lima="a", oslo="a")
 UNSENT = {"what": "unsent", "kind": "FileError", "error": "no"}
+COMPLETE = {"complete": True}
 PURGED = {"what": "purged"}
 POSTPONING = {"postponing": ["oslo"], "postponed": ["oslo"], "received": ["lima"], "is_open": False}
 
 
-def check(rows, storm=STORM):
+def check(rows):
     """Check rows that follow a round in which both receivers have got the file ``a``."""
-    rows = [storm, seen(lima=None), *send(1, "a"), installed("a"), SETTLED, *rows]
+    rows = [STORM, seen(lima=None), *send(1, "a"), installed("a"), SETTLED, *rows]
     return check_records({"at": at, "by": "one", **row} for at, row in enumerate(rows))
 
 
@@ -61,7 +63,12 @@ CORRECT = {
     "a run beside an abandoned send": [*postpones("a"), *begin("b"), *postpones("a"), *postpones("a")],
     "a repeat during the delay": [*postpones("a", after=99), *begin("a"), *postpones("a")],
     "a send after a purge": [*postpones("a"), PURGED, *send(2, "a"), *postpones("a"), *postpones("a")],
-    "an old file for an installer that never postpones": [*send(2, "b"), installed("a"), installed("a", "installing")],
+    "a run just after the next file": [*send(2, "b"), installed("a", "installing")],
+    "complete receipts": [
+        *send(2, "b"),
+        installed("b"),
+        answer("receipts", 2, "b", "lima", "oslo", lima="b") | COMPLETE,
+    ],
 }
 WRONG = [
     ("lima has a file that was not sent", [seen(lima="b"), *send(2, "b")]),
@@ -85,6 +92,9 @@ WRONG = [
     ("which was replaced", [*postpones("a"), *send(2, "b"), *postpones("a"), *postpones("a")]),
     ("or purged", [*postpones("a"), PURGED, *postpones("a"), *postpones("a")]),
     ("replaced or purged", [*postpones("a", after=3.5), *send(2, "b"), *postpones("a")]),
+    ("installer for a, which", [*send(2, "b"), {"what": "following"}, installed("a", "installing")]),
+    ("oslo ran its installer", [*send(2, "b"), installed("a", "installing") | {"at": 99}]),
+    ("complete without oslo", [*send(2, "b"), answer("receipts", 2, "b", "lima", lima="b") | COMPLETE]),
     ("before its delay", [*postpones("a", after=99), *postpones("a")]),
     ("newest file is older", [*send(2, "b"), SETTLED]),
     ("a send failed", [*begin("b"), UNSENT]),
@@ -106,13 +116,6 @@ def test_a_violation_is_found(text, rows):
     assert text in fault
 
 
-def test_a_declared_installer_may_not_run_for_a_replaced_file_after_a_start():
-    rows = [*send(2, "b"), {"what": "following"}, *postpones("a")]
-    assert check(rows).faults == []
-    (fault,) = check(rows, DECLARED).faults
-    assert "replaced or purged" in fault
-
-
 def test_only_a_small_download_of_a_finished_edit_counts_as_a_patch():
     downloads = {"what": "downloads", "bytes": {"lima": 10, "oslo": 90}}
     assert check([*send(2, "b", "edit"), downloads]).counts["patches"] == 1
@@ -121,3 +124,127 @@ def test_only_a_small_download_of_a_finished_edit_counts_as_a_patch():
 
 def test_the_seed_decides_the_plan():
     assert draw(1, 2).rounds == draw(1, 2).rounds != draw(2, 2).rounds
+    assert fleet_plan.draw(1, 2).steps == fleet_plan.draw(1, 2).steps != fleet_plan.draw(2, 2).steps
+
+
+# The fleet.
+
+FILES, EVENTS = fleet_plan.topics("stable")
+ERROR = f"RuntimeError: {fleet_plan.PLANNED_ERROR}"
+TRACEBACK = 'Traceback (most recent call last):\n  File "device.py"\n'
+
+
+def did(what, name, version=None, topic=EVENTS):
+    return {"what": what, "name": name, "topic": topic, "version": version}
+
+
+def sends(version, topic=EVENTS):
+    return [{"what": what, "topic": topic, "version": version} for what in ("sending", "sent")]
+
+
+def joins(name, topic=EVENTS):
+    return [did(what, name, 1, topic) for what in ("following", "began", "done")]
+
+
+def listed(name, status="received", step=None, error=None):
+    return {"name": name, "status": status, "step": step, "error": error}
+
+
+def receipts(*subscribers, topic=EVENTS, version=2, **more):
+    row = {"what": "receipts", "topic": topic, "version": version, "listed": subscribers}
+    return row | {"is_admin": True, "complete": False, "partial": None} | more
+
+
+def settled(expected, *subscribers, **more):
+    answer = receipts(*subscribers, **more)
+    return {"what": "settled", "topic": answer["topic"], "expected": expected, "answer": answer}
+
+
+def down(name):
+    return {"what": "down", "name": name, "fault": "kill"}
+
+
+def wait(seconds):
+    return [{"what": "nothing"}] * seconds
+
+
+def check_fleet(rows, *, is_long=False):
+    """Check rows, a second apart, that follow the kiosk's success with version 1 and the send of version 2."""
+    first = [{"what": "fleet", "is_long": is_long}, *sends(1), *sends(1, FILES), *joins("kiosk"), *sends(2)]
+    return fleet_checker.check_records({"at": at, "asked": at, **row} for at, row in enumerate([*first, *rows]))
+
+
+FAILED = listed("kiosk", "missed", "failed", ERROR)
+OFFLINE = listed("kiosk", "offline")
+CANCELLED = did("cancelled", "kiosk")
+TWINS = [*joins("twin-a"), *joins("twin-b"), *sends(3), did("done", "kiosk", 3), did("done", "twin-a", 3)]
+TWIN_HAS_IT = receipts(listed("twin-a"), version=3, complete=True)
+TWIN_FAILS = [*TWINS, did("failed", "twin-b", 3)]
+OTHER_TWIN_FAILED = receipts(FAILED | {"name": "twin-a"}, version=3)
+DAMAGED = {"what": "damaged", "name": "kiosk", "how": "deleted"}
+VISIT = [did(what, "visitor", 1, FILES) for what in ("following", "done", "cancelled")]
+WAITS_FOR_VISITOR = receipts(listed("visitor", "behind"), topic=FILES, version=1)
+
+CORRECT_FLEETS = {
+    "a handler that has returned": [did("done", "kiosk", 2), receipts(listed("kiosk"), complete=True)],
+    "a loop that reads later": [receipts(listed("kiosk")), did("done", "kiosk", 2) | {"since": 0}],
+    "a failed handler": [did("failed", "kiosk", 2), receipts(FAILED), settled({"kiosk": ["kiosk"]}, FAILED)],
+    "a device that is off": [down("kiosk"), *wait(99), receipts(OFFLINE), settled({"kiosk": "listed"}, OFFLINE)],
+    "a partial list": [receipts(partial="restarted")],
+    "a device that joined after the send": [*joins("mover"), receipts(OFFLINE, listed("mover", "late"))],
+    "a device that is leaving": [CANCELLED, *wait(10), receipts(), *wait(10), receipts(OFFLINE)],
+    "a device that has come back": [CANCELLED, *wait(30), did("following", "kiosk"), receipts(OFFLINE)],
+    "a visitor for a while": [*VISIT, WAITS_FOR_VISITOR],
+    "a clone that is off": [*TWINS, down("twin-b"), TWIN_HAS_IT],
+    "a clone that has just connected": [*TWINS, down("twin-b"), did("up", "twin-b"), TWIN_HAS_IT],
+    "an inherited failure": [*TWIN_FAILS, down("twin-a"), did("up", "twin-a"), OTHER_TWIN_FAILED],
+    "clones after the hub's restart": [*TWINS, down("hub"), did("up", "hub"), TWIN_HAS_IT],
+    "an installer just after the next file": [*sends(2, FILES), *joins("kiosk", FILES)],
+    "a planned traceback": [{"what": "log", "process": "kiosk", "text": TRACEBACK + ERROR}],
+}
+WRONG_FLEETS = [
+    ("its program has not finished", [did("began", "kiosk", 2), receipts(listed("kiosk")), did("done", "kiosk", 2)]),
+    ("its program has failed", [did("failed", "kiosk", 2), receipts(listed("kiosk"))]),
+    ("its live clone twin-b lacks it", [*TWINS, TWIN_HAS_IT]),
+    ("complete, but kiosk lacks it", [down("kiosk"), *wait(99), receipts(complete=True)]),
+    ("are complete, but kiosk", [CANCELLED, down("kiosk"), *wait(99), receipts(complete=True)]),
+    ("do not wait for kiosk", [receipts(listed("kiosk", "late"))]),
+    ("not wait for kiosk, which lacks it", [CANCELLED, *wait(5), receipts()]),
+    ("wait for kiosk, which does not follow it", [CANCELLED, *wait(25), receipts(OFFLINE)]),
+    ("kiosk, which does not follow", [CANCELLED, *wait(10), settled({"kiosk": "absent"}), receipts(OFFLINE)]),
+    ("wait for visitor", [*VISIT, *wait(25), WAITS_FOR_VISITOR]),
+    ("wait for office", [receipts(OFFLINE, listed("office", "behind"))]),
+    ("without having failed", [receipts(FAILED)]),
+    ("twin-a is `failed`", [*TWIN_FAILS, OTHER_TWIN_FAILED]),
+    ("a guest sees the error", [did("failed", "kiosk", 2), receipts(FAILED, is_admin=False)]),
+    ("should be received", [settled({"kiosk": "received"}, OFFLINE)]),
+    ("should be listed", [settled({"kiosk": "listed"})]),
+    ("should be absent", [settled({"kiosk": "absent"}, OFFLINE)]),
+    ("should be failed as twin-b", [settled({"twin": ["twin-b"]}, FAILED | {"name": "twin-a"})]),
+    ("lists kiosk behind failed", [settled({"kiosk": ["kiosk"]}, FAILED | {"status": "behind"})]),
+    ("should be failed as kiosk", [settled({"kiosk": ["kiosk"]}, FAILED | {"error": None})]),
+    ("the list is partial", [settled({}, partial="restarted")]),
+    ("gave no receipts", [settled({}) | {"answer": None}]),
+    ("which was replaced", [*sends(2, FILES), *wait(6), *joins("kiosk", FILES)]),
+    ("has not fetched its deleted file", [DAMAGED, DAMAGED | {"what": "not repaired"}]),
+    ("has installed its deleted file again", [DAMAGED, *joins("kiosk", FILES)]),
+    ("cron got no file", [did("not fetched", "cron") | {"error": "status 1"}]),
+    ("kiosk exited", [{"what": "died", "process": "kiosk", "error": "status 1"}]),
+    ("kiosk logged", [{"what": "log", "process": "kiosk", "text": f"{TRACEBACK}KeyError\n{TRACEBACK}{ERROR}"}]),
+]
+
+
+@pytest.mark.parametrize("case", CORRECT_FLEETS)
+def test_a_correct_fleet_passes(case):
+    assert check_fleet(CORRECT_FLEETS[case]).faults == []
+
+
+@pytest.mark.parametrize(("text", "rows"), WRONG_FLEETS, ids=[text for text, _ in WRONG_FLEETS])
+def test_a_violation_in_a_fleet_is_found(text, rows):
+    (fault,) = check_fleet(rows).faults
+    assert text in fault
+
+
+def test_a_fleet_in_which_nothing_happens_has_exercised_nothing():
+    required = [*fleet_checker.REQUIRED, *fleet_checker.REQUIRED_IF_LONG]
+    assert check_fleet([receipts(OFFLINE)], is_long=True).unexercised == required

@@ -12,9 +12,7 @@ import tempfile
 from pathlib import Path
 
 from broker.lab.namespace import enter_user_namespace
-from tests.faults.storm.files.checker import check_records
-from tests.faults.storm.files.plan import draw
-from tests.faults.storm.files.runner import storm
+from tests.faults.storm.files.parts import PARTS, last_release, run_parts
 
 
 def main() -> int:
@@ -22,13 +20,19 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--rounds", type=int, default=20, help="random rounds after those that every storm has")
     parser.add_argument("--dir", type=Path, help="empty or new folder in which to keep the records")
+    parser.add_argument("--only", choices=PARTS, help="run one part")
+    parser.add_argument("--last-release", action="store_true", help="run the hubs and spokes of the last release")
     chosen = parser.parse_args()
     enter_user_namespace()
-    plan = draw(chosen.seed, chosen.rounds)
-    with tempfile.TemporaryDirectory() as folder:
-        findings = check_records(asyncio.run(storm(plan, Path(chosen.dir or folder).resolve())))
-    failed = bool(findings.faults or findings.unexercised)
-    sys.stdout.write(f"{findings}\n{'replay with: ' + plan.command if failed else 'no fault'}\n")
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(chosen.dir or temporary).resolve()
+        release = last_release(folder) if chosen.last_release else None
+        parts = [chosen.only] if chosen.only else PARTS
+        found = asyncio.run(run_parts(chosen.seed, chosen.rounds, folder, parts, release))
+    for part, findings in found.items():
+        sys.stdout.write(f"{part}: {findings}\n")
+    failed = any(one.faults or one.unexercised for one in found.values())
+    sys.stdout.write("failed\n" if failed else "no fault\n")
     return failed
 
 

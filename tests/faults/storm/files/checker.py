@@ -4,8 +4,9 @@
 * A receiver is ``received`` only if its path has had the file since the send began, and any installer has succeeded
   since then. While that file is the newest, the path still has it.
 * A receiver is ``postponed`` only if its installer has postponed that file since the send began.
-* An installer that has postponed, or is declared to, runs only for a file that was still the newest when the hub could
-  first have been asked: after the receiver's start, the last run, and that run's delay if it was for the same send.
+* Once all receivers have had a file, receipts are complete only if each of them is ``received``.
+* An installer runs only for a file that was still the newest when the hub could first have been asked: after the
+  receiver's start, the last run, that run's delay if it was for the same send, and at most `CONFIRMED` seconds ago.
 * When the faults pause, all receivers get the newest file and their receipts, except that one whose installer has just
   postponed is ``postponed``, and only while the window is closed. No acknowledged file is newer.
 * A send fails only if another overtakes it. No process exits, logs a traceback, or meets damaged data.
@@ -14,7 +15,7 @@ In the rows (records.py), ``paths`` has the hash at each receiver's path, read a
 ``transfer`` is the author, epoch and sequence number of a send's first event.
 
 * sender.py writes ``sending {sha256}``, ``sent {transfer}``, ``unsent {kind, error}`` and
-  ``receipts {transfer, sha256, received, paths}``.
+  ``receipts {transfer, sha256, received, complete, paths}``.
 * observer.py writes ``seen {paths}``, ``purged``, and ``newest`` and ``settled`` with the fields of
   ``receipts`` and ``{postponed, postponing, is_open}``. The hub says who is ``postponed``, the disks who is postponing.
 * receiver.py writes ``following``, ``seen``, ``pieces {counts}``, and ``installing``, ``installed``,
@@ -49,6 +50,8 @@ REQUIRED = (
 ALARMING = re.compile("Traceback|panicked at|does not match its hash|does not give the right file")
 """Finds crashes in a log, and damage that a receiver repairs. No fault of a storm damages data."""
 SHOWN_CHARACTERS = 2_000
+CONFIRMED = 6.0
+"""Seconds between the hub's confirmation of a file and its installer's run: the product's 5, and one for the start."""
 
 
 @dataclass
@@ -102,9 +105,10 @@ class _Checker:
     def run(self) -> Findings:
         self._check_paths()
         self._check_installs()
-        self._check_postponed_runs()
+        self._check_installer_runs()
         self._check_postponed_receipts()
         self._check_receipts()
+        self._check_complete_receipts()
         self._check_newest_receipts()
         self._check_settled()
         self._check_sends()
@@ -171,21 +175,18 @@ class _Checker:
         purges = [row["at"] for row in self._purges if row["round"] >= send.round]
         return min(later + purges, default=math.inf)
 
-    def _check_postponed_runs(self) -> None:
+    def _check_installer_runs(self) -> None:
         last: dict[str, Row] = {}  # by incarnation, its start or the end of its last run
-        has_postponed = set[str]()
         possible: dict[str, list[_Send]] = {}  # the sends for which that run can have been
         for row in self._of("following", "installing", "installed", "not installed", "postponed"):
             process = row["by"]
-            if row["what"] == "postponed":
-                has_postponed.add(process)
             if row["what"] != "installing":
                 last[process] = row
                 continue
             (name,) = row["paths"]
             before = last[process]
             alike = [one for one in self._sends if one.sha256 == row["sha256"] and one.began < row["at"]]
-            sends = [one for one in alike if self._superseded_at(one) > before["at"]]
+            sends = [one for one in alike if self._superseded_at(one) > max(before["at"], row["at"] - CONFIRMED)]
             if before["what"] == "postponed":
                 is_same_file = before["sha256"] == row["sha256"]
                 self._counts["postponed files run again" if is_same_file else "postponed files replaced"] += 1
@@ -194,11 +195,9 @@ class _Checker:
                     if row["at"] < due:
                         self._fault(row, f"{name} ran {row['sha256']:.8} again before its delay was over")
                     sends = [one for one in sends if self._superseded_at(one) > due]
-            is_declared = self._storm["receivers"][name].get("keywords", {}).get("may_postpone")
-            is_strict = is_declared or process in has_postponed
-            if is_strict and not sends:
+            if not sends:
                 self._fault(row, f"{name} ran its installer for {row['sha256']:.8}, which was replaced or purged")
-            possible[process] = sends if is_strict else alike
+            possible[process] = sends
 
     def _check_postponed_receipts(self) -> None:
         postponed_at: dict[tuple[str, str], float] = {}
@@ -224,6 +223,14 @@ class _Checker:
                     self._counts["receipts"] += 1
                     if confirmed.get((name, row["sha256"]), -math.inf) < began:
                         self._fault(row, f"{name} is `received` for {row['sha256']:.8} without having installed it")
+
+    def _check_complete_receipts(self) -> None:
+        all_known = min((row["at"] for row in self._of("settled")), default=math.inf)
+        for row in self._of("receipts", "newest"):
+            if row.get("complete") and all(one.began > all_known for one in self._sends_of(row)):
+                self._counts["complete receipts"] += 1
+                for name in self._storm["receivers"].keys() - row["received"]:
+                    self._fault(row, f"the receipts for {row['sha256']:.8} are complete without {name}")
 
     def _check_newest_receipts(self) -> None:
         """Check the paths that were read between two answers which name the same newest file."""

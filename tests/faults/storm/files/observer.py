@@ -54,6 +54,7 @@ class Observer:
                 "transfer": (newest.author, newest.epoch, newest.first),
                 "sha256": newest.sha256,
                 "received": [one.name for one in receipts.received],
+                "complete": receipts.complete,
                 "postponed": [one.name for one in receipts.missing if one.step == "postponed"],
                 "paths": self._paths.hashes(),
                 "postponing": [name for name, file in self._paths.postponed.items() if file.exists()],

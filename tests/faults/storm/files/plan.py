@@ -90,8 +90,6 @@ class Plan:
     rounds: list[Round]
     uninstallable: list[str]
     """The hashes of the files for which the installer fails."""
-    command: str
-    """The command that runs this plan again."""
 
 
 def draw(seed: int, random_rounds: int) -> Plan:
@@ -105,8 +103,7 @@ def draw(seed: int, random_rounds: int) -> Plan:
             rounds.append(planner.random_round())
     rounds[-1] = replace(rounds[-1], settles=True, window="opens")
     edits = [send.sha256 for one in rounds for send in one.sends if send.change == "edit"]
-    command = f".venv/bin/python -m tests.faults.storm.files --seed {seed} --rounds {random_rounds}"
-    return Plan(seed, RECEIVERS, rounds, uninstallable=edits[::4], command=command)
+    return Plan(seed, RECEIVERS, rounds, uninstallable=edits[::4])
 
 
 class _Planner:

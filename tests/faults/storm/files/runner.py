@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-from collections.abc import Callable
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ from typing import Any
 from broker.lab.authority import Authority
 from broker.lab.wan import HUB, MAX_SPOKE_HOSTS, UNBOUND, Wan, address, spoke_hosts
 from tests.faults.storm.files.checker import lagging
-from tests.faults.storm.files.hosts import ClientHost, Host, HubHost
+from tests.faults.storm.files.hosts import ClientHost, Host, HubHost, until
 from tests.faults.storm.files.paths import Paths
 from tests.faults.storm.files.plan import MAX_FILE_BYTES, SENDERS, Plan, Round, Send, Strike
 from tests.faults.storm.files.spokes import TOPIC
@@ -27,7 +27,6 @@ HUB_ADDRESS = f"{address(HUB)}:4433"
 HUB_MBIT = 30
 """Less than the receivers' lines together, so that neighbours are of use."""
 SPOKE_MBIT = 30
-POLL_INTERVAL = 0.01
 STRIKE_PATIENCE = 10.0
 """Seconds after a round's sends at which a fault stops waiting for a transfer."""
 AFTER_PURGE = 2.5
@@ -37,7 +36,8 @@ AFTER_PURGE = 2.5
 class Storm:
     """The processes of one run, and its steps."""
 
-    def __init__(self, plan: Plan, wan: Wan) -> None:
+    def __init__(self, plan: Plan, wan: Wan, release: Mapping[str, str]) -> None:
+        self._release = release
         self._plan = plan
         self._wan = wan
         self._folder = wan.directory
@@ -64,10 +64,10 @@ class Storm:
             "web_cert": issued.cert,
             "web_key": issued.key,
             "limits_idle_timeout": IDLE_TIMEOUT,
-            "topics_retention": json.dumps({TOPIC: {"age": 0, "bytes": 6 * MAX_FILE_BYTES}}),
+            "topics_retention": json.dumps({TOPIC: {"bytes": 6 * MAX_FILE_BYTES}}),
         }
         hub = HubHost("hub", self._folder, self._record, config)
-        hub.attach(self._wan, HUB, HUB_MBIT)
+        hub.attach(self._wan, HUB, HUB_MBIT, self._release)
         return hub
 
     def _make_client(self, name: str, module: str, own: dict[str, Any]) -> ClientHost:
@@ -80,7 +80,7 @@ class Storm:
         }
         program = Program(name, f"files.{module}", 0, arguments | self._fleet | own)
         client = ClientHost(program, self._folder, self._record, self._hub, self._plan.seed)
-        client.attach(self._wan, number, SPOKE_MBIT)
+        client.attach(self._wan, number, SPOKE_MBIT, self._release)
         return client
 
     async def run(self) -> None:
@@ -133,10 +133,10 @@ class Storm:
     async def _wait_for_arrival(self, plan: Round) -> None:
         """Return when the round has no transfer left that a fault could meet."""
         hashes = {send.sha256 for send in plan.sends}
-        await _until(lambda: all(map(self._has_ended, plan.sends)))
+        await until(lambda: all(map(self._has_ended, plan.sends)))
         with suppress(TimeoutError):
             async with asyncio.timeout(STRIKE_PATIENCE):
-                await _until(lambda: hashes.issuperset(self._paths.hashes().values()))
+                await until(lambda: hashes.issuperset(self._paths.hashes().values()))
 
     def _has_ended(self, send: Send) -> bool:
         task = self._sending[send.sender]
@@ -150,7 +150,7 @@ class Storm:
 
     async def _strike(self, strike: Strike, plan: Round, arrival: asyncio.Task[None], group: asyncio.TaskGroup) -> None:
         fault = strike.fault
-        await _until(lambda: arrival.done() or self._is_due(strike))
+        await until(lambda: arrival.done() or self._is_due(strike))
         if self._is_transferring(fault.target):
             self._record("interrupted", fault=fault.what, process=fault.target)
         send = next((one for one in plan.sends if one.sender == fault.target), None)
@@ -183,15 +183,10 @@ class Storm:
         await asyncio.gather(*(one.process.wait() for one in self._hosts.values() if one.process is not None))
 
 
-async def _until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110 - disks and the router's counters give no events
-        await asyncio.sleep(POLL_INTERVAL)
-
-
-async def storm(plan: Plan, folder: Path) -> list[Row]:
-    """Run a file storm in the empty ``folder``, and return the rows that its processes recorded there."""
+async def storm(plan: Plan, folder: Path, release: Mapping[str, str]) -> list[Row]:
+    """Run the transfers in the new ``folder``, and return the rows that its processes recorded there."""
     with Wan(folder, seed=plan.seed) as wan:
-        run = Storm(plan, wan)
+        run = Storm(plan, wan, release)
         try:
             await run.run()
         finally:

@@ -36,6 +36,7 @@ async def poll_receipts(spoke: Spoke, recent: deque[SentFile], paths: Paths, rec
                     transfer=transfer_of(spoke, sent),
                     sha256=sent.sha256,
                     received=[one.name for one in receipts.received],
+                    complete=receipts.complete,
                     paths=paths.hashes(),
                 )
 
