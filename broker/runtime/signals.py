@@ -24,6 +24,7 @@ __all__ = [
     "deliver",
     "exit_exception",
     "install_handlers",
+    "is_stopping",
     "listening",
     "on_signal",
     "restore_handlers",
@@ -41,6 +42,8 @@ DEFAULT_HANDLERS: Final[dict[signal.Signals, Any]] = {
 Listener = Callable[[signal.Signals], object]
 
 _listeners: list[Listener] = []
+_signalled: list[Listener] = []
+"""The listeners that have got a signal, and whose blocks have yet to end."""
 _last = (0, 0.0)
 
 
@@ -124,6 +127,12 @@ def listening(listener: Listener) -> Iterator[None]:
         yield
     finally:
         _listeners.remove(listener)
+        _signalled[:] = [one for one in _signalled if one is not listener]
+
+
+def is_stopping() -> bool:
+    """Return whether the program is cleaning up after a signal."""
+    return bool(_signalled)
 
 
 def on_signal(number: int, _frame: FrameType | None) -> None:
@@ -140,6 +149,7 @@ def deliver(number: signal.Signals) -> None:
     """Pass a signal to the most recent listener. If there is none, raise the exception that ends the program."""
     if not _listeners:  # during start-up or shutdown
         raise exit_exception(number)
+    _signalled.append(_listeners[-1])
     _listeners[-1](number)
 
 

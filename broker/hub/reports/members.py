@@ -1,8 +1,8 @@
 """Owns the one rule that says who a broadcast waits for, for events and for files.
 
 A NodeId becomes a *member* of a pattern when one of its connections follows it. It stays one while it is away, however
-the connection ends. It *leaves* only if its program stops following and then goes on running for `LEAVE_GRACE`, or if
-an administrator forgets it. Until that is decided, the pattern is *ending*.
+the connection ends. It *leaves* only if its program stops following on purpose and then goes on running for
+`LEAVE_GRACE`, or if an administrator forgets it. Until that is decided, the pattern is *ending*.
 
 Two kinds of reader are only *looks*, which receipts list if they have the event and never wait for:
 
@@ -40,7 +40,7 @@ from broker.protocol.reports.departures import (
     widen,
 )
 from broker.protocol.reports.files import FileReceipt
-from broker.protocol.reports.message import CRASHED, DRAINING, KEYLESS, OBSERVER, REPORTS
+from broker.protocol.reports.message import CRASHED, KEYLESS, OBSERVER, REPORTS
 from broker.protocol.topics.patterns import MAX_PATTERNS_PER_PEER, SubscribeOptions, SubscriptionTable
 from broker.runtime.clock import Clock
 
@@ -115,7 +115,10 @@ class Members:
         self._owner = owner
         self.file_receivers = SubscriptionTable()
         """The topics whose files each connection receives. It follows them between its subscriptions too."""
+        self._held = SubscriptionTable()
+        """The patterns from which each connection has unsubscribed only because it has failed, or is shutting down."""
         self.away = Departures(capacity, on_changed=owner.on_member_changed)
+        self._tables = subscriptions, self.file_receivers, self._held
         self._looks = Departures(min(capacity, MAX_LOOKS))
         self._endings: dict[int, dict[str, _Ending]] = {}
         """By connection and pattern, oldest first."""
@@ -134,8 +137,7 @@ class Members:
         return not (session.is_hub or OBSERVER in session.registration.capabilities)
 
     def patterns(self, session: Session) -> list[str]:
-        patterns = self._subscriptions.patterns(session.peer) + self.file_receivers.patterns(session.peer)
-        return list(dict.fromkeys(patterns))
+        return list(dict.fromkeys(pattern for table in self._tables for pattern in table.patterns(session.peer)))
 
     def follows(self, session: Session, topic: str, *, as_receiver: bool) -> bool:
         """Return whether receipts wait for a connection's events of a topic, or for its files."""
@@ -143,7 +145,7 @@ class Members:
         return self.is_listed(session) and table.matches(session.peer, topic)
 
     def _has_pattern(self, peer: int, pattern: str) -> bool:
-        return self._subscriptions.is_subscribed(peer, pattern) or self.file_receivers.is_subscribed(peer, pattern)
+        return any(table.is_subscribed(peer, pattern) for table in self._tables)
 
     def _stays(self, session: Session, pattern: str) -> bool:
         """Return whether a connection is still a member when it has ended."""
@@ -165,9 +167,9 @@ class Members:
 
     def connected(self, topic: str, only: Iterable[str] | None) -> Iterable[Session]:
         """Return the connections that follow a topic, of all NodeIds or of ``only`` these."""
-        tables = self._subscriptions, self.file_receivers
+        tables = self._tables
         if only is None:
-            return filter(None, map(self._sessions.get, {**tables[0].match(topic), **tables[1].match(topic)}))
+            return filter(None, map(self._sessions.get, {peer: None for one in tables for peer in one.match(topic)}))
         return [one for one in self._sessions.of_nodes(only) if any(table.matches(one.peer, topic) for table in tables)]
 
     def absent(self, topic: str, only: Iterable[str] | None) -> tuple[dict[str, Departure], dict[str, Departure]]:
@@ -191,7 +193,7 @@ class Members:
         peers = self._sessions.by_node[session.node_id]
         return (
             any(peer != session.peer and self._subscriptions.matches(peer, topic) for peer in peers)
-            or any(self._ending_patterns.matches(peer, topic) for peer in peers)
+            or any(table.matches(peer, topic) for table in (self._ending_patterns, self._held) for peer in peers)
             or self.away.includes(session.node_id, topic)
         )
 
@@ -199,21 +201,31 @@ class Members:
 
     def on_receiver(self, session: Session, topic: str) -> None:
         """Note that a connection receives a topic's files."""
-        if not self.file_receivers.is_subscribed(session.peer, topic):
-            self.file_receivers.add(session.peer, topic, SubscribeOptions())
-            self._drop_ending(session.peer, topic)
-            if self.file_receivers.count(session.peer) > MAX_PATTERNS:
-                self.file_receivers.remove(session.peer, self.file_receivers.patterns(session.peer)[0])
-                self._owner.on_evicted(1)
-            self._owner.on_member_changed(session.node_id)
+        self._hold(self.file_receivers, session, topic)
 
-    def on_unsubscribe(self, session: Session, patterns: Iterable[str]) -> None:
+    def _hold(self, table: SubscriptionTable, session: Session, pattern: str) -> None:
+        """Keep a connection following a pattern without a subscription."""
+        if table.is_subscribed(session.peer, pattern):
+            return
+        table.add(session.peer, pattern, SubscribeOptions())
+        self._drop_ending(session.peer, pattern)
+        if table.count(session.peer) > MAX_PATTERNS:
+            table.remove(session.peer, table.patterns(session.peer)[0])
+            self._owner.on_evicted(1)
+        self._owner.on_member_changed(session.node_id)
+
+    def on_unsubscribe(self, session: Session, patterns: Iterable[str], *, stays: bool) -> None:
         # An observer without reports is a page such as the console, which nobody expects to be counted.
         if session.is_hub or not (self.is_listed(session) or REPORTS in session.registration.capabilities):
             return
         ending = _Ending(self._clock.monotonic(), self._visit(session, has_ended=True))
         for pattern in patterns:
-            if not self.file_receivers.is_subscribed(session.peer, pattern):
+            if self.file_receivers.is_subscribed(session.peer, pattern):
+                continue
+            if stays:
+                self._hold(self._held, session, pattern)
+            else:
+                self._held.remove(session.peer, pattern)
                 self._add_ending(session, pattern, ending)
 
     def on_stopped(self, session: Session, pattern: str, receiver: str) -> None:
@@ -249,8 +261,7 @@ class Members:
         leaves = []
         for peer, endings in list(self._endings.items()):
             session = self._sessions[peer]
-            # A device may lose its network as it shuts down, and a service may take long to drain.
-            if session.liveness is not Liveness.RESPONSIVE or DRAINING in session.registration.capabilities:
+            if session.liveness is not Liveness.RESPONSIVE:  # a device may lose its network as it shuts down
                 continue
             while endings and next(iter(endings.values())).at + LEAVE_GRACE <= now:
                 leave = self._finish_ending(session, next(iter(endings)))
@@ -310,6 +321,7 @@ class Members:
         visits = {pattern: visit if crashed else one.visit for pattern, one in ended.items()}
         following = dict.fromkeys(self.patterns(session), visit)
         visits |= following
+        self._held.remove_peer(session.peer)
         file_topics = {*self.file_receivers.remove_peer(session.peer), *(key for key in ended if ended[key].has_files)}
         is_succeeded = session.peer in self._succeeded
         self._succeeded.discard(session.peer)
@@ -332,7 +344,8 @@ class Members:
         """End a NodeId's memberships, or one of them, unless it follows them now. Return their number."""
         patterns = dict.fromkeys(self.away.patterns(node_id))
         for peer in self._sessions.by_node.get(node_id, ()):
-            patterns |= dict.fromkeys([*self._endings.get(peer, ()), *self.file_receivers.patterns(peer)])
+            patterns |= dict.fromkeys(self._endings.get(peer, ()))
+            patterns |= dict.fromkeys(self.file_receivers.patterns(peer) + self._held.patterns(peer))
         if pattern is None:
             self._looks.forget(node_id)
         return sum(self._forget_pattern(node_id, one) for one in patterns if pattern in (None, one))
@@ -344,6 +357,7 @@ class Members:
         for peer in peers:
             self._drop_ending(peer, pattern)
             self.file_receivers.remove(peer, pattern)  # its receiver has failed
+            self._held.remove(peer, pattern)
         self.away.remove(node_id, pattern)
         self._owner.on_member_changed(node_id)
         self._owner.close_file(node_id, pattern)

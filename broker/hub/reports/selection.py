@@ -1,6 +1,9 @@
 """Chooses the topics whose coverage a hub tracks, so that the limit on their number hides no failure.
 
 Topics on which a device has failed come first, then those on which one is missing, then those with the largest fleets.
+If those in need are too many, a topic comes first only if it names a further device, so that one device on many topics
+hides no other.
+
 A failure is reported, so it names its topic. To find a missing device, the topics without a place are *probed* in
 turn. They get a place only if they need one, so that the series of a healthy fleet stay the same.
 """
@@ -8,7 +11,8 @@ turn. They get a place only if they need one, so that the series of a healthy fl
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from broker.hub.files import FileSearch
@@ -28,11 +32,15 @@ MAX_PROBED_MEMBERS: Final = 5_000
 """With `MAX_PROBED_TOPICS`, the work after which one update stops probing."""
 MAX_NEEDS: Final = 10_000
 """The most topics that wait for a place. The others are left to the probe."""
-FAILED, MISSING, SETTLED = range(3)
+MAX_NODES: Final = 100
+"""The most devices that are noted for such a topic."""
+FAILED, MISSING = range(2)
 
 
 class _Need(NamedTuple):
     rank: int
+    nodes: frozenset[str]
+    """Some of the devices that have failed or are missing."""
     held_until: float | None = None
     """None while the topic has no place."""
 
@@ -60,18 +68,18 @@ class Selection:
     def find_needs(self, now: float, grace: float) -> bool:
         """Take the reported failures, and probe some topics. Return whether a topic newly needs a place."""
         table = self._table
-        found = dict.fromkeys(self._probe_some(now, grace), MISSING)
-        found |= dict.fromkeys(table.inherited, MISSING) | dict.fromkeys(table.failing, FAILED)
+        found = {topic: _need(MISSING, ()) for topic in table.inherited} | self._probe_some(now, grace)
+        found |= {topic: _need(FAILED, nodes) for topic, nodes in table.failing.items()}
         table.inherited.clear()
         table.failing.clear()
         is_new = False
-        for topic, rank in found.items():
+        for topic, need in found.items():
             known = self._needs.get(topic)
             if known or len(self._needs) < MAX_NEEDS:
+                merged = _merged(need, known)
                 has_place = topic in table.topics
-                is_new |= not has_place and (known is None or rank < known.rank)
-                rank = min(rank, known.rank) if known else rank
-                self._needs[topic] = _Need(rank, now + HOLD_SECONDS if has_place else None)
+                is_new |= not has_place and merged != known
+                self._needs[topic] = merged._replace(held_until=now + HOLD_SECONDS if has_place else None)
         return is_new
 
     def choose(self, subscribers: Counter[str], now: float) -> None:
@@ -81,22 +89,26 @@ class Selection:
         self._needs = {
             topic: need for topic, need in self._needs.items() if need.held_until is None or now < need.held_until
         }
-        ranks = {topic: need.rank for topic, need in self._needs.items()}
+        needs = dict(self._needs)
         for topic, broadcast in table.topics.items():
             # A topic stays while somebody lacks its event or its fleet is shut down, even if the topic itself is gone.
-            if broadcast.missing or len(broadcast.shut_down) > 1:
-                ranks[topic] = min(_rank(broadcast), ranks.get(topic, SETTLED))
+            if broadcast.missing:
+                failed = broadcast.failed
+                own = _need(FAILED, failed) if failed else _need(MISSING, reversed(broadcast.missing))
+                needs[topic] = _merged(own, needs.get(topic))
+            elif len(broadcast.shut_down) > 1:
+                weights.setdefault(topic, len(broadcast.members))
             if broadcast.target and not broadcast.stale:
                 self._probes[topic] = _Probe(broadcast.target.events, None)
-        for topic in ranks:
+        for topic in needs:
             weights.setdefault(topic, len(table.topics.get(topic, Broadcast()).members))
-        ranked = sorted(weights, key=lambda topic: (ranks.get(topic, SETTLED), -weights[topic], topic))
-        for topic in ranked[MAX_TOPICS:]:
-            if ranks.get(topic, SETTLED) != SETTLED:
-                self._needs[topic] = _Need(ranks[topic])
-        for topic in ranked[:MAX_TOPICS]:
-            if (need := self._needs.get(topic)) and need.held_until is None:
-                self._needs[topic] = _Need(need.rank, now + HOLD_SECONDS)
+        by_weight = sorted(weights, key=lambda topic: (-weights[topic], topic))
+        ranked = [*_by_need(by_weight, needs), *(topic for topic in by_weight if topic not in needs)]
+        for place, topic in enumerate(ranked[: len(needs)]):
+            if place >= MAX_TOPICS:
+                self._needs[topic] = needs[topic]._replace(held_until=None)
+            elif (need := self._needs.get(topic)) and need.held_until is None:
+                self._needs[topic] = need._replace(held_until=now + HOLD_SECONDS)
         table.set_topics(ranked[:MAX_TOPICS])
         self.omitted = len(ranked) - len(table.topics)
         self._probes = {topic: one for topic, one in self._probes.items() if topic in self._patterns}
@@ -114,22 +126,22 @@ class Selection:
                         self._patterns.setdefault(topic, []).append(pattern)
         return weights
 
-    def _probe_some(self, now: float, grace: float) -> list[str]:
-        """Return those of the next topics without a place on which a subscriber seems to be missing."""
+    def _probe_some(self, now: float, grace: float) -> dict[str, _Need]:
+        """Return those of the next topics without a place on which subscribers seem to be missing."""
         if not self._turns and self.omitted:
             self._turns += (topic for topic in self._patterns if topic not in self._table.topics)
-        lacking = []
+        found = {}
         visited = 0
         for _ in range(min(len(self._turns), MAX_PROBED_TOPICS)):
             topic = self._turns.popleft()
             if (events := self._take_due(topic, now, grace)) is None:
                 continue
             nodes = set[str]().union(*(self._table.patterns.get(one, ()) for one in self._patterns.get(topic, ())))
-            if any(self._table.lacks(node_id, topic, events) for node_id in nodes):
-                lacking.append(topic)
+            if (need := _need(MISSING, (one for one in nodes if self._table.lacks(one, topic, events)))).nodes:
+                found[topic] = need
             if (visited := visited + len(nodes)) >= MAX_PROBED_MEMBERS:
                 break
-        return lacking
+        return found
 
     def _take_due(self, topic: str, now: float, grace: float) -> Newest | None:
         """Return the events of a topic that are due to be checked, and note its newest for a later turn."""
@@ -144,5 +156,22 @@ class Selection:
         return probe.events if probe is not None and probe.due is not None else None
 
 
-def _rank(broadcast: Broadcast) -> int:
-    return FAILED if broadcast.failed else MISSING if broadcast.missing else SETTLED
+def _need(rank: int, nodes: Iterable[str]) -> _Need:
+    return _Need(rank, frozenset(islice(nodes, MAX_NODES)))
+
+
+def _merged(new: _Need, known: _Need | None) -> _Need:
+    if known is None or known.rank != new.rank:
+        return min(new, known or new, key=lambda one: one.rank)
+    return known if new.nodes <= known.nodes else _need(new.rank, chain(new.nodes, known.nodes - new.nodes))
+
+
+def _by_need(topics: list[str], needs: Mapping[str, _Need]) -> list[str]:
+    """Sort the topics in need by their rank, but put those last whose devices earlier ones name already."""
+    first, last = list[str](), list[str]()
+    named = set[str]()
+    for topic in sorted((one for one in topics if one in needs), key=lambda one: needs[one].rank):
+        nodes = needs[topic].nodes
+        (last if nodes and nodes <= named else first).append(topic)
+        named |= nodes
+    return first + last

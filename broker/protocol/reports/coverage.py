@@ -30,7 +30,7 @@ from typing import Final, NamedTuple, get_args
 from broker.protocol.access.policy import MAX_ADMITTED
 from broker.protocol.files import Newest
 from broker.protocol.reports.departures import Visit
-from broker.protocol.reports.message import SequenceKey, SequenceReport
+from broker.protocol.reports.message import HandlerFailure, SequenceKey, SequenceReport
 from broker.protocol.reports.positions import Outcome, PositionTable, Reading, ReportedPosition
 from broker.protocol.topics.trie import TopicTrie
 
@@ -269,8 +269,8 @@ class CoverageTable:
         """With ``confirmed``, the NodeIds that have reported new events since the last update, by topic."""
         self.inherited: set[str] = set()
         """The topics on which adopted subscribers lack an event."""
-        self.failing: set[str] = set()
-        """The topics on which a subscriber has just reported a failure, or a reboot that may become one."""
+        self.failing: dict[str, set[str]] = {}
+        """By topic, the subscribers that have just reported a failure, or a reboot that may become one."""
         self._losses: dict[str, list[float]] = {}
         """The times at which each subscriber has last lost a connection, with the latest loss last."""
         self._just_lost: set[str] = set()
@@ -399,6 +399,16 @@ class CoverageTable:
         """Return whether a subscriber's standing says that it has a topic's newest file or event."""
         standing = self.standings.get(node_id, {}).get(topic)
         return standing is not None and standing.status == "received" and standing == _received(events)
+
+    def was_late(self, node_id: str, topic: str, events: Newest) -> bool:
+        """Return whether a subscriber's standing says that it came after a topic's newest event."""
+        standing = self.standings.get(node_id, {}).get(topic)
+        return standing is not None and (standing.status, standing.event) == ("late", _received(events).event)
+
+    def withdraw(self, node_id: str, failure: HandlerFailure) -> None:
+        """Correct a standing that has an event on which the subscriber has failed since."""
+        if self.has_received(node_id, failure.topic, Newest(failure.author, failure.epoch, failure.last, failure.last)):
+            self.standings[node_id][failure.topic] = Standing("missed")
 
     def lacks(self, node_id: str, topic: str, events: Newest) -> bool:
         """Return whether a counted subscriber may lack some events, on a topic that is not tracked."""

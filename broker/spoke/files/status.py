@@ -95,8 +95,7 @@ class StatusReporter:
         if is_broken:
             runtime.following.on_receiver_failed(own.topic, own.receiver, follows=own.follows)
             return
-        is_deliberate = self._has_started and not runtime.is_ending
-        if is_deliberate and runtime.following.on_receiver_ended(own.topic, own.receiver, follows=own.follows):
+        if self._has_started and runtime.following.on_receiver_ended(own.topic, own.receiver, follows=own.follows):
             runtime.reporter.on_files_left(own.topic)
 
     def close(self) -> None:

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from broker.protocol.reports.departures import MAX_PATTERNS
 from broker.protocol.reports.message import LEFT, LeftMessage
+from broker.runtime.signals import is_stopping
 from broker.spoke.component import Component, ConnectedHub
 from broker.spoke.link.link import Link
 
@@ -31,9 +32,11 @@ class Following(Component):
 
     Args:
         is_subscribed: Returns whether a subscription uses a pattern.
+        is_closing: Returns whether the spoke drains or closes.
     """
 
-    def __init__(self, link: Link, is_subscribed: Callable[[str], bool]) -> None:
+    def __init__(self, link: Link, is_subscribed: Callable[[str], bool], is_closing: Callable[[], bool]) -> None:
+        self._is_closing = is_closing
         self._link = link
         self._is_subscribed = is_subscribed
         self.receivers: dict[str, list[Any]] = {}
@@ -43,9 +46,19 @@ class Following(Component):
         self._stops: dict[str, _Stop] = {}
         self.has_capable_hub = False
 
-    def on_unsubscribed(self, patterns: Iterable[str]) -> None:
+    @property
+    def _is_shutting_down(self) -> bool:
+        """Whether the program is on its way out, which can take longer than the hub waits."""
+        return self._is_closing() or is_stopping()
+
+    def on_unsubscribed(self, patterns: Iterable[str], has_failed: bool) -> bool:
+        """Note that the last subscription of some patterns has ended, and return whether the spoke stays a member."""
+        stays = has_failed or self._is_shutting_down
         for pattern in patterns:
-            _put(self._stops, pattern, _Stop(self._link.clock.monotonic(), ""))
+            self._stops.pop(pattern, None)
+            if not stays:
+                _put(self._stops, pattern, _Stop(self._link.clock.monotonic(), ""))
+        return stays
 
     def on_receiver_failed(self, topic: str, receiver: str, *, follows: bool) -> None:
         """Stay a member of a topic, because a rollout must not be complete without a broken updater."""
@@ -56,7 +69,7 @@ class Following(Component):
         """Leave a topic if its last receiver has ended on purpose, and return whether that is so."""
         if follows or self._broken.get(topic) in ("", receiver):
             self._broken.pop(topic, None)
-        if self._has_receiver(topic):
+        if self._has_receiver(topic) or self._is_shutting_down:
             return False
         _put(self._stops, topic, _Stop(self._link.clock.monotonic(), "" if follows else receiver))
         self._tell(topic)

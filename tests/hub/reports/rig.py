@@ -101,6 +101,9 @@ class Devices:
             self._events[name] = await stack.enter_async_context(spoke.subscribe(TOPIC, **options))
             await self._events[name].settle(TIMEOUT)
 
+    async def settle(self, name):
+        await self._events[name].settle(TIMEOUT)
+
     async def unsubscribe(self, name):
         await self._events[name].__aexit__(None, None, None)
 

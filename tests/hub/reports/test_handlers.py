@@ -94,6 +94,23 @@ async def test_a_failure_at_a_restart_withdraws_the_receipt_and_a_success_restor
                 await until_failed(hub, int(status == "missed"))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("lingers", [False, True])
+async def test_a_failure_outlasts_its_program_although_another_hub_had_a_success(tmp_path, monkeypatch, lingers):
+    monkeypatch.setattr("broker.hub.reports.receipts.DOUBT_SECONDS", 10 * TIMEOUT)  # as if it had been silent
+    async with two_hubs(tmp_path) as (a, b), connect(a.ticket) as sender, AsyncExitStack() as earlier:
+        await sender.publish(TOPIC, "good", confirm=True)
+        await earlier.enter_async_context(Kiosk().running(a))
+        await until_statuses(sender, TOPIC, kiosk="received")
+        if not lingers:
+            await earlier.aclose()
+        async with Kiosk(has_room=False).running(b):
+            await until_statuses(sender, TOPIC, kiosk="missed")
+            await earlier.aclose()
+        await until(lambda: not any(one.name == "kiosk" for hub in (a, b) for one in hub.router.sessions.values()))
+        assert statuses(await sender.receipts(TOPIC)) == {"kiosk": "missed"}
+
+
 async def test_a_failure_is_repeated_to_a_hub_that_has_restarted(tmp_path):
     kiosk = Kiosk()
     async with AsyncExitStack() as stack:

@@ -1,7 +1,8 @@
 """Who a broadcast waits for: the devices that follow its topic, however long they are off, and nobody else."""
 
 import asyncio
-from contextlib import AsyncExitStack
+import signal
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 
@@ -9,11 +10,12 @@ from broker import connect
 from broker.errors import FileError
 from broker.hub.reports import members, receipts
 from broker.protocol.codec import encode
-from broker.protocol.reports.message import DRAINING, KEYLESS, REPORTS
+from broker.protocol.reports.message import KEYLESS, REPORTS
+from broker.runtime import signals
 from broker.runtime.tasks import in_background
 from tests.hub.cluster.rig import two_hubs
 from tests.hub.reports.receipts_rig import statuses, subscribed, until_statuses
-from tests.hub.reports.rig import CLOSED, devices, fleet, hub  # noqa: F401 - fixtures
+from tests.hub.reports.rig import CLOSED, counts, devices, fleet, hub  # noqa: F401 - fixtures
 from tests.hub.reports.rig import TOPIC as CONFIG
 from tests.rig import FAST, TIMEOUT, a_hub, until
 from tests.spoke.files.rig import ADMIN, ADMINS, KEY, TOPIC, a_rig, administered, content, kept_offline, reaches, rig  # noqa: F401
@@ -52,22 +54,52 @@ def test_only_a_subscriber_without_a_lasting_key_expires(fleet):
     assert fleet.receipts(maxOffline=30 * DAY) == {}
 
 
-@pytest.mark.parametrize("how", ["goes on", "closes", "drains slowly", "falls silent", "has another program"])
+@pytest.mark.parametrize("how", ["goes on", "closes", "says it stays", "falls silent", "has another program"])
 def test_an_unsubscribe_ends_a_membership_only_if_the_program_goes_on(fleet, how):
     conn = fleet.join(CONFIG, name="a", node=7)
-    if how == "drains slowly":
-        fleet.hub.send(conn, encode("hub.register", {"name": "a", "protocol": 1, "capabilities": [REPORTS, DRAINING]}))
-    fleet.hub.send(conn, encode("__unsubscribe", {"topics": [CONFIG]}))
+    fleet.hub.send(conn, encode("__unsubscribe", {"topics": [CONFIG], "stays": how == "says it stays"}))
     if how == "falls silent":
         fleet.silence(conn)
     if how == "has another program":  # whose end is no shutdown of this one
         fleet.end(fleet.join(name="a", node=7), **CLOSED)
     fleet.publish()
-    assert fleet.receipts() == {"a": "offline"}
+    assert fleet.receipts() == {"a": "behind" if how == "says it stays" else "offline"}
     if how != "closes":
         fleet.wait(20)
     fleet.end(conn, **CLOSED)
     assert fleet.receipts() == ({} if how in ("goes on", "has another program") else {"a": "offline"})
+
+
+@pytest.mark.parametrize("how", ["raises", "times out", "gets a signal", "drains"])
+async def test_a_program_that_fails_or_shuts_down_slowly_stays_a_member(tmp_path, quick_leaves, how):
+    async with a_rig(tmp_path) as rig, device(rig.hub) as lima:
+        await rig.send(content(1))
+        with signals.listening(lambda _: None), suppress(OSError):
+            async with lima.subscribe(CONFIG) as events, in_background(lima.follow_file(TOPIC, rig.path)):
+                await events.settle()
+                await reaches(rig.sender, "installed")
+                if how == "gets a signal":
+                    signals.deliver(signal.SIGTERM)
+                elif how == "drains":
+                    await lima.drain(TIMEOUT)
+                else:
+                    raise OSError if how == "raises" else TimeoutError
+        await lima.publish(CONFIG, 1, confirm=True)
+        await left(rig.hub)
+        assert statuses(await rig.sender.receipts(CONFIG)) == ({} if how == "times out" else {"lima": "behind"})
+        assert ("lima" in statuses(await rig.sender.receipts(TOPIC))) == (how in ("gets a signal", "drains"))
+
+
+async def test_a_late_subscriber_stays_late_when_the_hub_restarts(tmp_path, devices):
+    async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as sender:
+        await devices.start(hub, "early")
+        await sender.publish(CONFIG, 1, confirm=True)
+        await devices.start(hub, "new")
+        await until(lambda: counts(hub) == {"received": 1, "late": 1})
+    async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as sender:
+        await until(lambda: len(hub.router.sessions) == 3)
+        await devices.settle("new")
+        await until_statuses(sender, CONFIG, early="received", new="late")
 
 
 async def test_one_fetch_by_a_program_that_goes_on_makes_no_member(rig, quick_leaves):

@@ -42,3 +42,13 @@ def test_a_lone_canary_that_fails_comes_before_topics_on_which_devices_are_missi
     fleet.report_step("zz.canary", "failed", canary)
     fleet.wait(130)
     assert counts(fleet.hub, topic="zz.canary") == {"behind": 1}
+
+
+def test_one_device_that_is_missing_everywhere_hides_no_other(fleet):
+    everywhere = fleet.join(*REGIONS)
+    devices = {topic: fleet.join(topic) for topic in REGIONS}
+    fleet.end(everywhere)
+    for topic, device in devices.items():
+        fleet.publish(topic, to=[] if topic == REGIONS[-1] else [device])
+    fleet.wait(130)
+    assert counts(fleet.hub, topic=REGIONS[-1]) == {"behind": 1, "offline": 1}
