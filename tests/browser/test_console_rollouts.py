@@ -98,7 +98,7 @@ async def test_each_device_of_a_cluster_has_its_step_version_and_error(page, bro
             frames = []
             guest.on("websocket", lambda socket: socket.on("framereceived", frames.append))
             await guest.goto(f"http://{east.http_address}/#spokes")
-            await shows(guest, "failed to receive or install the file")
+            await shows(guest, "has failed in its download, installer or handler")
             await go(guest, "now")
             await shows(guest, "have it, 1 failed")
             await rows(guest, "Missing devices").get_by_role("link", name="failed").click()

@@ -7,10 +7,12 @@ from types import SimpleNamespace
 import pytest
 
 from broker import _gossip_ext as ext
+from broker import connect
 from broker.hub.reports import shared_roster
 from broker.protocol.reports.departures import FORGOTTEN, Departures
 from broker.protocol.ticket import Ticket
 from broker.spoke.files import failure
+from tests.hub.reports.receipts_rig import pinned
 from tests.hub.reports.rig import ADMINS, accept_loss, delivered
 from tests.hub.reports.steps_rig import boot
 from tests.redis.membership_rig import (
@@ -166,19 +168,23 @@ async def test_events_change_no_record_and_an_evicted_subscriber_leaves_only_a_t
         assert (await operator.receipts("config", await operator.publish("config", 1))).partial == "forgotten"
 
 
-async def test_a_device_that_has_been_off_for_days_is_taken_over_and_listed_on_request(hubs, monkeypatch):
+async def test_a_device_that_has_been_off_for_days_is_taken_over_and_waited_for(hubs, monkeypatch):
     a, b = await hubs.cluster(2)
     with monkeypatch.context() as patch:
-        restore = Departures.restore
-        patch.setattr(Departures, "restore", lambda *args: restore(*args[:4], args[4] - 2 * DAY, *args[5:]))
-        await visit(b, "far")
+        add = Departures.add
+        patch.setattr(Departures, "add", lambda *args: add(*args[:4], args[4] - 2 * DAY, *args[5:]))
+        async with (
+            connect(pinned(b), name="far", secret=ext.generate_secret()) as far,
+            far.subscribe("config") as events,
+        ):
+            await events.settle(TIMEOUT)
         await until(lambda: len(b.router.sessions) == 1)
     async with at(a) as operator, device(a, "near"):
         event = await operator.publish("config", 1)
         for stopped in ((), (b,)):
             await hubs.stop(*stopped)
-            assert await operator.receipts("config", event, timeout=TIMEOUT)
-            receipts = await operator.receipts("config", event, max_offline=30 * DAY)
+            assert await operator.receipts("config", event, timeout=TIMEOUT, max_offline=DAY)
+            receipts = await operator.receipts("config", event)
             assert [(one.name, round(one.offline_for / DAY)) for one in receipts.missing] == [("far", 2)]
 
 
