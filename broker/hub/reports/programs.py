@@ -10,13 +10,14 @@ On a topic of files only the receivers are compared, because an ordinary subscri
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from broker.hub.reports.members import Members, connection_status
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.liveness import Liveness
+from broker.protocol.reports.files import FileReceipt
 from broker.protocol.reports.message import SequenceKey
 from broker.protocol.reports.positions import PositionTable, Reading, program_record
 from broker.protocol.reports.receipts import severity
@@ -69,6 +70,19 @@ class Programs:
         if not topics:
             self._records.pop(node_id, None)
         return evicted
+
+    def file_receipts(self, only: Iterable[str] | None) -> dict[str, tuple[FileReceipt, ...]]:
+        """Return the receipts to save, of all NodeIds or ``only`` these. A program's own outdates its NodeId's."""
+        saved = self._positions.files(only)
+        for node_id in saved.keys() & self._records.keys():
+            saved[node_id] = tuple(self._to_save(node_id, one) for one in saved[node_id])
+        return saved
+
+    def _to_save(self, node_id: str, known: FileReceipt) -> FileReceipt:
+        peers = self._records[node_id].get(known.topic, ())
+        own = (self._positions.file(program_record(node_id, peer), known.topic) for peer in peers)
+        later = [one.after(known) for one in own if one is not None and one.replaces(known)]
+        return max(later, key=lambda one: (not one.is_installed, one.at), default=known)
 
     def worst(self, node_id: str, key: SequenceKey, first: int, last: int) -> Reading | None:
         """Return the worst reading among a NodeId's programs, or None unless several follow the topic."""

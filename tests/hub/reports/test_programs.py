@@ -6,12 +6,13 @@ import pytest
 
 from broker import connect
 from broker.runtime.tasks import in_background
+from broker.spoke.files import failure
 from tests.hub.cluster.rig import two_hubs
 from tests.hub.reports.receipts_rig import pinned, until_statuses
 from tests.hub.reports.rig import CLOSED, counts, fleet, hub, missing, series  # noqa: F401 - fixtures
 from tests.hub.reports.rig import TOPIC as CONFIG
 from tests.rig import FAST, a_hub
-from tests.spoke.files.rig import KEY, TOPIC, Installer, a_rig, content, reaches, until_installed
+from tests.spoke.files.rig import KEY, TOPIC, Installer, a_rig, booted, content, reaches, until_installed
 
 # ruff: noqa: F811
 
@@ -62,7 +63,8 @@ def test_a_restarted_program_has_what_its_key_had_while_the_old_connection_linge
 
 @pytest.mark.parametrize("is_cluster", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("ends", ["good", "bad"])
-async def test_a_clones_success_hides_no_failed_installer(tmp_path, is_cluster, ends):
+async def test_a_clones_success_hides_no_failed_installer(tmp_path, monkeypatch, is_cluster, ends):
+    monkeypatch.setattr(failure, "SHUTDOWN_SECONDS", 0)
     async with AsyncExitStack() as stack:
         hubs = await stack.enter_async_context(two_hubs(tmp_path) if is_cluster else a_hub())
         hubs = dict(zip(("bad", "good"), hubs if is_cluster else (hubs, hubs), strict=True))
@@ -95,3 +97,15 @@ async def test_a_follower_at_a_new_path_replaces_one_that_had_an_installer(tmp_p
                 in_background(lima.follow_file(TOPIC, tmp_path / path, install)),
             ):
                 await until_statuses(rig.sender, TOPIC, lima="received")
+
+
+async def test_a_failure_beside_a_lingering_connection_outlasts_a_restart_of_the_hub(tmp_path, monkeypatch):
+    monkeypatch.setattr(failure, "SHUTDOWN_SECONDS", 0)
+    async with AsyncExitStack() as devices, a_rig(tmp_path, data=tmp_path / "data") as rig:
+        await rig.send(content(1))
+        for path, step in (("before", "installed"), ("after", "failed")):
+            installer = await devices.enter_async_context(booted(rig.hub, tmp_path / path))
+            installer.finish(succeeds=step == "installed")
+            await reaches(rig.sender, step)
+    async with a_rig(tmp_path, data=tmp_path / "data") as rig:
+        assert (await reaches(rig.sender, "failed")).status == "offline"
