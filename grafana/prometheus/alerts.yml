@@ -339,7 +339,7 @@ groups:
             )
             and on (job, cluster, namespace, environment, env, service, app, topic) ALERTS{broker_scrape="",alertname="RolloutFailed",alertstate="firing"}
           )
-        for: 2m
+        for: 3m
         labels: {severity: page, product: broker}
         annotations:
           summary: "the rollout of topic {{ $labels.topic }} has stopped at {{ printf \"%.0f\" $value }} device{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }}{{ with printf \"topk(1, sum by (topic) (broker_coverage_steps{broker_scrape=\\\"\\\",step=\\\"failed\\\",topic=~%q,job=%q,cluster=%q,namespace=%q,environment=%q,env=%q,service=%q,app=%q}) > 0)\" (or (reReplaceAll \"[.]\" \"[.]\" $labels.topic) \".+\") $labels.job $labels.cluster $labels.namespace $labels.environment $labels.env $labels.service $labels.app | query }}{{ $topic := first . | label \"topic\" }}{{ $count := first . | value | printf \"%.0f\" }}{{ $names := printf \"bottomk(3, min by (spoke, node_id) (broker_coverage_failed_subscriber_seconds{broker_scrape=\\\"\\\",topic=%q,job=%q,cluster=%q,namespace=%q,environment=%q,env=%q,service=%q,app=%q}))\" $topic $labels.job $labels.cluster $labels.namespace $labels.environment $labels.env $labels.service $labels.app | query | sortByLabel \"spoke\" }}; the broadcast{{ if not $labels.topic }} of topic {{ $topic }}{{ end }} has failed on {{ range $index, $one := $names }}{{ if $index }}, {{ end }}\"{{ label \"spoke\" $one | reReplaceAll \"[^\\\\pL\\\\pM\\\\pN _.-]\" \"?\" | printf \"%.64s\" }}\" ({{ label \"node_id\" $one | printf \"%.10s\" }}){{ end }}{{ with printf \"vector(%s - %d) > 0\" $count (len $names) | query }} and {{ first . | value | printf \"%.0f\" }} more{{ end }}{{ end }}"

@@ -103,6 +103,7 @@ async def test_a_failed_installer_gives_one_notification_that_names_its_device_a
         await site.start_monitoring()
         # The page comes over a minute after the warnings, which is time for any second notification.
         await until(lambda: site.annotations("depot", "FleetOutage"), TIME_TO_PAGE)
+        await until(lambda: site.annotations("canary", "RolloutFailed"), TIME_TO_PAGE)
         assert site.notifications("shop") == [("BroadcastIncomplete", "firing")]
         assert site.notifications("depot") == [("BroadcastIncomplete", "firing"), ("FleetOutage", "firing")]
         assert site.notifications("canary") == [("BroadcastIncomplete", "firing"), ("RolloutFailed", "firing")]
