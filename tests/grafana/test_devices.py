@@ -35,7 +35,8 @@ def running(errors=0, failed_calls=0, free=50, started=0, backlog=0):
 def test_the_worst_devices_are_named_and_no_panel_grows_with_the_fleet(tmp_path, each):
     well = running()
     steps = 'broker_coverage_steps{topic="firmware",step="failed",'
-    hub = {"up{": 1, "broker_connects_total{": 1, steps: 2}
+    hub = {"up{": 1, "broker_connects_total{": 1, steps: 2, steps.replace("firmware", "config"): 1}
+    hub['broker_coverage_postponed_seconds{topic="firmware",'] = 0  # only a topic of files has it
     targets = {
         "hub1": [hub] * 4,
         "hub2": [hub] * 4,

@@ -56,8 +56,12 @@ def _spread(expression: str) -> dict[str, str]:
     return {"highest": f"max({expression})", "median": f"quantile(0.5, {expression})"}
 
 
+OF_FILES: Final = "and on (topic) broker_coverage_postponed_seconds"
+"""Leaves out the topics of events, which have the step failed too."""
+
+
 def _step(step: str) -> Panel:
-    query = f'sum by (topic) (broker_coverage_steps{{topic=~"$topic",step="{step}"}})'
+    query = f'sum by (topic) (broker_coverage_steps{{topic=~"$topic",step="{step}"}} {OF_FILES})'
     return column(step.capitalize(), query, **STEP_COLOURS.get(step, {}))
 
 
@@ -152,7 +156,7 @@ ROLLOUTS: Final = [
         title="Progress of rollouts",
         width=24,
         stacked=True,
-        queries=sum_by(f"broker_coverage_steps{TOPIC}", "step"),
+        queries=sum_by(f"broker_coverage_steps{TOPIC} {OF_FILES}", "step"),
         empty=NO_FILE,
     ),
 ]
@@ -162,7 +166,7 @@ DEVICES: Final = Board(
     title="Devices",
     text="The devices that are scraped through a hub, and the rollouts of files.",
     targets=f'broker_build_info{{{SOURCE_LABEL}=~".*"}}',
-    variables={"instance": of_program("up"), "topic": "broker_coverage_steps"},
+    variables={"instance": of_program("up"), "topic": "broker_coverage_postponed_seconds"},
     rows={
         "Fleet": FLEET,
         "Faults": FAULTS,
