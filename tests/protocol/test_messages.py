@@ -24,7 +24,7 @@ RIGHT = {
         "settle": True,
         "ordered": True,
     },
-    m.UnsubscribeMessage: {"topics": ["t"]},
+    m.UnsubscribeMessage: {"topics": ["t"], "stays": True},
     m.PauseMessage: {"topics": ["t"]},
     m.ResumeMessage: {"topics": ["t"], "tag": "1"},
     m.BeginMessage: {
