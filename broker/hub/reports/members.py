@@ -136,6 +136,10 @@ class Members:
         """Return whether receipts wait for a connection."""
         return not (session.is_hub or OBSERVER in session.registration.capabilities)
 
+    def is_ignored(self, session: Session) -> bool:
+        """Return whether a connection is neither a member nor a look: a hub, or a page such as the console."""
+        return session.is_hub or not (self.is_listed(session) or REPORTS in session.registration.capabilities)
+
     def patterns(self, session: Session) -> list[str]:
         return list(dict.fromkeys(pattern for table in self._tables for pattern in table.patterns(session.peer)))
 
@@ -215,8 +219,7 @@ class Members:
         self._owner.on_member_changed(session.node_id)
 
     def on_unsubscribe(self, session: Session, patterns: Iterable[str], *, stays: bool) -> None:
-        # An observer without reports is a page such as the console, which nobody expects to be counted.
-        if session.is_hub or not (self.is_listed(session) or REPORTS in session.registration.capabilities):
+        if self.is_ignored(session):
             return
         ending = _Ending(self._clock.monotonic(), self._visit(session, has_ended=True))
         for pattern in patterns:
@@ -325,7 +328,7 @@ class Members:
         file_topics = {*self.file_receivers.remove_peer(session.peer), *(key for key in ended if ended[key].has_files)}
         is_succeeded = session.peer in self._succeeded
         self._succeeded.discard(session.peer)
-        if session.is_hub or not (self.is_listed(session) or REPORTS in session.registration.capabilities):
+        if self.is_ignored(session):
             return
         for pattern, last_visit in visits.items():
             is_fetch = pattern in ended and ended[pattern].receiver and pattern not in following

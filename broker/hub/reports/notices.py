@@ -43,7 +43,7 @@ class Notices(Generic[T]):
         queries.serve(kind, self._on_query)
 
     def send(self, notices: Sequence[T]) -> int:
-        """Send notices to the other hubs, and return the number for which there is no room."""
+        """Send notices to the other hubs, and return the number dropped because the queue is full."""
         if not (notices and self._queries.other_hubs()):
             return 0
         dropped = 0

@@ -43,7 +43,7 @@ class Programs:
     def record_for(self, session: Session, topic: str) -> str:
         """Return the record for a connection's report on a topic."""
         node_id = session.node_id
-        if len(self._sessions.by_node[node_id]) == 1 or all(one is session for one in self._following(node_id, topic)):
+        if all(one is session for one in self._following(node_id, topic)):
             return node_id
         self._records.setdefault(node_id, {}).setdefault(topic, set()).add(session.peer)
         return program_record(node_id, session.peer)

@@ -128,7 +128,7 @@ class _Check:
     old_until: float
     """The time up to which the topic's events are too old, unless they are spared."""
     spared_from: int
-    """The index from which the topic's events may be spared. It is searched anew when an old row reaches it."""
+    """The index from which the topic's events may be spared. It is searched again when an old row reaches it."""
     aged: int
     """The index before which consumer groups have lost the topic's events."""
     spared_runs: list[StoredRun] | None = None

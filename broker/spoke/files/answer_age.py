@@ -38,8 +38,10 @@ class AnswerAge:
         self._next_late: list[float] = []
 
     def on_asking(self) -> None:
-        self.asked_at, self._asked_date = self._clock.monotonic(), self._clock.time()
-        self._late, self._next_late = self._next_late, []
+        self.asked_at = self._clock.monotonic()
+        self._asked_date = self._clock.time()
+        self._late = self._next_late
+        self._next_late = []
 
     def accept(self) -> bool:
         """Return whether the last answer still counts. If it does not, ask again at once."""

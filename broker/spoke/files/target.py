@@ -153,7 +153,8 @@ class Target:
             if _stamp(status) != self._stamp:
                 with system.open_reader(self._path) as file:
                     if (stamp := _stamp(os.fstat(file.fileno()))) != self._stamp:
-                        self._stamp, self.sha256 = stamp, hashlib.file_digest(file, "sha256").hexdigest()
+                        self.sha256 = hashlib.file_digest(file, "sha256").hexdigest()
+                        self._stamp = stamp
         except FileNotFoundError:
             self.forget()
 

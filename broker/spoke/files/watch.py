@@ -42,7 +42,9 @@ class PathWatch:
             self._delay = min(max(2 * self._delay, FIRST_DELAY), MAX_DELAY)
         else:
             return
-        self._file, self._is_lost, self._had_since = file, False, self._clock.monotonic()
+        self._file = file
+        self._is_lost = False
+        self._had_since = self._clock.monotonic()
 
     def forget(self) -> None:
         self._file = None
