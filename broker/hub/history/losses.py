@@ -21,9 +21,8 @@ leaves a *tombstone* with its share of the sum.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
 from random import Random
 from typing import Annotated, Any, Final, Literal, NamedTuple, Protocol, TypeVar
 
@@ -33,21 +32,20 @@ from broker.hub.cluster_state import Cluster
 from broker.hub.data_dir import HubState
 from broker.hub.store import FORMER_INCARNATION_RECORD, INCARNATION_RECORD, StoreState, log_history
 from broker.hub.store.log_history import ACCEPTED_LOSS, TOMBSTONE_RECORDS, WAIVER_RECORDS, Tombstone
-from broker.hub.store.shared_log import GROUP_RECORDS, MIGRATED_RECORD, Era, LogHead
-from broker.hub.store.shared_store import SharedStore
+from broker.hub.store.shared_log import GROUP_RECORDS
 from broker.hub.store.stored_topic import WAIVED, StoredTopic
 from broker.hub.store.topic_store import StoreListener, TopicStore
 from broker.protocol.groups.durability import hides_events
 from broker.protocol.groups.group import ConsumerGroup
 from broker.protocol.groups.records import Deleted
-from broker.protocol.log.incarnations import Ended, Incarnations
+from broker.protocol.log.incarnations import Incarnations
 from broker.protocol.log.token import Token, hash_patterns
 from broker.protocol.schema import Field
 from broker.protocol.topics.retention import all_durable
 from broker.protocol.topics.trie import TopicTrie
 from broker.protocol.wire import HUB_TOPIC_PREFIXES
 
-__all__ = ["Burial", "LogStart", "Loss", "LossListener", "Losses", "SharedLosses", "UnknownHistory", "UnknownReason"]
+__all__ = ["LogStart", "Loss", "LossListener", "Losses", "Marks", "TopicTable", "UnknownHistory", "UnknownReason"]
 
 log = logging.getLogger("broker.hub")
 
@@ -147,7 +145,7 @@ class UnknownHistory:
         return UnknownHistory(self.all or other.all, rules, topics)
 
 
-class _TopicTable(dict[str, T]):
+class TopicTable(dict[str, T]):
     """Values by topic, least recently put first, that can be found by pattern. Change it only by `put` and `remove`."""
 
     def __init__(self, items: Iterable[tuple[str, T]] = ()) -> None:
@@ -207,7 +205,7 @@ class Losses(StoreListener):
         self._rule_sets: list[tuple[dict[str, bool], int]] = []
         """The configurations of retention rules that the hub has run with, the current one last. Each has the watermark
         up to which a restart has lost the events of the topics that it does not store."""
-        self._evicted = _TopicTable[int]()
+        self._evicted = TopicTable[int]()
         """The evicted topics, each with the last watermark before its newest event."""
 
         # By offset and version.
@@ -227,7 +225,7 @@ class Losses(StoreListener):
         self.numbering: int = state.get("numbering") or rng.getrandbits(63)
         """Changes whenever tombstones are dropped, which makes the counts of earlier tokens meaningless."""
         saved = ((name, Tombstone(*one)) for name, one in store.records(TOMBSTONE_RECORDS).items())
-        self._tombstones = _TopicTable(sorted(saved, key=lambda item: item[1].end))
+        self._tombstones = TopicTable(sorted(saved, key=lambda item: item[1].end))
 
         # At other hubs.
         self.inherited = UnknownHistory()
@@ -272,7 +270,7 @@ class Losses(StoreListener):
         records = self._store.records(kind)
         record = records.get(key)
         former = record or records.get(FORMER_INCARNATION_RECORD[1])  # a restore moves the record there
-        self._evicted = _TopicTable(sorted(self._store.records(EVICTED_RECORDS).items(), key=lambda one: one[1]))
+        self._evicted = TopicTable(sorted(self._store.records(EVICTED_RECORDS).items(), key=lambda one: one[1]))
         recorded = former["number"] if former else 0
         self.saved_watermark = max(newest, recorded) + RESTART_INCREMENT
         has_run_before = saved_state.port is not None
@@ -662,162 +660,3 @@ class Losses(StoreListener):
     def is_unknown(self, group: ConsumerGroup) -> bool:
         """Return whether a consumer group may have missed events that nobody could count or has accepted as lost."""
         return group.bypassed or max(group.accepted_loss, self.accepted) < self._store.last_loss
-
-
-class Burial(NamedTuple):
-    """A change of a topic's tombstone. ``events`` is how many the topic had when it was deleted, or 0 if it was not."""
-
-    topic: str
-    events: int
-    tombstone: Tombstone
-    has_new_watermark: bool
-
-
-class SharedLosses(Losses):
-    """The `Losses` of a shared log. The log itself records its eras, tombstones and losses, so this mostly follows it.
-
-    Both kinds of incarnation are the log's eras. Every commit advances the log's end, which is the version in tokens.
-    """
-
-    _store: SharedStore
-
-    def _open(self, stored: StoreState, saved_state: HubState, *, alone: bool) -> None:
-        store = self._store
-        version = self._store.log_head.version
-        self.saved_watermark = version
-        self._has_restarted = saved_state.port is not None
-        self._started = version + 1
-        """The first watermark of this process. Its start is a commit."""
-        is_known = saved_state.life in {self.life, *orjson.loads(store.record(MIGRATED_RECORD) or b"[]")}
-        last = saved_state.mark[1] if saved_state.mark and alone and is_known else self._started
-        self._unstored_through = last - 1 if self._has_restarted or (alone and version > 1) else NO_WATERMARK
-        """The watermark up to which this hub has forgotten the events of topics that are not stored."""
-        self._evicted = _TopicTable(
-            sorted(((name, one.watermark) for name, one in self._tombstones.items()), key=lambda one: one[1])
-        )
-        self._eras: Sequence[Era] = ()
-        is_other_store = self._has_restarted and not is_known
-        if store.was_behind:
-            self._report_loss("has lost confirmed writes")
-        elif is_other_store and (saved_state.life or store.records(GROUP_RECORDS)):
-            self._report_loss("is not the one that the hub last ran with")
-        elif is_other_store:  # the hub has run with a store in memory
-            self._forgotten_through = version
-        self._follow_head()
-
-    @property
-    def life(self) -> str:
-        return f"{self._store.log_head.id:016x}"
-
-    @property
-    def version(self) -> int:
-        return self._store.head
-
-    def _follow_head(self) -> None:
-        store = self._store
-        head = self._store.log_head
-        self.floor = head.floor
-        self.numbering = head.numbering
-        self._trusted_from, self._last_loss, self._lost_through = head.lost_offset, store.last_loss, head.lost - 1
-        self._forgotten_through = max(self._forgotten_through, head.forgot, self._lost_through)
-        if self._eras is store.eras:
-            return
-        self._eras, self.incarnation = store.eras, store.eras[-1].id
-        self._era_indexes = {era.id: at for at, era in enumerate(store.eras)}
-        ended = [Ended(_number(era.id), after.offset, after.offset, era.rules) for era, after in pairwise(store.eras)]
-        self._incarnations = Incarnations(head.id, _number(self.incarnation), store.rules, ended)
-        origin = orjson.loads(store.record(INCARNATION_RECORD) or b'{"eras": []}')  # of the store that became the log
-        self._forks = origin.get("forks", {})
-        rule_sets = origin["eras"][:-1]
-        rule_sets += [(era.rules, after.version) for era, after in pairwise(store.eras)]
-        changed = [(dict(rules), end) for rules, end in rule_sets if rules not in (None, store.rules)]
-        self._rule_sets = [*changed, (store.rules, self._unstored_through)]
-
-    def burials(self, previous: Mapping[tuple[str, str], bytes | None], head: LogHead) -> list[Burial]:
-        """Return the changes of tombstones in an update with this head, given what `adopt_records` returned."""
-        found = []
-        for key, value in previous.items():
-            if key[0] == TOMBSTONE_RECORDS and (text := self._store.record(key)) is not None:
-                old, new = Tombstone(*orjson.loads(value or b"[]")), Tombstone(*orjson.loads(text))
-                if head.numbering != self.numbering and old.end <= head.floor and old.end < new.end:
-                    old = Tombstone()  # it may have been dropped meanwhile; in doubt more events count as lost
-                found.append(Burial(key[1], max(0, new.events - old.events), new, new.watermark > old.watermark))
-        return found
-
-    def on_updated(self, created: Sequence[str], records: Collection[tuple[str, str]]) -> None:
-        """Follow the log's head and the tombstones that have changed, and tell the running readers what they lose."""
-        numbering = self.numbering
-        trusted_from = self._trusted_from
-        self._follow_head()
-        if ACCEPTED_LOSS in records:
-            self.accepted = float(self._store.record(ACCEPTED_LOSS) or 0)
-        for key in [key for key in records if key[0] == TOMBSTONE_RECORDS]:
-            old = self._tombstones.remove(topic) if (topic := key[1]) in self._tombstones else Tombstone()
-            if (text := self._store.record(key)) is not None:
-                self._tombstones.put(topic, new := Tombstone(*orjson.loads(text)))
-                if new.gap > old.gap:
-                    self._announce_gap(topic)
-            else:
-                self._drop_waiver(topic)  # the log has dropped the tombstone
-        if trusted_from != self._trusted_from:
-            self._announce_gap(None)
-        if numbering != self.numbering:
-            for listener in self._listeners:
-                listener.on_renumbered()
-
-    def on_reset(self) -> None:
-        """Start again from the version of a log that has gone back."""
-        self._started = self._forgotten_through = self._unstored_through = self._store.log_head.version
-        self._eras = ()
-        self._follow_head()
-        self._record_loss()
-
-    def on_outsider(self) -> None:
-        """Take note of a hub that has another store. It may have accepted events while this one was down."""
-        if self._has_restarted:
-            self._forgotten_through = max(self._forgotten_through, self._started - 1)
-
-    def on_loss(self) -> None:
-        """Do nothing: the readers are told once the log has the loss."""
-
-    def on_topic_deleted(self, topic: str) -> None:
-        """Have the leader add a waiver, if one is due. The log has made the tombstone."""
-        one = self._store.topics[topic]
-        tombstone = Tombstone(*orjson.loads(self._store.record((TOMBSTONE_RECORDS, topic)) or b"[]"))
-        if self._store.term and tombstone.end == one.last_offset + 1 and self._had_no_value(one):
-            self._store.put(WAIVER_RECORDS, topic, tombstone.id)
-
-    def _save_watermarks(self, evicted: Iterable[str] = ()) -> None:
-        """Do nothing: what the log's hubs have in common is in the log."""
-
-    def record_gap(self, topic: str) -> None:
-        self._store.record_gap(topic)
-
-    def confirm(self, then: Callable[[], object]) -> None:
-        self._store.raise_version()
-        self._store.when_stored(then)
-
-    def report(self, incomplete: Iterable[str]) -> UnknownHistory:
-        store = self._store
-        own = super().report(incomplete)
-        if self._cluster.has_outsiders:
-            return own
-        rules = [store.rules] if self._unstored_through > NO_WATERMARK and not all(store.rules.values()) else []
-        return UnknownHistory(rules=rules, topics=[name for name in own.topics if store.policy_for(name) is None])
-
-    def find_watermark(self, marks: Marks, hub: str, newest: int, *, is_stored: bool) -> int | None:
-        if not is_stored or self._cluster.has_outsiders:
-            own = marks.get(hub)
-            marks = {"": own} if own and (self._has_restarted or own[1] >= self._started) else {}
-        known = [(at, number) for era, number in marks.values() if (at := self._era_indexes.get(era)) is not None]
-        if not known:
-            return None
-        at, number = max(known)
-        if at + 1 < len(self._eras) and number > self._eras[at + 1].version:
-            return self._forks.get(self._eras[at].id)  # the log has lost the commits that it stands for
-        return min(number, self._store.log_head.version)
-
-
-def _number(era: str) -> int:
-    """Return the 63-bit number by which a token names an era."""
-    return int(era, 16) >> 1

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from broker.errors import TopicError
-from broker.hub.history.losses import Burial, SharedLosses
+from broker.hub.history.shared_losses import Burial, SharedLosses
 from broker.hub.session import Session
 from broker.hub.store import SequenceRow, StoredRun, TopicRow
 from broker.hub.store.shared_log import LogUpdate
