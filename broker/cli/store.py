@@ -144,10 +144,10 @@ def _is_stale(directory: Path, state: StoreState) -> bool:
 
     try:
         last = read_state(directory)
-        incarnation = orjson.loads(state.records.get(INCARNATION_RECORD, b"{}")).get("life", "")
+        record = orjson.loads(state.records.get(INCARNATION_RECORD, b"{}"))
     except (ConfigError, orjson.JSONDecodeError):  # such damage must not prevent a check or a backup
         return False
-    return last.port is not None and last.life != incarnation
+    return last.port is not None and not last.has_run_with(record)
 
 
 def _list(state: StoreState, json: bool) -> None:

@@ -6,11 +6,11 @@ import errno
 import os
 import socket
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import orjson
 
@@ -58,6 +58,13 @@ class HubState:
 
     A store with a different id is missing part of the history.
     """
+
+    def has_run_with(self, record: Mapping[str, Any]) -> bool:
+        """Return whether the store with this record of its incarnation is the one of the hub's last run.
+
+        A hub that notices a restore while it runs begins a new incarnation, and may be killed before it saves that.
+        """
+        return self.life == record.get("life", "") or self.life in record.get("forks", ())
 
 
 @contextmanager

@@ -53,6 +53,9 @@ __all__ = ["PIECE_MARK", "FileSearch", "decode_contents"]
 
 MAX_PENDING: Final = 256
 """The most calls of ``hub.files`` that wait for the store. Further callers try again."""
+WITNESS_WAIT: Final = 44.0
+"""Seconds after the hub's start for which installers wait with older files. A device that has rebooted has no stamp,
+and may arrive before one whose stamp reveals a restore (history/witnesses.py). Those need up to 30 s to try again."""
 TOPICS_PER_READ: Final = 1_000
 MAX_EARLIER: Final = 3
 """The different files before a topic's newest from which a patch is made."""
@@ -127,6 +130,7 @@ class FileSearch:
         self._admission = admission
         self._clock = clock
         self._started_at = clock.monotonic()
+        self._head_at_start = store.head
         self._pending = 0
         """The number of answers that wait for the store."""
         self._space = FileSpace(store, self._find_size)
@@ -159,8 +163,20 @@ class FileSearch:
         return self._when_stored(query.topic, search)
 
     def _is_restored(self, transfers: list[Transfer]) -> bool:
+        """Return whether the newest file is from before a loss that nobody has accepted."""
+        losses = self._losses
+        if losses.restore.at >= self._store.last_loss:  # which may have been noticed only after later sends
+            return self._is_withheld(transfers)
         finished = (one.at for one in transfers if one.state == "finished")
-        return any(max(at, self._losses.accepted) < self._store.last_loss for at in finished)
+        return any(max(at, losses.accepted) < self._store.last_loss for at in finished)
+
+    def _is_withheld(self, transfers: list[Transfer]) -> bool:
+        return self._losses.is_withholding and _is_newest_before(transfers, self._losses.restore.end)
+
+    def _unconfirmed_for(self, transfers: list[Transfer]) -> float:
+        """Return the seconds until it is likely that a witness would have shown the newest file to be out of date."""
+        left = self._started_at + WITNESS_WAIT - self._clock.monotonic()
+        return round(max(left, 0.0), 3) if _is_newest_before(transfers, self._head_at_start) else 0.0
 
     def _list_restored(self, names: list[str], found: list[str], answer: Future[Row]) -> None:
         """Answer with the topics whose newest file is from before an unaccepted loss."""
@@ -214,7 +230,8 @@ class FileSearch:
 
         def finish(transfers: list[Transfer], is_cut: bool) -> None:
             self._on_found(query.topic, transfers)
-            is_restored = bool(state and state.stored) and self._is_restored(transfers)
+            stored = transfers if state and state.stored else []
+            is_restored = self._is_restored(stored)
             if is_restored and not query.restored:
                 transfers = [one for one in transfers if one.state == "sending"]
             max_bytes, max_events, text = self._limits(query.topic)
@@ -222,9 +239,10 @@ class FileSearch:
                 text = f"{query.topic} has other events, and the hub looks for a file only among the last {MAX_READS}"
             lost_at = self._store.last_loss if state and state.stored else 0.0
             files = FileList(
-                tuple(transfers), is_cut, max_bytes, max_events, text, positions, is_behind, is_restored, lost_at
-            )
-            answer.set_result(replace(files, warning=warning).to_json())
+                tuple(transfers), is_cut, max_bytes, max_events, text, positions, is_behind, is_restored,
+                self._is_withheld(stored), self._unconfirmed_for(stored), lost_at, warning,
+            )  # fmt: skip
+            answer.set_result(files.to_json())
 
         self._find(state, finish, expects_files=True)
 
@@ -505,7 +523,8 @@ class FileSearch:
                     detail = decode(run.frames[origin.seq - run.first]).detail
                     index = run.start + origin.seq - run.first
                     age = min(now - run.at, max_age)
-                    return Found(index, detail, age, span.oldest, run.at, span.is_trimmed)
+                    offset = run.offsets[origin.seq - run.first]
+                    return Found(index, detail, age, span.oldest, run.at, span.is_trimmed, offset)
             return None
 
         def read_ring(origin: Origin) -> Found | None:
@@ -556,6 +575,10 @@ def decode_contents(transfer: Transfer, indexes: Sequence[int], details: Sequenc
             return None
         contents.append(content)
     return contents
+
+
+def _is_newest_before(transfers: list[Transfer], offset: int) -> bool:
+    return any(one.state == "finished" and one.log_offset < offset for one in transfers)
 
 
 def _stored_bounds(state: TopicState) -> tuple[int, int] | None:

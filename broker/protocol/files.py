@@ -139,6 +139,8 @@ class Transfer(Record):
     """The Unix time at which its newest piece arrived."""
     label: _Label = None
     sent_at: _Time = None
+    log_offset: Number = 0
+    """Where that piece lies in the hub's log, if the topic is stored."""
 
     @property
     def version(self) -> FileVersion:
@@ -225,6 +227,10 @@ class FileList(Schema):
     """Whether the hub is still getting the topic's events from another hub, which may have a newer file."""
     is_restored: Flag = False
     """Whether the newest file is from before a loss of the store that nobody has accepted."""
+    is_withheld: Flag = False
+    """Whether that loss is a restore, so that even a receiver without a file may have had a newer one."""
+    unconfirmed_for: float = 0.0
+    """The seconds for which installers must wait with the newest file, because a restore may yet come to light."""
     lost_at: float = 0.0
     """The Unix time of the store's last loss, accepted or not."""
     warning: str | None = None
@@ -249,6 +255,7 @@ class Found(NamedTuple):
     """When it arrived. Unlike ``age``, this is not limited by the hub's start."""
     is_trimmed: bool
     """Whether the events before ``oldest`` were deleted, and not just never received."""
+    log_offset: int = 0
 
 
 def find_transfers(
@@ -312,7 +319,7 @@ def _transfer_up_to(piece: Piece, found: Found, first: Origin) -> Transfer:
     else:
         state = "stalled"
     content = piece.sha256, piece.size, piece.step
-    return Transfer(*content, *first, found.oldest, state, found.at, piece.label, piece.sent_at)
+    return Transfer(*content, *first, found.oldest, state, found.at, piece.label, piece.sent_at, found.log_offset)
 
 
 def _is_overtaken(transfer: Transfer, start: Found, end: Found, read: Callable[[Origin], Found | None]) -> bool:

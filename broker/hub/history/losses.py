@@ -12,6 +12,10 @@ say which events came last. With one, it survives any restart, and only the topi
 restored store starts a new one too, but knows the watermarks of the one that it was copied from, up to the copy. Tokens
 have incarnations of their own, one for each run (protocol/log/incarnations.py).
 
+After a restore, devices may have newer last values and files than the store. So the hub *withholds* those that are from
+the copy, until an operator accepts the loss. Other losses, such as that of a failover, take only the last moments, and
+do not justify stopping every topic.
+
 Offsets cannot count losses, because a removed offset may have belonged to any topic. Topic indexes can: the sum, over
 the matching topics, of the index of the first retained event from an offset on is the number of matching events that
 lie before that offset or were removed. A token holds that sum as it was, so the difference is the loss. A deleted topic
@@ -23,15 +27,23 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
-from typing import Annotated, Any, Final, Literal, NamedTuple, Protocol, TypeVar
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
 import orjson
 
 from broker.hub.cluster_state import Cluster
 from broker.hub.data_dir import HubState
 from broker.hub.store import FORMER_INCARNATION_RECORD, INCARNATION_RECORD, StoreState, log_history
-from broker.hub.store.log_history import ACCEPTED_LOSS, TOMBSTONE_RECORDS, WAIVER_RECORDS, Tombstone
+from broker.hub.store.log_history import (
+    ACCEPTED_LOSS,
+    RESTORE_RECORD,
+    TOMBSTONE_RECORDS,
+    WAIVER_RECORDS,
+    Restore,
+    Tombstone,
+)
 from broker.hub.store.shared_log import GROUP_RECORDS
 from broker.hub.store.stored_topic import WAIVED, StoredTopic
 from broker.hub.store.topic_store import StoreListener, TopicStore
@@ -39,8 +51,10 @@ from broker.protocol.groups.durability import hides_events
 from broker.protocol.groups.group import ConsumerGroup
 from broker.protocol.groups.records import Deleted
 from broker.protocol.log.incarnations import Incarnations
+from broker.protocol.log.stamp import Stamp
 from broker.protocol.log.token import Token, hash_patterns
 from broker.protocol.schema import Field
+from broker.protocol.topics.handshake import END_WITHHOLDING
 from broker.protocol.topics.retention import all_durable
 from broker.protocol.topics.trie import TopicTrie
 from broker.protocol.wire import HUB_TOPIC_PREFIXES
@@ -109,14 +123,20 @@ class LogStart(NamedTuple):
     provisional: bool
 
 
-class LossListener(Protocol):
-    """Receives news of losses that concern the tokens of running readers."""
+class LossListener:
+    """Base class for components that react to losses while the hub runs."""
 
     def on_gap(self, topic: str | None) -> None:
         """Handle events that have failed to reach the log: of one topic or, for None, of any."""
 
     def on_renumbered(self) -> None:
         """Handle a change of `Losses.numbering`."""
+
+    def on_restored(self) -> None:
+        """Handle the news that the store, from which the hub has served so far, is an older copy."""
+
+    def on_released(self) -> None:
+        """Handle an operator's acceptance of a restore, after which nothing is withheld."""
 
 
 @dataclass(frozen=True)
@@ -188,6 +208,8 @@ class Losses(StoreListener):
         self._listeners: list[LossListener] = []
         self.accepted: float = store.records(ACCEPTED_LOSS[0]).get(ACCEPTED_LOSS[1], 0.0)
         """The time up to which an operator has accepted the store's losses, for all readers that begin afresh."""
+        self.restore = self._read_restore()
+        """The last restore, accepted or not."""
         self.dropped_at_start = {name for name in stored.topics if store.policy_for(name) is None}
         """The stored topics that the retention rules now exclude. The hub deletes them without ever opening them."""
 
@@ -202,6 +224,8 @@ class Losses(StoreListener):
         self._forks: dict[str, int] = {}
         """The incarnations whose beginning the restored store shares, each with the first watermark that lies after all
         the shared events."""
+        self._newest_at_start = 0
+        """The watermark of the newest event that the store had when the hub started."""
         self._rule_sets: list[tuple[dict[str, bool], int]] = []
         """The configurations of retention rules that the hub has run with, the current one last. Each has the watermark
         up to which a restart has lost the events of the topics that it does not store."""
@@ -213,6 +237,8 @@ class Losses(StoreListener):
         self._revision: int = state.get("revision", 0)
         """Counts the changes that a token can depend on although they add no event. See `version`."""
         self._committed_revision: int = self._revision
+        self._stored_revision: int = self._revision
+        """The revision that a crash cannot undo."""
         self._deleting = 0
         """The number of uncommitted deletions of topics that had uncommitted events."""
         self.floor: int = state.get("floor", 0)
@@ -273,8 +299,9 @@ class Losses(StoreListener):
         self._evicted = TopicTable(sorted(self._store.records(EVICTED_RECORDS).items(), key=lambda one: one[1]))
         recorded = former["number"] if former else 0
         self.saved_watermark = max(newest, recorded) + RESTART_INCREMENT
+        self._newest_at_start = newest
         has_run_before = saved_state.port is not None
-        if record and (not has_run_before or saved_state.life == record["life"]):
+        if record and (not has_run_before or saved_state.has_run_with(record)):
             self._continue_incarnation(record, saved_state, alone=alone)
         else:
             self._begin_incarnation(former, newest, has_run_before=has_run_before)
@@ -287,7 +314,8 @@ class Losses(StoreListener):
         self._lost_through = record.get("lost", NO_WATERMARK)
         self._forks = record.get("forks", {})
         # A subscriber with the watermark of a clean shutdown has missed nothing. After a crash, any may have.
-        first_complete = saved_state.mark[1] if saved_state.mark else self.saved_watermark
+        mark = saved_state.mark
+        first_complete = mark[1] if mark and mark[0] == self.incarnation else self.saved_watermark
         unstored_through = first_complete - 1
         self._forgotten_through = record["forgot"]
         if not alone:  # other hubs may have accepted events of any topic meanwhile
@@ -308,31 +336,35 @@ class Losses(StoreListener):
         if newest or has_run_before:
             self._forgotten_through = self.saved_watermark - 1
         if newest and former:
-            forks = [*former.get("forks", {}).items(), (former["life"], newest + 1)]
-            self._forks = dict(forks[-MAX_FORKS:])
+            self._fork_from(former["life"], former.get("forks", {}))
         self._store.put(*FORMER_INCARNATION_RECORD, None)
+
+    def _fork_from(self, incarnation: str, earlier: Mapping[str, int]) -> None:
+        self._forks = dict([*earlier.items(), (incarnation, self._newest_at_start + 1)][-MAX_FORKS:])
 
     def _report_other_store(self, *, has_record: bool, has_events: bool, had_store: bool) -> None:
         """Report why the store does not continue the hub's incarnation, if that is a loss."""
         has_groups = bool(self._store.records(GROUP_RECORDS))
         if not has_record and (has_events or has_groups):
-            self._report_loss("was restored from a backup")
+            self._report_loss("was restored from a backup", is_restore=True)
         elif not has_record and had_store:
             self._report_loss("is empty, although the hub has had one before")
         elif had_store or has_groups:
-            self._report_loss("is not the one that the hub last ran with")
+            self._report_loss("is not the one that the hub last ran with", is_restore=had_store)
         elif has_record:  # the hub has run in memory since; without a record this is its first store, which is no loss
             self.distrust_tokens()
 
-    def _report_loss(self, cause: str) -> None:
+    def _report_loss(self, cause: str, *, is_restore: bool = False) -> None:
         """Log and record that the store has lost events. One commit has this and the new incarnation, so no restart
         can forget the loss."""
         log.error("the store %s: acknowledged events may be missing, and earlier history is `unknown`", cause)
         self._lost_through = self._forgotten_through
         self._record_loss()
+        if is_restore:
+            self._record_restore(self._store.head)
 
-    def _record_loss(self) -> None:
-        self._store.record_loss(max(self._store.now(), self._store.last_loss + 0.001))
+    def _record_loss(self, after: float = 0.0) -> None:
+        self._store.record_loss(max(self._store.now(), self._store.last_loss + 0.001, after + 0.001))
 
     @property
     def life(self) -> str:
@@ -351,6 +383,8 @@ class Losses(StoreListener):
         state = {"revision": self._revision, "floor": self.floor, "trusted_from": self._trusted_from}
         state["complete_from"] = self._complete_from
         self._store.put(LOG_RECORDS, "state", {**state, "numbering": self.numbering, "loss": self._last_loss})
+        if self._stored_revision < self._revision:
+            self._store.when_stored(partial(setattr, self, "_stored_revision", self._revision))
 
     # Losses while the hub runs.
 
@@ -370,9 +404,16 @@ class Losses(StoreListener):
     def accept(self) -> bool:
         """Record that an operator accepts the store's losses so far. Return False if they were already accepted."""
         if is_new := self.accepted < self._store.last_loss:
-            self.accepted = self._store.last_loss
+            self._set_accepted(self._store.last_loss)
             self._store.put(*ACCEPTED_LOSS, self.accepted)
         return self.waive_values([">"], self._store.topics.values()) or is_new
+
+    def _set_accepted(self, accepted: float) -> None:
+        was_withholding = self.is_withholding
+        self.accepted = accepted
+        if was_withholding and not self.is_withholding:
+            for listener in self._listeners:
+                listener.on_released()
 
     def record_gap(self, topic: str) -> None:
         """Record that an unknown number of a topic's events will never be in the log, so that all earlier tokens for it
@@ -438,6 +479,61 @@ class Losses(StoreListener):
             self._save_log()
             for listener in self._listeners:
                 listener.on_renumbered()
+
+    # Restores.
+
+    def stamp(self) -> Stamp:
+        """Return how far the store has committed."""
+        version = self._store.head + self._stored_revision
+        return Stamp(self._incarnations.maker_of(version), version, self._store.last_loss)
+
+    def find_fork(self, stamp: Stamp) -> int | None:
+        """Return the offset up to which the log is an older copy, if a stamp shows a loss that is not recorded."""
+        if stamp.last_loss < self._store.last_loss:
+            return None
+        may_vanish = self._cluster.shares_store
+        return self._incarnations.find_fork(stamp, self._store.head, self.version, may_vanish=may_vanish)
+
+    def on_stamp(self, stamp: Stamp) -> None:
+        """Record a restore if the store has not reached a stamp. The hub must know of all commits so far."""
+        if (end := self.find_fork(stamp)) is None:
+            return
+        log.error(
+            "the store lacks commits that a spoke has seen, as after a restore from an older copy: acknowledged events "
+            "may be missing, and earlier history is `unknown`"
+        )
+        self._record_loss(after=stamp.last_loss)
+        self._record_restore(end)
+        for listener in self._listeners:
+            listener.on_restored()
+
+    def fork(self, watermark: int) -> None:
+        """Begin a new incarnation after a watermark, because the lost history may have issued the same ones."""
+        self._fork_from(self.incarnation, self._forks)
+        self.incarnation = self._rng.randbytes(8).hex()
+        self._lost_through = self._forgotten_through = watermark
+        self.saved_watermark = watermark + 1
+        self._save_watermarks()
+
+    def _read_restore(self) -> Restore:
+        return Restore(*orjson.loads(self._store.record(RESTORE_RECORD) or b"[]"))
+
+    def _record_restore(self, end: int) -> None:
+        """Make the loss that has just been recorded a restore of the events before an offset."""
+        self.restore = Restore(self._store.last_loss, max(end, self.restore.end if self.is_withholding else 0))
+        self._store.put(*RESTORE_RECORD, list(self.restore))
+        log.warning("devices get no last value or file from before the restore; %s", END_WITHHOLDING)
+
+    @property
+    def is_withholding(self) -> bool:
+        """Whether the store was restored, and no operator has accepted that yet."""
+        return self.accepted < self.restore.at
+
+    def withholds(self, topic: StoredTopic) -> bool:
+        """Return whether a topic's last value is from before a restore that nobody has accepted."""
+        if not self.is_withholding or topic.name.startswith(HUB_TOPIC_PREFIXES):
+            return False
+        return topic.stored == topic.next and topic.last_offset < self.restore.end and topic.has_last(self._store.now())
 
     # Last values. Those of the hub's own topics, such as presence, do not count.
 

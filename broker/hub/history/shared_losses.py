@@ -11,10 +11,11 @@ import orjson
 from broker.hub.data_dir import HubState
 from broker.hub.history.losses import NO_WATERMARK, Losses, Marks, TopicTable, UnknownHistory
 from broker.hub.store import INCARNATION_RECORD, StoreState
-from broker.hub.store.log_history import ACCEPTED_LOSS, TOMBSTONE_RECORDS, WAIVER_RECORDS, Tombstone
+from broker.hub.store.log_history import ACCEPTED_LOSS, RESTORE_RECORD, TOMBSTONE_RECORDS, WAIVER_RECORDS, Tombstone
 from broker.hub.store.shared_log import GROUP_RECORDS, MIGRATED_RECORD, Era, LogHead
 from broker.hub.store.shared_store import SharedStore
 from broker.protocol.log.incarnations import Ended, Incarnations
+from broker.protocol.log.stamp import Stamp
 
 __all__ = ["Burial", "SharedLosses"]
 
@@ -53,7 +54,7 @@ class SharedLosses(Losses):
         self._eras: Sequence[Era] = ()
         is_other_store = self._has_restarted and not is_known
         if store.was_behind:
-            self._report_loss("has lost confirmed writes")
+            self._report_loss("has lost confirmed writes", is_restore=True)
         elif is_other_store and (saved_state.life or store.records(GROUP_RECORDS)):
             self._report_loss("is not the one that the hub last ran with")
         elif is_other_store:  # the hub has run with a store in memory
@@ -104,8 +105,12 @@ class SharedLosses(Losses):
         numbering = self.numbering
         trusted_from = self._trusted_from
         self._follow_head()
+        if RESTORE_RECORD in records:
+            self.restore = self._read_restore()
+            for listener in self._listeners if self.is_withholding else ():
+                listener.on_restored()
         if ACCEPTED_LOSS in records:
-            self.accepted = float(self._store.record(ACCEPTED_LOSS) or 0)
+            self._set_accepted(float(self._store.record(ACCEPTED_LOSS) or 0))
         for key in [key for key in records if key[0] == TOMBSTONE_RECORDS]:
             old = self._tombstones.remove(topic) if (topic := key[1]) in self._tombstones else Tombstone()
             if (text := self._store.record(key)) is not None:
@@ -126,6 +131,13 @@ class SharedLosses(Losses):
         self._eras = ()
         self._follow_head()
         self._record_loss()
+
+    def stamp(self) -> Stamp:
+        return Stamp(self._incarnations.maker_of(self.version), self.version, self._store.last_loss)
+
+    def _record_restore(self, end: int) -> None:
+        if not self._store.has_failed_over:  # or else that has lost the commits
+            super()._record_restore(end)
 
     def on_outsider(self) -> None:
         """Take note of a hub that has another store. It may have accepted events while this one was down."""

@@ -19,7 +19,7 @@ from broker.errors import TopicError
 from broker.hub.access.limits import NodeLimits
 from broker.hub.cluster_state import Cluster
 from broker.hub.component import AccessChange, Component
-from broker.hub.history.losses import Losses
+from broker.hub.history.losses import Losses, LossListener
 from broker.hub.history.reads import ReadQueues, Reads
 from broker.hub.log.reader import Batch, LogReader
 from broker.hub.log.starts import Search, Starts
@@ -77,7 +77,7 @@ class _Connection:
     unsent: deque[bytes] = field(default_factory=deque)
 
 
-class LogService(Component, StoreListener):
+class LogService(Component, StoreListener, LossListener):
     """Handles the ``topic.log.*`` messages, and sends each subscription the committed events in the log's order."""
 
     def __init__(

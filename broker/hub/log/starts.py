@@ -19,7 +19,7 @@ from broker.hub.topics.topics import Topics
 from broker.hub.topics.watermarks import Watermarks
 from broker.protocol.log.progress import LOG_KEY, is_log_position
 from broker.protocol.log.token import Token
-from broker.protocol.topics.handshake import VALUES_DELETED
+from broker.protocol.topics.handshake import VALUES_DELETED, WITHHELD
 from broker.protocol.topics.positions import parse_since
 from broker.protocol.topics.times import StartTime
 from broker.protocol.wire import HUB_TOPIC_PREFIXES, CloseCode
@@ -213,7 +213,9 @@ class Starts:
         wanted: dict[StoredTopic, int] = {}
         for topic in self._stored(reader.patterns):
             index = reader.unread.get(topic, topic.stored) - 1
-            if index >= topic.first and topic not in reader.skip:  # otherwise a newer value is being committed
+            if self._losses.withholds(topic):
+                reader.fields["gap"] = WITHHELD
+            elif index >= topic.first and topic not in reader.skip:  # otherwise a newer value is being committed
                 wanted[topic] = index
         indexes = {topic.name: index for topic, index in wanted.items()}
 

@@ -20,7 +20,7 @@ from broker.hub.reports.shared_roster import KIND as SUBSCRIBER_RECORDS
 from broker.hub.store import FORMER_INCARNATION_RECORD, INCARNATION_RECORD, StoredRun, StoreState
 from broker.hub.store.blocks import assign_offsets
 from broker.hub.store.early import EARLY_RECORDS, index_early_events
-from broker.hub.store.log_history import TOMBSTONE_RECORDS, Tombstone
+from broker.hub.store.log_history import RESTORE_RECORD, TOMBSTONE_RECORDS, Restore, Tombstone
 from broker.hub.store.shared_log import MIGRATED_RECORD, Era, LogHead
 from broker.hub.store.sqlite_format import block_end
 from broker.hub.store.timeline import JUMPS_RECORD, Corrections
@@ -58,6 +58,7 @@ class Conversion:
         self._rng = rng
         self.corrections = Corrections(self._get(JUMPS_RECORD) or [], now)
         self.loss = self._find_loss(had_other_hubs)
+        is_restored = self._get(INCARNATION_RECORD) is None and not was_moved
         former = self._take(FORMER_INCARNATION_RECORD)
         self._marks = self._get(INCARNATION_RECORD) or former or {}
         self._log = self._take((LOG_RECORDS, "state")) or {}
@@ -69,9 +70,9 @@ class Conversion:
         self._token_version = self.state.head + self._log.get("revision", 0)
         self.head = self._make_head(version, was_moved)
         if self.loss:
-            self._record_loss()
+            self._record_loss(is_restored=is_restored)
         else:
-            self._put(MIGRATED_RECORD, [self._marks["life"]])
+            self._put(MIGRATED_RECORD, list(dict.fromkeys(filter(None, [self._marks["life"], hub.life]))))
         self.eras = self._make_eras()
         self.tombstones = self._convert_tombstones()
         self._convert_presence()
@@ -95,7 +96,7 @@ class Conversion:
         marks = self._get(INCARNATION_RECORD)
         if marks is None:
             return "was restored from a backup, or has been moved before"
-        if self._hub.port is not None and self._hub.life != marks["life"]:
+        if self._hub.port is not None and not self._hub.has_run_with(marks):
             return "is not the one that the hub last ran with"
         return "belongs to one of several hubs" if had_other_hubs else ""
 
@@ -125,7 +126,7 @@ class Conversion:
             lost_offset=offset if self.loss else self._log.get("trusted_from", 0),
         )
 
-    def _record_loss(self) -> None:
+    def _record_loss(self, *, is_restored: bool) -> None:
         """Begin a new incarnation, in which the watermarks of the old one count up to the store's newest event."""
         forks = dict(self._marks.get("forks", {}))
         if self._marks.get("life"):
@@ -134,6 +135,8 @@ class Conversion:
         self._marks = {"life": self._rng.randbytes(8).hex(), "forks": forks, "eras": rule_sets}
         self._put(INCARNATION_RECORD, self._marks)
         self._put(LOSS_RECORD, max(self._now, (self._get(LOSS_RECORD) or 0) + 0.001))
+        if is_restored:
+            self._put(RESTORE_RECORD, list(Restore(self._get(LOSS_RECORD), self.state.head)))
 
     def _make_eras(self) -> list[Era]:
         """Return an era for each incarnation that a token or a watermark can name. Each ends where the next begins."""

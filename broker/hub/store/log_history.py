@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-__all__ = ["ACCEPTED_LOSS", "TOMBSTONE_RECORDS", "WAIVER_RECORDS", "Tombstone"]
+__all__ = ["ACCEPTED_LOSS", "RESTORE_RECORD", "TOMBSTONE_RECORDS", "WAIVER_RECORDS", "Restore", "Tombstone"]
 
 ACCEPTED_LOSS: Final = "loss", "accepted"
 """The (kind, key) of the stored record with the time up to which an operator has accepted the store's losses."""
+RESTORE_RECORD: Final = "loss", "restore"
+"""The (kind, key) of the stored record with the last `Restore`."""
 TOMBSTONE_RECORDS: Final = "log.tombstone"
 WAIVER_RECORDS: Final = "log.waiver"
 """Kind of the records which say that a deleted topic had no last value, or that its loss is accepted. Each holds
@@ -15,6 +17,14 @@ WAIVER_RECORDS: Final = "log.waiver"
 MAX_TOMBSTONES: Final = 4_096
 """Maximum number of tombstones. Beyond it the oldest quarter is dropped, and readers that had not passed their events
 get `unknown`."""
+
+
+class Restore(NamedTuple):
+    """A loss that came from putting back an older copy of the store. ``at`` is the time of that loss, and ``end`` the
+    offset before which the log's events are from the copy."""
+
+    at: float = 0.0
+    end: int = 0
 
 
 class Tombstone(NamedTuple):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -17,7 +17,8 @@ __all__ = ["StoreMetrics"]
 class StoreMetrics(Collector):
     """A Prometheus collector for the store's size, commits, errors and removed events."""
 
-    def __init__(self, store: TopicStore, clock: Clock) -> None:
+    def __init__(self, store: TopicStore, clock: Clock, *, is_withholding: Callable[[], bool]) -> None:
+        self._is_withholding = is_withholding
         self._store = store
         self._clock = clock
 
@@ -53,6 +54,11 @@ class StoreMetrics(Collector):
                 "clock_jumped",
                 "1 while the store distrusts the system clock after a jump, otherwise 0.",
                 store.now.is_distrusted,
+            ),
+            (
+                "restored",
+                "1 while the hub withholds last values and files because its store was restored, otherwise 0.",
+                self._is_withholding(),
             ),
         ):
             yield GaugeMetricFamily(f"broker_store_{name}", text, value=float(value))

@@ -146,6 +146,9 @@ class RedisStore:
         """Return whether Redis has had a replica since the hub started, so that it may fail over."""
         return self._committer.replicas.ever_seen
 
+    def has_failed_over(self) -> bool:
+        return self._committer.replicas.was_promoted
+
     def has_other_writers(self) -> bool:
         return len(self._hubs) > 1
 

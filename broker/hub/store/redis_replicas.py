@@ -80,6 +80,8 @@ class Replicas:
         self.expected = 0
         """The number of replicas that a failover may choose from, including recently disconnected ones."""
         self.ever_seen = False
+        self.was_promoted = False
+        """Whether the primary has been a replica."""
         self._fewer_since = self._unconfirmed_since = math.inf
         self._disconnected_at = -math.inf
 
@@ -91,6 +93,7 @@ class Replicas:
         if len(status.replicas) < self._online:
             self._disconnected_at = now
         self._primary = status.id
+        self.was_promoted = bool(status.former_id.strip(b"0"))
         self._online = len(status.replicas)
         self._needs_replica = status.needs_replica
         self.ever_seen |= self._online > 0

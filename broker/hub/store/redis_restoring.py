@@ -10,6 +10,7 @@ import orjson
 
 from broker.config import StoreConfig
 from broker.hub.store import StoreError
+from broker.hub.store.log_history import RESTORE_RECORD, Restore
 from broker.hub.store.opening import wait_for_redis
 from broker.hub.store.redis import RedisStore
 from broker.hub.store.redis_scripts import PREFIX
@@ -24,7 +25,7 @@ WRITER: Final = "restore"
 
 
 async def mark_log_restored(url: str, config: StoreConfig) -> None:
-    """Record a loss of unknown extent, as a hub does that detects one.
+    """Record a restore, as a hub does that notices one.
 
     Raises:
         StoreError: The database has no log, or Redis is unsafe or fails.
@@ -42,6 +43,11 @@ async def mark_log_restored(url: str, config: StoreConfig) -> None:
 
 def _record_loss(url: str, config: StoreConfig) -> None:
     with closing(RedisStore(url, hub=WRITER, unsafe=config.unsafe, replicas=config.replicas)) as store:
-        last_loss = float(store.load().records.get(LOSS_RECORD, 0))
+        state = store.load()
+        last_loss = float(state.records.get(LOSS_RECORD, 0))
         loss = max(store.clock.now(), last_loss + 0.001)  # accepting the last loss must not cover this one
-        store.commit(LogChange(records={LOSS_RECORD: orjson.dumps(loss)}, is_loss=True))
+        records: dict[tuple[str, str], bytes | None] = {
+            LOSS_RECORD: orjson.dumps(loss),
+            RESTORE_RECORD: orjson.dumps(list(Restore(loss, state.head))),
+        }
+        store.commit(LogChange(records=records, is_loss=True))

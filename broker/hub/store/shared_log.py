@@ -182,6 +182,9 @@ class SharedLog(StoreReader, Protocol):
     def has_seen_replicas(self) -> bool:
         """Return whether another server may take over the log."""
 
+    def has_failed_over(self) -> bool:
+        """Return whether the server has taken over the log from another."""
+
     def has_other_writers(self) -> bool:
         """Return whether other hubs were running when this one last found the log in order."""
 

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from broker.hub.history.losses import Losses
 from broker.hub.history.seek import TimeStart, seek_time
+from broker.hub.log_limit import LimitedLog
 from broker.hub.sessions import Sessions
 from broker.hub.store import StoreReader
 from broker.hub.store.stored_topic import StoredTopic
@@ -36,7 +37,7 @@ from broker.hub.topics.watermarks import Listed, StartPosition, Watermarks
 from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import encode
 from broker.protocol.topics.cursor import RingSequence
-from broker.protocol.topics.handshake import VALUES_DELETED
+from broker.protocol.topics.handshake import VALUES_DELETED, WITHHELD
 from broker.protocol.topics.positions import UNREAD_LAST_VALUES, SequenceStart, compact_entry
 from broker.protocol.topics.sequence_table import SequenceTable
 from broker.protocol.topics.times import StartTime
@@ -81,6 +82,7 @@ class Replies:
         self._arrivals = arrivals
         self._clock = clock
         self._chunk_bytes = chunk_bytes
+        self._withheld_log = LimitedLog("subscribers wait for over %d last values; no more are logged for %d s")
         self.max_listed = MAX_LISTED_DEPARTED
         self._batches: list[tuple[float, int, int]] = []
         """Monotonic times, each with an arrival number and a watermark that precede all later events."""
@@ -138,6 +140,8 @@ class Replies:
                 lagging.send_now(peer, frames)
             return starts
         listed = self._abridge(request, starts)
+        if since == "last" and self._losses.is_withholding:
+            self._name_withheld(request, states)
         if since == "last" and self._losses.lacks_values(
             request.patterns, (one.stored for one in states if one.stored)
         ):
@@ -158,6 +162,19 @@ class Replies:
         if request.continuations:
             return {state: _with_unnamed(state, start, request.continuations) for state, start in starts.items()}
         return starts
+
+    def _name_withheld(self, request: SubscribeRequest, states: Iterable[TopicState]) -> None:
+        """Tell a subscriber which last values it does not get, so that it can ask for them once they are released."""
+        withheld = [state for state in states if self._watermarks.withholds(state)]
+        if not withheld:
+            return
+        lasts = ((one.topic, one.ring.origin_before(one.ring.next_index)) for one in withheld)
+        rows = [[topic, *last] for topic, last in lasts if last]
+        detail = {"gap": WITHHELD, "withheld": rows, "tag": request.tag or "", **MORE}
+        frames = split_message("topic.begin", detail, self._chunk_bytes, cut=("withheld",))
+        self._lagging.queue_reply(request.peer, frames)
+        text = "subscribers wait for the last value of %s, which is from before the restore"
+        self._withheld_log.warn(self._clock.monotonic(), withheld[0].topic, text, withheld[0].topic)
 
     # Starts at a time.
 

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from broker.hub.cluster_state import Cluster
-from broker.hub.history.losses import Losses
+from broker.hub.history.losses import Losses, LossListener
 from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.lagging import LaggingSubscribers
@@ -93,7 +93,7 @@ def _may_have_returned(state: TopicState, start: SequenceStart) -> bool:
     return start.first > 1 and (sequence is None or start.first <= sequence.first)
 
 
-class Watermarks:
+class Watermarks(LossListener):
     """Issues the watermarks that a hub sends to subscribers, and builds the replies to subscribe requests.
 
     ``max_frame_bytes`` limits each chunk of a reply.
@@ -139,6 +139,7 @@ class Watermarks:
         """The subscribers of topics that are not durable."""
         self._all_due: float | None = None
         """When all subscribers get a watermark, if any has been left out."""
+        losses.add_listener(self)
 
     # The counter.
 
@@ -211,7 +212,7 @@ class Watermarks:
     def start_position(self, state: TopicState, since: Any) -> StartPosition:
         """Translate the ``since`` of a subscribe request into a start position on one topic."""
         if since == "last":
-            has_last = state.has_last(self._store.now())
+            has_last = state.has_last(self._store.now()) and not self.withholds(state)
             settled = (
                 state.stored.settled_end if state.stored and self._store.has_other_hubs() else state.ring.next_index
             )
@@ -226,6 +227,10 @@ class Watermarks:
         return StartPosition(
             since.get(state.topic), state.ring.index_after_watermark(known or 0), known is not None, known or 0
         )
+
+    def withholds(self, state: TopicState) -> bool:
+        """Return whether subscribers start without a topic's last value, because it is from before a restore."""
+        return state.stored is not None and self._losses.withholds(state.stored)
 
     def expired_in_backlog(self, states: Iterable[TopicState], since: Any) -> set[TopicState]:
         """Return the topics whose newest forgotten sequence expired, and ended in the backlog of saved positions."""
@@ -299,6 +304,8 @@ class Watermarks:
         lacks_history = detail.get("gap") in ("life", "forgot")
         if request.is_restored or (lacks_history and self._losses.is_restored_since(known or 0)):
             detail["restored"] = True
+        if resubscribe and self._losses.restore.at and not self._losses.is_withholding:
+            detail["released"] = True
         if continuations and continuations.unsure:  # before the rows, which would make the sequences known
             unsure = {"unsure": continuations.unsure, "gap": "trimmed", "tag": tag or "", **MORE}
             self._lagging.queue_reply(
@@ -358,6 +365,27 @@ class Watermarks:
             ]
             if self._lagging.try_send(peer, [encode("topic.begin", detail) for detail in details]):
                 del self.awaiting_catch_up[peer]
+
+    # Losses.
+
+    def announce_loss(self, *, is_restored: bool) -> None:
+        """Tell all subscribers that they may have missed events of any topic."""
+        self._tell_all({"gap": "forgot", "restored": is_restored})
+
+    def on_restored(self) -> None:
+        self._losses.fork(self.advance())
+        self._issue(self._losses.saved_watermark)
+        self.announce_loss(is_restored=True)
+        self.broadcast(swarms=True)  # with its old watermark, a subscriber would resume from the hub's start
+
+    def on_released(self) -> None:
+        self._tell_all({"released": True})
+
+    def _tell_all(self, detail: Mapping[str, Any]) -> None:
+        self._lagging.send_replies()
+        frame = encode("topic.begin", detail)
+        for peer in list(self._lagging.last_watermarks):
+            self._lagging.send_now(peer, [frame])
 
     # Periodic watermarks.
 
@@ -453,7 +481,5 @@ class SharedWatermarks(Watermarks):
         """Start again from the version of a log that has gone back."""
         self._number = self._store.log_head.version
 
-    def announce_loss(self, *, is_restored: bool) -> None:
-        """Tell all subscribers that they may have missed events of any topic."""
-        for peer in list(self._lagging.last_watermarks):
-            self._lagging.send_now(peer, [encode("topic.begin", {"gap": "forgot", "restored": is_restored})])
+    def on_restored(self) -> None:
+        """Do nothing: the log has begun a new era, and shared_topics.py announces its losses."""

@@ -12,6 +12,7 @@ from itertools import pairwise
 from typing import Any, Final, Literal, NamedTuple
 
 from broker.protocol.groups.durability import hides_events
+from broker.protocol.log.stamp import Stamp
 from broker.protocol.log.token import Token
 
 __all__ = ["MAX_INCARNATIONS", "Ended", "Incarnations"]
@@ -85,6 +86,28 @@ class Incarnations(NamedTuple):
         if token.issued > (ended := self.ended[at]).version or token.offset > ended.head:
             return min(token.offset, ended.head), "restored"
         return token.offset, "rules" if self._hid_events(patterns, at) else ""
+
+    def maker_of(self, version: int) -> int:
+        """Return the id of the incarnation that has brought the store to a version."""
+        if not self.ended or version > self.ended[-1].version:
+            return self.current
+        return next(one.id for one in self.ended if version <= one.version)
+
+    def find_fork(self, stamp: Stamp, head: int, version: int, *, may_vanish: bool) -> int | None:
+        """Return an offset before which the log may be older than a stamp, or None if the store has reached the stamp.
+
+        ``head`` and ``version`` are the store's now. With ``may_vanish``, an incarnation can be missing although its
+        commits are not, as when a hub has written them again after a failover.
+        """
+        known = [*self.ended, Ended(self.current, head, version, None)]
+        if maker := next((one for one in known if one.id == stamp.incarnation), None):
+            return maker.head if stamp.version > maker.version else None
+        if not self.ended:
+            return 0
+        # The hub has restarted since the copy was made, so the store cannot tell which of its runs the copy ended in.
+        last = self.ended[-1]
+        is_explained = may_vanish or len(self.ended) >= MAX_INCARNATIONS
+        return None if is_explained and stamp.version <= last.version else last.head
 
     def ever_hid_events(self, patterns: Sequence[str]) -> bool:
         """Return whether a change of the retention rules may ever have kept matching events out of the log."""

@@ -28,6 +28,7 @@ import hashlib
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import replace
 from enum import Enum
+from itertools import islice
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from broker.protocol.topics.patterns import matches
@@ -47,8 +48,10 @@ from broker.protocol.topics.verdict import Verdict, combined_status
 
 __all__ = [
     "CONFIRMED",
+    "END_WITHHOLDING",
     "UNKNOWN_HISTORY_REASONS",
     "VALUES_DELETED",
+    "WITHHELD",
     "Handshake",
     "HubWatermark",
     "Phase",
@@ -57,6 +60,10 @@ __all__ = [
 
 VALUES_DELETED: Final = "values_deleted"
 """The reason code for a start at the last values, of which the limits of the hub's store have deleted some."""
+
+WITHHELD: Final = "withheld"
+"""The code for a subscription that starts without some last values, because they are from before a restore."""
+END_WITHHOLDING: Final = "publish them again, or release them with `broker group TICKET --accept-loss`"
 
 UNKNOWN_HISTORY_REASONS: Final = {
     "life": (
@@ -67,6 +74,7 @@ UNKNOWN_HISTORY_REASONS: Final = {
     "removed": "events from after the time in since may have been removed, or were not stored",
     "trimmed": "retention has removed events, and the hub cannot tell which of them the saved positions had passed",
     VALUES_DELETED: "the hub has deleted last values because its store was full or it had too many topics",
+    WITHHELD: f"the hub's store was restored, so it withholds last values that may be out of date; {END_WITHHOLDING}",
     "refused": "the hub has refused a pattern",
     "not_copied": "events at another hub do not reach this hub: its retention rules exclude a subscribed topic",
     "joining": "the hub has not learned yet which earlier events the other hubs of its cluster have",
@@ -202,6 +210,8 @@ class Handshake(Generic[T]):
         unanswered."""
         self._heads_at_restore: dict[Key, int] = {}
         """The newest sequence numbers that were known when the hub said that its store has lost events."""
+        self._withheld: dict[Key, int] = {}
+        """The numbers of the last values that the hub has withheld, and has not released yet."""
         self._early_heads: dict[Key, int] = {}
         """The publishers' newest sequence numbers that gossip announced before the hub confirmed where the subscription
         starts in their topic."""
@@ -376,6 +386,16 @@ class Handshake(Generic[T]):
     def on_restored(self) -> None:
         """Record that the hub's store has lost events, which may have been the last ones of any sequence."""
         self._heads_at_restore = {(one.topic, one.author, one.epoch): one.known for one in self._sequences.verdicts()}
+
+    def on_withheld(self, values: Iterable[tuple[str, str, str, int]]) -> None:
+        """Record last values that the subscription starts without, because they are from before a restore."""
+        for topic, publisher, epoch, seq in islice(values, MAX_TRACKERS - len(self._withheld)):
+            self._withheld[topic, publisher, epoch] = seq
+
+    def on_released(self, now: float) -> list[str]:
+        """Make the withheld values missing events, unless newer ones have replaced them. Return their topics."""
+        withheld, self._withheld = self._withheld, {}
+        return self._sequences.start_earlier(withheld, now) if withheld else []
 
     def on_start(self, topic: str, start: SequenceStart, now: float, *, is_reply: bool, asked: bool) -> list[T] | None:
         """Apply the hub's statement of the first and newest sequence number that the subscription should get from one

@@ -15,6 +15,7 @@ which the goal is the newest file and beyond doubt. Its receiver:
 - asks again if the answer has come late, as after an outage (answer_age.py)
 - waits while another file is being sent, which may be a rollback
 - does not trust a restored hub or one that has only an older file, even if the path has that very file
+- waits with a file from before the hub's start, until other spokes have had time to reveal a restore
 - takes a file whose start the hub has deleted for withdrawn
 
 A receiver *follows* a topic if it goes on to each later file, as with ``--follow``. `Follower` is something else: the
@@ -226,7 +227,7 @@ class Receiver:
             kept = "; what has arrived is kept for the next attempt" if self._target.parts else ""
             message = f"no file of {self._topic} was installed at {self._path} in {timeout:g} s{kept}"
             self._status.on_unavailable(message)
-            if self._hindrance and self._held():
+            if self._hindrance and self._goal and self._is_whole(self._goal) and self._awaits_installer(self._goal):
                 message += f"; the installer has waited, because {self._hindrance}"
             if self._goal and self._status.is_postponed(self._goal):  # a later start may install it, as from cron
                 message += f"; the installer has postponed it: {self._status.receipt.error}"
@@ -275,10 +276,13 @@ class Receiver:
                 continue
             if delay := self._watch.until_due(self._goal):
                 self._report_delay()
+            if self._is_unconfirmed(files):
+                delay = max(delay, files.unconfirmed_for)
             wanted = files.with_state("sending") if delay else self._wanted(files)
             awaits_overlapping = bool(awaited & sending)
             held = self._held()
-            is_final = not (until_changed or self._lacking() or awaits_overlapping or held)
+            is_waiting = is_kept and not self._target.sha256
+            is_final = not (until_changed or self._lacking() or awaits_overlapping or held or is_waiting)
             try:
                 if held and _is_cut(held) and not wanted:
                     raise self._not_retained(files)
@@ -377,7 +381,7 @@ class Receiver:
         """Return whether the device's file may be newer than the hub's, and log why."""
         newest = files.newest
         has_own_file = self._target.sha256 or self._attempted
-        if newest is None or not has_own_file:
+        if newest is None or not (has_own_file or files.is_withheld):
             return False
         if (self._has(newest) or self._watch.expects(newest)) and not self._awaits_installer(newest):
             return False
@@ -389,8 +393,11 @@ class Receiver:
             why = "this hub has only an older one"
         else:
             return False
-        keeps = f"{self._path} keeps its file{', and the installer does not run' if self._installer else ''}"
-        self._log_once(logging.WARNING, f"{keeps}: {why}; send the right file to {self._topic}")
+        keeps = f"{self._path} {'keeps its' if has_own_file else 'gets no'} file"
+        if self._installer:
+            keeps += ", and the installer does not run"
+        accept = ", or release the hub's with `broker group TICKET --accept-loss`" if files.is_restored else ""
+        self._log_once(logging.WARNING, f"{keeps}: {why}; send the right file to {self._topic}{accept}")
         return True
 
     async def _advance(self, files: FileList, newest: Transfer | None, progress: Progress | None) -> bool:
@@ -407,6 +414,9 @@ class Receiver:
         if not self._is_whole(goal):
             return False
         self._fetcher.coming.discard(goal.sha256)
+        if self._is_unconfirmed(files):
+            self._hold(logging.INFO, "the hub has just started, and has yet to learn whether its store was restored")
+            return False
         file = ReceivedFile(goal.size, goal.sha256, goal.author, not self._has(goal))
         if file.changed and not await self._replace(goal, file, progress):
             return True
@@ -464,6 +474,11 @@ class Receiver:
 
     def _awaits_installer(self, transfer: Transfer) -> bool:
         return self._installer is not None and self._attempted != _origin(transfer)
+
+    def _is_unconfirmed(self, files: FileList) -> bool:
+        """Return whether the goal is ready for the path and the installer, but the hub asks installers to wait."""
+        goal = self._goal
+        return bool(files.unconfirmed_for and goal and self._awaits_installer(goal) and self._is_whole(goal))
 
     def _has_failed_at(self, transfer: Transfer) -> bool:
         """Return whether the installer has failed or begun a reboot for a file, which its download must not hide."""

@@ -12,6 +12,7 @@ const MAX_SEND_BUFFER = 8 << 20; // bytes in the socket's send buffer above whic
 const MAX_HEADERS_BYTES = 8192; // for all headers of a message, as JSON
 const MAX_PATTERNS = 10000; // of one subscription to the log
 const LOG_WINDOW = 4 << 20; // bytes of the log that the hub may send ahead of the page
+const MAX_STAMPS = 4; // hubs whose last stamp is kept, as in broker/protocol/log/stamp.py
 const MAX_REPAIR_REQUESTS = 256; // gaps that are requested together; the hub queues twice as many
 const MAX_REPORT_ROWS = 2048; // sequences that are reported together; the hub accepts twice as many in a second
 const MAX_ROW_BYTES = 2048, MAX_MESSAGE_ROWS = 512, MAX_ROW_RANGES = 16, MAX_ROW_SAMPLES = 8; // of a topic.report
@@ -284,6 +285,7 @@ const unknownReason = gap => ({
   restored: "the hub's store has lost events, was restored from a backup, or was down while other hubs ran",
   rules: "retention rules excluded some of the topics for a time",
   patterns: "the position was saved with other patterns",
+  withheld: "the hub's store was restored, so it withholds last values that may be out of date; publish them again, or release them with `broker group TICKET --accept-loss`",
   values_deleted: "the hub has deleted last values because its store was full or it had too many topics",
 }[gap] ?? (["no_gossip", "no_swarm", "not_copied", "missed"].includes(gap) ? "events at another hub do not reach this one"
   : "the hub no longer knows which events were missed"));
@@ -299,6 +301,7 @@ const matcher = patterns => new RegExp(`^(${patterns.map(one => one.replaceAll("
 class Subscription {
   why = ""; lost = 0; repaired = 0; datagramsDropped = 0;
   #queue = new Queue(); #sequences = new Map(); #withGaps = new Set(); #pendingTags = new Set();
+  #withheld = new Map(); #isReleased = false; // by topic, the last values from before a restore that nothing has replaced
   #held = 0; #settling = 0; #link; #since; #watermarks; #match; #unknownHistory; #evicted; #finalVerdict;
   constructor(link, patterns, since) {
     if (since?.log) throw failure("VALIDATION_ERROR", 'a subscription that starts at saved positions needs carrier: "log"');
@@ -405,6 +408,7 @@ class Subscription {
   _onEvent(event, ownCopy, text) {
     const { seq, ts } = event.meta;
     if (this.#watermarks) this.#update({ ...event.meta, topic: event.type }, seq, one => {
+      if (this.#withheld.size) this.#endWithholding(one, seq);
       const missed = seq <= one.top && seq > one.past;
       if (seq <= one.top && !within(one.gaps, seq, seq).length) return;
       if (seq <= one.top) one.waited = Math.min(one.waited, 0);
@@ -417,6 +421,12 @@ class Subscription {
       this.#held++;
       this.repaired += missed;
     });
+  }
+  // Take a released last value although it lies before the start, unless a newer event has come first.
+  #endWithholding(one, seq) {
+    const { topic, author, epoch } = one.of, value = this.#withheld.get(topic);
+    if (this.#isReleased && value?.author === author && value.epoch === epoch && value.to === seq && one.top === seq) [one.start, one.top] = [seq, seq - 1];
+    if (seq >= one.start) this.#withheld.delete(topic);
   }
   _onDatagram(event, ownCopy) {
     if (!this.#match.test(event.type)) return;
@@ -442,8 +452,15 @@ class Subscription {
     this.lost += size(gone);
     if (gone.length) this.#link.reportError(failure("LOST", `${size(gone)} events of ${one.of.topic} were lost`));
   }
-  _onBegin({ at, tag, mark, gap, topics, asked, more }, hub) {
+  _onBegin({ at, tag, mark, gap, topics, asked, more, withheld, released }, hub) {
     const answer = this.#pendingTags.has(tag), startConfirmed = !!this.#watermarks;
+    for (const [topic, author, epoch, seq] of (answer && withheld) || []) {
+      if (this.#withheld.size < MAX_REPAIR_REQUESTS) this.#withheld.set(topic, { topic, author, epoch, from: seq, to: seq });
+    }
+    if (released && !more && (answer || !tag)) {
+      this.#isReleased = true;
+      for (const value of this.#withheld.values()) this.#link.send("topic.repair", value);
+    }
     if (gap && (answer || (!tag && (topics?.some(one => this.#match.test(one)) ?? true)))) {
       this.#unknownHistory ||= gap !== "values_deleted"; // that casts no doubt on where sequences start
       if (gap === "refused") this.why ||= "the hub has refused a pattern"; // its error follows
@@ -995,10 +1012,16 @@ class Hub extends EventTarget {
     this.#syncDeadline = Date.now() + SYNC_TIMEOUT;
     this.#send("topic.sync", {});
   }
+  // A hub whose store was put back from an older copy learns that from the stamps in the registration.
+  #stamps = new Map();
+  #keepStamp(stamp) {
+    this.#stamps.delete(this.hubId);
+    if (this.#stamps.set(this.hubId, stamp).size > MAX_STAMPS) this.#stamps.delete(this.#stamps.keys().next().value);
+  }
   #registration() {
     const capabilities = ["topic.begin", "topic.pending", "hub.leaving", "hub.storing", ...(this.#options.observer ? ["observer"] : [])];
     if (this.#options.receipts) capabilities.push("reports/1");
-    return { name: this.#options.name, operations: [...this.#operations.values()], capabilities, release: RELEASE };
+    return { name: this.#options.name, operations: [...this.#operations.values()], capabilities, release: RELEASE, stamps: [...this.#stamps.values()] };
   }
   async #login({ nonce }, socket, fields) {
     const { host } = this.#route, { token, invite } = this.#options;
@@ -1038,6 +1061,7 @@ class Hub extends EventTarget {
     const error = () => failure(detail.code, detail.message, detail.details);
     switch (type) {
       case "hub.register": return this.state === "open" || this.#onConnect(detail);
+      case "hub.stamp": return this.#keepStamp(detail);
       case "hub.pong": return detail.n === OFFERED_PING && this.#onOffered?.();
       case "hub.leaving": this.#endMove?.(); return this.#move(detail);
       case "call.requested": return this.#runHandler(detail);
