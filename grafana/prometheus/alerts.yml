@@ -590,6 +590,13 @@ groups:
         annotations:
           summary: "the store of hub {{ $labels.instance }} has failed commits, failed reads or damaged events"
           runbook: docs/runbook.md#storefails
+      - alert: StoreRestored
+        expr: |-
+          broker_store_restored{broker_scrape=""} > 0
+        labels: {severity: page, product: broker}
+        annotations:
+          summary: "the store of hub {{ $labels.instance }} was restored, and devices wait for last values and files"
+          runbook: docs/runbook.md#storerestored
       - alert: StoreSlow
         expr: |-
           (broker_store_commit_age_seconds{broker_scrape=""} > 1)

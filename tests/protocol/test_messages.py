@@ -34,6 +34,7 @@ RIGHT = {
         "asked": False,
         "more": True,
         "restored": False,
+        "released": False,
         "unlisted": False,
     },
     m.HeadMessage: {"topic": "t", "author": NODE, "epoch": EPOCH, "seq": 0, "baseline": True},

@@ -102,6 +102,7 @@ ROWS = [
     ("CallsSlow", {CALLS: rate(4.9, 5.1), QUICK_CALLS: 0}),
     ("StoreFails", {"store_errors_total": ONE_MORE}),
     ("StoreFails", {"store_damaged_total": ONE_MORE}),
+    ("StoreRestored", {"store_restored": ONE}),
     ("StoreSlow", {"store_commit_age_seconds": Either(1, 1.1)}),
     ("StoreSlow", {COMMITS: grows(1_000), QUICK_COMMITS: rate(991, 989)}),
     ("StoreFull", {"store_removed_total why=room": ONE_MORE, "store_removed_total why=age": grows(9)}),

@@ -185,13 +185,13 @@ async def until_installed(spoke):
     await spoke.call("hub.topics")
 
 
-async def status(spoke, name="lima"):
-    return {one.name: one.status for one in (await spoke.receipts(TOPIC)).subscribers}.get(name)
+async def status(spoke, name="lima", topic=TOPIC):
+    return {one.name: one.status for one in (await spoke.receipts(topic)).subscribers}.get(name)
 
 
-async def until_status(spoke, wanted, name="lima"):
+async def until_status(spoke, wanted, name="lima", topic=TOPIC):
     async with asyncio.timeout(TIMEOUT):
-        while await status(spoke, name) != wanted:  # noqa: ASYNC110
+        while await status(spoke, name, topic) != wanted:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
 
