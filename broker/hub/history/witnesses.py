@@ -20,8 +20,7 @@ from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.store import StoredRun
 from broker.hub.store.topic_store import StoreListener, TopicStore
-from broker.protocol.codec import encode
-from broker.protocol.log.stamp import STAMP, Stamp
+from broker.protocol.log.stamp import Stamp, StampMessage
 from broker.protocol.topics.patterns import SubscriptionTable
 from broker.runtime.clock import Clock
 
@@ -60,7 +59,7 @@ class Witnesses(Component, StoreListener):
         self._losses = losses
         self._scheduler = scheduler
         self._readers = readers
-        self._key = hmac.digest(secret, STAMP.encode(), "sha256")
+        self._key = hmac.digest(secret, b"stamps", "sha256")
         self._changed: dict[str, str] = {}
         """Some of the topics that have changed since the last round, each with one of its publishers."""
         self._round_at = clock.monotonic()
@@ -83,7 +82,7 @@ class Witnesses(Component, StoreListener):
             self._suspects[session.peer] = lacking
             self._check()
         elif (text := self._losses.stamp().seal(self._key)) not in texts:
-            self._sessions.send(session.peer, STAMP, text)
+            self._sessions.queue(session.peer, StampMessage(text).frame())
 
     def _check(self) -> None:
         """Judge the waiting stamps. On a shared log they may be from a hub that had seen more of it than this one."""
@@ -162,7 +161,7 @@ class Witnesses(Component, StoreListener):
         return dict.fromkeys(islice(peers, SPOKES_PER_ROUND))
 
     def _give(self, peers: Collection[int]) -> None:
-        frame = encode(STAMP, self._losses.stamp().seal(self._key))
+        frame = StampMessage(self._losses.stamp().seal(self._key)).frame()
         for session in filter(None, map(self._sessions.get, peers)):
             if session.registration.stamps is not None and session.peer not in self._suspects:
                 self._sessions.queue(session.peer, frame)

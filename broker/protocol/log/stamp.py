@@ -10,12 +10,13 @@ from __future__ import annotations
 import hmac
 import struct
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
-__all__ = ["MAX_STAMPS", "STAMP", "STAMP_LENGTH", "Stamp"]
+from broker.protocol.messages import Schema
+from broker.protocol.schema import Field
 
-STAMP: Final = "hub.stamp"
-"""The type of the message that gives a spoke a stamp."""
+__all__ = ["MAX_STAMPS", "STAMP_LENGTH", "Stamp", "StampMessage"]
+
 MAX_STAMPS: Final = 4
 """The number of hubs whose last stamp a spoke keeps. Only hubs with a cluster secret can check each other's."""
 STAMP_LENGTH: Final = 48
@@ -23,6 +24,13 @@ STAMP_LENGTH: Final = 48
 
 _BODY: Final = struct.Struct(">QQd")
 _SEAL_BYTES: Final = 12
+
+
+class StampMessage(Schema):
+    """The message with which a hub gives a spoke a sealed stamp, in place of its last one."""
+
+    TYPE = "hub.stamp"
+    stamp: Annotated[str, Field(max_length=STAMP_LENGTH)]
 
 
 class Stamp(NamedTuple):

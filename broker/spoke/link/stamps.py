@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.protocol.log.stamp import MAX_STAMPS, STAMP, STAMP_LENGTH
+from broker.protocol.log.stamp import MAX_STAMPS, StampMessage
 from broker.spoke.component import Component
 from broker.spoke.link.link import Link
 
@@ -18,14 +18,14 @@ class StampKeeper(Component):
         self._link = link
         self._stamps: dict[str, str] = {}
         """The last stamp of each hub, with the most recent hub last."""
-        self.controls = {STAMP: self._on_stamp}
+        self.controls = {StampMessage.TYPE: self._on_stamp}
 
     def _on_stamp(self, detail: Any) -> None:
-        if isinstance(detail, str) and len(detail) <= STAMP_LENGTH:
-            self._stamps.pop(hub := self._link.hub_node_id, None)
-            self._stamps[hub] = detail
-            if len(self._stamps) > MAX_STAMPS:
-                del self._stamps[next(iter(self._stamps))]
+        stamp = StampMessage.read(detail).stamp
+        self._stamps.pop(hub := self._link.hub_node_id, None)
+        self._stamps[hub] = stamp
+        if len(self._stamps) > MAX_STAMPS:
+            del self._stamps[next(iter(self._stamps))]
 
     def extend_registration(self, registration: dict[str, Any]) -> None:
         registration["stamps"] = list(self._stamps.values())

@@ -16,7 +16,6 @@ from broker.spoke.files import answer_age, fetcher
 from broker.spoke.files.receiving import receiving
 from tests.rig import TIMEOUT, until
 from tests.spoke.files.rig import (
-    BACKUP,
     KEY,
     TOPIC,
     a_rig,
@@ -152,10 +151,13 @@ async def test_a_follower_says_that_its_installer_waits_for_a_first_file(tmp_pat
         await until(lambda: "has no file yet" in caplog.text)
 
 
-async def test_a_restored_file_is_fetched_for_an_empty_path_but_not_installed(tmp_path):
+async def test_a_restored_file_is_not_fetched_for_an_empty_path(tmp_path):
     runs = []
     async with a_rig(tmp_path, data=await restored(tmp_path)) as rig:
         rig.path.unlink()
-        received = await receive_once(rig, runs)
-        assert (runs, received.author, received.changed, rig.path.read_bytes()) == ([], "", True, BACKUP)
-        await reaches(rig.sender, "kept", "device")
+        async with in_background(receive_once(rig, runs)) as receiving_once:
+            await reaches(rig.sender, "kept", "device")
+            assert (runs, rig.path.exists()) == ([], False)
+            await rig.send(DATA)
+            await receiving_once
+        assert (len(runs), rig.path.read_bytes()) == (1, DATA)

@@ -1014,7 +1014,7 @@ class Hub extends EventTarget {
   }
   // A hub whose store was put back from an older copy learns that from the stamps in the registration.
   #stamps = new Map();
-  #keepStamp(stamp) {
+  #keepStamp({ stamp }) {
     this.#stamps.delete(this.hubId);
     if (this.#stamps.set(this.hubId, stamp).size > MAX_STAMPS) this.#stamps.delete(this.#stamps.keys().next().value);
   }
