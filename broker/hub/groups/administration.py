@@ -14,14 +14,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from dataclasses import replace
 from typing import Any, Final
 
 from broker.errors import CallError, TopicError, ValidationFailed
-from broker.hub.groups.log import Starts, bounds_of
+from broker.hub.groups.log import Start, bounds_of
 from broker.hub.groups.manager import GroupManager
-from broker.hub.history.seek import seek_indexes
 from broker.hub.store import StoredRun
-from broker.hub.store.topic_store import StoredTopic, TopicStore
+from broker.hub.store.topic_store import TopicStore
 from broker.protocol.codec import decode
 from broker.protocol.groups.durability import rules_for
 from broker.protocol.groups.group import ConsumerGroup
@@ -83,10 +83,10 @@ def change(groups: GroupManager, input: Any) -> Future[dict[str, Any]]:
             group = _get_idle(groups, name)
             patterns = group.patterns
 
-            def rewind(cursor: int | None, starts: Starts) -> None:
-                finish_later(lambda: _rewind(groups, _unchanged(_get_idle(groups, name), patterns), to, cursor, starts))
+            def rewind(start: Start) -> None:
+                finish_later(lambda: _rewind(groups, _unchanged(_get_idle(groups, name), patterns), to, start))
 
-            _find_starts(groups, groups.log.topics_of(name, patterns), to, rewind)
+            groups.log.find_start(groups.log.topics_of(name, patterns), patterns, to, rewind)
         case {"name": str(name), "patterns": list(new), **rest} if rest.keys() <= {"since"} and _is_start(
             rest.get("since", "start")
         ):
@@ -95,13 +95,16 @@ def change(groups: GroupManager, input: Any) -> Future[dict[str, Any]]:
             since: Any = rest.get("since")
             _check_patterns(groups, new)
 
-            def apply(_: int | None, starts: Starts) -> None:
+            def apply(start: Start) -> None:
+                if since is None:  # nobody has asked for the added topics' removed events
+                    start = replace(start, past="")
                 finish_later(
-                    lambda: _set_patterns(groups, _unchanged(_get_existing(groups, name), patterns), new, since, starts)
+                    lambda: _set_patterns(groups, _unchanged(_get_existing(groups, name), patterns), new, since, start)
                 )
 
             added = [topic for topic in groups.log.topics_of(name, new) if not group.consumes(topic.name)]
-            _find_starts(groups, added, (group.since or "start") if since is None else since, apply)
+            when = (group.since or "start") if since is None else since
+            groups.log.find_start(added, [one for one in new if one not in patterns], when, apply)
         case _:
             raise ValidationFailed(
                 "the input must have name, and one of forget: true, acceptLoss: true, retryDead: true or "
@@ -153,26 +156,12 @@ def _delete(groups: GroupManager, group: ConsumerGroup) -> int:
     return dropped
 
 
-def _find_starts(
-    groups: GroupManager, topics: list[StoredTopic], when: str | float, then: Callable[[int | None, Starts], None]
-) -> None:
-    """Pass to ``then`` the offset, if there is one, and the index in each topic for "start", "now" or a Unix time."""
-    if when == "start":
-        then(0, {})
-    elif isinstance(when, str):
-        then(None, {topic: topic.settled_end for topic in topics})
-    else:
-        seek_indexes(groups.store, topics, when, then)
-
-
-def _rewind(
-    groups: GroupManager, old: ConsumerGroup, to: str | float, cursor: int | None, starts: Starts
-) -> dict[str, int]:
-    """Rewind a consumer group: replace it by one that begins at ``starts``, without failed attempts or losses."""
+def _rewind(groups: GroupManager, old: ConsumerGroup, to: str | float, start: Start) -> dict[str, int]:
+    """Rewind a consumer group: replace it by one that begins at ``start``, without failed attempts or old losses."""
     now = groups.store.now.date()
     since = 0.0 if to == "start" else now if isinstance(to, str) else min(to, now)
     groups.delete(old)
-    new = groups.create(old.name, old.patterns, starts, since, cursor, in_order=old.dispatcher.in_order)
+    new = groups.create(old.name, old.patterns, start, since, in_order=old.dispatcher.in_order)
     groups.counts[new.name] = new.dispatcher.counts = old.dispatcher.counts
     new.dispatcher.set_policy(old.dispatcher.policy)
     new.dead_count = old.dead_count
@@ -180,9 +169,8 @@ def _rewind(
     new.has_left_topics = old.has_left_topics
     dropped = 0
     for topic, track in new.progress.tracks.items():
-        start = track.settled.first_missing(0)
         before = old.track(topic, track.created)
-        dropped += before.settled.count_missing(0, start)
+        dropped += before.settled.count_missing(0, track.settled.first_missing(0))
         track.dispatched = before.dispatched
     if (letters := old.progress.tracks.get(old.dead_letter_topic)) is not None:
         track = new.track(letters.topic, letters.created)
@@ -199,27 +187,29 @@ def _rewind(
 
 
 def _set_patterns(
-    groups: GroupManager, group: ConsumerGroup, patterns: list[str], since: str | float | None, starts: Starts
+    groups: GroupManager, group: ConsumerGroup, patterns: list[str], since: str | float | None, start: Start
 ) -> dict[str, Any]:
     """Change a consumer group's patterns. Its progress stays in the topics that match before and after, and it begins
-    at ``starts`` in the added ones. Without ``since`` it also gets the events that ``until_acked`` has kept there."""
+    at ``start`` in the added ones. Without ``since`` it also gets the events that ``until_acked`` has kept there."""
     progress = group.progress
     had = {topic.name for topic in groups.log.topics_of(group.name, group.patterns)}
     kept = {  # asked before the group consumes the topics, as it would then need all their events
-        topic: min(starts[topic], groups.store.retention.consumption.first_needed(topic))
-        for topic in starts
+        topic: min(index, groups.store.retention.consumption.first_needed(topic))
+        for topic, index in start.indexes.items()
         if since is None and topic.policy.until_acked
     }
+    new_patterns = [one for one in patterns if one not in group.patterns]
     groups.log.set_patterns(group, patterns)
     group.durability_rules, waiting = rules_for(groups.store.rules, patterns), progress.waiting
     group.leave_topics(left := [topic for topic in had & progress.tracks.keys() if not group.consumes(topic)])
     dropped = waiting - progress.waiting
     waiting = progress.waiting
-    for topic in groups.log.topics_of(group.name, patterns):
-        if topic.name not in had:
-            group.join_topic(
-                bounds_of(topic), topic.settled_end if since == "now" else kept.get(topic, starts.get(topic, 0))
-            )
+    added = [topic for topic in groups.log.topics_of(group.name, patterns) if topic.name not in had]
+    groups.log.judge_start(group, added, new_patterns, start)
+    for topic in added:
+        index = topic.settled_end if since == "now" else kept.get(topic, start.index_in(topic))
+        group.join_topic(bounds_of(topic), index, is_due=bool(start.past))
+    groups.report_start(group, start)
     group.has_left_topics |= bool(left)
     progress.reread()
     groups.schedule(group)

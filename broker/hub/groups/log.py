@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Final, Literal
 
 from broker.hub.history.losses import Losses
+from broker.hub.history.removals import seek_cut
 from broker.hub.store import BLOCK_OFFSETS, LogPage, StoredRun, StoreReader, TopicRow
 from broker.hub.store.blocks import in_log_order
 from broker.hub.store.purge import Progress
@@ -32,7 +34,7 @@ from broker.protocol.groups.tracks import EventRun, IndexRanges, Location, Topic
 from broker.protocol.topics.trie import TopicTrie
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 
-__all__ = ["GroupLog", "Starts", "bounds_of", "locate", "unfold_all"]
+__all__ = ["GroupLog", "Start", "bounds_of", "locate", "unfold_all"]
 
 SEARCH_INTERVAL: Final = 1.0
 """The least seconds between two look-ups of the age of a group's backlog in each topic, while it has members."""
@@ -41,8 +43,26 @@ SEARCH_INTERVAL_PER_TOPIC: Final = 0.002
 READ_BYTES: Final = 1024 * 1024
 """The bytes that are read at a time for a cursor's window, and for the payloads that a dispatcher has dropped."""
 
-Starts = Mapping[StoredTopic, int]
-"""The index of the event at which a consumer group starts in each topic. Other topics start at their oldest event."""
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """Where a consumer group starts.
+
+    Attributes:
+        indexes: The index of its first event in each topic. Other topics start at their oldest event.
+        cursor: The offset that corresponds to them, or None if there is no such offset.
+        past: The past events that it has asked for, and so misses if they are gone: all, or those from a time on.
+        is_cut: Whether removed events before ``cursor`` may be from that time on.
+    """
+
+    indexes: Mapping[StoredTopic, int] = field(default_factory=dict)
+    cursor: int | None = None
+    past: Literal["", "all", "time"] = ""
+    is_cut: bool = False
+
+    def index_in(self, topic: StoredTopic) -> int:
+        """Return the index from which a topic's events are due. Removed ones have no times, so they are not."""
+        return 0 if self.past == "all" else max(self.indexes.get(topic, 0), topic.first)
 
 
 class _GroupIndex:
@@ -165,6 +185,53 @@ class GroupLog(StoreListener):
                 indexes.append(index)
         return min(indexes, default=None)
 
+    # Starts.
+
+    def find_start(
+        self, topics: list[StoredTopic], patterns: Sequence[str], when: str | float, then: Callable[[Start], object]
+    ) -> None:
+        """Pass to ``then`` the start for "start", "now" or a Unix time in some topics, which ``patterns`` brought."""
+
+        def find_cut(offset: int) -> None:
+            seek_cut(self._store, self._losses, topics, patterns, offset, partial(find_indexes, offset))
+
+        def find_indexes(offset: int, is_cut: bool) -> None:
+            def finish(found: dict[str, int]) -> None:
+                then(Start({one: found[one.name] for one in topics}, offset, "time", is_cut))
+
+            self._store.indexes_at(topics, offset, finish)
+
+        if when == "start":
+            then(Start(cursor=0, past="all"))
+        elif isinstance(when, str):
+            then(Start({topic: topic.settled_end for topic in topics}))
+        else:
+            self._store.offset_at(when, find_cut)
+
+    def judge_start(
+        self, group: ConsumerGroup, topics: list[StoredTopic], patterns: Sequence[str], start: Start
+    ) -> None:
+        """Record what a group misses of the past events that it asks for, before ``patterns`` add ``topics`` to it.
+
+        This counts the events of deleted topics, and finds the losses that nobody can count. As for a log reader,
+        those are all that may lie after a time. `ConsumerGroup.start_topic` counts the rest.
+        """
+        if not start.past:
+            return
+        progress = group.progress
+        offset = start.cursor or 0
+        progress.lost_earlier = progress.lost_earlier or 0
+        if start.past == "all":
+            for topic, events in self._deleted(group.name, patterns).events.items():
+                progress.count_lost(topic, "size", events)
+                progress.lost_earlier += events
+        else:
+            group.bypassed |= start.is_cut or self._losses.removed_end(topics, patterns) > offset
+            # A store in memory has taken up these topics only now, and what they had dropped has no offset.
+            group.bypassed |= any(topic.first for topic in topics if topic not in start.indexes)
+        # A restore concerns all groups, until an operator accepts it or rewinds the group.
+        group.bypassed |= self._losses.since_offset(offset, patterns, math.inf) not in ("", "restored")
+
     # Loading.
 
     def prepare_loading(self) -> Callable[[StoreReader], dict[str, GroupRecords]]:
@@ -259,8 +326,8 @@ class GroupLog(StoreListener):
 
     def on_spared(self, stored: StoredTopic) -> None:
         for group, track in self.tracks_of(stored.name):
-            if stored.aged_at <= group.progress.began:  # no loss: retention had merely not found them yet
-                group.progress.skip(track, stored.first, stored.aged)
+            if stored.aged_at <= group.progress.began:  # retention had merely not found them yet
+                group.progress.pass_over(track, stored.first, stored.aged, "age")
         self.on_events_removed(stored.name)
 
     def on_topic_deleted(self, topic: str) -> None:

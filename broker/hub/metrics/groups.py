@@ -35,7 +35,11 @@ FAMILIES: Final = {
         "1 while a consumer group's verdict is unknown because stored events may be missing, until an operator accepts "
         "the loss; otherwise 0.",
     ),
-    "lost": ("lost_total", "Events that were removed, expired or damaged before a consumer group acknowledged them."),
+    "lost": (
+        "lost_total",
+        "Events that were removed, expired or damaged before a consumer group acknowledged them, except those that "
+        "were gone before it was created or rewound.",
+    ),
 }
 """The Prometheus metrics of consumer groups: maps a field of a group's status to the suffix of its metric's name and
 the help text."""
@@ -54,7 +58,8 @@ class GroupMetrics(Collector):
         self._rows = rows
 
     def collect(self) -> Iterator[Metric]:
-        rows = self._rows()
+        # A new group on an old topic must not page.
+        rows = {name: {**row, "lost": row["lost"] - row["lostEarlier"]} for name, row in self._rows().items()}
         for key, (metric, text) in FAMILIES.items():
             kind = CounterMetricFamily if metric.endswith("_total") else GaugeMetricFamily
             family = kind(f"broker_name_{metric}", f"{text} The label name is the group's name.", labels=("name",))

@@ -80,7 +80,7 @@ class ConsumerGroup:
         """
         self.bypassed = False
         """Whether the consumer group may have missed events because its topics were not durable for some time, or were
-        deleted uncounted, and no operator has accepted that."""
+        removed uncounted, and no operator has accepted that."""
         self.deleted = 0, 0
         """The `Deleted.numbering` of the store, and the number of events in the deleted topics that the group consumes.
         A difference at the next load reveals topics that were deleted while no hub ran the group."""
@@ -112,18 +112,25 @@ class ConsumerGroup:
         track.created = created
         self.progress.cursor.changed[track.topic] = None
 
-    def start_topic(self, bounds: TopicBounds, start: int, *, at_cursor: bool = False) -> TopicProgress:
+    def start_topic(
+        self, bounds: TopicBounds, start: int, *, at_cursor: bool = False, is_due: bool = False
+    ) -> TopicProgress:
         """Add a topic's stored events from the index ``start`` on, and skip the others. Then call
         `GroupProgress.reread`.
 
         ``at_cursor`` says that ``start`` is the topic's first event from the group's cursor on. Otherwise the topic is
-        an exception until its stored events are settled.
+        an exception until its stored events are settled. ``is_due`` says that the group has asked for the events from
+        ``start`` on, so that removed ones are lost.
         """
         track = self.track(bounds.topic, bounds.created)
         progress = self.progress
         known = track.end
+        asked = start
         start = max(start, bounds.first)
         progress.extend(track, max(start, bounds.stored), bounds.last_offset if start <= bounds.stored else math.inf)
+        if is_due:
+            progress.pass_over(track, asked, start, bounds.removal_reason or "size")
+            progress.pass_over(track, start, bounds.aged, "age")
         progress.skip(track, known, max(start, bounds.aged))
         if at_cursor:
             track.passed = start
@@ -149,13 +156,13 @@ class ConsumerGroup:
         if was_open:
             self.dispatcher.drop_lost()
 
-    def join_topic(self, bounds: TopicBounds, start: int) -> None:
+    def join_topic(self, bounds: TopicBounds, start: int, *, is_due: bool = False) -> None:
         """Add a topic that a change of patterns has brought in, as with `start_topic`.
 
         Its events get ids of their own, because a member may still hold one from an earlier time in the group. If
         there can have been such a time, they are marked as redelivered.
         """
-        track = self.start_topic(bounds, start)
+        track = self.start_topic(bounds, start, is_due=is_due)
         track.generation += GENERATIONS + self._left_topics
         if self.has_left_topics:
             track.dispatched = track.stored_dispatched = track.end
@@ -245,6 +252,7 @@ class ConsumerGroup:
             "began": progress.began,
             "since": self.since,
             "lost": progress.lost,
+            "earlier": progress.lost_earlier,
             "losses": list(map(list, progress.losses)),
         }
 
@@ -313,7 +321,7 @@ def restore(
     group.dead_count, progress.lost, group.since = saved["dead"], saved["lost"], saved.get("since", 0.0)
     group.accepted_loss, progress.began = saved["accepted"], saved.get("began", 0.0)
     group.durability_rules, group.bypassed = saved.get("durable"), saved.get("bypassed", False)
-    group.has_left_topics = saved.get("left", False)
+    group.has_left_topics, progress.lost_earlier = saved.get("left", False), saved.get("earlier")
     group.dispatcher.set_policy(GroupPolicy.from_json(saved.get("policy", {})))
     progress.losses.extend(Loss(*loss) for loss in saved["losses"])
     for topic, value in records.items():

@@ -64,6 +64,9 @@ class GroupProgress:
         self.failed = 0
         """The number of the consumer group's unfinished events that have failed at least once."""
         self.lost = 0
+        self.lost_earlier: int | None = None
+        """How many of the lost events were gone before the group began. It is None if the group has not asked for past
+        events, which are then no loss."""
         self.began = 0.0
         """When the consumer group was created or rewound, in seconds since 1970; 0 if it was stored without that."""
         self.losses: deque[Loss] = deque(maxlen=MAX_LOSSES)
@@ -117,6 +120,16 @@ class GroupProgress:
         track.settled.add(begin, end)
         self._note_moved(track)
         self.cursor.changed[track.topic] = self.advanced[track.topic] = None
+
+    def pass_over(self, track: TopicProgress, begin: int, end: int, reason: str) -> None:
+        """Settle a topic's events from the index ``begin`` to before ``end``, which were removed or had expired before
+        the group began. They are lost if it has asked for past events."""
+        if self.lost_earlier is None:
+            self.skip(track, begin, end)
+        else:
+            before = self.lost
+            self.lose(track, begin, end, reason)
+            self.lost_earlier += self.lost - before
 
     def unpark(self, track: TopicProgress, begin: int, end: int) -> None:
         """Make the parked dead letters from the index ``begin`` to before ``end`` unsettled. Then call `reread`."""
@@ -203,10 +216,18 @@ class GroupProgress:
             count += self._settle_range(track, begin, until)
             begin = until + 1
         if count:
-            self.lost += count
-            if self.losses and self.losses[-1][:2] == (track.topic, reason):
-                count += self.losses.pop().events
-            self.losses.append(Loss(track.topic, reason, count))
+            self.count_lost(track.topic, reason, count)
+
+    def count_lost(self, topic: str, reason: str, count: int) -> None:
+        self.lost += count
+        if self.losses and self.losses[-1][:2] == (topic, reason):
+            count += self.losses.pop().events
+        self.losses.append(Loss(topic, reason, count))
+
+    def forget_losses(self) -> None:
+        self.lost = 0
+        self.lost_earlier = self.lost_earlier and 0
+        self.losses.clear()
 
     def _settle_range(self, track: TopicProgress, begin: int, end: int) -> int:
         """Settle a topic's events from the index ``begin`` to before ``end``, and return how many were unsettled."""
@@ -312,10 +333,10 @@ class GroupProgress:
                 track.read = end
             self.cursor.on_taken(track, run, size)
             if run.expires:
-                if run.expires <= self.began:  # no loss: the store had merely not removed them yet
-                    self._settle_range(track, run.start, end)
-                elif run.expires <= run.at:
+                if run.expires <= run.at:
                     self._settle_clears(track, run)
+                if run.expires <= self.began:  # the store had merely not removed them yet
+                    self.pass_over(track, run.start, end, "expired")
             taken.append((track, run))
         return taken
 
