@@ -215,7 +215,10 @@ def test_the_commands(hub):
     (row,) = said("ls", "groups", "--json")
     assert (row["name"], row["waiting"], row["dead"], row["members"]) == ("w", 1, 1, [])
     assert said(*admin, "--retry-dead")[0]["retried"] == 1
-    assert [one["detail"] for one in said(*member, 2, "--check")] == ["c", "bad"]
+    *events, last = said(*member, 2, "--check", "--json")
+    assert [one["detail"] for one in events] == ["c", "bad"]
+    verdict = {"verdict": "complete", "subscription": "complete", "why": ""}
+    assert last == {"event": "verdict", "group": "w", "received": 2, **verdict}
     assert said(*admin, "--rewind", "1h")[0]["waiting"] == 4
     assert "15m" in said(*admin, "--rewind", "yesterday", status=2)
     assert "--group" in said("sub", "jobs", "--in-order", status=2)
