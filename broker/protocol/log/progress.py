@@ -15,7 +15,7 @@ from broker.protocol.codec import Message, new_tuple
 from broker.protocol.log.messages import REASONS, LogBatch
 from broker.protocol.log.token import Token
 from broker.protocol.topics.handshake import UNKNOWN_HISTORY_REASONS
-from broker.protocol.topics.positions import WATERMARKS_KEY, iter_positions, parse_since
+from broker.protocol.topics.positions import WATERMARKS_KEY, iter_positions, parse_since, without_all_named
 from broker.protocol.topics.times import StartTime
 from broker.protocol.wire import MAX_HUB_FRAME_BYTES, CloseCode
 
@@ -207,7 +207,7 @@ def parse_log_since(since: Any) -> tuple[Any, dict[str, Any]]:
     except (FrameError, AttributeError, TypeError, ValueError):
         raise ValueError(f"since is not the result of positions(); pass that unchanged, not {since!r:.60}") from None
     if not is_log_position(since):
-        return {WATERMARKS_KEY: seen[WATERMARKS_KEY]} if WATERMARKS_KEY in seen else {}, seen
+        return {WATERMARKS_KEY: seen[WATERMARKS_KEY]} if WATERMARKS_KEY in without_all_named(seen) else {}, seen
     if (text := since[LOG_KEY]) in _UNSTARTED:
         return _UNSTARTED[text], seen
     key, _, seconds = text.partition(" ")

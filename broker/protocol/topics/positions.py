@@ -16,6 +16,7 @@ from broker.protocol.topics.tracker import MAX_SEQ
 from broker.protocol.wire import CloseCode
 
 __all__ = [
+    "ALL_NAMED",
     "BACKLOG_KEY",
     "COMPACT_KEY",
     "UNREAD_LAST_VALUES",
@@ -33,6 +34,7 @@ __all__ = [
     "parse_since",
     "received_up_to",
     "set_watermark",
+    "without_all_named",
     "without_extra_epochs",
 ]
 
@@ -65,6 +67,10 @@ BACKLOG_KEY: Final = "backlog"
 
 Each sequence with unread events before it is its publisher's main entry, or is named with the number 0.
 """
+ALL_NAMED: Final = {"all": ("all", 1)}
+"""Stands in place of the watermarks in saved positions that have none yet, and says that they name every sequence of
+which the subscription knew. The hub has to guess which epochs of a publisher precede the named one, and is wrong if two
+programs have used one key at the same time. With this entry the subscriber reads any other sequence from its start."""
 MAX_WATERMARK_HUBS: Final = 16
 """The most hubs whose watermarks a subscriber keeps. Hubs without a disk have a new NodeId at each start."""
 
@@ -174,6 +180,13 @@ def set_watermark(watermarks: dict[str, tuple[str, int]], hub: str, incarnation:
     watermarks[hub] = incarnation, number
     if len(watermarks) > MAX_WATERMARK_HUBS:
         del watermarks[next(one for one in watermarks if one != COMPACT_KEY)]
+
+
+def without_all_named(positions: Positions) -> Positions:
+    """Return saved positions without `ALL_NAMED`, which a hub would take for a watermark that it does not know."""
+    if positions.get(WATERMARKS_KEY, {}).keys() != ALL_NAMED.keys():
+        return positions
+    return {topic: publishers for topic, publishers in positions.items() if topic != WATERMARKS_KEY}
 
 
 def without_extra_epochs(positions: Positions) -> Positions:

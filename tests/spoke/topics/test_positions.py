@@ -10,7 +10,7 @@ import pytest
 
 from broker import connect
 from broker.events import Event
-from broker.protocol.topics.positions import WATERMARKS_KEY
+from broker.protocol.topics.positions import ALL_NAMED, WATERMARKS_KEY
 from tests.rig import TIMEOUT, a_hub, details, spokes, take
 from tests.spoke.topics.rig import HUB, INCARNATION, A, E, FakeHub, T, read
 
@@ -102,7 +102,7 @@ async def test_the_older_of_two_programs_with_one_key_publishes_while_the_consum
             await publisher.flush(TIMEOUT)
         got, since = await consume(reader, "start", 2)
         assert got == [0, 1]
-        assert WATERMARKS_KEY not in since
+        assert since[WATERMARKS_KEY] == ALL_NAMED
         await older.publish(T, 3)
         await older.flush(TIMEOUT)
         assert (await consume(reader, since, 9))[0] == [2, 3]
@@ -136,3 +136,60 @@ async def test_a_start_for_a_later_request_does_not_close_an_earlier_gap():
     hub.send_start(subscription, 7)
     hub.reply()
     assert (await read(subscription), subscription.verdict) == ([], "pending")
+
+
+async def run_once(hub, secret, value):
+    async with connect(hub.ticket, secret=secret) as publisher:
+        await publisher.publish(T, value, confirm=True)
+
+
+async def resume(data, since, count):
+    """Return the ``count`` events that a subscriber gets from a restarted hub, and whether it has missed none."""
+    async with (
+        a_hub(data=data) as hub,
+        connect(hub.ticket) as reader,
+        reader.subscribe(T, since=json.loads(json.dumps(since))) as events,
+    ):
+        got = details(await take(events, count))
+        verdict = await events.settle(TIMEOUT)
+        assert not events.queued
+        return sorted(got), verdict.startswith(("complete", "repaired"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("resumes_meanwhile", [False, True])
+async def test_a_second_program_with_the_same_key_comes_and_goes_before_the_hub_restarts(tmp_path, resumes_meanwhile):
+    secret = os.urandom(32)
+    async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as reader, connect(hub.ticket, secret=secret) as first:
+        await run_once(hub, secret, "a")
+        for value in "bc":
+            await first.publish(T, value, confirm=True)
+        got, since = await consume(reader, "start", 2)
+        assert got == ["a", "b"]
+        if resumes_meanwhile:
+            since = FakeHub().subscribe(since=since, replied=False).positions()
+        await run_once(hub, secret, "d")
+        await first.publish(T, "e", confirm=True)
+    assert await resume(tmp_path, since, 3) == (["c", "d", "e"], True)
+
+
+@pytest.mark.parametrize("saved_by", ["this release", "a release that named one epoch"])
+async def test_a_publisher_that_restarts_causes_no_doubt_at_a_resume(tmp_path, saved_by):
+    secret = os.urandom(32)
+    async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as reader:
+        for value in "abc":
+            await run_once(hub, secret, value)
+        _, since = await consume(reader, "start", 2)
+        await run_once(hub, secret, "d")
+    if saved_by != "this release":
+        since = {T: {name: at for name, at in since[T].items() if "/" not in name}}
+    assert await resume(tmp_path, since, 2) == (["c", "d"], True)
+
+
+async def test_a_log_reader_takes_over_positions_that_have_no_watermark(tmp_path):
+    async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as spoke:
+        for value in "ab":
+            await spoke.publish(T, value, confirm=True)
+        _, since = await consume(spoke, "start", 1)
+        async with spoke.subscribe(T, since=since, carrier="log") as events:
+            assert (details(await take(events, 1)), await events.settle(TIMEOUT)) == (["b"], "complete")
