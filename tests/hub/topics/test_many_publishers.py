@@ -9,6 +9,7 @@ import pytest
 from broker import SpokeOptions, connect
 from broker.hub.ordering.ingress import OrderedIngress
 from broker.protocol.topics import sequence_table
+from tests.groups.rig import store_command
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import TIMEOUT, a_hub, a_peer, cut, details, spokes, take, until
 
@@ -60,6 +61,19 @@ async def test_a_replay_is_complete_and_resumes_exactly_from_any_event_after_a_r
         assert (got, verdict.startswith(WHOLE), unread) == ([*range(7, 32)], True, 0)
         got, _, verdict, _ = await read(hub, "start", 32)
         assert (got, verdict) == ([*range(32)], "complete")
+
+
+async def test_no_publisher_is_complete_that_a_restored_hub_did_not_list(tmp_path):
+    async with a_hub(data=tmp_path, topics=SMALL) as hub:
+        await publish_once_each(hub, range(24))
+    assert store_command(tmp_path, "--restored") == 0
+    async with (
+        a_hub(data=tmp_path, topics=SMALL) as hub,
+        connect(hub.ticket) as spoke,
+        spoke.subscribe("jobs", since="start") as events,
+    ):
+        assert await events.settle(TIMEOUT) == "unknown"
+        assert [one.status for one in events.verdicts] == ["unknown"] * 24
 
 
 async def test_a_replay_that_reconnects_skips_no_forgotten_publisher(tmp_path):
