@@ -483,3 +483,30 @@ def test_announced_events_stay_pending_if_their_publisher_is_down_when_the_scena
         HubSpec(),
     )
     assert 900.0 < result.world.now < 960.0
+
+
+@pytest.mark.parametrize("carrier", ["auto", "gossip"])
+def test_a_gossiping_publisher_gives_a_restarted_hub_the_events_that_a_subscriber_lacks(carrier: str) -> None:
+    """Nobody sent or requested the acknowledged events. They were lost or, once the swarm had ended, pending."""
+    slow = SubSpec(patterns=(">",), since=3, max_block=0.0, bound=2)
+    result = play(
+        800_775,
+        [
+            SpokeSpec(name="s2", subs=(slow,), unacked=10, retained=5, speed=5, pause=0.3, gossips=True),
+            SpokeSpec(name="s3", subs=(SubSpec(patterns=(">",), since=3, policy="drop_oldest", bound=10),), retained=5),
+            SpokeSpec(name="s4", unacked=10, retained=5, gossips=True),
+            SpokeSpec(name="s5", gossips=True),
+        ],
+        [
+            *(Action(5.0, "publish", one, ("t.b", count, 0)) for one, count in (("s2", 1), ("s3", 3), ("s4", 3))),
+            Action(5.0, "publish", "s5", ("t.b", 1, 0)),
+            Action(5.09, "reload", "h1", (carrier, 5_000.0)),
+            Action(5.21, "restart", "h1", (0.1,)),
+        ],
+        NetworkProfile(latency=0.05, jitter=0.1, capacity=500, burst=7),
+        HubSpec(events=3, bytes=4_000, max_block=2.0, carrier="gossip", uplink=5_000.0, gossips=True),
+        max_in_transit=2,
+    )
+    spoke = result.spokes["s2"]
+    summary = spoke.record_of(spoke.subs[0]).sequences.summary()
+    assert (summary.received, summary.lost) == (8, 0)

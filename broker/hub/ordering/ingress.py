@@ -133,6 +133,12 @@ class OrderedIngress(IngressHandler):
             self.sequences.on_head(self.topic, publisher, epoch, seq, self._clock.monotonic())
             self._touch()
 
+    def fetch(self, key: Key, seq: int) -> bool:
+        if self._cluster.has_other_hubs:  # they supply acknowledged events, in an order that a repair would upset
+            return False
+        self.on_head(*key, seq)
+        return key in self.heads_beyond_ring()
+
     def on_publisher_announced(self, peer: int, publisher: str, epoch: str, first: int, gossiped: int) -> None:
         now = self._clock.monotonic()
         key = (publisher, epoch)

@@ -118,7 +118,8 @@ class Resends:
         if not state.ingress.is_direct and key not in state.ingress.heads_beyond_ring():
             # A publisher that switches to gossip resends acknowledged events only if the hub requests them.
             _, acked, _ = state.announced[key]
-            first = max(first, acked + 1)
+            if first <= min(last, acked) and not state.ingress.fetch(key, acked):
+                first = acked + 1
         first, last = max(first, resend.acked + 1), min(last, resend.last)
         if first <= last and peer in self._lagging.supports_pending and self._is_sending(topic, resend):
             self._lagging.send_now(peer, [PendingMessage(topic, publisher, epoch, first, last).frame()])

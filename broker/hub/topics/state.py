@@ -96,6 +96,11 @@ class IngressHandler:
         """Handle the announcement that the (publisher, epoch) ``key`` has published up to sequence number ``seq``,
         which the hub has not received yet."""
 
+    def fetch(self, key: tuple[str, str], seq: int) -> bool:
+        """Request a sequence's announced events up to ``seq`` because a subscriber lacks them, and return whether the
+        hub now waits for them."""
+        return False
+
     def on_logged(self, publisher: str, epoch: str, first: int, frames: list[bytes]) -> None:
         """Handle a sequence's events from the number ``first`` on that a shared log has, and the ring may lack. No
         earlier ones will come."""
