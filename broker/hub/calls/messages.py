@@ -93,8 +93,17 @@ class CallRouter(Component):
 
     def _on_aborted(self, session: Session, detail: Any) -> None:
         now = self._clock.monotonic()
-        if self._starting.take(session.peer, request_id_of(detail, "call.aborted"), now) is None:
+        if not self._abort_held(session, request_id_of(detail, "call.aborted"), now):
             self.perform(self.table.on_aborted(session.peer, detail, now))
+
+    def _abort_held(self, session: Session, request_id: str, now: float) -> bool:
+        """Count as aborted a call that waits for the other hubs, without answering it. Return whether there was one."""
+        if (request := self._starting.take(session.peer, request_id, now)) is None:
+            return False
+        refused = CallRefused("ABORTED", "the caller gave up")
+        effects = self.table.on_requested(session.peer, session.identity, request, now, 0.0, refused)
+        self.perform([one for one in effects if type(one) is CallEnded])
+        return True
 
     def _route(self, session: Session, detail: Any, now: float) -> None:
         now_ms = self._clock.time() * 1e3
@@ -142,8 +151,9 @@ class CallRouter(Component):
         if self._starting.next_deadline() is None:
             return self.table.next_deadline()
         for session, request_id in self._starting.due(now):
-            request = self._starting.take(session.peer, request_id, now)
-            if session.peer in self._sessions and not session.closing:
+            if session.closing:
+                self._abort_held(session, request_id, now)
+            elif (request := self._starting.take(session.peer, request_id, now)) is not None:
                 self._route(session, request, now)
         return earliest(self.table.next_deadline(), self._starting.next_deadline())
 
@@ -151,7 +161,10 @@ class CallRouter(Component):
         self.perform(self.table.on_liveness_changed(session.peer, session.liveness, self._clock.monotonic()))
 
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
-        self.perform(self.table.on_disconnected(session.peer, self._clock.monotonic()))
+        now = self._clock.monotonic()
+        for request_id in self._starting.held_for(session.peer):
+            self._abort_held(session, request_id, now)
+        self.perform(self.table.on_disconnected(session.peer, now))
         self._link_limits.pop(session.peer, None)
 
     def perform(self, effects: list[Effect]) -> None:

@@ -69,6 +69,10 @@ class StartingCalls:
             held.request["timeoutMs"] = timeout - (now - held.since) * 1_000
         return held.request
 
+    def held_for(self, peer: int) -> list[str]:
+        """Return the request ids of a caller's held calls."""
+        return [id for caller, id in self._held if caller == peer]
+
     def due(self, now: float) -> list[tuple[Session, str]]:
         """Return the callers and request ids of the calls that need not or may not wait longer, oldest first."""
         return [

@@ -327,6 +327,26 @@ async def test_a_starting_hub_holds_calls_until_it_knows_the_other_hubs_provider
 
 
 @pytest.mark.slow
+async def test_held_calls_are_counted_when_their_caller_aborts_or_leaves(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.hub.calls.starting.HOLD_SECONDS", 60)
+    monkeypatch.setattr("broker.hub.calls.starting.RECENT_SECONDS", 60)
+    async with cluster(tmp_path):
+        pass
+    async with a_hub(data=tmp_path / "hub0") as hub:
+
+        def aborted():
+            return MetricValues(hub)("calls_total", code="ABORTED")
+
+        async with a_peer(hub.ticket) as caller:
+            request(caller, "aborted", "t.get", all=True)
+            request(caller, "left", "t.get")
+            caller.send("call.aborted", {"requestId": "aborted"})
+            await sync(caller)
+            assert aborted() == 1
+        await until(lambda: aborted() == 2)
+
+
+@pytest.mark.slow
 async def test_a_full_link_refuses_calls_and_stays_open():
     limits = {"calls_queue_bytes": 65_536, "queued_bytes_per_node": 65_536 * 64}
     async with a_hub(limits=limits) as hub, fake_hub(hub, inbox_bytes=65_536) as link, a_peer(hub.ticket) as caller:
