@@ -23,7 +23,6 @@ __all__ = [
     "TimeStart",
     "seek",
     "seek_gaps",
-    "seek_indexes",
     "seek_nearby",
     "seek_sequence",
     "seek_time",
@@ -180,17 +179,6 @@ class _Snapshot(NamedTuple):
     removed_offset: int
     forgot: int
     sequences: dict[tuple[str, str], tuple[int, int, int]]
-
-
-def seek_indexes(
-    store: TopicStore, topics: list[StoredTopic], time: float, then: Callable[[int, dict[StoredTopic, int]], object]
-) -> None:
-    """Pass to ``then`` the offset at which a system time was reached, and each topic's first index from there on."""
-
-    def with_offset(offset: int) -> None:
-        store.indexes_at(topics, offset, lambda found: then(offset, {one: found[one.name] for one in topics}))
-
-    store.offset_at(time, with_offset)
 
 
 def seek_time(

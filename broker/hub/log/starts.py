@@ -11,6 +11,7 @@ from typing import Any, Final
 from broker.errors import FrameError
 from broker.hub.cluster_state import Cluster
 from broker.hub.history.losses import LogStart, Losses, UnknownReason
+from broker.hub.history.removals import seek_cut
 from broker.hub.log.reader import LogReader
 from broker.hub.store import StoredRun
 from broker.hub.store.stored_topic import StoredTopic
@@ -113,16 +114,9 @@ class Starts:
         patterns = reader.patterns
 
         def find_later(offset: int) -> None:
-            # Removed events have no times. They are known to be too old only if a retained event after them is.
-            if end := max(losses.removed_end(self._stored(patterns), patterns), losses.floor):
-                self._store.query(
-                    lambda store: store.next_row(end),
-                    lambda later: seek(offset, is_cut=later is None or later.offsets[-1] >= offset),
-                )
-            else:
-                seek(offset, is_cut=False)
+            seek_cut(self._store, losses, self._stored(patterns), patterns, offset, partial(seek, offset))
 
-        def seek(offset: int, *, is_cut: bool) -> None:
+        def seek(offset: int, is_cut: bool) -> None:
             def counted(start: LogStart) -> None:
                 removed = is_cut or losses.removed_end(start.indexes, patterns) > offset
                 unknown = "forgot" if removed else losses.since_offset(offset, patterns, time)

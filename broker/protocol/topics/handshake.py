@@ -208,8 +208,8 @@ class Handshake(Generic[T]):
         self._lowest_reply: HubWatermark | None = None
         """The lowest resume point (watermark) in the hub's replies so far, while other subscribe requests are still
         unanswered."""
-        self._heads_at_restore: dict[Key, int] = {}
-        """The newest sequence numbers that were known when the hub said that its store has lost events."""
+        self._heads_at_restore: dict[Key, int] | None = None
+        """The newest sequence numbers that were known when the hub said that its store has lost events, if so."""
         self._withheld: dict[Key, int] = {}
         """The numbers of the last values that the hub has withheld, and has not released yet."""
         self._early_heads: dict[Key, int] = {}
@@ -260,11 +260,14 @@ class Handshake(Generic[T]):
         """Return the subscription's delivery report for each topic, publisher and epoch that it tracks.
 
         Events that the hub did not number are always ``unsure``. After a restore, so is a sequence until it continues,
-        since only a later number shows whether its end was lost.
+        since only a later number shows whether its end was lost. One that was not tracked then stays unsure, because
+        its later numbers may be a replay.
         """
+        heads = self._heads_at_restore
 
         def is_sure(one: Verdict) -> bool:
-            return bool(one.author) and one.known > self._heads_at_restore.get((one.topic, one.author, one.epoch), -1)
+            key = one.topic, one.author, one.epoch
+            return bool(one.author) and (heads is None or one.known > heads.get(key, one.known))
 
         return [one if is_sure(one) else replace(one, unsure=True) for one in self._sequences.verdicts()]
 

@@ -72,6 +72,9 @@ class SendBuffer:
     """The sequence number of the next event to hand to the swarm, while ``by_swarm``."""
     gossiped: int = 0
     """The highest sequence number of this topic's events that was sent by gossip."""
+    at_hub: int = 0
+    """The sequence number up to which the connected hub has acknowledged this topic's events. An earlier hub may have
+    acknowledged more."""
     streamed: int = 0
     """The highest sequence number of this topic's events that was sent straight to the hub in addition to being
     sent by gossip."""

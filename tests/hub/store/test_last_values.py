@@ -2,6 +2,7 @@
 
 import pytest
 
+from broker.hub.groups.log import Start
 from broker.hub.store import retention
 from tests.groups.rig import stage
 from tests.hub.store.retention_rig import (
@@ -56,7 +57,7 @@ async def test_groups_lose_a_spared_value_once_and_new_ones_skip_it(start_hub, s
     set_clock(8 * DAY)
     async with start_hub(rules) as hub:
         await until(lambda: "old" in hub.router.groups.rows() and backlog(hub, "old") == (1, 2, 0))
-        hub.router.groups.create("new", [both], {}, 0.0, 0, in_order=False)
+        hub.router.groups.create("new", [both], Start(cursor=0), 0.0, in_order=False)
         assert (await work(hub, "last", "job.t", since="last"), backlog(hub, "last")) == ([], (0, 0, 0))
     async with start_hub(rules) as hub:
         await retention_has_run(hub)
@@ -74,11 +75,11 @@ async def test_no_group_gets_a_spared_value_before_a_restarted_hub_has_checked_i
     set_clock(8 * DAY)
     monkeypatch.setattr(retention, "CHECK_INTERVAL", 3_600)
     async with a_hub(data=tmp_path) as hub:
-        hub.router.groups.create("idle", ["t"], {}, 0.0, 0, in_order=False)
+        hub.router.groups.create("idle", ["t"], Start(cursor=0), 0.0, in_order=False)
         assert (await work(hub, "old"), await work(hub, "new")) == ([], [])
         hub.router.store.retention.wake(0)
         await until(lambda: not backlog(hub, "idle")[0])
-        assert [backlog(hub, group)[1] for group in ("old", "new", "idle")] == [1, 0, 0]
+        assert [backlog(hub, group)[1] for group in ("old", "new", "idle")] == [1, 1, 0]
 
 
 async def test_a_job_that_becomes_too_old_in_progress_is_not_retried_but_stays_the_last_value(days_pass):
