@@ -219,6 +219,7 @@ def _usable_config(config: HubConfig | Mapping[str, Any] | None) -> HubConfig:
     given = config if isinstance(config, HubConfig) else HubConfig.model_validate(config or {})
     used = {key: getattr(given, key) for key in USED_KEYS}
     used["topics"] = given.topics.model_copy(update={"carrier": "auto", "carriers": {}})
+    used["store"] = {"engine": "memory"}  # or outboxes would keep their events
     return HubConfig.model_validate({**used, "open": True, "http": "", "gossip": {"enabled": False}})
 
 

@@ -9,6 +9,7 @@ Rules:
 4. An acknowledgement covers all lower numbers, even those that the hub has dropped. So no event may follow a dropped
    one in its sequence.
 5. No event passes a waiting one with the same ordering key. The hub ensures that only for the events that it has got.
+6. A hub without a store says so in that answer, and is sent no event of the topic.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from broker.errors import AccessDenied, BrokerError, EventTooLarge, OutboxDamaged
+from broker.errors import AccessDenied, BrokerError, EventTooLarge, OutboxDamaged, OutboxError
 from broker.protocol.codec import encode
 from broker.protocol.topics.outbox_window import Departure, OutboxWindow
 
@@ -36,6 +37,10 @@ STALL_TIMEOUT: Final = 10.0
 """Seconds for which a topic holds up the others after the hub has said that it waits. A short wait keeps the order."""
 RETRY_INTERVAL: Final = 60.0
 """Seconds between questions to the hub about a topic that is parked or unacknowledged."""
+NO_STORE: Final = (
+    "the hub has no store, so its next restart would lose the events; "
+    'start it with --data, or accept that with store.engine = "memory" in its config'
+)
 
 
 class StoredEvent(NamedTuple):
@@ -280,10 +285,14 @@ class OutboxQueue:
             return
         if topic.newest_sent > topic.acked + 1:  # the permission may return between two events that are on their way
             self.broken_epochs.append(topic.epoch)
-        topic.recall()
-        self._resume_passed()
-        self.parked.add(name)
-        self.refused[name] = RefusedEvents(topic.next_position, AccessDenied(f"{name}: {reason}"), is_whole_topic=True)
+        self._refuse_all(topic, AccessDenied(f"{name}: {reason}"))
+
+    def on_storeless(self, name: str, epoch: str, now: float) -> None:
+        """Handle the answer of a hub that would have a sequence's events only in memory."""
+        topic = self._topics.get(name)
+        if topic is not None and topic.epoch == epoch:
+            self._window.on_answered(now)
+            self._refuse_all(topic, OutboxError(f"{name}: {NO_STORE}"))
 
     def lift_refusal(self, name: str) -> None:
         """Try a refused topic again from its oldest event."""
@@ -369,6 +378,12 @@ class OutboxQueue:
         self.refused[topic.name] = RefusedEvents(event.position, error, is_whole_topic=False)
         return True
 
+    def _refuse_all(self, topic: _Topic, error: BrokerError) -> None:
+        topic.recall()
+        self._resume_passed()
+        self.parked.add(topic.name)
+        self.refused[topic.name] = RefusedEvents(topic.next_position, error, is_whole_topic=True)
+
     def _begin_sequences(self, now: float, max_frame_bytes: int) -> None:
         """Ask about the next sequence of all topics that have finished their last, so that they share a round trip."""
         oldest = {event.topic: event for event in reversed(self._unsent)}
@@ -383,7 +398,7 @@ class OutboxQueue:
         if topic.epoch is None:
             return
         numbers = {"seq": topic.acked, "acked": topic.acked, "first": topic.acked + 1}
-        head = {"topic": topic.name, "epoch": topic.epoch, **numbers}
+        head = {"topic": topic.name, "epoch": topic.epoch, **numbers, "outbox": True}
         if padding:
             head["padding"] = padding
         self.frames.append(encode("topic.head", head))

@@ -159,7 +159,10 @@ class OutboxManager(Component):
         now = self._runtime.link.clock.monotonic()
         for sender in self._senders:
             for ack in acks:
-                sender.queue.on_ack(ack.topic, ack.epoch, ack.seq, now)
+                if ack.storeless:
+                    sender.queue.on_storeless(ack.topic, ack.epoch, now)
+                else:
+                    sender.queue.on_ack(ack.topic, ack.epoch, ack.seq, now)
             sender.wake()
 
     def _on_rewind(self, detail: Any) -> None:

@@ -106,7 +106,7 @@ class _OpenOutbox:
     def discard_refused(self, topic: str) -> int:
         """Delete for good the events that keep a topic in `OutboxBacklog.refused`.
 
-        That is the oldest event if it is too large or damaged, or all if the hub does not allow the topic.
+        That is the oldest event if it is too large or damaged, or all if the hub refuses the whole topic.
 
         Args:
             topic: Topic name.
@@ -135,7 +135,7 @@ class Outbox(_OpenOutbox):
             CallTimeout: Events are still unacknowledged.
             AccessDenied: The hub does not allow a topic.
             EventTooLarge: An event exceeds the hub's frame limit.
-            OutboxError: The file or an event cannot be read, or the hub acknowledges no events.
+            OutboxError: The file or an event cannot be read, or the hub has no store or acknowledges no events.
             Closed: The outbox or its spoke is closed.
         """
         await self._sender.flush(hard_if_cancelled(timeout))

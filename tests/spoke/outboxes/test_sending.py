@@ -6,12 +6,12 @@ import sqlite3
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 
 import pytest
 from prometheus_client import CollectorRegistry
 
-from broker import Client, HubConfig, Spoke, SpokeOptions, connect
+from broker import Client, HubConfig, Spoke, SpokeOptions, connect, testing
 from broker.errors import AccessDenied, CallTimeout, Closed, EventTooLarge, OutboxError
 from broker.protocol.topics import outbox_queue, outbox_window
 from broker.protocol.topics.verdict import Repair
@@ -252,7 +252,7 @@ async def test_an_outbox_works_while_the_programs_jobs_occupy_the_default_execut
 async def test_a_sequence_continues_at_a_hub_that_has_never_seen_it(hub, path):
     spoke = Spoke(secret=KEY)
     async with spoke.outbox(path) as outbox:
-        async with a_hub() as first, spoke.running(first.ticket):
+        async with a_hub(store={"engine": "memory"}) as first, spoke.running(first.ticket):
             outbox.add("sales.a", 0)
             await outbox.flush()
         outbox.add("sales.a", 1)
@@ -373,3 +373,49 @@ async def test_the_metrics_show_the_backlog(hub, path):
             await until(lambda: outbox.backlog().refused)
             assert gauges("events", "foreign_events", "refused_topics") == [2, 3, 1]
             assert gauges("bytes", "limit_bytes") == [path.stat().st_size, MIB]
+
+
+async def test_a_hub_without_a_store_is_sent_nothing_until_it_has_one(hub, path, caplog):
+    await fill(path, [0, 1])
+    registry = CollectorRegistry()
+    spoke = Spoke(secret=KEY)
+    spoke.export_metrics(registry)
+    async with spoke.outbox(path) as outbox:
+        async with a_hub() as forgetful, spoke.running(forgetful.ticket):
+            for _ in range(2):
+                with pytest.raises(OutboxError, match="has no store"):
+                    await outbox.flush(TIMEOUT)
+                outbox.add("sales.a", outbox.backlog().events)
+            assert "--data" in outbox.backlog().refused["sales.a"]
+            assert registry.get_sample_value("broker_spoke_outbox_refused_topics") == 1
+            await spoke.publish("sales.a", "published", confirm=True)
+            async with spoke.subscribe("sales.a", since="start") as events:
+                assert details(await take(events, 1)) == ["published"]
+        assert caplog.text.count("sales.a: the hub has no store") == 1
+        async with spoke.running(hub.ticket):
+            await outbox.flush(TIMEOUT)
+    assert details(await logged(hub.ticket)) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("config", "refused"),
+    [
+        ({"store": {"engine": "memory"}}, set()),
+        ({"topics": {"retention": {"sales.a": False}}}, {"sales.b"}),
+        ({"topics": {"retention": {"sales.*": {"events": 10}}}}, {"sales.a", "sales.b"}),
+    ],
+    ids=["the memory engine", "an excluded topic", "a rule without a store"],
+)
+async def test_only_the_hubs_config_lets_an_outbox_do_without_a_store(path, config, refused):
+    await fill(path, [0])
+    await fill(path, [1], "sales.b")
+    async with a_hub(**config) as hub, online(hub.ticket, path) as (_, outbox):
+        with suppress(OutboxError):
+            await outbox.flush(TIMEOUT)
+        assert (set(outbox.backlog().refused), outbox.backlog().events) == (refused, len(refused))
+
+
+async def test_the_hub_of_a_test_takes_the_events(path):
+    async with testing.in_memory() as hub:
+        await fill(path, [0])
+        assert (await drain(hub.ticket, path)).events == 0
