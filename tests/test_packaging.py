@@ -168,7 +168,8 @@ def test_pyinstaller_packs_a_till_without_flags(wheel: Path, tmp_path: Path) -> 
     (tmp_path / "till.py").write_text(PACKED_TILL)
     subprocess.run([python, "-m", "PyInstaller", "till.py"], cwd=tmp_path, env=clean, check=True)
     address = f"127.0.0.1:{free_port()}"
-    with Running("hub", "--open", "--http", address, "--json", errors=tmp_path / "errors") as hub:
+    options = "--open", "--data", str(tmp_path / "hub-data"), "--http", address, "--json"
+    with Running("hub", *options, errors=tmp_path / "errors") as hub:
         for ticket in hub.row()["ticket"], f"ws://{address}/ws":
             subprocess.run([tmp_path / "dist/till/till", ticket], cwd=tmp_path, env=clean, check=True)
 

@@ -1,17 +1,18 @@
-"""Runs the guides' programs that set a damaged outbox aside, and the one that rescues its events."""
+"""The guides' programs start with a damaged outbox, and send its readable events."""
 
 import asyncio
 import shutil
 import sys
 import textwrap
+from contextlib import suppress
 
 import pytest
 
-from broker import connect, keys
+from broker import keys
 from tests.cli.processes import ROOT
 from tests.docs.blocks import parse
-from tests.rig import TIMEOUT, a_hub, take
-from tests.spoke.outboxes.rig import logged, offline
+from tests.rig import TIMEOUT, a_hub
+from tests.spoke.outboxes.rig import drain, logged, offline
 
 pytestmark = pytest.mark.slow
 
@@ -24,8 +25,6 @@ def block(page, containing):
 
 
 KIOSK = f"""
-import asyncio, logging, os
-from pathlib import Path
 from broker import Spoke, keys, run
 
 IMAGE = "."
@@ -33,8 +32,8 @@ app = Spoke("till-1", secret=keys.load("till.key"))
 sale = "new"
 
 async def main():
-{textwrap.indent(block("uses/fleet.md", "OutboxDamaged"), "    ")}
-            await outbox.flush()
+{textwrap.indent(block("uses/fleet.md", "app.outbox("), "    ")}
+        await outbox.flush()
 
 run(main())
 """
@@ -86,21 +85,20 @@ async def run_program(folder, text):
         pytest.param(SERVICE, "outbox.db", 40, id="the service", marks=pytest.mark.extended),
     ],
 )
-async def test_a_device_reports_the_damage_and_goes_on_and_its_events_are_rescued(tmp_path, program, name, sector):
+async def test_a_device_goes_on_and_its_events_are_rescued(tmp_path, program, name, sector):
     await leave_damaged_outbox(tmp_path, name, sector)
     (tmp_path / "till.py").write_text(block("programs/outbox.md", "# till.py"))
-    async with a_hub(data=tmp_path / "hub") as hub, connect(hub.ticket) as office:
+    async with a_hub(data=tmp_path / "hub") as hub:
         (tmp_path / "hub.ticket").write_text(hub.ticket)
         (tmp_path / "fleet.invite").write_text(hub.ticket)
         await run_program(tmp_path, program)
-        async with office.subscribe("faults.*", since="start") as faults:
-            [fault] = await take(faults, 1)
-        kept = (tmp_path / fault.detail["file"]).read_bytes()
-        for _ in range(2):
-            await run_program(tmp_path, block("programs/outbox.md", "# rescue.py"))
-        new, *rescued = await logged(hub.ticket)
+        [kept] = tmp_path.glob("damaged-*-outbox.db")
+        for suffix in "", "-wal":  # a second rescue repeats nothing
+            with suppress(FileNotFoundError):
+                shutil.copy(f"{kept}{suffix}", tmp_path / f"copy.db{suffix}")
+        await drain(hub.ticket, tmp_path / "copy.db", keys.load(tmp_path / "till.key"))
+        *rescued, new = await logged(hub.ticket)
     assert new.topic == "sales.till-1"
     sales = [event.detail[0] for event in rescued]
     assert sales == sorted(set(sales))
     assert SALES * 0.8 < len(sales) < SALES
-    assert (tmp_path / fault.detail["file"]).read_bytes() == kept

@@ -5,7 +5,7 @@ import pytest
 from broker.errors import OutboxDamaged
 from tests.ports import free_port
 from tests.rig import a_hub, details
-from tests.spoke.outboxes.rig import fill, logged, online
+from tests.spoke.outboxes.rig import drain, fill, logged, online
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
@@ -24,3 +24,13 @@ async def test_a_topic_continues_after_a_discarded_event(server, tmp_path, trans
             outbox.discard_refused("sales.a")
             await outbox.flush(60)
         assert details(await logged(other.ticket)) == ["1 euro", "3 euro"]
+
+
+async def test_the_events_behind_a_damaged_page_arrive(server, tmp_path):
+    path = tmp_path / "outbox.db"
+    await fill(path, ([sale, "x" * 500] for sale in range(10)))
+    content = path.read_bytes()
+    path.write_bytes(content[:-6_144] + bytes(2_048) + content[-4_096:])
+    async with a_hub(store={"engine": server.url}, cluster={"secret": bytes(range(32)).hex()}) as hub:
+        await drain(hub.ticket, path)
+        assert [sale for sale, _ in details(await logged(hub.ticket))] == [0, 1, 2, 6, 7, 8, 9]

@@ -356,6 +356,10 @@ class OutboxQueue:
             return self._refuse(topic, event, OutboxDamaged(f"{topic.name}: the oldest event is damaged"))
         if topic.epoch != event.epoch or not topic.is_answered or topic.is_window_full:
             return False
+        if event.seq > (topic.in_flight[-1].seq if topic.in_flight else topic.acked) + 1:
+            if not topic.in_flight:  # damage has left a gap, and a new head keeps the hub from waiting for it
+                topic.epoch = None
+            return False
         if event.seq <= topic.acked:
             self.acknowledged.append(event.position)
         elif size > max_frame_bytes:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import os
 import secrets
 import shutil
 import sqlite3
@@ -40,6 +41,7 @@ from broker.spoke.outboxes.format import (
     open_database,
     pragma,
 )
+from broker.spoke.outboxes.rescue import find_set_aside
 
 __all__ = ["OutboxFile"]
 
@@ -96,7 +98,13 @@ class OutboxFile:
             _files.add(self)
             self._load(adopt, now_ms)
             self._inodes = inodes(path)
+            self._set_aside = find_set_aside(path)
             on_failure.pop_all()
+
+    @property
+    def damaged_files(self) -> tuple[Path, ...]:
+        """The damaged files that were set aside for this outbox, and that nobody has removed yet."""
+        return tuple(filter(os.path.exists, self._set_aside))
 
     def add(self, topic: str, detail: Any, meta: dict[str, Any], max_frame_bytes: int) -> None:
         """Write an event, and flush it to the disk."""

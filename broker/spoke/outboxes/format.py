@@ -92,8 +92,6 @@ class Row(NamedTuple):
 
 def lock_file(path: Path) -> FileLock:
     """Lock an outbox's file, which is created if necessary."""
-    if _has_content(Path(f"{path}-wal")) and not _has_content(path):  # SQLite would delete the log
-        raise _damaged(path, "it is empty or missing, but its write-ahead log is not")
     with suppress(FileExistsError):
         os.close(system.create_file(path, 0o600))
     try:
@@ -165,6 +163,8 @@ def explaining_errors(path: Path) -> Iterator[None]:
 
 
 def _check_log(path: Path) -> None:
+    if _has_content(Path(f"{path}-wal")) and not _has_content(path):  # SQLite would delete the log
+        raise _damaged(path, "it is empty or missing, but its write-ahead log is not")
     with suppress(FileNotFoundError), open(f"{path}-wal", "r+b") as log:
         # A killed process may have left its last commit unflushed. A power cut must not tear that one later.
         system.sync_file(log.fileno())
@@ -203,8 +203,4 @@ def _already_open(path: Path) -> OutboxError:
 
 
 def _damaged(path: Path, finding: str) -> OutboxDamaged:
-    return OutboxDamaged(
-        f"the outbox {path} is damaged: {finding}\n"
-        f"the file is kept; to start an empty outbox, move it away, together with {path.name}-wal if that exists\n"
-        "its readable events can be rescued (docs/programs/outbox.md#rescue-a-damaged-file)"
-    )
+    return OutboxDamaged(f"the outbox {path} is damaged: {finding}")

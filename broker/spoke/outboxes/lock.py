@@ -7,6 +7,7 @@ place. It lasts as long as its own descriptor, and other users of SQLite respect
 
 from __future__ import annotations
 
+import os
 import struct
 import sys
 from pathlib import Path
@@ -38,6 +39,8 @@ class FileLock:
             whole_file = struct.pack(FLOCK_LAYOUT, fcntl.F_WRLCK, 0, 0, 0, 0)
             try:
                 fcntl.fcntl(self._file, F_OFD_SETLK, whole_file)
+                if os.fstat(self._file.fileno()).st_ino != path.stat().st_ino:
+                    raise BlockingIOError("another process has just set the file aside")
             except BaseException:
                 self.close()
                 raise

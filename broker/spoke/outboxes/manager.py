@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from broker.errors import OutboxDamaged
 from broker.protocol.messages import AckListMessage, AckMessage
 from broker.protocol.text import format_count
 from broker.protocol.topics.verdict import Repair
@@ -15,6 +16,7 @@ from broker.runtime.files import StrPath
 from broker.runtime.off_loop import finish_in_thread
 from broker.spoke.component import Component, ConnectedHub, HubRefusal
 from broker.spoke.outboxes.file import OutboxFile
+from broker.spoke.outboxes.rescue import set_aside
 from broker.spoke.outboxes.sender import OutboxSender
 from broker.spoke.runtime import SpokeRuntime
 from broker.spoke.topics.publisher import REFUSAL_CODES
@@ -48,14 +50,23 @@ class OutboxManager(Component):
     # In any thread.
 
     def open_file(self, path: StrPath, max_bytes: int, adopt: bool) -> OutboxFile:
-        """Open a file for the spoke's key. This reads all of it."""
+        """Open a file for the spoke's key. This reads all of it, and replaces it if it is damaged."""
         if type(max_bytes) is not int or max_bytes < MIN_BYTES:
             raise ValueError(f"max_bytes must be a whole number of bytes, at least {MIN_BYTES}; got {max_bytes!r:.60}")
         if not isinstance(adopt, bool):  # "false" from the environment must not adopt
             raise TypeError(f"adopt must be True or False, not {adopt!r:.60}")
         link = self._runtime.link
         now_ms = int(link.clock.time() * 1000)
-        return OutboxFile(Path(path).resolve(), link.future_node_id, max_bytes, adopt=adopt, now_ms=now_ms)
+        path = Path(path).resolve()
+        open_it = partial(OutboxFile, path, link.future_node_id, max_bytes, adopt=adopt, now_ms=now_ms)
+        try:
+            file = open_it()
+        except OutboxDamaged as damage:  # a device that does not start cannot be repaired from afar
+            set_aside(path, damage)
+            return open_it()
+        if names := ", ".join(one.name for one in file.damaged_files):
+            log.warning("the outbox %s was damaged, and may have lost events; check and remove %s", path, names)
+        return file
 
     def attach(self, file: OutboxFile, *, closes_with_spoke: bool) -> OutboxSender:
         """Send a file's events whenever the spoke is connected, until `release`."""
@@ -86,6 +97,7 @@ class OutboxManager(Component):
             sums["bytes"] += sender.file.used_bytes
             sums["limit_bytes"] += sender.file.max_bytes
             sums["foreign_events"] += sender.file.foreign_events
+            sums["damaged_files"] += len(sender.file.damaged_files)
             sums["refused_topics"] += len(sender.progress.refused)
         return sums
 

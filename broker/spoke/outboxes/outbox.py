@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from broker.errors import Closed
@@ -38,12 +39,14 @@ class OutboxBacklog:
         bytes: The part of the file that is in use, which ``max_bytes`` limits.
         foreign_events: The number of events of other keys, which are not sent.
         refused: The reason for each topic that cannot be sent to the connected hub.
+        damaged_files: The damaged files that were set aside for this outbox, in any run, until they are removed.
     """
 
     events: int
     bytes: int
     foreign_events: int
     refused: Mapping[str, str]
+    damaged_files: tuple[Path, ...] = ()
 
 
 class _OpenOutbox:
@@ -101,6 +104,7 @@ class _OpenOutbox:
             bytes=file.used_bytes,
             foreign_events=file.foreign_events,
             refused={topic: str(refused.error) for topic, refused in self._sender.progress.refused.items()},
+            damaged_files=file.damaged_files,
         )
 
     def discard_refused(self, topic: str) -> int:

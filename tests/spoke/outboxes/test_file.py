@@ -1,6 +1,8 @@
 """An outbox's file: its limit, its lock, damage, and files that something else has written."""
 
+import errno
 import json
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -9,6 +11,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
+from prometheus_client import CollectorRegistry
 
 from broker import Spoke
 from broker.errors import NotJson, OutboxDamaged, OutboxError, OutboxFull, TopicError
@@ -84,17 +87,63 @@ async def test_a_full_disk_raises_and_the_backlog_is_still_sent(hub, tmp_path):
     assert [sale for sale, _ in details(await logged(hub.ticket))] == list(range(added + 1))
 
 
+async def reopen(path):
+    """Open a damaged outbox and add the sale "new". Return the number of rescued events, and the file set aside."""
+    async with offline(path) as outbox:
+        backlog = outbox.backlog()
+        outbox.add("sales.a", "new")
+    [kept] = backlog.damaged_files
+    assert {one.name.removesuffix("-wal") for one in path.parent.glob("*outbox*")} == {path.name, kept.name}
+    return backlog.events, kept
+
+
 @pytest.mark.parametrize(
-    "damage",
-    [lambda data: b"?" * 20 + data[20:], lambda data: data[:-3_000], lambda data: data[:-2_048] + bytes(2_048)],
-    ids=["header", "truncated", "page"],
+    ("damage", "rescued"),
+    [
+        (lambda data: b"?" * 20 + data[20:], []),
+        (lambda data: data[:-4_096], [0, 1, 2, 3, 4, 5]),
+        (lambda data: data[:-6_144] + bytes(2_048) + data[-4_096:], [0, 1, 2, 6, 7, 8, 9]),
+        (lambda data: data[:-2_048].replace(b"[4,", b"[5,") + bytes(2_048), [0, 1, 2, 3, 5, 6, 7, 8]),
+    ],
+    ids=["header", "truncated", "page", "page and event"],
 )
-async def test_a_damaged_file_is_named_and_kept(path, damage):
-    await fill(path, ["x" * 500] * 10)
+async def test_a_damaged_file_is_set_aside_and_its_readable_events_are_sent(hub, path, caplog, damage, rescued):
+    await fill(path, ([sale, "x" * 500] for sale in range(10)))
     path.write_bytes(damaged := damage(path.read_bytes()))
-    with pytest.raises(OutboxDamaged, match=str(path)):
-        await fill(path, [])
-    assert path.read_bytes() == damaged
+    count, kept = await reopen(path)
+    assert (count, kept.read_bytes()) == (len(rescued), damaged)
+    [error] = [record.message for record in caplog.records if record.levelname == "ERROR"]
+    assert f"{path} is damaged" in error
+    assert kept.name in error
+    await drain(hub.ticket, path)
+    *old, new = details(await logged(hub.ticket))
+    assert ([sale for sale, _ in old], new) == (rescued, "new")
+
+
+async def test_a_file_that_was_set_aside_is_reported_until_it_is_removed(path, caplog):
+    path.write_bytes(b"no database" * 100)
+    _, kept = await reopen(path)
+    caplog.clear()
+    registry = CollectorRegistry()
+    spoke = Spoke(secret=KEY)
+    spoke.export_metrics(registry)
+    async with spoke.outbox(path):
+        assert kept.name in caplog.text
+        assert registry.get_sample_value("broker_spoke_outbox_damaged_files") == 1
+        kept.unlink()
+        assert registry.get_sample_value("broker_spoke_outbox_damaged_files") == 0
+
+
+async def test_an_outbox_opens_although_the_disk_has_no_room_for_the_rescue(path, caplog, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    await fill(path, ["x" * 500] * 10)
+    path.write_bytes(damaged := path.read_bytes()[:-2_048])
+    monkeypatch.setattr(shutil, "copyfile", fail)
+    count, kept = await reopen(path)
+    assert (count, kept.read_bytes()) == (0, damaged)
+    assert "No space left" in caplog.text
 
 
 async def crash_with_a_changed_log(path, sales, find):
@@ -111,13 +160,15 @@ async def crash_with_a_changed_log(path, sales, find):
     return log
 
 
-@pytest.mark.parametrize("find", [lambda _: 17, lambda log: log.index(b"second")], ids=["header", "commit"])
-async def test_a_damaged_log_is_named_and_kept(path, find):
+@pytest.mark.parametrize(
+    ("find", "rescued"), [(lambda _: 17, 0), (lambda log: log.index(b"second"), 1)], ids=["header", "commit"]
+)
+async def test_a_damaged_log_is_set_aside_with_its_database(path, caplog, find, rescued):
     log = await crash_with_a_changed_log(path, ["first", "second", "third"], find)
-    before = log.read_bytes()
-    with pytest.raises(OutboxDamaged, match="write-ahead log"):
-        await fill(path, [])
-    assert log.read_bytes() == before
+    before = path.read_bytes(), log.read_bytes()
+    count, kept = await reopen(path)
+    assert "write-ahead log" in caplog.text
+    assert (count, kept.read_bytes(), Path(f"{kept}-wal").read_bytes()) == (rescued, *before)
 
 
 @pytest.mark.parametrize("earlier", [1, 30], ids=["new log", "reused log"])
@@ -130,9 +181,8 @@ async def test_an_interrupted_write_is_no_damage(path, earlier):
 async def test_a_log_without_its_database_is_kept(path):
     log = path.with_name("outbox.db-wal")
     log.write_bytes(b"sales")
-    with pytest.raises(OutboxDamaged):
-        await fill(path, [])
-    assert log.read_bytes() == b"sales"
+    _, kept = await reopen(path)
+    assert Path(f"{kept}-wal").read_bytes() == b"sales"
 
 
 async def test_a_damaged_event_is_never_sent(hub, path):

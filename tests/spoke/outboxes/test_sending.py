@@ -279,6 +279,22 @@ async def test_a_repair_request_gets_the_events_and_only_deleted_ones_are_called
         assert outbox.backlog().events == 2
 
 
+async def test_a_gap_in_the_file_is_announced_before_the_events_behind_it(path):
+    """A hub on a shared log would wait for the missing event."""
+    await fill(path, range(3))
+    with closing(sqlite3.connect(path)) as database, database:
+        database.execute("delete from events where seq = 2")
+    spoke = Spoke(secret=KEY, options=SpokeOptions(accept=True, bind="127.0.0.1:0"))
+    async with spoke.outbox(path), a_scripted_hub(spoke) as hub:
+        sequence = {"topic": "sales.a", "epoch": (await hub.receive("topic.head"))["epoch"]}
+        hub.send("topic.ack", sequence | {"seq": 0})
+        assert await hub.receive("sales.a") == 0
+        hub.send("topic.ack", sequence | {"seq": 1})
+        await hub.receive("topic.head", first=3)
+        hub.send("topic.ack", sequence | {"seq": 1})
+        assert await hub.receive("sales.a") == 2
+
+
 async def test_after_a_rewind_no_event_precedes_the_echo(path):
     await fill(path, ["stored"])
     spoke = Spoke(secret=KEY, options=SpokeOptions(accept=True, bind="127.0.0.1:0"))
