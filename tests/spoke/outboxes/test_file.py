@@ -168,7 +168,7 @@ async def test_a_damaged_log_is_set_aside_with_its_database(path, caplog, find, 
     before = path.read_bytes(), log.read_bytes()
     count, kept = await reopen(path)
     assert "write-ahead log" in caplog.text
-    assert (count, kept.read_bytes(), Path(f"{kept}-wal").read_bytes()) == (rescued, *before)
+    assert (count, kept.read_bytes(), kept.with_suffix(".db-wal").read_bytes()) == (rescued, *before)
 
 
 @pytest.mark.parametrize("earlier", [1, 30], ids=["new log", "reused log"])
@@ -182,7 +182,7 @@ async def test_a_log_without_its_database_is_kept(path):
     log = path.with_name("outbox.db-wal")
     log.write_bytes(b"sales")
     _, kept = await reopen(path)
-    assert Path(f"{kept}-wal").read_bytes() == b"sales"
+    assert kept.with_suffix(".db-wal").read_bytes() == b"sales"
 
 
 async def test_a_damaged_event_is_never_sent(hub, path):
