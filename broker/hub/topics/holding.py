@@ -5,6 +5,9 @@ Such events are *held*: not stored, delivered or acknowledged, so their publishe
 later event of the same connection is held too if it has the topic or the ordering key of a held one. All others pass.
 Held events are released in order once there is capacity, and forgotten with their connection.
 
+A job that publishes to its own group's topic is acknowledged only after those events, and only that makes room. So its
+publisher can ask for an *overdraft*, with which the topic's held events exceed the limits by a bounded amount.
+
 Beyond a memory limit the events are discarded instead. Their publisher still has them, and is asked to send them again
 when there is capacity: with ``topic.rewind`` or, if it does not support that, by closing its connection.
 
@@ -34,6 +37,7 @@ from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
 from broker.protocol.messages import RewindMessage
 from broker.protocol.topics.patterns import check_topic
+from broker.protocol.topics.publication import FULL_OF_WORK, MAX_UNACKED_EVENTS, MAX_UNACKED_TOPIC_BYTES
 from broker.protocol.wire import REWIND, CloseCode
 from broker.runtime.clock import Clock
 
@@ -51,6 +55,11 @@ EVENT_OVERHEAD: Final = 256
 MAX_BLOCKED: Final = 10_000
 """The most topics and keys that are noted for one connection's discarded events. Beyond that, all its events on stored
 topics wait."""
+OVERDRAFT_EVENTS: Final = MAX_UNACKED_EVENTS
+OVERDRAFT_BYTES: Final = MAX_UNACKED_TOPIC_BYTES
+"""The most by which a topic exceeds its rule's limits in an overdraft: what one publisher can have on its way."""
+OVERDRAFT_SHARE: Final = 0.05
+"""The same for the protected topics' part of the store, as a share of that part."""
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.005, 0.2
 """Bounds on the seconds between attempts to release held events. The interval doubles while none can be released."""
 NOTICE_DELAY: Final = 0.25
@@ -108,6 +117,8 @@ class _Queue:
     is_told: dict[tuple[str, str], bool] = field(default_factory=dict)
     """For each (topic, epoch) with a held or discarded event, whether a notice has named it since the last progress.
     Each outbox of a spoke has its own epochs, and needs a notice that follows its own events."""
+    overdrawn: set[str] = field(default_factory=set)
+    """The waiting topics that have an overdraft."""
     is_rewinding: bool = False
     noticed_at: float = -math.inf
 
@@ -131,6 +142,7 @@ class _Queue:
     def on_progress(self, now: float) -> None:
         """Note that events were released. The publisher may then take its wait for ended, and must be told again."""
         self.progressed_at = now
+        self.overdrawn = set(filter(self.is_waiting, self.overdrawn))
         self.is_told = {(topic, epoch): False for topic, epoch in self.is_told if self.is_waiting(topic)}
 
     def take_untold(self) -> set[str]:
@@ -207,16 +219,17 @@ class Holding(Component, Collector):
         self._due = 0.0
         self._logged_at = -math.inf
         self.controls = {REWIND: self._on_rewind}
+        topics.allow_overdraft = self._allow_overdraft
 
     # Whether there is capacity.
 
     def _is_stored(self, topic: str) -> bool:
         return topic in self._store.topics or self._store.policy_for(topic) is not None
 
-    def _obstacle(self, topic: str, memory_share: float = UNCOMMITTED_SHARE) -> str:
+    def _obstacle(self, topic: str, memory_share: float = UNCOMMITTED_SHARE, *, overdraft: bool = False) -> str:
         """Return why the store cannot take another event of a topic now, or an empty string if it can."""
-        if self._retention.is_protected(topic) and (limit := self._reached_limit(topic)):
-            return f"{topic} is retained until acknowledged (until_acked), and {limit}; {REMEDY}"
+        if self._retention.is_protected(topic) and (limit := self._reached_limit(topic, overdraft)):
+            return f"{topic} {FULL_OF_WORK}, and {limit}; {REMEDY}"
         uncommitted = self._store.waiting_bytes + self._admitted_bytes
         if uncommitted + self._overhead >= self._retention.free_memory * memory_share and self._is_stored(topic):
             return NO_MEMORY
@@ -224,11 +237,15 @@ class Holding(Component, Collector):
         is_behind |= self._store.has_too_many_topics and topic not in self._store.topics
         return BEHIND if is_behind and self._is_stored(topic) else ""
 
-    def _reached_limit(self, topic: str) -> str:
+    def _held_by(self, queue: _Queue, topic: str) -> str:
+        """Return the `_obstacle` for a connection's waiting events of a topic."""
+        return self._obstacle(topic, overdraft=topic in queue.overdrawn)
+
+    def _reached_limit(self, topic: str, overdraft: bool) -> str:
         """Describe the limit that a protected topic has reached, or return an empty string."""
         retention = self._retention
         consumption = self._retention.consumption
-        if consumption.protected_bytes >= retention.protected_limit:
+        if consumption.protected_bytes >= retention.protected_limit * (1 + OVERDRAFT_SHARE if overdraft else 1):
             return f"such topics fill their share of {retention.limit_name}, {retention.protected_limit} bytes"
         if topic not in consumption.protected:
             max_topics = self._store.limits.most_topics
@@ -236,11 +253,13 @@ class Holding(Component, Collector):
             return f"{max_topics} such topics have unacknowledged events (topics.max_topics)" if is_full else ""
         stored = self._store.topics[topic]
         policy = stored.policy
-        if 0 < policy.events <= stored.next - stored.first and policy.events <= (
+        max_events = policy.events and policy.events + (OVERDRAFT_EVENTS if overdraft else 0)
+        max_bytes = policy.bytes and policy.bytes + (OVERDRAFT_BYTES if overdraft else 0)
+        if 0 < max_events <= stored.next - stored.first and max_events <= (
             stored.next - consumption.first_needed(stored)
         ):
             return f"its backlog has reached the rule's limit of {policy.events} events (topics.retention)"
-        if 0 < policy.bytes <= stored.size + stored.tail.bytes_from(stored.stored) and (
+        if 0 < max_bytes <= stored.size + stored.tail.bytes_from(stored.stored) and (
             consumption.first_needed(stored) < stored.next
         ):
             return f"its backlog has reached the rule's limit of {policy.bytes} bytes (topics.retention)"
@@ -312,6 +331,13 @@ class Holding(Component, Collector):
             self._due = now + MIN_POLL_INTERVAL
             self._scheduler.schedule_flush(self)
         return self._queues[session.peer]
+
+    def _allow_overdraft(self, session: Session, topics: list[str]) -> None:
+        queue = self._queues.get(session.peer)
+        if queue is not None and (added := set(filter(queue.is_waiting, topics)) - queue.overdrawn):
+            queue.overdrawn |= added
+            self._due = min(self._due, self._clock.monotonic() + MIN_POLL_INTERVAL)
+            self._scheduler.schedule_flush(self)
 
     def on_denied(self, session: Session, topic: str, epoch: str) -> None:
         """Note that an event was denied, if it leaves a gap in a sequence that the hub follows."""
@@ -409,11 +435,11 @@ class Holding(Component, Collector):
 
     def _release(self, queue: _Queue) -> bool:
         """Pass on the held events of a connection that need wait no longer, and return whether there were any."""
-        if all(map(self._obstacle, queue.topics())):
+        if all(self._held_by(queue, topic) for topic in queue.topics()):
             return False
         events = queue.take()
         for event in events:
-            if event.topic in queue.blocked or event.key in queue.blocked or self._obstacle(event.topic):
+            if event.topic in queue.blocked or event.key in queue.blocked or self._held_by(queue, event.topic):
                 queue.append(event)
             else:
                 self._bytes -= event.cost
@@ -441,7 +467,7 @@ class Holding(Component, Collector):
             for at, (topic, follows) in enumerate(queue.discarded.items())
             if topic not in queue.blocked and not (follows and (at or queue.events))
         )
-        if queue.is_rewinding or all(map(self._obstacle, leading)):
+        if queue.is_rewinding or all(self._held_by(queue, topic) for topic in leading):
             return
         queue.is_rewinding = True
         session = queue.session
@@ -463,7 +489,7 @@ class Holding(Component, Collector):
         if now < max(queue.progressed_at + NOTICE_DELAY, queue.noticed_at + NOTICE_INTERVAL):
             return
         oldest = queue.events[0].topic if queue.events else next(iter(queue.discarded))
-        if obstacle := self._obstacle(oldest):
+        if obstacle := self._held_by(queue, oldest):
             queue.noticed_at = now
             others = queue.take_untold() - {oldest}
             self._sessions.tell_waiting(queue.session, obstacle, oldest, also=sorted(others))

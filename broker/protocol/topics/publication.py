@@ -24,6 +24,7 @@ from broker.protocol.codec import encode
 
 __all__ = [
     "ACK_LISTS",
+    "FULL_OF_WORK",
     "MAX_RETAINED_EVENTS",
     "MAX_RETAINED_TOPIC_BYTES",
     "MAX_UNACKED_EVENTS",
@@ -36,6 +37,8 @@ __all__ = [
 ACK_LISTS: Final = "topic.acks"
 """The capability of a publisher that accepts several acknowledgements in one ``topic.acks`` message, and of a hub that
 sends those and accepts ``topic.flush``."""
+FULL_OF_WORK: Final = "is retained until acknowledged (until_acked)"
+"""The words by which a hub's notice says that a topic waits for consumer groups, and not for the store."""
 MAX_UNACKED_EVENTS: Final = 4_096
 """The number of unacknowledged events per topic at which ``publish`` waits.
 

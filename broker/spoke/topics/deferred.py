@@ -28,6 +28,7 @@ from broker.spoke.component import Component
 from broker.spoke.link.link import LEAVE_TIMEOUT, Link
 from broker.spoke.topics.publisher import Published, Publisher
 from broker.spoke.topics.refusals import remember_publishing_task
+from broker.spoke.topics.results import Results, current_jobs, current_results
 
 __all__ = ["DeferredEvents"]
 
@@ -49,6 +50,7 @@ class _DeferredEvent(NamedTuple):
     topic: str
     payload: bytes
     send: PublishFunction
+    jobs: list[Results]
 
 
 class DeferredEvents(Component):
@@ -96,10 +98,13 @@ class DeferredEvents(Component):
             raise EventTooLarge(
                 f"topic {topic!r}: an event of {size} bytes, the limit is {limit}", size=size, limit=limit
             )
+        jobs = current_results()
+        for results in jobs:
+            results.wait_queued = partial(self._owner.run, partial(self.wait, None))
         with self._lock:
             if not self._blocked:
                 self._owner.schedule(self._start)
-            self.queue.append(_DeferredEvent(topic, payload, send))
+            self.queue.append(_DeferredEvent(topic, payload, send, jobs))
             self._bytes += size + ENTRY_BYTES
             self._blocked = True
         if not self._warned:
@@ -137,11 +142,14 @@ class DeferredEvents(Component):
 
     async def _publish_all(self) -> None:
         while self.queue:
-            topic, payload, send = self.queue[0]
+            topic, payload, send, jobs = self.queue[0]
+            current_jobs.set(dict.fromkeys(jobs))
             try:
                 await send(orjson.Fragment(payload), None)
             except BrokerError as error:
                 self._publisher.report_failure(topic, error)
+                for results in jobs:
+                    results.failure = error
             with self._lock:
                 self.queue.popleft()
                 self._bytes -= len(payload) + ENTRY_BYTES

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -122,6 +122,14 @@ class Refusals:
     def withdraw(self, refusal: Refusal) -> None:
         """Forget a record of events that the hub refused, because they are being sent again."""
         self._pending.pop(refusal, None)
+
+    def dismiss(self, topic: str, callers: Iterable[Caller]) -> None:
+        """Forget the refused events of some callers on a topic, because they are reported in another way."""
+        for refusal in [item for item in self._pending if item.topic == topic]:
+            for caller in callers:
+                refusal.unreported_by_caller.pop(caller, None)
+            if not refusal.unreported_by_caller:
+                del self._pending[refusal]
 
     @contextmanager
     def flushing(self) -> Iterator[list[Share]]:

@@ -111,6 +111,10 @@ class SendBuffer:
     origins: Origins = field(default_factory=Origins)
     confirming: OrderedDict[int, asyncio.Future[None]] = field(default_factory=OrderedDict)
     """The futures of the ``publish(confirm=True)`` calls that wait for the hub, by rising sequence number."""
+    given_up: tuple[int, BrokerError] | None = None
+    """The newest unacknowledged event that can never be sent to the hub, and why."""
+    full_until: int = 0
+    """The newest event at the hub's last notice that the topic waits for consumer groups to make room."""
     counted_bytes: int = 0
     """This topic's current share of `SendBuffers.unacked_bytes`, the total size of the published events that the hub
     has not acknowledged."""
@@ -122,6 +126,11 @@ class SendBuffer:
             return len(self.unsent)
         # The events from `held_from` on are the last in `unsent`, and wait for the swarm.
         return max(0, len(self.unsent) - (self.publication.next_seq - self.held_from))
+
+    @property
+    def waits_for_groups(self) -> bool:
+        """Whether the hub holds events back until consumer groups have acknowledged earlier ones."""
+        return self.publication.acked < self.full_until
 
     def resend(self, first: int, frames: Iterable[bytes]) -> None:
         """Replace the unsent events with ``frames``, which are the buffered events from sequence number ``first``
