@@ -219,7 +219,7 @@ class Holding(Component, Collector):
         self._due = 0.0
         self._logged_at = -math.inf
         self.controls = {REWIND: self._on_rewind}
-        topics.allow_overdraft = self._allow_overdraft
+        topics.watch_own_topics(self._allow_overdraft)
 
     # Whether there is capacity.
 

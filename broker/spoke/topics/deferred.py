@@ -25,10 +25,10 @@ from broker.protocol.topics.trie import TopicTrie
 from broker.protocol.values import dumps
 from broker.runtime.owner_loop import NotStarted, OwnerLoop
 from broker.spoke.component import Component
+from broker.spoke.handlers.results import Results, current_jobs, current_results
 from broker.spoke.link.link import LEAVE_TIMEOUT, Link
 from broker.spoke.topics.publisher import Published, Publisher
 from broker.spoke.topics.refusals import remember_publishing_task
-from broker.spoke.topics.results import Results, current_jobs, current_results
 
 __all__ = ["DeferredEvents"]
 

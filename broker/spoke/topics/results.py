@@ -1,125 +1,52 @@
-"""Records the events that a consumer group's job publishes, so that its acknowledgement can wait for them.
-
-An event belongs to the jobs in whose `contextvars` context it is published, through any spoke. That covers a handler or
-the body of a loop, and the tasks and threads that it starts, but no other task of the program.
-"""
+"""Follows the events that one job of a consumer group has published on one topic (see handlers/results.py)."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
-from contextvars import ContextVar
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from types import MappingProxyType
-from typing import Final, Protocol
 
 from broker.errors import AccessDenied, BrokerError
-from broker.protocol.topics.patterns import matches
 from broker.runtime.owner_loop import Caller
+from broker.spoke.handlers.results import Results
 from broker.spoke.topics.send_buffer import SendBuffer
 
-__all__ = ["JobSource", "Results", "TopicResults", "current_jobs", "current_results"]
-
-MIN_PRUNED_TOPICS: Final = 64
-"""The number of a job's topics from which it forgets those that the hub has acknowledged."""
-
-
-class JobSource(Protocol):
-    """A member of a consumer group. It creates a job's `Results` on demand, since most jobs publish nothing."""
-
-    def results_of(self, mark: object, /) -> Results | None:
-        """Return the results of the job that ``mark`` stands for, or None if its work has ended."""
-
-
-current_jobs: Final[ContextVar[Mapping[JobSource, object]]] = ContextVar("current_jobs", default=MappingProxyType({}))
-"""For each member, the mark of the job that this context works on, or has worked on last."""
-
-
-def current_results() -> list[Results]:
-    """Return the results of the jobs on which this context works."""
-    found = (source.results_of(mark) for source, mark in current_jobs.get().items())
-    return [results for results in found if results is not None]
+__all__ = ["BufferedResults"]
 
 
 @dataclass(eq=False, slots=True)
-class TopicResults:
-    """A job's events on one topic.
+class BufferedResults:
+    """The `TopicResults` in one send buffer, between the sequence numbers ``first`` and ``last``.
 
     Attributes:
-        wait: The publisher's wait for them; see `Results.wait`.
+        wait_for: The publisher's wait for them.
         callers: The tasks and threads that have published them.
     """
 
     box: SendBuffer
-    wait: Callable[[TopicResults, Results], Awaitable[bool]]
+    wait_for: Callable[[BufferedResults, Results], Awaitable[bool]]
     first: int
     last: int = 0
     callers: set[Caller] = field(default_factory=set)
 
+    @property
+    def topic(self) -> str:
+        return self.box.publication.topic
+
+    @property
+    def is_acknowledged(self) -> bool:
+        return self.box.publication.acked >= self.last and self.failure() is None
+
+    def add(self, seq: int, caller: Caller) -> None:
+        self.last = seq
+        self.callers.add(caller)
+
     def failure(self) -> BrokerError | None:
-        """Return why the hub does not get the events, if that is known."""
         box = self.box
         if box.given_up is not None and self.first <= box.given_up[0]:
             return box.given_up[1]
         if box.refused is not None and box.publication.acked < self.last:
-            return AccessDenied(f"{box.publication.topic}: {box.refused.removeprefix(f'{AccessDenied.code}: ')}")
+            return AccessDenied(f"{self.topic}: {box.refused.removeprefix(f'{AccessDenied.code}: ')}")
         return None
 
-
-@dataclass(eq=False, slots=True)
-class Results:
-    """The events that one job has published without ``confirm``.
-
-    Attributes:
-        patterns: The topic patterns of the job's group.
-        wait_queued: Waits until the events are published that a thread has queued for a blocked event loop.
-        failure: Why one of those was not.
-    """
-
-    patterns: Sequence[str]
-    topics: dict[SendBuffer, TopicResults] = field(default_factory=dict)
-    wait_queued: Callable[[], Awaitable[None]] | None = None
-    failure: BrokerError | None = None
-    _prune_at: int = MIN_PRUNED_TOPICS
-
-    def results_of(self, _mark: object, /) -> Results:
-        """Serve as the `JobSource` of queued events, which may be published after their job's work has ended."""
-        return self
-
-    def is_own(self, topic: str) -> bool:
-        """Return whether the job's group reads a topic, so that room in it may depend on this job's end."""
-        return any(matches(pattern, topic) for pattern in self.patterns)
-
-    def add(
-        self, box: SendBuffer, seq: int, caller: Caller, wait: Callable[[TopicResults, Results], Awaitable[bool]]
-    ) -> None:
-        if (events := self.topics.get(box)) is None:
-            if len(self.topics) >= self._prune_at:
-                kept = (one for one in self.topics.values() if one.box.publication.acked < one.last or one.failure())
-                self.topics = {one.box: one for one in kept}
-                self._prune_at = max(2 * len(self.topics), MIN_PRUNED_TOPICS)
-            events = self.topics[box] = TopicResults(box, wait, seq)
-        events.last = seq
-        events.callers.add(caller)
-
-    def on_told(self, topics: Container[str]) -> None:
-        """Forget the refused events of some topics. The job's own code has got the error, and decides what it means."""
-        for box, events in list(self.topics.items()):
-            if box.publication.topic in topics and events.failure():
-                del self.topics[box]
-
-    async def wait(self) -> bool:
-        """Wait until the hub has acknowledged the events.
-
-        Returns:
-            False if it has not, because it has no room for some until the group acknowledges its jobs.
-        Raises:
-            BrokerError: An event was refused or given up, or its spoke was closed.
-        """
-        if self.wait_queued is not None:
-            await self.wait_queued()
-        if self.failure is not None:
-            raise self.failure
-        is_stored = True
-        for events in list(self.topics.values()):
-            is_stored &= await events.wait(events, self)
-        return is_stored
+    def wait(self, results: Results) -> Awaitable[bool]:
+        return self.wait_for(self, results)

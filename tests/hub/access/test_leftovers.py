@@ -63,7 +63,7 @@ async def test_a_cleared_value_is_not_listed_but_the_file_before_it_is(tmp_path)
 
 async def test_values_from_a_token_and_from_an_outbox_are_listed(tmp_path):
     admission = {"admins": [ADMIN_ID], "allow": [http_rig.NODE_ID]}
-    async with a_hub(http="127.0.0.1:0", admission=admission) as hub, at(hub, ADMIN) as admin:
+    async with a_hub(http="127.0.0.1:0", admission=admission, data=tmp_path / "hub") as hub, at(hub, ADMIN) as admin:
         assert await http_rig.status(hub, "publish/by.http") == 200
         async with at(hub, BAD) as bad, bad.outbox(tmp_path / "outbox") as outbox:
             outbox.add("by.outbox", 1)
