@@ -29,6 +29,7 @@ KEPT: Final = (
     "broker_spoke_handler_errors",
     "broker_spoke_listener_backlog",
     "broker_spoke_outbox_bytes",
+    "broker_spoke_outbox_damaged_files",
     "broker_spoke_outbox_events",
     "broker_spoke_outbox_foreign_events",
     "broker_spoke_outbox_limit_bytes",

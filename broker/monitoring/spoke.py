@@ -95,7 +95,9 @@ OUTBOX_HELP: Final = {
     "bytes": "Bytes that are in use in the files of this spoke's outboxes.",
     "limit_bytes": "The sum of max_bytes over this spoke's outboxes.",
     "foreign_events": "Events in this spoke's outboxes that another key has added, and that are not sent.",
-    "refused_topics": "Topics in this spoke's outboxes that are denied, or wait behind an oversized or damaged event.",
+    "refused_topics": "Topics in this spoke's outboxes that are denied, lack a store at the hub, or wait behind an "
+    "oversized or damaged event.",
+    "damaged_files": "Damaged files that this spoke's outboxes have set aside, and that nobody has removed yet.",
 }
 
 CUMULATIVE_TYPES: Final = ("counter", "histogram")

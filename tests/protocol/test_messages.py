@@ -38,8 +38,9 @@ RIGHT = {
         "unlisted": False,
     },
     m.HeadMessage: {"topic": "t", "author": NODE, "epoch": EPOCH, "seq": 0, "baseline": True},
-    m.ProgressMessage: {"topic": "t", "epoch": EPOCH, "seq": 4, "first": 2, "acked": 3, "gossip": 1},
-    m.AckMessage: {"topic": "t", "epoch": EPOCH, "seq": 4, "window": 0},
+    m.ProgressMessage: {"topic": "t", "epoch": EPOCH, "seq": 4, "first": 2, "acked": 3, "gossip": 1, "outbox": True},
+    m.AckMessage: {"topic": "t", "epoch": EPOCH, "seq": 4, "window": 0, "storeless": True},
+    m.FlushMessage: {"own": ["t"]},
     m.RepairMessage: RANGE,
     m.LostMessage: RANGE,
     m.PeerList: {"add": [NODE], "remove": [], "full": True},
@@ -113,7 +114,7 @@ def test_too_many_patterns_are_over_a_limit():
 
 def test_an_invalid_lenient_field_gets_its_default():
     said = m.ProgressMessage.read({**RIGHT[m.ProgressMessage], "first": 0, "acked": "all", "gossip": None, "author": 1})
-    assert said == m.ProgressMessage("t", EPOCH, 4)
+    assert said == m.ProgressMessage("t", EPOCH, 4, outbox=True)
 
 
 @given(st.sampled_from([(shape, key) for shape in RIGHT for key in RIGHT[shape]]), JSON)

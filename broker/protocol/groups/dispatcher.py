@@ -78,7 +78,9 @@ class MemberState:
 
     id: str
     expires_at: float
+    at_once: int = 1
     concurrency: int = 1
+    """``at_once``, plus the finished jobs that wait for their results and so leave their slots to others."""
     prefetch: int = 0
     last_report: int = 0
     """The serial number (``ref``) of the latest complete report that this consumer group member has sent to the hub."""
@@ -319,7 +321,7 @@ class Dispatcher:
         """
         member = self.members.setdefault(id, MemberState(id, now))
         member.expires_at = now + self._rules.session_timeout
-        member.concurrency = concurrency
+        member.at_once = member.concurrency = concurrency
         member.ready = member.is_congested = False
         member.claimed.clear()
         return member
@@ -344,6 +346,7 @@ class Dispatcher:
             self._on_failure(member, failure._replace(after=REJECTED), now)
         for failure in report.postponed:
             self._on_failure(member, failure, now, counts=False)
+        member.concurrency = member.at_once + report.parked
         for id, key in report.holds:
             self._claim(member, id, key)
         if report.more:

@@ -2,7 +2,8 @@
 
 Rules:
 1. At most ``concurrency`` events run at a time, one for each key, the oldest first. A handler that reports its outcome
-   early frees the key, and occupies its slot until it returns.
+   early frees the key, and occupies its slot until it returns. A job that is *parked* does the opposite: its work is
+   done and its slot is free, but it keeps its key until the hub has the events that it has published.
 2. An outcome is reported until the hub confirms that it is stored. Acknowledgements of quick jobs share a report.
 3. The member prefetches as many events as it can process in `PREFETCH_WINDOW`, by the duration of its latest jobs. So
    a slow one hoards none, and a quick one that has to wait for its hub asks for more.
@@ -105,14 +106,16 @@ class GroupMember:
         """Whether the hub cannot tell if the consumer group has missed events, for example because its
         store was lost."""
         self.running: dict[int, Job] = {}
-        self.max_running = join.at_once
-        """The most jobs that may run at a time. A program that wants only a few more events lowers it."""
+        self.max_running = join.at_once + MAX_PREFETCH
+        """The most jobs that may be running or parked. A program that wants only a few more events lowers it."""
         self.choose: Callable[[Iterable[Job], Iterable[Job]], Job | None] | None = None
         """Picks the job to start, if any, given the waiting jobs (oldest first) and those that occupy a slot. A member
         whose slots are not all alike sets this. Jobs that are passed over count as prefetched."""
         self.finishing: dict[int, Job] = {}
         """The jobs whose event is already acknowledged or failed, but whose handler has not returned and still occupies
         a concurrency slot."""
+        self.parked: set[int] = set()
+        """The jobs in ``running``, by `Job.order`, that wait only for the hub's answer to their published events."""
         self._paused = False
         """Whether this consumer group member has told the hub to send no events until a concurrency slot is free.
 
@@ -260,12 +263,17 @@ class GroupMember:
             failed=[outcome for outcome in failures if type(outcome) is Failure],
             rejected=[outcome for outcome in failures if type(outcome) is Rejection],
             postponed=[outcome for outcome in failures if type(outcome) is Postponement],
-            holds=[(job.id, job.key) for job in self.running.values()] if only else [],
+            holds=self._list_holds() if only else [],
             only=only,
             ahead=self._count_to_prefetch(now),
+            parked=min(len(self.parked), MAX_PREFETCH),
             drains=self.draining or self._paused,
             leaves=self._leaving,
         )
+
+    def _list_holds(self) -> list[tuple[EventId, str | None]]:
+        """Return the running jobs, with the parked ones last: a restarted hub may accept only the first."""
+        return [(job.id, job.key) for job in sorted(self.running.values(), key=lambda job: job.order in self.parked)]
 
     def _count_to_prefetch(self, now: float) -> int:
         samples = self._samples
@@ -296,7 +304,8 @@ class GroupMember:
             job = heapq.heappop(self._free)
         else:
             self._free.sort()  # a sorted list is a heap
-            if (chosen := self.choose(self._free, chain(self.running.values(), self.finishing.values()))) is None:
+            working = (one for one in self.running.values() if one.order not in self.parked)
+            if (chosen := self.choose(self._free, chain(working, self.finishing.values()))) is None:
                 return None
             self._free.remove(job := chosen)
         del self._arrived_at[job.order]
@@ -304,11 +313,14 @@ class GroupMember:
         self._started_at[job.order] = now
         return job
 
-    def ack(self, job: Job, now: float) -> None:
+    def ack(self, job: Job, now: float, *, parks: bool = False) -> None:
         """Record that a job's event was processed successfully, to be reported to the hub. Only the first outcome of a
-        job counts."""
+        job counts. With ``parks``, only its slot is freed, and its outcome follows with `unpark`."""
         started_at = self._started_at.get(job.order, now)
-        if not self._end_job(job, job.id):
+        if parks:
+            self.parked.add(job.order)
+            self._resume()
+        elif not self._end_job(job, job.id):
             return
         quick = bool(self._samples) and now - self._samples[-1][0] < MAX_ACK_DELAY
         self._samples.append((now, self._busy))
@@ -321,6 +333,14 @@ class GroupMember:
             self.request_report()
         elif self._batch_due == math.inf:
             self._batch_due = now + MAX_ACK_DELAY
+
+    def unpark(self, job: Job, failure: str | None) -> None:
+        """Acknowledge a parked job, or fail it for the reason ``failure``."""
+        self.parked.remove(job.order)
+        if failure is not None:
+            self.fail(job, failure)
+        elif self._end_job(job, job.id):
+            self.request_report()
 
     def fail(self, job: Job, reason: str, after: float | None = None, kind: type[Failure] = Failure) -> None:
         """Record that a job's event has failed, so that the hub retries it ``after`` seconds later or by the group's
@@ -410,7 +430,7 @@ class GroupMember:
         return True
 
     def _is_full(self) -> bool:
-        return len(self.running) + len(self.finishing) >= self._join.at_once
+        return len(self.running) - len(self.parked) + len(self.finishing) >= self._join.at_once
 
     def _resume(self) -> None:
         if self._paused and not self._is_full():
@@ -424,7 +444,7 @@ class GroupMember:
         The time is infinite if the member has free slots for all of them, since the hub would only send as many again.
         """
         finishing = 0 if self._join.in_order else len(self.finishing)  # no other member may take over
-        ahead = len(self._arrived_at) + len(self.running) + finishing > self._join.at_once
+        ahead = len(self._arrived_at) + len(self.running) - len(self.parked) + finishing > self._join.at_once
         if self.choose is not None:  # a free slot may not suit them
             ahead = bool(self._arrived_at)
         return next(iter(self._arrived_at.values())) + MAX_PREFETCH_AGE if ahead else math.inf

@@ -179,13 +179,13 @@ class Blocking(ABC):
         Unlike the other methods, this does not wait for a connection. The events are sent whenever there is one.
 
         Args:
-            path: The file, which is created if necessary. Its directory must exist.
+            path: The file, which is created if necessary. Its directory must exist. A damaged one is set aside and
+                reported, and its readable events are sent.
             max_bytes: The size of the file at which ``add`` raises; 256 MiB by default.
             adopt: Send the events that another key has left in the file, under this key.
         Returns:
             The outbox. It is closed with the client or spoke at the latest.
         Raises:
-            OutboxDamaged: The file is damaged. It is kept.
             OutboxError: The file is already open, is not an outbox, has a later format, or cannot be written.
             ValueError: No ``secret`` was given, or ``max_bytes`` is invalid.
             TicketError: The ticket is missing or cannot be read.

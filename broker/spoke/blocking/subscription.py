@@ -139,6 +139,8 @@ class BlockingSubscription:
 
     def _read(self, source: AsyncIterator[Event], timeout: float | None) -> Event | None:
         event = self._owner.block(partial(self._take, source, timeout))
+        if isinstance(self._events, GroupSubscription):
+            self._events.mark_turn()
         self._taken = None
         return event
 
