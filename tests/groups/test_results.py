@@ -13,8 +13,8 @@ from broker.hub.topics import holding
 from broker.runtime import owner_loop
 from broker.spoke.groups import subscription
 from broker.spoke.topics import deferred, publisher
-from tests.groups.rig import handle, idle, publish, row, stage, working
-from tests.rig import FAST, TIMEOUT, cut, details, take, until
+from tests.groups.rig import handle, idle, join, publish, row, stage, working
+from tests.rig import FAST, TIMEOUT, MetricValues, cut, details, take, until
 
 ONLY_JOBS = {"default": ["all"], "scopes": {"all": {"publish": ["jobs"], "subscribe": [">"], "consume": ["*"]}}}
 
@@ -365,3 +365,19 @@ async def test_a_group_goes_on_when_its_own_topic_has_no_more_room(monkeypatch, 
         await publish(admin, [2])
         await until(lambda: done == [2, 1, 0])
     assert caplog.text.count("before the hub") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("confirm", [False, True])
+async def test_a_pipeline_goes_on_when_its_first_topic_has_filled_the_store(tmp_path, confirm):
+    async def work(event):
+        await app.publish("done", event.detail[0], confirm=confirm)
+
+    retention = {topic: {"until_acked": True} for topic in ("jobs", "done")}
+    async with stage(data=tmp_path, topics={"retention": retention}, store={"bytes": 2**20}) as (hub, admin):
+        await join(admin)
+        for job in range(100):
+            await admin.publish("jobs", [job, "x" * 20_000])
+        await until(lambda: MetricValues(hub)("store_blocked_publishers"))
+        async with working(hub, work) as app, admin.subscribe("done", group="next", since="start") as results:
+            assert details(await take(results, 100)) == list(range(100))

@@ -5,8 +5,9 @@ Such events are *held*: not stored, delivered or acknowledged, so their publishe
 later event of the same connection is held too if it has the topic or the ordering key of a held one. All others pass.
 Held events are released in order once there is capacity, and forgotten with their connection.
 
-A job that publishes to its own group's topic is acknowledged only after those events, and only that makes room. So its
-publisher can ask for an *overdraft*, with which the topic's held events exceed the limits by a bounded amount.
+A consumer group's job is acknowledged only after the events that it has published, and only that makes room. So their
+publisher can ask for an *overdraft*, with which held events exceed limits by a bounded amount: those that all protected
+topics share and, if the job's own group reads the topic, those of its rule.
 
 Beyond a memory limit the events are discarded instead. Their publisher still has them, and is asked to send them again
 when there is capacity: with ``topic.rewind`` or, if it does not support that, by closing its connection.
@@ -21,6 +22,7 @@ import logging
 import math
 from collections.abc import Container, Iterator
 from dataclasses import dataclass, field
+from enum import IntEnum
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -35,7 +37,7 @@ from broker.hub.store.redis_memory import RUN_OVERHEAD, TOPIC_OVERHEAD
 from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
-from broker.protocol.messages import RewindMessage
+from broker.protocol.messages import FlushMessage, RewindMessage
 from broker.protocol.topics.patterns import check_topic
 from broker.protocol.topics.publication import FULL_OF_WORK, MAX_UNACKED_EVENTS, MAX_UNACKED_TOPIC_BYTES
 from broker.protocol.wire import REWIND, CloseCode
@@ -73,6 +75,14 @@ LOG_INTERVAL: Final = 60.0
 BEHIND: Final = "the hub's store is behind by more than store.waiting_bytes"
 NO_MEMORY: Final = "Redis has too little free memory (maxmemory); raise the limit, free its memory, or purge a topic"
 REMEDY: Final = "start or add workers of a consumer group, raise the limit, or purge the topic"
+
+
+class _Overdraft(IntEnum):
+    """The limits that a topic's held events may exceed."""
+
+    NONE = 0
+    SHARED = 1
+    OWN = 2
 
 
 class Throttle(Protocol):
@@ -117,7 +127,7 @@ class _Queue:
     is_told: dict[tuple[str, str], bool] = field(default_factory=dict)
     """For each (topic, epoch) with a held or discarded event, whether a notice has named it since the last progress.
     Each outbox of a spoke has its own epochs, and needs a notice that follows its own events."""
-    overdrawn: set[str] = field(default_factory=set)
+    overdrawn: dict[str, _Overdraft] = field(default_factory=dict)
     """The waiting topics that have an overdraft."""
     is_rewinding: bool = False
     noticed_at: float = -math.inf
@@ -142,7 +152,7 @@ class _Queue:
     def on_progress(self, now: float) -> None:
         """Note that events were released. The publisher may then take its wait for ended, and must be told again."""
         self.progressed_at = now
-        self.overdrawn = set(filter(self.is_waiting, self.overdrawn))
+        self.overdrawn = {topic: one for topic, one in self.overdrawn.items() if self.is_waiting(topic)}
         self.is_told = {(topic, epoch): False for topic, epoch in self.is_told if self.is_waiting(topic)}
 
     def take_untold(self) -> set[str]:
@@ -219,14 +229,16 @@ class Holding(Component, Collector):
         self._due = 0.0
         self._logged_at = -math.inf
         self.controls = {REWIND: self._on_rewind}
-        topics.watch_own_topics(self._allow_overdraft)
+        topics.watch_results(self._allow_overdraft)
 
     # Whether there is capacity.
 
     def _is_stored(self, topic: str) -> bool:
         return topic in self._store.topics or self._store.policy_for(topic) is not None
 
-    def _obstacle(self, topic: str, memory_share: float = UNCOMMITTED_SHARE, *, overdraft: bool = False) -> str:
+    def _obstacle(
+        self, topic: str, memory_share: float = UNCOMMITTED_SHARE, *, overdraft: _Overdraft = _Overdraft.NONE
+    ) -> str:
         """Return why the store cannot take another event of a topic now, or an empty string if it can."""
         if self._retention.is_protected(topic) and (limit := self._reached_limit(topic, overdraft)):
             return f"{topic} {FULL_OF_WORK}, and {limit}; {REMEDY}"
@@ -239,9 +251,9 @@ class Holding(Component, Collector):
 
     def _held_by(self, queue: _Queue, topic: str) -> str:
         """Return the `_obstacle` for a connection's waiting events of a topic."""
-        return self._obstacle(topic, overdraft=topic in queue.overdrawn)
+        return self._obstacle(topic, overdraft=queue.overdrawn.get(topic, _Overdraft.NONE))
 
-    def _reached_limit(self, topic: str, overdraft: bool) -> str:
+    def _reached_limit(self, topic: str, overdraft: _Overdraft) -> str:
         """Describe the limit that a protected topic has reached, or return an empty string."""
         retention = self._retention
         consumption = self._retention.consumption
@@ -253,8 +265,8 @@ class Holding(Component, Collector):
             return f"{max_topics} such topics have unacknowledged events (topics.max_topics)" if is_full else ""
         stored = self._store.topics[topic]
         policy = stored.policy
-        max_events = policy.events and policy.events + (OVERDRAFT_EVENTS if overdraft else 0)
-        max_bytes = policy.bytes and policy.bytes + (OVERDRAFT_BYTES if overdraft else 0)
+        max_events = policy.events and policy.events + (OVERDRAFT_EVENTS if overdraft is _Overdraft.OWN else 0)
+        max_bytes = policy.bytes and policy.bytes + (OVERDRAFT_BYTES if overdraft is _Overdraft.OWN else 0)
         if 0 < max_events <= stored.next - stored.first and max_events <= (
             stored.next - consumption.first_needed(stored)
         ):
@@ -332,12 +344,15 @@ class Holding(Component, Collector):
             self._scheduler.schedule_flush(self)
         return self._queues[session.peer]
 
-    def _allow_overdraft(self, session: Session, topics: list[str]) -> None:
-        queue = self._queues.get(session.peer)
-        if queue is not None and (added := set(filter(queue.is_waiting, topics)) - queue.overdrawn):
-            queue.overdrawn |= added
-            self._due = min(self._due, self._clock.monotonic() + MIN_POLL_INTERVAL)
-            self._scheduler.schedule_flush(self)
+    def _allow_overdraft(self, session: Session, message: FlushMessage) -> None:
+        if (queue := self._queues.get(session.peer)) is None:
+            return
+        for overdraft, topics in ((_Overdraft.SHARED, message.results), (_Overdraft.OWN, message.own)):
+            for topic in filter(queue.is_waiting, topics or ()):
+                if queue.overdrawn.get(topic, _Overdraft.NONE) < overdraft:
+                    queue.overdrawn[topic] = overdraft
+                    self._due = min(self._due, self._clock.monotonic() + MIN_POLL_INTERVAL)
+                    self._scheduler.schedule_flush(self)
 
     def on_denied(self, session: Session, topic: str, epoch: str) -> None:
         """Note that an event was denied, if it leaves a gap in a sequence that the hub follows."""
