@@ -90,7 +90,8 @@ class Sentinels:
         self._primary: Address | None = None
         self._polling: asyncio.Task[None] | None = None
         self.priorities: list[int] = []
-        """The ``replica-priority`` of each running replica, in ascending order."""
+        """The ``replica-priority`` of each running replica, and of each that Sentinel would prefer to one of those if
+        it came back, in ascending order."""
         self._priorities_due = -math.inf
 
     @property
@@ -206,5 +207,8 @@ class Sentinels:
                 await connection.send_command("SENTINEL", "REPLICAS", self._name, check_health=False)
                 rows = [dict(zip(one[::2], one[1::2], strict=True)) for one in await connection.read_response()]
             # Sentinel lists removed replicas for ever, and shows the default priority until it has a replica's INFO.
-            running = (one for one in rows if one[b"master-host"] != b"?" and b"s_down" not in one[b"flags"])
-            self.priorities = sorted(int(one[b"slave-priority"]) for one in running)
+            known = [one for one in rows if one[b"master-host"] != b"?"]
+            running = [int(one[b"slave-priority"]) for one in known if b"s_down" not in one[b"flags"]]
+            down = [int(one[b"slave-priority"]) for one in known if b"s_down" in one[b"flags"]]
+            last_choice = max((one or math.inf for one in running), default=0)  # 0 is never promoted
+            self.priorities = sorted([*running, *(one for one in down if 0 < one < last_choice)])

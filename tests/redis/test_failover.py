@@ -33,7 +33,7 @@ from tests.redis.rig import (
     opened,  # noqa: F401 - a fixture
     poll,
 )
-from tests.redis.servers import DURABLE, RedisServer
+from tests.redis.servers import DURABLE, PASSWORD, RedisServer
 from tests.rig import TIMEOUT, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
@@ -163,9 +163,9 @@ def test_nothing_is_confirmed_without_enough_replicas(replicas, opened, monkeypa
 
 
 def test_by_default_commits_go_on_some_time_after_the_last_replica_is_gone(
-    server, replicas, opened, monkeypatch, caplog
+    server, replicas, sentinel, opened, monkeypatch, caplog
 ):
-    (store := opened()).load()
+    (store := opened(url_of(sentinel))).load()
     for replica in replicas:
         replica.kill()
     eventually(lambda: not online(server))
@@ -173,8 +173,10 @@ def test_by_default_commits_go_on_some_time_after_the_last_replica_is_gone(
     with pytest.raises(StoreError, match="0 of the 1 required"):
         store.commit(appending(*RUNS))
     monkeypatch.setattr(f"{REPLICAS}.FAILOVER_TIME", 0.1)
+    monkeypatch.setattr(f"{COMMITS}.REPLICATION_TIMEOUT", TIMEOUT)  # until the sentinel has backed the primary again
     store.commit(appending(*RUNS))
     assert "has no replica now" in caplog.text
+    monkeypatch.setattr(f"{COMMITS}.REPLICATION_TIMEOUT", 0.2)
     with pytest.raises(StoreError, match="0 of the 1 required"):
         opened(replicas=1).load()
 
@@ -243,6 +245,50 @@ def test_unequal_priorities_are_logged_unless_all_replicas_confirm(
     (store := opened(url)).load()
     write_each(store, RUNS)
     assert caplog.text.count("replica-priority") == warnings
+
+
+@pytest.mark.parametrize(("priority", "waits"), [(10, True), (100, False), (0, False)])
+def test_commits_wait_for_a_replica_that_is_down_only_if_sentinel_prefers_it(
+    replicas, opened, request, monkeypatch, priority, waits
+):
+    monkeypatch.setattr(f"{COMMITS}.REPLICATION_TIMEOUT", 0.5 if waits else TIMEOUT)
+    replicas[0].client.config_set("replica-priority", priority)
+    sentinel = request.getfixturevalue("sentinel")
+    sentinel.client.sentinel_set("m", "down-after-milliseconds", 1_200)
+    replicas[0].kill()
+    eventually(lambda: any(one["is_sdown"] for one in sentinel.client.sentinel_slaves("m")))
+    with pytest.raises(StoreError, match=r"1 of the 2 required.*replica-priority") if waits else nullcontext():
+        opened(url_of(sentinel)).load()
+    opened(url_of(sentinel), replicas=1).load()
+
+
+def test_a_primary_that_may_have_been_replaced_confirms_nothing_alone(server, replicas, opened, monkeypatch):
+    monkeypatch.setattr(f"{REPLICAS}.FAILOVER_TIME", 0)
+    (store := opened()).load()
+    promote(server, replicas[0])
+    write_each(store, RUNS[:1])
+    replicas[1].client.replicaof("127.0.0.1", replicas[0].port)
+    eventually(lambda: not online(server))
+    monkeypatch.setattr(f"{COMMITS}.REPLICATION_TIMEOUT", 0.5)
+    with pytest.raises(StoreError, match=r"0 of the 1 required.*store\.replicas to 0"):
+        write_each(store, RUNS[1:])
+
+
+def test_a_promoted_replica_that_logs_nothing_confirms_nothing(server, replicas, sentinel, opened):
+    for one in server, *replicas:
+        one.client.execute_command("ACL", "SETUSER", "hub", "on", ">pw", "~broker:*", "+@all", "-@dangerous", "+info")
+    for replica in replicas:
+        replica.client.config_set("appendonly", "no")
+    (store := opened(url_of(sentinel).replace(f"//:{PASSWORD}@", "//hub:pw@"))).load()
+    sentinel.client.execute_command("SENTINEL", "FAILOVER", "m")
+
+    def is_refused():
+        try:
+            store.commit(LogChange(must_write=True))
+        except StoreError as error:
+            return "`appendonly yes`" in str(error)
+
+    eventually(is_refused)
 
 
 def test_a_sentinel_need_not_list_its_replicas(server, sentinel, opened):

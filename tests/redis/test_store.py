@@ -153,6 +153,16 @@ def test_a_server_that_hides_its_settings_is_accepted_with_a_warning_unless_it_e
         store.commit(LogChange(must_write=True))
 
 
+def test_a_server_that_hides_its_settings_is_refused_if_it_logs_nothing(opened, server):
+    server.client.execute_command("ACL", "SETUSER", "hub", "on", ">pw", *ACL.split())
+    (store := opened(url := f"redis://hub:pw@127.0.0.1:{server.port}")).load()
+    server.client.config_set("appendonly", "no")
+    for refused in (lambda: store.commit(appending(*RUNS)), opened(url).load):
+        with pytest.raises(StoreError, match=r"`appendonly yes`\n.*store\.unsafe"):
+            refused()
+    opened(url, unsafe=True).load()
+
+
 def test_a_server_that_hides_its_replicas_is_refused(opened, server):
     server.client.execute_command("ACL", "SETUSER", "default", "-info")
     with pytest.raises(StoreError, match=r"\+info.*\n.*store\.unsafe"):

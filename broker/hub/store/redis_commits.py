@@ -9,7 +9,6 @@ This module knows nothing of the keys. A command replies with a list that begins
 from __future__ import annotations
 
 import logging
-import math
 import re
 import time
 from collections.abc import Callable
@@ -41,6 +40,8 @@ _SAFE_SETTINGS: Final = {
     "maxmemory-policy": "noeviction",
 }
 _GET_SETTINGS: Final = ("CONFIG", "GET", *_SAFE_SETTINGS)
+_INFO_SETTINGS: Final = ("INFO", "memory", "persistence")
+"""Shows the eviction policy and ``appendonly`` of a server that refuses CONFIG GET."""
 _EVICTION_POLICY: Final = re.compile(rb"maxmemory_policy:(\S+)")
 _UNSAFE_HINT: Final = "`store.unsafe = true` accepts that acknowledged events may be lost"
 
@@ -58,8 +59,7 @@ class Committer:
         self._server = server
         self._unsafe = unsafe
         self._ignores_replicas = unsafe and replicas is None
-        sentinels = None if self._ignores_replicas else server.sentinels
-        self.replicas = Replicas(replicas, lambda: sentinels.endorsed_at if sentinels else math.inf)
+        self.replicas = Replicas(replicas, None if self._ignores_replicas else server.sentinels)
         self.tail = Tail(max_tail_bytes)
         self._checks: list[Command] | None = None
         """The commands that follow each write to check the server; None at first and after a failure."""
@@ -141,10 +141,10 @@ class Committer:
         if len(list(pairs(await self._execute_if_allowed(_GET_SETTINGS) or []))) == len(_SAFE_SETTINGS):
             return [_REPLICATION, _GET_SETTINGS]
         self._warn_once(
-            "does not show its settings through CONFIG GET. Unless it has `appendonly yes` and `appendfsync always`, "
-            "acknowledged events are only as safe as its replicas"
+            "does not show its settings through CONFIG GET (ACL rule `+config|get`). Unless it has `appendfsync "
+            "always` and `no-appendfsync-on-rewrite no`, a power cut can lose the newest acknowledged events"
         )
-        return [_REPLICATION, ("INFO", "memory")]
+        return [_REPLICATION, _INFO_SETTINGS]
 
     async def _execute_if_allowed(self, command: Command) -> Any:
         """Return a command's reply, or None if the server works but refuses this command."""
@@ -161,6 +161,7 @@ class Committer:
         if isinstance(reply, bytes):
             policy = _EVICTION_POLICY.search(reply)
             actual = {"maxmemory-policy": policy[1].decode()} if policy else {}
+            actual["appendonly"] = "yes" if b"aof_enabled:1" in reply else "no"
         else:
             actual = {key.decode(): value.decode() for key, value in pairs(reply)}
         # A volatile policy evicts only keys that expire. Losing those, the lease and the membership, is safe.
@@ -173,29 +174,30 @@ class Committer:
             raise StoreError(f"{self._server.name} may lose confirmed writes: set {', '.join(wrong)}\n{_UNSAFE_HINT}")
 
     def _check_failover(self, status: ReplicationStatus) -> None:
-        """Warn if a primary that is cut off from its replicas would go on confirming writes."""
-        if not status.replicas or self.replicas.configured:
+        """Warn if the hub cannot tell a primary that is cut off from one whose replicas are gone."""
+        if not status.replicas:
             return
         if self.replicas.configured == 0:
-            advice = "remove `store.replicas = 0`"
-        elif status.needs_replica:
-            return
-        elif self._server.sentinels is None:
-            advice = "set `min-replicas-to-write 1` on every Redis server, or `store.replicas = 1`"
-        elif self._server.sentinels.unlisted:
-            advice = "list every sentinel in `store.engine`, or set `min-replicas-to-write 1` on every Redis server"
-        else:
-            return
-        self._warn_once(f"loses acknowledged events if it fails over while its primary is cut off: {advice}")
+            self._warn_once(
+                "loses acknowledged events if it fails over while its primary is cut off: remove `store.replicas = 0`"
+            )
+        elif self.replicas.configured is None and not (status.needs_replica or self.replicas.has_all_sentinels):
+            self._warn_once(
+                "may be replaced unnoticed while it is cut off, so this hub acknowledges nothing without a replica. A "
+                "hub that starts meanwhile would: list every sentinel in `store.engine`, or set `min-replicas-to-write "
+                "1` on every Redis server, or `store.replicas = 1`"
+            )
 
     def _check_priorities(self) -> None:
         """Warn if Sentinel, which ranks by priority before offset, may promote a replica that lacks a commit."""
-        priorities = self._server.sentinels.priorities if self._server.sentinels else []
-        if len(set(priorities)) > 1 and (self.replicas.configured or 0) < len(priorities):
+        priorities = self.replicas.unequal
+        advice = f"give every Redis server the same `replica-priority` (the replicas have {priorities})"
+        if priorities and self.replicas.configured is None:
+            self._warn_once(f"must have each event on all replicas, since Sentinel prefers some of them: {advice}")
+        elif (self.replicas.configured or 0) < len(priorities):
             self._warn_once(
                 "can lose acknowledged events in a failover, because Sentinel promotes a preferred replica even if it "
-                f"is behind: give every Redis server the same `replica-priority` (the replicas have {priorities}), "
-                f"or set `store.replicas = {len(priorities)}`"
+                f"is behind: {advice}, or remove `store.replicas`"
             )
 
     def _warn_once(self, text: str) -> None:
@@ -218,14 +220,23 @@ class Committer:
                 self._is_replicated = True
                 return
             if time.monotonic() >= deadline:
-                advice = f"repair the replicas, or set store.replicas to {confirmed}"
-                if self.replicas.is_in_doubt(time.monotonic()):
-                    advice = "too few sentinels back this primary, so another may have replaced it; check the network"
                 raise StoreError(
                     f"{confirmed} of the {required} required replica(s) of {self._server.name} confirmed a write "
-                    f"within {REPLICATION_TIMEOUT:g} s: {advice}"
+                    f"within {REPLICATION_TIMEOUT:g} s: {self._advice(confirmed)}"
                 )
             self._observe(*await self._server.exchange(connection, [_REPLICATION]))
         if self._is_replicated:
             self._is_replicated = False
             log.warning("%s has no replica now, so events are acknowledged when only it has them", self._server.name)
+
+    def _advice(self, confirmed: int) -> str:
+        """Return what ends a wait for replicas, of which only ``confirmed`` have a write."""
+        replicas = self.replicas
+        if replicas.is_in_doubt(time.monotonic()):
+            return "too few sentinels back this primary, so another may have replaced it; check the network"
+        if replicas.configured is None and replicas.unequal:
+            return (
+                "all must, because their `replica-priority` differs. Repair the replicas, make their priorities equal, "
+                f"run `SENTINEL RESET` if you have removed one, or set store.replicas to {confirmed}"
+            )
+        return f"repair the replicas, or set store.replicas to {confirmed}"

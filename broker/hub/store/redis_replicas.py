@@ -12,8 +12,7 @@ import logging
 import math
 import re
 from collections import deque
-from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from broker.redis.server import Command
 
@@ -63,17 +62,28 @@ class ReplicationStatus(NamedTuple):
         )
 
 
+class _Sentinels(Protocol):
+    """What `broker.redis.sentinel.Sentinels` knows of a possible failover."""
+
+    priorities: list[int]
+
+    @property
+    def endorsed_at(self) -> float: ...
+    @property
+    def unlisted(self) -> int: ...
+
+
 class Replicas:
     """Tracks how many replicas a Redis primary should have.
 
     Args:
         configured: The setting ``store.replicas``.
-        endorsed_at: Returns when the sentinels last ruled out a failover, or infinity if there are none.
+        sentinels: Those of the hub's URL, if it has any.
     """
 
-    def __init__(self, configured: int | None, endorsed_at: Callable[[], float] = lambda: math.inf) -> None:
+    def __init__(self, configured: int | None, sentinels: _Sentinels | None = None) -> None:
         self.configured = configured
-        self._endorsed_at = endorsed_at
+        self._sentinels = sentinels
         self._primary: bytes | None = None
         self._online = 0
         self._needs_replica = False
@@ -82,6 +92,8 @@ class Replicas:
         self.ever_seen = False
         self.was_promoted = False
         """Whether the primary has been a replica."""
+        self._has_confirmed = False
+        """Whether a replica of this primary has confirmed a commit, as a client that only takes a backup never does."""
         self._fewer_since = self._unconfirmed_since = math.inf
         self._disconnected_at = -math.inf
 
@@ -90,6 +102,7 @@ class Replicas:
         if status.id != self._primary and status.former_id == self._primary:  # a replica has become the primary
             self.expected = max(0, self.expected - 1)
             self._fewer_since = self._unconfirmed_since = math.inf
+            self._has_confirmed &= self.expected > 0
         if len(status.replicas) < self._online:
             self._disconnected_at = now
         self._primary = status.id
@@ -105,25 +118,40 @@ class Replicas:
 
     def is_in_doubt(self, now: float) -> bool:
         """Return whether the sentinels may be replacing the primary, or may have done so."""
-        return self._endorsed_at() < max(now - ENDORSEMENT_TIME, self._disconnected_at)
+        endorsed_at = self._sentinels.endorsed_at if self._sentinels else math.inf
+        return endorsed_at < max(now - ENDORSEMENT_TIME, self._disconnected_at)
+
+    @property
+    def has_all_sentinels(self) -> bool:
+        """Whether the hub asks every sentinel, and so can rule out a failover."""
+        return self._sentinels is not None and not self._sentinels.unlisted
+
+    @property
+    def unequal(self) -> list[int]:
+        """The replicas' priorities if they differ, so that Sentinel may promote one that is behind; otherwise empty."""
+        priorities = self._sentinels.priorities if self._sentinels else []
+        return priorities if len(set(priorities)) > 1 else []
 
     def on_waited(self, confirmed: int, now: float) -> None:
         """Record how many replicas had confirmed a commit when a wait for them ended."""
+        self._has_confirmed |= confirmed > 0
         self._unconfirmed_since = math.inf if confirmed else min(self._unconfirmed_since, now)
 
     def required(self, now: float) -> int:
         """Return the number of replicas that must confirm a commit.
 
         By default it is 1, unless the primary has no replica and none is expected, or none has confirmed anything for
-        `FAILOVER_TIME`. So removing the last replica does not stop the hub for good. While the primary is in doubt it
-        is all of them, because only that shows that none has been promoted.
+        `FAILOVER_TIME`. But a replica that is gone may have been promoted, so the hub goes on without its last one only
+        if the sentinels rule that out. While the primary is in doubt it is all of them, because only that shows that
+        none has been promoted. So it is with unequal priorities.
         """
         if self.configured is not None:
             return self.configured
         if self.is_in_doubt(now):
-            return max(1, self.expected)
+            return max(1, self.expected, len(self.unequal))
         is_awaited = self.expected > 0 and now - self._unconfirmed_since < FAILOVER_TIME
-        return int(self._online > 0 or self._needs_replica or is_awaited)
+        may_be_replaced = self._has_confirmed and not self.has_all_sentinels
+        return len(self.unequal) or int(self._online > 0 or self._needs_replica or is_awaited or may_be_replaced)
 
     def may_be_failing_over(self, now: float) -> bool:
         """Return whether a replica has disconnected so recently that it may be the next primary."""

@@ -1,10 +1,17 @@
 """How many Redis replicas a commit waits for, and how long the hub keeps it for a failover."""
 
+import math
+from types import SimpleNamespace
+
 from broker.hub.store.redis_replicas import FAILOVER_TIME, FORGET_TIME, Commit, Replicas, ReplicationStatus, Tail
 
 
 def status(*replicas, offset=100, id=b"first", former=b"0"):
     return ReplicationStatus(id, former, offset, list(replicas))
+
+
+def sentinels(endorsed_at=math.inf, unlisted=0, priorities=()):
+    return SimpleNamespace(endorsed_at=endorsed_at, unlisted=unlisted, priorities=list(priorities))
 
 
 def tail_of(*numbers):
@@ -51,19 +58,40 @@ def test_a_promoted_replica_is_not_waited_for():
     for before, required in ((1,), 0), ((1, 1), 1):
         replicas = Replicas(None)
         replicas.observe(status(*before), 0)
+        replicas.on_waited(1, 0)
         replicas.observe(status(id=b"second", former=b"first"), 1)
         assert replicas.required(1) == required
 
 
 def test_all_replicas_are_needed_for_as_long_as_the_sentinels_do_not_back_the_primary():
-    replicas = Replicas(None, lambda: 0)
+    replicas = Replicas(None, sentinels(0))
     replicas.observe(status(1, 1), 0)
     assert replicas.required(0) == 1
     for now in 0.1, FAILOVER_TIME + 1, 2 * FORGET_TIME:
         replicas.observe(status(), now)
         replicas.on_waited(0, now)
         assert replicas.required(now) == 2
-    assert Replicas(None, lambda: 0).required(now) == 1  # a hub that starts beside a primary that is cut off
+    assert Replicas(None, sentinels(0)).required(now) == 1  # a hub that starts beside a primary that is cut off
+
+
+def test_only_all_sentinels_can_rule_out_that_the_last_replica_was_promoted():
+    for asked, confirmed, required in (sentinels(), 1, 0), (sentinels(unlisted=1), 1, 1), (None, 1, 1), (None, 0, 0):
+        replicas = Replicas(None, asked)
+        replicas.observe(status(1, 1), 0)
+        replicas.on_waited(confirmed, 0)
+        replicas.observe(status(1), 1)
+        assert replicas.required(1) == 1
+        for now in 2, 2 * FORGET_TIME:
+            replicas.observe(status(), now)
+            replicas.on_waited(0, now)
+        assert replicas.required(now) == required
+
+
+def test_unequal_priorities_need_all_replicas_unless_the_config_says_otherwise():
+    for configured, priorities, required in (None, (10, 10), 1), (None, (10, 100), 2), (1, (10, 100), 1):
+        replicas = Replicas(configured, sentinels(priorities=priorities))
+        replicas.observe(status(1, 1), 0)
+        assert replicas.required(0) == required
 
 
 def test_a_primary_with_min_replicas_to_write_never_confirms_alone():
