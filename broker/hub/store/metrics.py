@@ -53,7 +53,7 @@ class StoreMetrics(Collector):
             (
                 "clock_jumped",
                 "1 while the store distrusts the system clock after a jump, otherwise 0.",
-                store.now.is_distrusted,
+                store.now.is_distrusted or retention.doubts_date,
             ),
             (
                 "restored",

@@ -14,6 +14,8 @@ value, and so moves the topic to a later rank.
 
 An event that clears a last value has expired from the start. While it is the topic's newest, it is still kept for
 the policy's age, for the subscribers that are away.
+
+Retention sees the times of stored events without the downtime that may be a wrong date (downtime.py).
 """
 
 from __future__ import annotations
@@ -29,12 +31,13 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 
 from broker.hub.store import StoredRun, StoreReader, TopicRow
 from broker.hub.store.consumers import Consumption, FirstUnfinished, SizeIndex
+from broker.hub.store.downtime import SAVE_INTERVAL, Downtime, Gaps
 from broker.hub.store.policies import Policies
 from broker.hub.store.redis_memory import RedisMemory
 from broker.hub.store.shortage import Shortage, find_shortage
 from broker.hub.store.step_budget import StepBudget
 from broker.hub.store.stored_topic import StoredTopic, is_clear, may_have_clears
-from broker.hub.store.timeline import Timeline
+from broker.hub.store.timeline import CorrectedReader, Timeline
 from broker.protocol.topics.retention import RetentionPolicy
 from broker.protocol.wire import DEAD_LETTER_PREFIX
 from broker.runtime.clock import Alarm, Clock
@@ -92,10 +95,6 @@ MAX_REPORT_DELAY: Final = 10.0
 """Seconds for which that warning waits for the end of a shortage, so that it can give the total."""
 MAX_REPORTED: Final = 5
 """Maximum number of topics or consumer groups that one log line about deleted events lists."""
-MANY_EVENTS = 1_000
-"""The hub warns if it deletes this many old events at startup."""
-LARGE_SHARE = 0.1
-"""The hub also warns if the old events that it deletes at startup are this share of all stored events."""
 
 
 class _Store(Protocol):
@@ -147,6 +146,7 @@ class _Step:
 
     size: int
     shortage: Shortage | None
+    gaps: Gaps
     checks: dict[str, _Check] = field(default_factory=dict)
     largest: list[str] = field(default_factory=list)
     """The topics that give up space, each down to ``level`` bytes at most."""
@@ -200,10 +200,9 @@ class Retention:
         self._unchecked = set(stored)
         """The topics whose events from before the hub's start have not all been checked against their retention policy
         yet."""
-        self._overdue = Counter[str]()
-        """Counts of stored events that were deleted because they were already too old or expired when the hub started,
-        by topic and reason."""
-        self._stored_at_start = sum(row.next - row.first for row in stored.values())
+        self._downtime: Downtime | None = None
+        self._gaps = Gaps()
+        self._downtime_alarm = Alarm(clock, self._on_downtime_alarm)
         self._report_at = 0.0
         self.alarm = Alarm(clock, self._step)
         self._soon: OrderedDict[str, None] = OrderedDict()
@@ -318,13 +317,15 @@ class Retention:
         A hub that has just started has yet to find the spared events, and a group may read one before that.
         """
         old_until = self._store.now() - RetentionPolicy().age  # no shorter age spares anything
+        if any(run.at <= old_until for run in runs):
+            self._update_gaps()
         return [run if run.at > old_until else self._as_job(run) for run in runs]
 
     def _as_job(self, run: StoredRun) -> StoredRun:
         topic = self._store.topics.get(run.topic)
         if topic is None or topic.policy.until_acked or not _spares(topic):
             return run
-        return run._replace(expires=min(run.expires or math.inf, run.at + topic.policy.age))
+        return run._replace(expires=min(run.expires or math.inf, self._gaps.correct(run).at + topic.policy.age))
 
     def is_protected(self, name: str) -> bool:
         """Return whether a topic's retention policy has ``until_acked``."""
@@ -338,6 +339,33 @@ class Retention:
         if events:
             self._unacknowledged[group] += events
             self.wake()
+
+    # Downtime.
+
+    def watch_downtime(self, downtime: Downtime) -> None:
+        """Follow the downtime of a persistent store. It is recorded even while there is nothing to delete."""
+        self._downtime = downtime
+        self._downtime_alarm.set(self._clock.monotonic())
+
+    @property
+    def doubts_date(self) -> bool:
+        """Whether the store has not run for so long that the date may be wrong."""
+        return self._downtime is not None and self._downtime.is_suspicious
+
+    def _on_downtime_alarm(self) -> None:
+        self._update_gaps()
+        self._downtime_alarm.set(self._clock.monotonic() + SAVE_INTERVAL)
+
+    def _update_gaps(self) -> None:
+        if self._downtime is None:
+            return
+        if not self.is_active:
+            self._downtime.pause()
+            return
+        self._downtime.update()
+        if self._gaps != self._downtime.gaps:
+            self._gaps = self._downtime.gaps
+            self.review_all()
 
     # The periodic check.
 
@@ -377,8 +405,14 @@ class Retention:
     def wake(self, after: float | None = None) -> None:
         self.alarm.set(self._clock.monotonic() + (CHECK_INTERVAL if after is None else after))
 
+    def stop(self) -> None:
+        self.alarm.cancel()
+        self._downtime_alarm.cancel()
+        self.report()
+
     def _step(self) -> None:
         """Read the oldest rows of the topics that are due or must give up space, and then trim them."""
+        self._update_gaps()
         if not self.is_active:
             self._set_behind(False)
             return
@@ -389,6 +423,8 @@ class Retention:
         firsts = {name: topic.first for name, topic in step.unread.items()}
 
         def read(store: StoreReader) -> tuple[dict[str, StoredRun | None], _Space]:
+            if step.gaps.spans:
+                store = CorrectedReader(store, step.gaps)
             _read_checks(store, step.checks)
             for check in step.checks.values():
                 _read_spared(store, check, self.find_spared)
@@ -401,7 +437,7 @@ class Retention:
 
     def _plan_step(self) -> _Step:
         topics = self._store.topics
-        step = _Step(self._store.size, self._find_shortage(self._store.size))
+        step = _Step(self._store.size, self._find_shortage(self._store.size), self._gaps)
         now = self._store.now()
         self._queue_due()
         due = self._budget.select(self._soon)
@@ -436,6 +472,11 @@ class Retention:
         store = self._store
         size = store.size
         self._reading = False
+        self._update_gaps()
+        if step.gaps != self._gaps:  # the rows have other times by now
+            self._unsearched.update(dict.fromkeys(step.checks.keys() & store.topics.keys()))
+            self.review_all()
+            return
         # Each cut of history finds more last values. Going back to it after these would never reach the later ranks.
         if not (step.shortage and step.shortage.takes_newest):
             self._served = None
@@ -562,8 +603,6 @@ class Retention:
         store = self._store
         if self._unchecked and self._unchecked.isdisjoint(self._soon) and self._unchecked.isdisjoint(self._unread):
             self._unchecked.clear()
-        if not self._unchecked:
-            self._report_overdue()
         if self._is_behind or self._step_again:
             self.wake(0)
         elif self._soon or self._unread:
@@ -581,7 +620,6 @@ class Retention:
     def report(self) -> None:
         """Log warnings about deleted events that the operator may not expect: those deleted for lack of space or by a
         shortened retention policy, dead letters, and events that a consumer group had not acknowledged."""
-        self._report_overdue()
         deleted = self._unreported
         self._unreported = Counter()
         groups = self._unacknowledged
@@ -593,19 +631,6 @@ class Retention:
         if groups:
             log.warning(
                 "retention deleted events that consumer groups had not acknowledged: %s", _format_largest(groups)
-            )
-
-    def _report_overdue(self) -> None:
-        """End the retention check that follows the hub's start, and warn if it deleted many events, since the system
-        date may be wrong."""
-        overdue = self._overdue
-        self._overdue = Counter()
-        self._unchecked = set()
-        if overdue and overdue.total() >= min(MANY_EVENTS, LARGE_SHARE * self._stored_at_start):
-            log.warning(
-                "retention deleted %d of %d stored events, which were too old when the hub started: %s. If you did not "
-                "expect that, check the system date",
-                *(overdue.total(), self._stored_at_start, _format_largest(overdue)),
             )
 
     def _trim(self, check: _Check, shortage: Shortage | None = None, level: float = math.inf) -> None:
@@ -697,8 +722,6 @@ class Retention:
             or (reason != "expired" and topic.name in self._shortened)
         ):
             self._unreported[label] += count
-        elif reason != "size" and topic.name in self._unchecked:
-            self._overdue[label] += count
 
     def _schedule_check(self, topic: StoredTopic, oldest: StoredRun) -> None:
         """Schedule a topic's next check for when its oldest stored row becomes too old or expires."""

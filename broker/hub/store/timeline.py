@@ -11,7 +11,7 @@ import logging
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence, Set
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import orjson
 
@@ -94,7 +94,8 @@ class Timeline:
         self.jumped_at: float | None = None
         """The monotonic time at which the system clock jumped, while its new date is not trusted yet;
         otherwise None."""
-        self._trusted = 0.0
+        self.trusted = 0.0
+        """The part of `jump` that has lasted long enough to count towards the age of earlier runs' events."""
         self._dates: list[tuple[float, float]] = []
         self._start = max((one.watermark for one in state.sequences.values()), default=-1)
         self._recorded: list[Process] = orjson.loads(state.records.get(JUMPS_RECORD, b"[]"))
@@ -133,7 +134,7 @@ class Timeline:
         if abs(step) > MAX_STEP:
             self._on_jump(step, date, monotonic)
         elif self.jumped_at is not None and monotonic - self.jumped_at >= TRUSTED_AFTER:
-            self._trusted = self.jump
+            self.trusted = self.jump
             self.jumped_at = None
             self._corrections = Corrections(self._earlier, date)
             self._on_trusted()
@@ -144,7 +145,7 @@ class Timeline:
         before = self._dates[:1] or [(date - step, 0.0)]
         self.jump = self.jump + step if abs(self.jump + step) > MAX_STEP else 0.0
         self._dates = [*before, *self._dates[1:][1 - MAX_DATES :], (date, self.jump)] if self.jump else []
-        if abs(self.jump - self._trusted) <= MAX_STEP:
+        if abs(self.jump - self.trusted) <= MAX_STEP:
             self.jumped_at = None
         elif self.jumped_at is None:
             self.jumped_at = monotonic
@@ -154,31 +155,40 @@ class Timeline:
         needs_row = self._dates or (self._earlier and self._earlier[-1][1])
         self._save([*self._earlier, (self._start, self._dates)] if needs_row else self._earlier or None)
 
+    def uptime(self) -> float:
+        """Return a monotonic time that goes on while the machine is suspended."""
+        return self._clock.monotonic() + self._suspended()
+
     def date(self) -> float:
         """Return the date by which the store interprets times that users give, in seconds since 1970."""
         return self() + self.jump
 
     def correct_all(self, runs: list[StoredRun]) -> list[StoredRun]:
         """Do what `correct` does, for many rows."""
-        return runs if self._corrections.are_zero and not self._trusted else list(map(self.correct, runs))
+        return runs if self._corrections.are_zero and not self.trusted else list(map(self.correct, runs))
 
     def correct(self, run: StoredRun) -> StoredRun:
         """Return stored events with their arrival and expiry times corrected for jumps of the system clock. May be
         called from the store's thread."""
-        if run.watermark > self._start or not (seconds := self._corrections.seconds(run.watermark) - self._trusted):
+        if run.watermark > self._start or not (seconds := self._corrections.seconds(run.watermark) - self.trusted):
             return run
         # A timeline may begin in 1970, and an expiry that is not positive would mean "never".
         return run._replace(at=run.at + seconds, expires=run.expires and max(run.expires + seconds, math.ulp(0.0)))
 
 
-class CorrectedReader:
-    """A `broker.hub.store.StoreReader` that corrects the timestamps of the events it reads for jumps of the system
-    clock."""
+class _Corrector(Protocol):
+    def correct(self, run: StoredRun, /) -> StoredRun: ...
+    def correct_all(self, runs: list[StoredRun], /) -> list[StoredRun]: ...
 
-    def __init__(self, store: StoreReader, timeline: Timeline) -> None:
+
+class CorrectedReader:
+    """A `broker.hub.store.StoreReader` that corrects the timestamps of the events it reads: for jumps of the system
+    clock, or for the gaps of downtime.py."""
+
+    def __init__(self, store: StoreReader, corrector: _Corrector) -> None:
         self._store = store
-        self._correct = timeline.correct
-        self._correct_all = timeline.correct_all
+        self._correct = corrector.correct
+        self._correct_all = corrector.correct_all
 
     def read(self, topic: str, index: int, max_bytes: int) -> list[StoredRun]:
         return self._correct_all(self._store.read(topic, index, max_bytes))

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from broker.hub.store import retention
+from broker.hub.store import downtime, retention
 from broker.runtime.clock import SystemClock
 from tests.hub.store.rig import publish_all
 from tests.redis.servers import RedisServer
@@ -22,7 +22,8 @@ def prompt_retention(monkeypatch):
 
 @pytest.fixture
 def set_clock(monkeypatch):
-    """Return a function that sets the clock to some seconds from the true date."""
+    """Return a function that sets the clock to some seconds from the true date. A hub that starts trusts it."""
+    monkeypatch.setattr(downtime, "TRUSTED_AFTER", 0)
     return lambda seconds: monkeypatch.setattr(SystemClock, "time", staticmethod(lambda: time.time() + seconds))
 
 

@@ -61,19 +61,6 @@ async def test_only_a_rule_at_least_as_specific_ends_a_missing_one(tmp_path, set
     assert 'no longer has the rule "audit.>"' in caplog.text
 
 
-@pytest.mark.parametrize(("old", "is_logged"), [(1, False), (5, True)])
-async def test_a_large_deletion_by_age_after_a_start_is_logged(tmp_path, set_clock, caplog, old, is_logged):
-    keep = {"audit": FOREVER, "jobs": {"age": 7 * DAY}}
-    async with a_hub(data=tmp_path, topics={"retention": keep}) as hub:
-        await publish_all(hub, "audit", range(20))
-        await publish_all(hub, "jobs", range(old))
-    set_clock(30 * DAY)
-    async with a_hub(data=tmp_path, topics={"retention": keep}) as hub:
-        await retention_has_run(hub)
-        assert (f"deleted {old} of {20 + old} stored events" in caplog.text) == is_logged
-        assert (f"{old} of jobs (age)" in caplog.text) == is_logged
-
-
 async def test_a_deletion_of_unacknowledged_events_is_logged(start_hub, set_clock, caplog):
     async with start_hub({"audit": FOREVER}) as hub, spokes(hub.ticket, "worker") as (worker,):
         await publish_all(hub, "audit", range(50))
