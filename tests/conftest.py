@@ -23,6 +23,7 @@ from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
 from broker import _gossip_ext as ext
+from broker.hub.data_dir import claim_node_id
 from broker.runtime.binding import bind_exactly
 from broker.runtime.signals import restore_handlers
 from tests.ports import free_port
@@ -105,6 +106,14 @@ def _keep_ports_of_hubs() -> Generator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("broker.hub.hub.bind_exactly", bind)
+        yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _claim_node_ids_in_this_process() -> Generator[None]:
+    """Let other test processes run hubs with the same key meanwhile, as those of the releases' fixtures have."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("broker.hub.hub.claim_node_id", lambda node_id: claim_node_id(f"{node_id}-{os.getpid()}"))
         yield
 
 

@@ -58,6 +58,8 @@ class HubState:
 
     A store with a different id is missing part of the history.
     """
+    engine: str | None = None
+    """The ``store.engine`` that the hub ran with, without a URL's credentials and options; None if it is not known."""
 
     def has_run_with(self, record: Mapping[str, Any]) -> bool:
         """Return whether the store with this record of its incarnation is the one of the hub's last run.
@@ -114,8 +116,8 @@ def _lock(fd: int, directory: Path) -> None:
 def claim_node_id(node_id: str) -> Iterator[bool]:
     """Reserve a NodeId on this machine for the duration of the block, and yield False if another hub already has it.
 
-    This detects a hub started from a copy of a data directory. It uses an abstract socket name, which only Linux has;
-    elsewhere it always yields True.
+    This detects a hub started with a copy of a key or a data directory. It uses an abstract socket name, which only
+    Linux has; elsewhere it always yields True.
     """
     if sys.platform != "linux":
         yield True
@@ -160,11 +162,12 @@ def read_state(directory: StrPath) -> HubState:
     if not (node_id is None or isinstance(node_id, str)):
         raise _bad_state(path, "node_id must be a string")
     stored = value["life"] if isinstance(value.get("life"), str) else None
+    engine = value["engine"] if isinstance(value.get("engine"), str) else None
     match value.get("mark"):
         case [str(life), int(number)] if number > 0:
-            return HubState(port=port, node_id=node_id, mark=(life, number), life=stored)
+            return HubState(port=port, node_id=node_id, mark=(life, number), life=stored, engine=engine)
         case None:
-            return HubState(port=port, node_id=node_id, life=stored)
+            return HubState(port=port, node_id=node_id, life=stored, engine=engine)
     raise _bad_state(path, "mark must be [incarnation id, number]")
 
 

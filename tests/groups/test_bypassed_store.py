@@ -8,26 +8,10 @@ from broker.errors import CallTimeout
 from broker.hub.groups.coordinator_proxy import CoordinatorProxy
 from broker.protocol.groups.durability import hides_events
 from tests.cli.processes import broker
-from tests.groups.rig import handle, publish, stage, verdict
-from tests.rig import TIMEOUT, details, until
+from tests.groups.rig import stage, verdict
+from tests.rig import TIMEOUT, until
 
 MEMORY = {"engine": "memory"}
-
-
-async def test_groups_are_unknown_while_the_store_is_not_in_use(tmp_path, caplog):
-    async with stage(data=tmp_path) as (_, admin):
-        assert await verdict(admin) == "complete"
-        await publish(admin, ["waiting"])
-    for _ in range(2):
-        caplog.clear()
-        async with stage(data=tmp_path, store=MEMORY) as (_, admin), admin.subscribe("jobs", group="w") as events:
-            assert await events.settle(TIMEOUT) == "unknown"
-            assert "not in use" in events.why
-            assert any(one.levelname == "ERROR" and "not in use" in one.message for one in caplog.records)
-            assert "give it --data" not in caplog.text
-    async with stage(data=tmp_path) as (_, admin):  # those runs received no event
-        assert details(await handle(admin, 1)) == ["waiting"]
-        assert await verdict(admin) == "complete"
 
 
 async def test_a_hub_that_never_had_a_store_is_complete_in_memory(tmp_path):

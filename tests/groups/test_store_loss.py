@@ -8,6 +8,7 @@ from broker import Spoke
 from broker.admin import Admin
 from broker.hub.topics.watermarks import Watermarks
 from tests.groups.rig import command, handle, publish, replace_store, stage, store_command, verdict
+from tests.hub.store.rig import store_set_aside
 from tests.rig import FAST, TIMEOUT, details, take, until
 
 pytestmark = pytest.mark.slow
@@ -20,8 +21,9 @@ async def test_a_lost_store_is_unknown_across_restarts_until_the_loss_is_accepte
         if fault != "bypassed":
             await publish(admin, ["lost"])
     if fault == "bypassed":
-        async with stage(data=tmp_path, store={"engine": "memory"}) as (_, admin):
-            await publish(admin, ["lost"])
+        with store_set_aside(tmp_path):
+            async with stage(data=tmp_path, store={"engine": "memory"}) as (_, admin):
+                await publish(admin, ["lost"])
     else:
         replace_store(tmp_path)
         if fault == "truncated":

@@ -12,6 +12,7 @@ import pytest
 from broker import Event, Hub, HubConfig, Spoke, SpokeOptions, connect, keys
 from broker import _gossip_ext as ext
 from broker.errors import BindError, CallError, ConfigError, ConnectionLost, ExecutionFailed, Refused, Unreachable
+from broker.hub import hub as hub_module
 from broker.protocol.wire import CloseCode
 from broker.runtime.binding import bind_exactly
 from tests.ext.pair import node
@@ -174,8 +175,9 @@ async def test_two_hubs_cannot_have_one_data_directory(tmp_path: Path) -> None:
 
 
 async def test_a_copy_of_a_live_hubs_data_directory_is_told_whose_port_and_identity_it_has(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("broker.hub.hub.CLAIM_TIMEOUT", 0)
     async with a_hub(data=tmp_path / "one") as hub:
         shutil.copytree(tmp_path / "one", tmp_path / "two")
         with pytest.raises(BindError, match=rf"already in use.*\n.*the hub that {tmp_path / 'two'} belongs to") as told:
@@ -183,13 +185,27 @@ async def test_a_copy_of_a_live_hubs_data_directory_is_told_whose_port_and_ident
                 pass
         assert "0 for a free one" not in str(told.value)
         keys.write_state(tmp_path / "two", keys.HubState())
-        assert "another hub" not in caplog.text
-        async with a_hub(data=tmp_path / "two") as twin:
-            assert twin.node_id == hub.node_id
-            assert f"another hub with the NodeId {hub.node_id} runs on this machine" in caplog.text
-    caplog.clear()
-    async with a_hub(data=tmp_path / "two"):
-        assert "another hub" not in caplog.text
+        with pytest.raises(ConfigError, match=rf"NodeId {hub.node_id} runs on this machine.*\nstop that hub.*--data"):
+            async with a_hub(data=tmp_path / "two"):
+                pass
+    async with a_hub(data=tmp_path / "two") as successor:
+        assert successor.node_id == hub.node_id
+
+
+async def test_a_hub_starts_while_its_predecessor_stops(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    keys.create(key := tmp_path / "hub.key")
+    has_tried = asyncio.Event()
+
+    async def stop_late(hub: Hub) -> None:
+        await has_tried.wait()
+        await hub.drain(0)
+
+    async with a_hub(key=key) as hub, asyncio.TaskGroup() as tasks:
+        claim = hub_module.claim_node_id
+        monkeypatch.setattr(hub_module, "claim_node_id", lambda node_id: has_tried.set() or claim(node_id))
+        tasks.create_task(stop_late(hub))
+        async with a_hub(key=key) as successor:
+            assert (successor.node_id, successor.ready, hub.ready) == (hub.node_id, True, False)
 
 
 async def test_a_data_directory_stays_with_its_hub(tmp_path: Path) -> None:

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import re
-import shlex
 import shutil
 import signal
 import subprocess
@@ -23,6 +22,7 @@ from broker.hub.store.sqlite import SqliteStore
 from tests import releases
 from tests.cli.processes import cli, environment, rows
 from tests.hub.store.released_stores_rig import NO_AGE_LIMIT, acknowledge, assert_yields_exactly, written_by
+from tests.hub.store.rig import store_set_aside
 from tests.redis.moved_history_rig import CARRIERS, History, move, read, running
 from tests.redis.rig import a_sentinel, url_of
 from tests.redis.servers import PASSWORD
@@ -97,7 +97,7 @@ def content(server):
     return {key: server.client.dump(key) for key in server.client.scan_iter()}
 
 
-def test_the_command_moves_once_and_deletes_nothing(server, data, caplog):
+def test_the_command_moves_once_and_deletes_nothing(server, data):
     files = set(data.iterdir())
     listing = cli("store", data, "--json").stdout
     server.client.set("another program's", 1)
@@ -107,7 +107,6 @@ def test_the_command_moves_once_and_deletes_nothing(server, data, caplog):
     assert printed[-1] == {"event": "moved", "events": 3, "damaged": 0, "unknown": False, "to": place}
     assert set(data.iterdir()) == files
     asyncio.run(assert_whole(data, server.url))
-    assert "not moved" not in caplog.text
 
     before = content(server)
     assert cli("store", data, "--move-to", server.url).stdout == f"the store has already been moved to {place}\n"
@@ -200,6 +199,10 @@ async def test_a_return_to_the_file_is_a_restore(server, data, start):
     state = (data / "state.json").read_bytes()
     await history.run("on Redis", engine=server.url)
     (data / "state.json").write_bytes(state)  # as if only other hubs had run, so that only the mark tells
+    with pytest.raises(ConfigError, match=r"has been moved to Redis.*\n.*delete realm\.key and realm\.json"):
+        await history.run("by mistake")
+    (data / "realm.key").unlink()
+    (data / "realm.json").unlink(missing_ok=True)
     hub = start("hub", "--open", "--http", "off", "--bind", "127.0.0.1:0", "--data", data, "--json")
     async with connect(hub.row()["ticket"], timeout=TIMEOUT) as spoke:
         results = await history.results(spoke)
@@ -224,27 +227,28 @@ async def test_a_hub_of_a_cluster_does_not_return_to_the_file_by_mistake(server,
 
     (data / "realm.key").unlink()
     (data / "realm.json").unlink()
-    async with running(data):
-        assert "Unless you mean to go back" in caplog.text
+    for _ in range(2):
+        async with running(data):
+            assert "was restored" in caplog.text
 
 
-async def test_a_restored_file_beside_the_moved_log_gets_no_advice_to_move_again(server, data, tmp_path, caplog):
+async def test_a_restored_file_beside_the_moved_log_gets_no_advice_to_move_again(server, data, tmp_path):
     backup = shutil.copy(data / "topics.db", tmp_path / "backup.db")
     await move(data, server.url)
     shutil.copy(backup, data / "topics.db")
-    await assert_whole(data, server.url)
-    assert "already has a moved store" in caplog.text
-    assert "--move-to" not in caplog.text
+    with pytest.raises(ConfigError, match=r"already has a moved store\nremove ") as refused:
+        await assert_whole(data, server.url)
+    assert "--move-to" not in str(refused.value)
 
 
-def test_the_warning_tells_how_to_move_the_store_after_all(server, data, caplog):
+def test_a_store_moves_to_another_database_after_its_hub_has_run_without_it(server, data, caplog):
     history = History(data)
-    asyncio.run(history.run("without the store", engine=server.url))
+    with store_set_aside(data):
+        asyncio.run(history.run("without the store", engine=server.url))
     assert "not the one that the hub last ran with" in caplog.text
-    advice = re.search(r"was not moved.*`broker store (.*) REDIS_URL`", caplog.text)[1]
     before = content(server)
-    assert "already has a hub's log" in refusal(*shlex.split(advice), server.url)
-    assert "--accept-loss" in cli("store", *shlex.split(advice), f"{server.url}/1").stderr
+    assert "already has a hub's log" in refusal(data, "--move-to", server.url)
+    assert "--accept-loss" in cli("store", data, "--move-to", f"{server.url}/1").stderr
     assert content(server) == before
 
     async def accept():

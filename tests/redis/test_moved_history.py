@@ -19,6 +19,7 @@ from tests.groups.rig import store_announcement
 from tests.hub.http_rig import NODE_ID
 from tests.hub.scrape_rig import device, id_of, listed, until_listed
 from tests.hub.stepped import event
+from tests.hub.store.rig import store_set_aside
 from tests.redis.moved_history_rig import History, move, read, running
 from tests.rig import TIMEOUT, a_hub, details, take
 
@@ -73,7 +74,8 @@ async def restored_and_accepted(history, monkeypatch):
 
 
 async def bypassed(history, monkeypatch):
-    await history.run("in memory", engine="memory")
+    with store_set_aside(history.data):
+        await history.run("in memory", engine="memory")
     return {"unknown"}
 
 

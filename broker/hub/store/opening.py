@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import shlex
 import ssl
 import time
 from collections.abc import AsyncIterator
@@ -14,22 +13,25 @@ from typing import TYPE_CHECKING, Final
 
 from broker.config import HubConfig
 from broker.errors import ConfigError
-from broker.hub.store import INCARNATION_RECORD, StoreError, StoreState
+from broker.hub.data_dir import HubState
+from broker.hub.store import StoreError, StoreState
 from broker.hub.store.confirmed_commit import ConfirmedCommitFile
+from broker.hub.store.engine_change import FoundLog, check_engine, engine_name
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.redis import STOP_TIMEOUT, RedisStore
-from broker.hub.store.redis_migration import MOVE_FIELD, MOVING_FORMAT, move_id_of
+from broker.hub.store.redis_migration import MOVE_FIELD, MOVING_FORMAT
 from broker.hub.store.redis_scripts import PREFIX
 from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.hub.store.worker import LoopWorker, ThreadWorker
 from broker.redis.causes import causes
 from broker.redis.server import RedisFails, Server, pauses
 from broker.runtime.clock import Clock
+from broker.runtime.off_loop import finish_in_thread
 
 if TYPE_CHECKING:
     from broker.hub.store.sqlite import SqliteStore
 
-__all__ = ["check_return_to_moved_store", "open_memory_store", "open_store", "wait_for_redis", "wait_until_stored"]
+__all__ = ["open_memory_store", "open_store", "wait_for_redis", "wait_until_stored"]
 
 log = logging.getLogger("broker.hub")
 
@@ -47,25 +49,27 @@ def open_memory_store(clock: Clock) -> OpenedStore:
 
 
 @contextlib.asynccontextmanager
-async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIterator[OpenedStore]:
-    """Open and load the configured storage engine, and close it on exit.
+async def open_store(config: HubConfig, node_id: str, clock: Clock, last: HubState) -> AsyncIterator[OpenedStore]:
+    """Open and load the configured storage engine, and close it on exit. ``last`` is the previous run's state.
 
     Raises:
-        ConfigError: The engine cannot be used with this config or this Python.
+        ConfigError: The engine cannot be used with this config or this Python, or the hub's events are in another.
         StoreError: The store cannot be opened.
     """
     store = _create_engine(config, node_id)
     if store is None:
+        await _check_engine(config, last, FoundLog())
         yield open_memory_store(clock)
         return
     worker = ThreadWorker()
     store.give_way = worker.give_way
     try:
         try:
+            found = FoundLog()
             if isinstance(store, RedisStore):
                 await wait_for_redis(store.url)
-                is_from_move = await _check_move(store.url)
-                await worker.run(lambda: _warn_of_unmoved_store(config.data, is_from_move))
+                found = await _find_log(store.url)
+            await _check_engine(config, last, found)
             state = await worker.run(store.load)
         except (StoreError, RedisFails) as error:
             raise StoreError(f"the store cannot be opened: {error}") from None
@@ -86,70 +90,25 @@ async def open_store(config: HubConfig, node_id: str, clock: Clock) -> AsyncIter
         worker.stop()
 
 
-def check_return_to_moved_store(opened: OpenedStore, directory: Path | None, *, has_other_hubs: bool) -> None:
-    """Warn if a hub starts on a file that has been moved to Redis.
-
-    Raises:
-        ConfigError: The hub has other hubs. They would go on with Redis, and the fleet would be split between stores.
-    """
-    if isinstance(opened.engine, RedisStore) or not move_id_of(opened.state.records):
-        return
-    if has_other_hubs:
-        raise ConfigError(
-            f"the store in {directory} has been moved to Redis, and this hub belongs to a cluster\n"
-            "set store.engine and cluster.secret as at its other hubs. To give up all events since the move instead, "
-            "stop all hubs, and delete realm.key and realm.json in that directory",
-            key="store.engine",
-        )
-    log.warning(
-        "the store in %s has been moved to Redis, and lacks all events since. Unless you mean to go back to it, stop "
-        "this hub and set store.engine to the URL of Redis",
-        directory,
-    )
+async def _check_engine(config: HubConfig, last: HubState, found: FoundLog) -> None:
+    if config.data is not None:
+        await finish_in_thread(check_engine, engine_name(config), config.data, last, found)
 
 
-async def _check_move(url: str) -> bool:
-    """Return whether a log was made by a move.
+async def _find_log(url: str) -> FoundLog:
+    """Return what a database holds, without changing it.
 
     Raises:
         StoreError: The log is half copied. The engine would refuse it too, but as a newer format.
     """
     async with contextlib.aclosing(Server(url)) as server:
-        log_format, move_id = await server.execute(("HMGET", f"{PREFIX}:head", "format", MOVE_FIELD))
+        log_format, log_id, move_id = await server.execute(("HMGET", f"{PREFIX}:head", "format", "id", MOVE_FIELD))
     if log_format == MOVING_FORMAT.encode():
         raise StoreError(
             f"the move of a store to {server.name} is unfinished\n"
             "let `broker store DIR --move-to REDIS_URL` finish, or run it again"
         )
-    return move_id is not None
-
-
-def _warn_of_unmoved_store(directory: Path | None, is_log_from_move: bool) -> None:
-    """Warn if the data directory of a hub on Redis has a readable SQLite store that is not marked as moved."""
-    if directory is None:
-        return
-    try:
-        from broker.hub.store.sqlite import FILE, SqliteStore
-
-        with contextlib.closing(SqliteStore(directory / FILE, read_only=True)) as store:
-            marks = store.read_records(INCARNATION_RECORD[0])
-    except (ImportError, StoreError):
-        return
-    if move_id_of(marks):
-        return
-    if is_log_from_move:  # another move would give up all that the hubs have stored since the first
-        log.warning(
-            "%s is not in use, because Redis already has a moved store. If a hub has run on this file since that move, "
-            "publish the events of that time again. Then remove the file",
-            store.path,
-        )
-    else:
-        log.warning(
-            "%s was not moved to Redis, so its events and consumer groups are not in use. To use them instead of "
-            "those in this database, stop all hubs, run `broker store %s --move-to REDIS_URL` with an unused "
-            "database, and make that their store.engine. To give them up, remove the file",
-            *(store.path, shlex.quote(str(directory))),
-        )
+    return FoundLog(f"{int(log_id):016x}" if log_id and log_id.isdigit() else "", (move_id or b"").decode())
 
 
 async def wait_for_redis(url: str) -> None:

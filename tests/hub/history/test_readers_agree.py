@@ -10,6 +10,7 @@ import pytest
 
 from broker import connect
 from tests.groups.rig import publish, replace_store, stage, store_command
+from tests.hub.store.rig import store_set_aside
 from tests.rig import FAST, TIMEOUT, details, take, until
 
 pytestmark = pytest.mark.slow
@@ -100,7 +101,8 @@ async def empty_store(data):
 
 
 async def bypassed_store(data):
-    await nothing(data, **MEMORY)
+    with store_set_aside(data):
+        await nothing(data, **MEMORY)
 
 
 CAUSES = {

@@ -15,6 +15,14 @@ READING_BYTES = len(event(1, 1_000, "x" * 2_600, "sales.000"))
 PAGE = 4_096
 
 
+@contextmanager
+def store_set_aside(data):
+    """Take the SQLite store out of a data directory for a while, so that its hub starts on another engine."""
+    aside = (data / "topics.db").rename(data / "aside.db")
+    yield
+    aside.rename(data / "topics.db")
+
+
 class Fleet:
     """Devices that each publish readings of `READING_BYTES` to a topic of their own."""
 

@@ -12,7 +12,7 @@ from broker.protocol.codec import encode
 from broker.protocol.topics import sequence_table
 from broker.protocol.wire import CloseCode
 from tests.hub.store.contract import EPOCH
-from tests.hub.store.rig import publish_all, read
+from tests.hub.store.rig import publish_all, read, store_set_aside
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, details, not_reading, spokes, take, until
 
 SMALL = {"ring_events": 16}
@@ -193,13 +193,13 @@ async def test_after_a_restart_only_topics_that_were_always_stored_are_complete(
             assert await read(hub, "kept.b") == await read(hub, "other") == ([], "unknown")
 
 
-async def test_a_run_without_the_store_writes_nothing_and_leaves_unknown_history(tmp_path):
+async def test_a_run_without_the_store_leaves_unknown_history(tmp_path):
     async with a_hub(data=tmp_path) as hub:
         await publish_all(hub, "t", [1])
-    before = (tmp_path / "topics.db").read_bytes()
-    async with a_hub(data=tmp_path, store={"engine": "memory"}) as hub:
-        await publish_all(hub, "t", [2])
-    assert (tmp_path / "topics.db").read_bytes() == before
+    with store_set_aside(tmp_path):
+        async with a_hub(data=tmp_path, store={"engine": "memory"}) as hub:
+            await publish_all(hub, "t", [2])
+        assert not list(tmp_path.glob("topics.db*"))
     async with a_hub(data=tmp_path) as hub:
         assert await read(hub, "t") == ([1], "unknown")
 

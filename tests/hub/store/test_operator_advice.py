@@ -8,7 +8,7 @@ import pytest
 
 from broker.cli.app import main
 from broker.errors import StoreError
-from tests.hub.store.rig import publish_all
+from tests.hub.store.rig import publish_all, store_set_aside
 from tests.redis.servers import DURABLE, RedisServer
 from tests.rig import a_hub
 
@@ -56,7 +56,8 @@ async def test_the_store_command_warns_if_the_hub_last_ran_with_another_engine(t
         assert main(["store", str(data), "--check"]) == 0
     assert main(["store", str(data), "--check"]) == 0
     assert STALE not in capsys.readouterr().err
-    with RedisServer(tmp_path / "redis", *DURABLE) if is_redis else contextlib.nullcontext() as server:
+    redis = RedisServer(tmp_path / "redis", *DURABLE) if is_redis else contextlib.nullcontext()
+    with redis as server, store_set_aside(data):
         async with a_hub(data=data, store={"engine": server.url if is_redis else engine}) as hub:
             await publish_all(hub, "t", [2])
     for options in ([], ["--check"], ["--copy", str(tmp_path / "backup.db")]):
