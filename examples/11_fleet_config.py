@@ -18,8 +18,7 @@ async def start_device(stack: AsyncExitStack, device: Spoke, ticket: str) -> Non
     device.start(ticket)
     stack.push_async_callback(device.close)
     await device.wait_connected(timeout=10)
-    configs = await stack.enter_async_context(device.subscribe(TOPIC, since="last"))
-    await configs.settle()  # wait for the hub to confirm the subscription; a real device would now read `configs`
+    await stack.enter_async_context(device.subscribe(TOPIC, since="last"))  # a real device would now read it
 
 
 def show(receipts: Receipts) -> None:

@@ -21,6 +21,7 @@ from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
 from broker.runtime.ffi import attach
 from broker.spoke import Subscription
+from broker.spoke.ending import SHORT_TIMEOUT
 
 TIMEOUT = 20.0
 """Seconds after which a waiting test fails. The value is generous, because the machine may be busy."""
@@ -57,15 +58,17 @@ async def serving(
         await app.wait_connected(TIMEOUT)
         yield app
     finally:
-        await app.close()
+        await app.close(SHORT_TIMEOUT)
 
 
 @asynccontextmanager
 async def spokes(ticket: str, *names: str, options: SpokeOptions = FAST) -> AsyncIterator[list[Spoke]]:
-    """Connect one spoke for each name, and close them all on exit."""
+    """Connect one spoke for each name, and close them all on exit. Undelivered events are no error."""
     async with AsyncExitStack() as stack:
         yield [
-            await stack.enter_async_context(connect(ticket, name=name, options=options, timeout=TIMEOUT))
+            await stack.enter_async_context(
+                connect(ticket, name=name, options=options, timeout=TIMEOUT, leave_timeout=SHORT_TIMEOUT)
+            )
             for name in names
         ]
 

@@ -255,7 +255,6 @@ async def _python_subscriber(job: dict[str, Any]) -> AsyncIterator[_CountingSubs
         connect(job["ticket"], name="bench subscribes", options=_options(job)) as spoke,
         spoke.subscribe(job["topic"], max_block=job["quiet"], carrier=job["carrier"]) as events,
     ):
-        await spoke.call("hub.topics")  # the answer proves that the hub has processed the subscription
         yield _CountingSubscriber(events, job)
 
 

@@ -24,6 +24,7 @@ from broker.redis.server import Server
 from broker.redis.stream import KEY
 from broker.runtime.signals import stop_on_hangup
 from broker.runtime.system import HANG_UP_SIGNAL
+from broker.spoke.draining import LEAVE_TIMEOUT
 from broker.targets.redis_bridge import RedisBridge
 
 __all__ = ["bridge"]
@@ -136,6 +137,8 @@ def bridge(
                     await asyncio.wait([work])  # asyncio logs a failure during the drain
             with suppress(OSError) if stopped is HANG_UP_SIGNAL else nullcontext():  # the terminal may be gone
                 await tell("stopped")
+            if history:  # the stream keeps what the hub has not acknowledged, and the next start forwards it
+                await spoke.close(LEAVE_TIMEOUT)
         return 128 + HANG_UP_SIGNAL if stopped is HANG_UP_SIGNAL else 0
 
     stop_on_hangup()

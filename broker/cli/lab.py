@@ -41,6 +41,7 @@ from broker.errors import UsageError
 from broker.protocol.topics.patterns import check_pattern, check_topic
 from broker.runtime.files import write_atomically
 from broker.runtime.tasks import in_background
+from broker.spoke.draining import LEAVE_TIMEOUT
 
 if TYPE_CHECKING:
     from prometheus_client.registry import Collector
@@ -236,7 +237,7 @@ class _LabSpoke:
                     collectors=self.collectors,
                 )
                 address = await stack.enter_async_context(server)
-            stack.push_async_callback(self.spoke.close)
+            stack.push_async_callback(self.spoke.close, LEAVE_TIMEOUT)  # the observers count what is lost
             async with in_background(self._work(work, waiting, address)) as working:
                 stopped = await wait_for_either(working, stop)
         return exit_status(stopped)

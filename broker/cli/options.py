@@ -30,7 +30,6 @@ from broker.protocol.timeouts import CONNECT_TIMEOUT
 from broker.protocol.units import parse_duration
 from broker.protocol.values import loads
 from broker.runtime.files import read_text
-from broker.spoke.draining import LEAVE_TIMEOUT
 from broker.spoke.options import SpokeOptions
 
 __all__ = [
@@ -218,7 +217,6 @@ class ClientOptions:
             name=self.spoke_name or name,
             secret=load_key(self.key, ticket),
             timeout=self.connect_timeout,
-            leave_timeout=LEAVE_TIMEOUT,  # not extended, because a command leaves the block normally after a signal
             options=SpokeOptions(relays=self.relays, relay_ca=self.relay_ca, gossip=self.gossip, metered=self.metered),
         )
         connection._insists = insist and self.connect_timeout is CONNECT_TIMEOUT

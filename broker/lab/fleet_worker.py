@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import broker
 from broker.spoke import Subscription
+from broker.spoke.draining import LEAVE_TIMEOUT
 
 __all__ = ["MAX_MESSAGE_BYTES", "FleetWorker", "Inbox", "serve"]
 
@@ -181,7 +182,7 @@ class SpokeWorker(FleetWorker):
         spoke = broker.Spoke(f"host-{host}", secret=bytes.fromhex(secret), options=options)
         async with AsyncExitStack() as cleanup:
             spoke.start(settings["server"])
-            cleanup.push_async_callback(spoke.close)
+            cleanup.push_async_callback(spoke.close, LEAVE_TIMEOUT)  # a scenario may have taken the hub away
             await spoke.wait_connected(settings["timeout"])
             self._topics_seen[host] = set()
             self._errors[host] = ""
@@ -192,9 +193,6 @@ class SpokeWorker(FleetWorker):
                 subscription = await cleanup.enter_async_context(spoke.subscribe(*settings["topics"], **arguments))
                 self._subscriptions[host] = subscription
                 cleanup.callback(asyncio.create_task(self._read(host, subscription)).cancel)
-                # The hub answers this call after it has processed the subscription. settle() would also wait for
-                # the whole history that ``since`` asks for.
-                await spoke.call("hub.topics", timeout=settings["timeout"])
             self._spokes[host], self._cleanups[host] = spoke, cleanup.pop_all()
 
     async def _read(self, host: int, subscription: Subscription) -> None:

@@ -16,11 +16,14 @@ from types import FrameType, TracebackType
 from typing import Any, Final
 
 from broker.runtime import system
+from broker.runtime.cpython import main_task_of
 
 __all__ = [
     "DEFAULT_HANDLERS",
     "Interrupted",
     "Stopped",
+    "are_handled_by_program",
+    "count_delivered",
     "deliver",
     "exit_exception",
     "install_handlers",
@@ -45,6 +48,7 @@ _listeners: list[Listener] = []
 _signalled: list[Listener] = []
 """The listeners that have got a signal, and whose blocks have yet to end."""
 _last = (0, 0.0)
+_delivered = 0
 
 
 class Stopped(SystemExit):
@@ -135,6 +139,18 @@ def is_stopping() -> bool:
     return bool(_signalled)
 
 
+def count_delivered() -> int:
+    """Return how many signals have passed through this module."""
+    return _delivered
+
+
+def are_handled_by_program() -> bool:
+    """Return whether the program has its own handler for SIGINT or SIGTERM, so that a signal would go unseen here."""
+    handlers = map(signal.getsignal, DEFAULT_HANDLERS)
+    known = (on_signal, signal.default_int_handler)
+    return any(callable(one) and one not in known and main_task_of(one) is None for one in handlers)
+
+
 def on_signal(number: int, _frame: FrameType | None) -> None:
     """Handle a signal: deliver it, unless it only repeats the previous one."""
     global _last
@@ -147,6 +163,8 @@ def on_signal(number: int, _frame: FrameType | None) -> None:
 
 def deliver(number: signal.Signals) -> None:
     """Pass a signal to the most recent listener. If there is none, raise the exception that ends the program."""
+    global _delivered
+    _delivered += 1
     if not _listeners:  # during start-up or shutdown
         raise exit_exception(number)
     _signalled.append(_listeners[-1])

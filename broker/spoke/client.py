@@ -17,15 +17,16 @@ from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from broker.discovery.ticket_file import TicketFile, default_ticket
-from broker.errors import Closed
+from broker.errors import BrokerError, Closed
 from broker.protocol.ticket import Ticket
 from broker.protocol.timeouts import StepTimeout, time_left
 from broker.runtime import system
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke.blocking.methods import AsyncSpoke, Blocking
+from broker.spoke.ending import DEFAULT_LEAVE_TIMEOUT, is_normal_end
 from broker.spoke.groups.presence import is_crash
 from broker.spoke.options import SpokeOptions
 from broker.spoke.spoke import Spoke
@@ -37,21 +38,25 @@ if TYPE_CHECKING:
 
 __all__ = ["Client"]
 
+T = TypeVar("T")
 
 JOIN_SLICE: Final = 0.25
 """Seconds after which a wait for the thread returns to Python, in case a signal was delivered to another thread."""
 
 
 class _LoopThread:
-    """A daemon thread that runs an event loop until `stop` is called, and then awaits ``clean_up``.
+    """A daemon thread that runs an event loop until `stop` is called, and then awaits ``clean_up(error)``.
 
     The loop is a plain one, whatever the event loop policy. It leaves the network to the extension's own thread, so
     that it does not compete with a loop of `broker.run` in the same process.
     """
 
-    def __init__(self, clean_up: Callable[[], Awaitable[object]]) -> None:
+    def __init__(self, clean_up: Callable[[BaseException | None], Awaitable[object]]) -> None:
         self.owner = OwnerLoop("this client")
         self._clean_up = clean_up
+        self._error: BaseException | None = None
+        self.failure: BrokerError | None = None
+        """What the clean-up has raised."""
         self._loop = asyncio.SelectorEventLoop()
         self._stopping = asyncio.Event()
         self._running = threading.Event()
@@ -66,8 +71,9 @@ class _LoopThread:
         """Wait until the loop takes calls through ``owner``."""
         self._running.wait()
 
-    def stop(self) -> None:
-        """Make the thread clean up and end. This never blocks, so a finalizer may call it."""
+    def stop(self, error: BaseException | None = None) -> None:
+        """Make the thread clean up, after the caller's ``error``, and end. This never blocks, so a finalizer may."""
+        self._error = self._error or error
         with suppress(RuntimeError):  # the loop has ended
             self._loop.call_soon_threadsafe(self._stopping.set)
 
@@ -87,7 +93,10 @@ class _LoopThread:
         self.owner.claim()
         self._running.set()
         await self._stopping.wait()
-        await self._clean_up()
+        try:
+            await self._clean_up(self._error)
+        except BrokerError as failure:
+            self.failure = failure
 
 
 class _Process:
@@ -105,16 +114,18 @@ class _Process:
         self.spokes: dict[object, Spoke] = {}
         self.threads: dict[object, _LoopThread] = {}
 
-    def stop(self, key: object) -> None:
+    def stop(self, key: object, error: BaseException | None = None) -> None:
         """Make a client's thread close its spoke and end. This takes no lock, so a finalizer may call it."""
         if (thread := self.threads.get(key)) is not None:
-            thread.stop()
+            thread.stop(error)
         else:
             self.spokes.pop(key, None)
 
-    async def close_spoke(self, key: object) -> None:
+    async def close_spoke(self, key: object, timeout: float, error: BaseException | None) -> None:
         try:
-            await self.spokes[key].close()
+            spoke = self.spokes[key]
+            await spoke._close(error, timeout)
+            spoke._runtime.ending.raise_undelivered()
         finally:
             self.spokes.pop(key)
             self.threads.pop(key, None)
@@ -138,12 +149,19 @@ def _note_error(error: BaseException | None, *keys: object) -> None:
         spoke._runtime.presence.crashed |= error is not None and is_crash(error)
 
 
+def _note_interrupt(*keys: object) -> None:
+    """Shorten the wait of these clients for their events when they close, because the program has had a Ctrl-C."""
+    for spoke in filter(None, map(_process.spokes.get, keys)):
+        spoke._runtime.ending.was_interrupted = True
+
+
 def _on_exit() -> None:
-    if not hasattr(sys, "ps1"):  # an interactive session goes on after an exception
-        _note_error(getattr(sys, "last_value", None), *_process.spokes)
+    # An interactive session goes on after an exception.
+    error = None if hasattr(sys, "ps1") else getattr(sys, "last_value", None)
+    _note_error(error, *_process.spokes)
     threads = list(_process.threads.values())
     for thread in threads:
-        thread.stop()
+        thread.stop(error)
     for thread in threads:
         thread.join()
 
@@ -157,7 +175,7 @@ class Client(Blocking):
 
     Create one when a module is imported, and share it among threads. It connects at its first use and reconnects by
     itself. A forked process gets a connection of its own. The client is closed by :meth:`close`, at the end of a
-    ``with`` block, when it is garbage-collected, and when the interpreter exits.
+    ``with`` block, when it is garbage-collected, and when the interpreter exits. Only the first two can raise.
 
     Args:
         ticket: The hub's ticket, its ``wss://`` URL, or ``"@FILE"``. None reads ``BROKER_TICKET`` at the first use.
@@ -165,6 +183,7 @@ class Client(Blocking):
         secret: The 32-byte secret key from which the NodeId is derived. None generates an identity for each process.
         options: Connection and buffer settings.
         middleware: Objects whose ``outgoing`` hooks see each event and call, with the caller's context variables.
+        leave_timeout: Seconds for the hub to acknowledge the remaining events at the close, as for `connect`.
     """
 
     def __init__(
@@ -175,7 +194,9 @@ class Client(Blocking):
         secret: bytes | None = None,
         options: SpokeOptions | None = None,
         middleware: Iterable[Any] = (),
+        leave_timeout: float = DEFAULT_LEAVE_TIMEOUT,
     ) -> None:
+        self._leave_timeout = leave_timeout
         self._ticket = ticket
         self._new_spoke = partial(Spoke, name, secret=secret, options=options, middleware=tuple(middleware))
         self._exports: list[dict[str, Any]] = []
@@ -213,21 +234,36 @@ class Client(Blocking):
     def close(self) -> None:
         """Disconnect and end the background thread. Methods that wait in other threads fail; later ones raise Closed.
 
-        Events that are still unacknowledged get 3 s without progress to reach the hub.
+        Events whose :meth:`publish` has timed out, or still waits in another thread, get the time of `Spoke.close`.
+
+        Raises:
+            CallTimeout: Events are still unacknowledged, and may be lost. The client is closed all the same.
+            AccessDenied: The hub refused such an event.
         """
+        self._close(sys.exception())
+
+    def _close(self, error: BaseException | None) -> None:
         with _process.lock:
+            was_open = not self._closed
             self._closed = True
             thread = _process.threads.get(self._key)
-            _process.stop(self._key)
-        if thread is not None:
+            _process.stop(self._key, error)
+        if thread is None:
+            return
+        try:
             thread.join()
+        except KeyboardInterrupt:
+            _note_interrupt(self._key)
+            raise
+        if thread.failure is not None and was_open and is_normal_end(error):
+            raise thread.failure
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: Any) -> None:
-        _note_error(_[1] if _ else None, self._key)
-        self.close()
+        _note_error(error := _[1] if _ else None, self._key)
+        self._close(error)
 
     def _check_open(self) -> None:
         if self._closed:
@@ -247,9 +283,20 @@ class Client(Blocking):
         with _process.lock:
             self._spoke()  # the thread closes it when it ends
             if (thread := _process.threads.get(self._key)) is None:
-                thread = _process.threads[self._key] = _LoopThread(partial(_process.close_spoke, self._key))
+                thread = _process.threads[self._key] = _LoopThread(
+                    partial(_process.close_spoke, self._key, self._leave_timeout)
+                )
         thread.wait_running()
         return thread.owner
+
+    def _run(
+        self, work: Callable[[AsyncSpoke, Any], Awaitable[T]], timeout: float | None, operation: str | None = None
+    ) -> T:
+        try:
+            return super()._run(work, timeout, operation)
+        except KeyboardInterrupt:
+            _note_interrupt(self._key)
+            raise
 
     async def _start_outboxes(self, spoke: AsyncSpoke) -> OutboxManager:
         manager = await super()._start_outboxes(spoke)

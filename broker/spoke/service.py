@@ -14,6 +14,7 @@ from typing import Final
 from broker.errors import Closed, ConnectError
 from broker.runtime.graceful import HeldSignals, signals_cancel_first
 from broker.spoke.draining import LEAVE_TIMEOUT
+from broker.spoke.ending import Leave
 from broker.spoke.groups.presence import is_crash
 from broker.spoke.runtime import SpokeRuntime
 from broker.spoke.topics.listeners import START_WAIT
@@ -80,22 +81,27 @@ class Service:
                     self._stays_for = signals
 
     @asynccontextmanager
-    async def running(self, report: Report = log.log) -> AsyncIterator[None]:
-        """Set up the HTTP port and the lifespan for a block that starts the spoke, and shut everything down after."""
+    async def running(self, report: Report = log.log, leave_timeout: float | None = None) -> AsyncIterator[None]:
+        """Set up the HTTP port and the lifespan for a block that starts the spoke, and shut everything down after.
+
+        Without ``leave_timeout``, the published events get the rest of the drain's time, and are only reported.
+        """
         runtime = self._runtime
         async with AsyncExitStack() as stack:
             try:
                 await self._set_up(stack)
             except BaseException:
-                await self._close(0)
+                await self._close(Leave(0))
                 raise
+            failure: BaseException | None = None
             try:
                 yield
             except BaseException as error:
+                failure = error
                 runtime.presence.crashed |= not runtime.closing and is_crash(error)
                 raise
             finally:
-                await self._stop(report)
+                await self._stop(report, failure, leave_timeout)
 
     async def wait_subscribed(self) -> None:
         """Wait until the spoke is connected, and its handlers are subscribed and have had their initial values.
@@ -130,7 +136,7 @@ class Service:
             # Without the exception, so that the code after the lifespan's yield runs even if it is in no finally block.
             stack.push_async_callback(resources.__aexit__, None, None, None)
 
-    async def _stop(self, report: Report) -> None:
+    async def _stop(self, report: Report, failure: BaseException | None, leave_timeout: float | None) -> None:
         """Drain, close, and report what was dropped."""
         runtime = self._runtime
         now = asyncio.get_running_loop().time
@@ -147,7 +153,7 @@ class Service:
             report(logging.WARNING, "the drain was interrupted; running handlers are cancelled")
             with suppress(TimeoutError):
                 async with asyncio.timeout(ABORT_TIMEOUT):
-                    await self._close(0)
+                    await self._close(Leave(0))
             raise
         else:
             try:
@@ -157,7 +163,8 @@ class Service:
             finally:
                 if runtime.offers_again:  # the close cancels an unknown number of calls
                     unfinished = unfinished or None
-                await self._close(max(deadline - now(), LEAVE_TIMEOUT))
+                left = max(deadline - now(), LEAVE_TIMEOUT)
+                await self._close(runtime.ending.plan(failure, left if leave_timeout is None else leave_timeout, left))
         finally:
             handlers = [f"{unfinished} running call(s) or job(s), or queued event(s)"] if unfinished else []
             if dropped := [*handlers, *runtime.unconfirmed(), *runtime.undelivered()]:
@@ -170,8 +177,8 @@ class Service:
         count = await self._runtime.drain(self._drain_timeout)
         return None if self._runtime.is_ending else count
 
-    async def _close(self, timeout: float) -> None:
+    async def _close(self, leave: Leave) -> None:
         if self._runtime.is_ending:
             await self._runtime.closed.wait()
         else:
-            await self._runtime.close(timeout)
+            await self._runtime.close(leave)

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from broker.config import HubConfig
 from broker.spoke import Client, Spoke
+from broker.spoke.draining import LEAVE_TIMEOUT
 from broker.testing.hub import CLIENT_NAME
 from broker.testing.session import CONNECT_TIMEOUT, Session
 
@@ -63,7 +64,7 @@ class InMemoryClient(Client):
     """
 
     def __init__(self, session: Session) -> None:
-        super().__init__(session.ticket, name=CLIENT_NAME)
+        super().__init__(session.ticket, name=CLIENT_NAME, leave_timeout=LEAVE_TIMEOUT)
         self.ticket: str = session.ticket
         self._session = session
 
@@ -154,7 +155,7 @@ async def _run_here(services: Sequence[Spoke], new_session: Callable[[], Session
             await client.wait_connected(CONNECT_TIMEOUT)
             yield client
         finally:
-            await client.close()
+            await client.close(LEAVE_TIMEOUT)
 
 
 @contextmanager

@@ -14,6 +14,8 @@ from broker.config import HubConfig
 from broker.errors import BrokerError, Closed, DeclarationError, Reject, Retry
 from broker.runtime.owner_loop import OwnerLoop
 from broker.spoke import Spoke
+from broker.spoke.draining import LEAVE_TIMEOUT
+from broker.spoke.ending import Leave
 from broker.spoke.runtime import SpokeRuntime
 from broker.testing.hub import MemoryHub
 from broker.testing.idle import wait_until_idle
@@ -114,7 +116,9 @@ class Session:
                     stack.callback(setattr, service, "network", service.network)
                     service.network = self._hub.bind
                     # Through the class, because the program may have an attribute of that name.
-                    running = Spoke.running(service, self.ticket, drain_timeout=DRAIN_TIMEOUT)
+                    running = Spoke.running(
+                        service, self.ticket, drain_timeout=DRAIN_TIMEOUT, leave_timeout=LEAVE_TIMEOUT
+                    )
                     await stack.enter_async_context(running)
                     started.append((service.name or service.node_id[:10], service._runtime))
                     await service.wait_connected(CONNECT_TIMEOUT)
@@ -163,4 +167,4 @@ async def _check_accepted(service: Spoke) -> None:
 
 
 async def _close(runtime: SpokeRuntime) -> None:
-    await (runtime.closed.wait() if runtime.is_ending else runtime.close(DRAIN_TIMEOUT))
+    await (runtime.closed.wait() if runtime.is_ending else runtime.close(Leave(DRAIN_TIMEOUT)))

@@ -107,7 +107,7 @@ async def test_an_unresponsive_hub_is_waited_for_only_until_the_timeout(
             await spoke.publish("orders", n)
         await spoke.publish("bills", 0)
         began = now()
-        await spoke.close()
+        await spoke.close(LEAVE_TIMEOUT)
         assert LEAVE_TIMEOUT / 2 < now() - began < LEAVE_TIMEOUT + LATE
     before, said = [one.getMessage() for one in caplog.records if "closing with" in one.getMessage()]
     assert before == "closing with 1 unacknowledged event, which may be lost (topic 'hurried', seq 1 to 1)"

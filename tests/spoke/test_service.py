@@ -297,7 +297,7 @@ async def test_a_spoke_with_a_refused_part_is_not_ready(refused, caplog):
     else:
         app.on("secret.one", group="workers" if refused == "group" else None)(handle)
     async with Hub(config_with({"few": {"publish": ["open.>"]}}, {}, ["few"])) as hub:
-        async with app.running(hub.ticket, http="127.0.0.1:0"):
+        async with app.running(hub.ticket, http="127.0.0.1:0", leave_timeout=TIMEOUT):
             await until(app.trouble)
             assert (app.connected, app.ready) == (True, False)
             assert "secret.one" in app.trouble()

@@ -42,9 +42,7 @@ PUBLISH_TIMEOUT: Final = ProgressTimeout(10.0)
 """Shorter than that of a flush, so that a request fails before its web server kills the worker, typically at 30 s."""
 CALL_TIMEOUT: Final = StepTimeout(DEFAULT_TIMEOUT)
 REGISTER_TIMEOUT: Final = 10.0
-"""Seconds after which a wait for the hub to register a subscription ends, unless the hub is connected."""
-MAX_REGISTER_TIME: Final = 3_600.0
-"""Seconds after which it ends in any case."""
+"""Seconds that `Blocking.subscribe` waits for the hub's answer after it has lost the connection."""
 
 
 class AsyncSpoke(Protocol):
@@ -411,7 +409,7 @@ class Blocking(ABC):
             The subscription, which is an iterator and a context manager.
         Raises:
             Unreachable: There was no connection in time.
-            CallTimeout: The connection ended before the hub had confirmed the subscription, or that took an hour.
+            CallTimeout: The hub did not confirm the subscription in an hour, or within 10 s of a lost connection.
             AccessDenied: The hub does not allow the subscription.
             TopicError: A pattern or the group is invalid.
             ValueError: An argument is invalid, or conflicts with another one.
@@ -427,7 +425,7 @@ class Blocking(ABC):
             events = spoke.subscribe(*patterns, group=group, in_order=in_order, **options)
             await events.__aenter__()
             if isinstance(events, Subscription):  # entering a consumer group has already waited for the hub
-                await _wait_registered(spoke, events)
+                await _wait_registered(events)
             started.append(BlockingSubscription(loop, events, self))
 
         self._run(start, None)
@@ -548,29 +546,17 @@ def _strict(timeout: Any) -> Any:
     return StrictTimeout(timeout) if isinstance(timeout, float | int) else timeout
 
 
-async def _wait_registered(spoke: AsyncSpoke, events: Subscription) -> None:
-    """Wait until the hub has registered a subscription, and end the subscription if that fails.
-
-    A hub may search its store for long before it answers, so the wait goes on while it is connected.
-    """
-    deadline = monotonic() + MAX_REGISTER_TIME
-    try:
-        while not await _is_registered_soon(events):
-            if spoke.connected and monotonic() < deadline:
-                continue
-            cause = f"within {MAX_REGISTER_TIME:g} s" if spoke.connected else "before its connection ended"
-            raise CallTimeout(f"the hub has not confirmed the subscription to {', '.join(events.patterns)} {cause}")
-    except BaseException:
-        await events.__aexit__(None, None, None)
-        raise
-
-
-async def _is_registered_soon(events: Subscription) -> bool:
+async def _wait_registered(events: Subscription) -> None:
+    """Raise, and end a subscription that has been entered, if the hub has refused it or has gone without an answer."""
     limit = asyncio.timeout(REGISTER_TIMEOUT)
     try:
         async with limit:
             await events.wait_registered()
-    except TimeoutError:
-        if not limit.expired():  # the subscription's own error
-            raise
-    return not limit.expired()
+    except BaseException as error:
+        await events.__aexit__(None, None, None)
+        if isinstance(error, TimeoutError) and limit.expired():
+            patterns = ", ".join(events.patterns)
+            raise CallTimeout(
+                f"the hub has not confirmed the subscription to {patterns} before its connection ended"
+            ) from None
+        raise

@@ -392,7 +392,9 @@ class Listener:
         if self._is_stopped:
             return True
         try:
-            async with self._subscribe(*declared.patterns, carrier=declared.carrier, since=self._since) as self._events:
+            events = self._subscribe(*declared.patterns, carrier=declared.carrier, since=self._since)
+            events._waits_on_entry = False  # the handler must be set, and a drain find it, before the hub answers
+            async with events as self._events:
                 if self._has_receipts:
                     self._events.set_handler(lambda: self._runner.current)
                 try:

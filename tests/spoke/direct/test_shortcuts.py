@@ -15,6 +15,7 @@ from broker import _gossip_ext as ext
 from broker import connect
 from broker.errors import AccessDenied, CallError, CallTimeout, FrameError, HubAway
 from broker.protocol.wire import CloseCode
+from broker.runtime.tasks import in_background
 from broker.spoke.direct import shortcuts
 from broker.spoke.direct.shortcuts import TRIGGER_CALLS
 from broker.spoke.link.connections import PeerConnections
@@ -233,11 +234,11 @@ async def test_neither_call_nor_answer_overtakes_a_subscription(side):
             await other.publish("job", 1)
 
         async with held_up(one):
-            events = await one.subscribe("job").__aenter__()
+            entering = asyncio.create_task(one.subscribe("job").__aenter__())
             task = asyncio.create_task(job())
             await round_trips(other)
             assert not task.done()
-        assert (await asyncio.wait_for(anext(events), TIMEOUT)).detail == 1
+        assert (await asyncio.wait_for(anext(await entering), TIMEOUT)).detail == 1
         assert all.caller.direct_counts()["asked"] == 1
 
 
@@ -409,7 +410,8 @@ async def test_a_call_sent_before_the_close_is_reported_is_resumed(noticed_by, m
 
 async def test_held_calls_are_limited_by_the_backlog(monkeypatch):
     monkeypatch.setattr("broker.spoke.direct.connection.MAX_HELD_CALL_BYTES", 1_000)
-    async with short() as all, held_up(all.caller), all.caller.subscribe("t"):
+    async with short() as all, held_up(all.caller), in_background(all.caller.subscribe("t").__aenter__()):
+        await asyncio.sleep(0)  # the task sends its request
         with pytest.raises(CallError, match="queue to its spoke is full") as full:
             await all.caller.call("shop.get", {"sku": "a" * 1_000})
         assert full.value.retryable
