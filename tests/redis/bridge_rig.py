@@ -6,6 +6,7 @@ from contextlib import aclosing, asynccontextmanager
 import orjson
 import pytest
 
+from broker.hub.topics.fan_out import FanOut
 from broker.protocol.codec import encode
 from broker.redis import Server
 from broker.redis.stream import KEY
@@ -73,6 +74,12 @@ class Scene:
 async def scene(server, start):
     async with a_hub() as hub, spokes(hub.ticket, "user") as [spoke], spoke.subscribe("in.>") as events:
         yield Scene(hub.ticket, spoke, events, server, start)
+
+
+def acknowledge_nothing(monkeypatch):
+    """Make the hubs of this process deliver events, and acknowledge none."""
+    detail = FanOut._ack_detail
+    monkeypatch.setattr(FanOut, "_ack_detail", lambda *args, **named: detail(*args, **named) | {"seq": 0})
 
 
 async def wait_for_state(bridge, event):

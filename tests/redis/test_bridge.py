@@ -13,6 +13,7 @@ from broker.redis.stream import KEY
 from broker.targets import Event, create_redis_event_target
 from tests.cli.processes import broker
 from tests.redis.bridge_rig import (
+    acknowledge_nothing,
     scene,  # noqa: F401 - a fixture
     wait_for_state,
 )
@@ -166,6 +167,19 @@ async def test_denied_access_ends_the_bridge(server, start, direction):
             await wait_for_state(bridge, "working")
             server.client.xadd(KEY, {"event": encode("t", 1)})
         assert (await asyncio.to_thread(bridge.end), "ACCESS_DENIED" in bridge.errors) == (1, True), bridge.errors
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("history", "status"), [(0, 3), (100, 0)], ids=["pubsub", "stream"])
+async def test_a_bridge_fails_if_it_stops_with_events_that_nobody_keeps(scene, server, monkeypatch, history, status):
+    acknowledge_nothing(monkeypatch)
+    bridge = await scene.bridge("--in", "in.>", "--history", history, "--drain-timeout", 0)
+    async with create_redis_event_target(server.url, history=history) as target:
+        target.dispatch_event(Event("in.t", 1))
+        await take(scene.events, 1)
+    assert await asyncio.to_thread(bridge.end, signal.SIGTERM) == status
+    assert ("closed with 1 event that the hub has not acknowledged" in bridge.errors) == bool(status), bridge.errors
+    assert "closing with 1 unacknowledged event" in bridge.errors
 
 
 async def test_sighup_stops_a_bridge_in_order(scene):
