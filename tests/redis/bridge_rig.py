@@ -80,6 +80,7 @@ def acknowledge_nothing(monkeypatch):
     """Make the hubs of this process deliver events, and acknowledge none."""
     detail = FanOut._ack_detail
     monkeypatch.setattr(FanOut, "_ack_detail", lambda *args, **named: detail(*args, **named) | {"seq": 0})
+    monkeypatch.setattr("broker.hub.topics.topics.Topics._answer_head", lambda *_: None)
 
 
 async def wait_for_state(bridge, event):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import asynccontextmanager
 
 import orjson
@@ -57,9 +58,13 @@ async def a_subscriber(**registration):
     await until(lambda: hub.endpoint.dialled)
     hub.handler.opened(1, HUB, False, hub.endpoint.dialled[0])
     hub.send(encode("hub.register", {"capabilities": CAPABILITIES, "release": VERSION, **registration}))
+
+    def answer():
+        hub.send(encode("topic.begin", {"tag": hub.heard("__subscribe")[0]["tag"], "at": [], "mark": ["life", 1]}))
+
     try:
+        asyncio.get_running_loop().call_soon(answer)
         async with hub.spoke.subscribe(">"):
-            hub.send(encode("topic.begin", {"tag": hub.heard("__subscribe")[0]["tag"], "at": [], "mark": ["life", 1]}))
             yield hub
     finally:
         hub.handler.closed(1, 0, "", False)

@@ -8,6 +8,7 @@ import pytest
 from broker import connect, keys
 from broker.hub.topics import compact_positions
 from broker.protocol.topics import checkpoints
+from broker.runtime.tasks import in_background
 from tests.groups.rig import replace_store
 from tests.hub.gossip.rig import EPOCH, event
 from tests.hub.topics.rig import back_up
@@ -65,7 +66,7 @@ async def test_the_store_is_not_searched_for_a_subscriber_that_has_left(tmp_path
         store, queries = hub.router.store, []
         store.retention.is_active = False
         monkeypatch.setattr(store, "query", lambda *query: queries.append(query))
-        async with connect(hub.ticket) as spoke, spoke.subscribe("t.*", since=saved):
+        async with connect(hub.ticket) as spoke, in_background(spoke.subscribe("t.*", since=saved).__aenter__()):
             await until(lambda: queries)
         await until(lambda: not hub.router.sessions.by_node)
         read, then = queries.pop()
