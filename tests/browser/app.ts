@@ -30,7 +30,7 @@ export async function main(url: string) {
     }
   }
   const verdict: Verdict = hub.subscribe(["other"]).verdict;
-  const settled: Verdict = await hub.subscribe("other").settle({ timeout: 30_000 });
+  const settled: Verdict = await (await hub.subscribe("other")).settle({ timeout: 30_000 });
   if (settled !== "complete") throw new Error(settled);
   const { topic, meta } = await heard;
   hub.close();

@@ -42,6 +42,13 @@ async def test_settle_waits_for_events_that_are_still_on_their_way(page, site, t
         await wait_for_value(page, "got", [0, 1, 2])
 
 
+async def test_awaiting_a_subscription_waits_for_the_hub(page, site, tmp_path, carrier):
+    await page.add_init_script(STALLING_SOCKET)
+    async with joined(page, site, data=tmp_path):
+        subscribe = "stall(); setTimeout(release, 50); const events = await hub.subscribe('t.*', { carrier: given });"
+        assert await run(page, f"{subscribe} return events.verdict", carrier) == "complete"
+
+
 async def test_settle_outlasts_a_reconnect_and_ends_with_the_subscription(page, site, tmp_path, carrier):
     async with three_events_held(page, site, tmp_path, carrier) as hub:
         await run(page, "window.settled = events.settle({ timeout: 30e3 })")

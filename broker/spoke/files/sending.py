@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 from weakref import WeakValueDictionary
 
-from broker.errors import FileError, UsageError
+from broker.errors import AccessDenied, FileError, UsageError
 from broker.protocol.files import FileList, Piece, check_label, convert_once
 from broker.protocol.timeouts import ProgressTimeout
 from broker.runtime.files import describe_error
@@ -144,7 +144,11 @@ class Sender:
         # The last piece is not queued behind others, or a cancelled transfer could still finish.
         confirm = piece.offset + 2 * piece.step >= piece.size
         # By stream even in a swarm: this uplink then carries the piece once, and compressed.
-        sent = await self._publish(self._topic, piece.to_json(), carrier="stream", timeout=TIMEOUT, confirm=confirm)
+        try:
+            sent = await self._publish(self._topic, piece.to_json(), carrier="stream", timeout=TIMEOUT, confirm=confirm)
+        except AccessDenied:
+            self._runtime.publisher.dismiss_refusals(self._topic)  # or the close would raise for the earlier pieces
+            raise
         if piece.offset and sent != (self._last.epoch, self._last.seq + 1):
             raise FileError(f"this spoke published something else on {self._topic} while it was sending {self._path}")
         if not piece.offset:

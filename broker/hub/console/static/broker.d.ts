@@ -88,6 +88,9 @@ export interface Subscription<Detail = any> extends AsyncIterable<HubEvent<Detai
   close(): void;
 }
 
+/** A new subscription. Awaiting it waits until a connected hub has it, so that no later event is missed. */
+export type Starting<S> = S & PromiseLike<S>;
+
 /** A position in the hub's log. Store it as JSON and do not change it. */
 export interface Positions {
   log: string;
@@ -151,9 +154,9 @@ export interface Hub extends EventTarget {
   subscribe<Detail = any>(
     patterns: string | readonly string[],
     options: { carrier: "log"; since?: "start" | "last" | Positions | null },
-  ): LogSubscription<Detail>;
+  ): Starting<LogSubscription<Detail>>;
   /** Subscribe to topics. A number in `since` applies to each run of each publisher. */
-  subscribe<Detail = any>(patterns: string | readonly string[], options?: { since?: "start" | "last" | number | null }): Subscription<Detail>;
+  subscribe<Detail = any>(patterns: string | readonly string[], options?: { since?: "start" | "last" | number | null }): Starting<Subscription<Detail>>;
 
   /** Publish `event.detail` on the topic `event.type`. A failure is reported as `__error`. */
   dispatchEvent(event: Event | { type: string; detail?: unknown }): boolean;

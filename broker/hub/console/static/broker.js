@@ -31,6 +31,7 @@ const MOVE_ATTEMPTS = 5; // how often the URL is dialled in the hope that a load
 const MOVE_TIMEOUT = 4e3; // milliseconds for such a dial, and again for the login; doubled after each timeout
 const OFFERED_PING = 0; // the number of the ping whose answer shows that the new hub has the page's operations
 const HANDOVER_DELAY = 500; // milliseconds for which a page that has moved offers its operations at both hubs
+const ANSWER_TIMEOUT = 3600e3; // milliseconds for which a connected hub may take to confirm a subscription
 const SETTLE_TIMEOUT = 5e3; // milliseconds for which settle() waits by default
 const TIMEOUT = 30e3; // milliseconds; for calls and acknowledgements, and the longest reconnect delay
 const TOPIC = /^(?!call\.|hub\.|topic\.|__)[\w-]+(\.[\w-]+)*$/;
@@ -321,6 +322,7 @@ class Subscription {
     if (this.why) return "unknown";
     return this.repaired ? `repaired(${this.repaired})` : "complete";
   }
+  get _isAnswered() { return !!(this.#watermarks || this.#finalVerdict); }
   #isPending() { return !this.#link.live() || this.#pendingTags.size || this.paused || this.#withGaps.size; }
   async settle({ timeout = SETTLE_TIMEOUT } = {}) {
     if (this.#finalVerdict) return this.verdict;
@@ -559,6 +561,7 @@ class LogSubscription {
     if (this.lost) return `lost(${this.lost})`;
     return this.#isPending() ? "pending" : "complete";
   }
+  get _isAnswered() { return !!(this.#token || this.#finalVerdict); }
   #isPending() {
     const hasReachedHead = this.#token?.get("offset") >= this.#head && !this.#token.get("values");
     return !this.#link.live() || !hasReachedHead || this.#used >= LOG_WINDOW;
@@ -759,7 +762,7 @@ class Hub extends EventTarget {
     } finally { this.#runningHandlers.delete(requestId); }
   }
 
-  /** Subscribe to topics and return an async iterable of their events. */
+  /** Subscribe to topics and return an async iterable of their events. Awaiting it waits for a connected hub's answer. */
   subscribe(patterns, { since, carrier } = {}) {
     if (this.state === "closed") throw this.error;
     patterns = [patterns].flat();
@@ -768,7 +771,16 @@ class Hub extends EventTarget {
     const one = new Kind(this.#link, patterns, since);
     all.add(one);
     one._onConnect();
+    one.then = (...handlers) => this.#waitForAnswer(one).then(...handlers);
     return one;
+  }
+  async #waitForAnswer(one) {
+    const isOver = () => one._isAnswered || this.state !== "open";
+    await this.#link.until(isOver, Date.now() + ANSWER_TIMEOUT);
+    delete one.then; // or the promise would await its own result
+    if (isOver()) return one;
+    one.close();
+    throw failure("TIMEOUT", `the hub has not confirmed the subscription to ${one.patterns.slice(0, 5).join(", ")}`);
   }
 
   /** Publish an event. Resolves when the hub has acknowledged it. */
