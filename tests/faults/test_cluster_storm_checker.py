@@ -2,8 +2,9 @@
 
 import pytest
 
-from tests.faults.storm.cluster.checker import check_records
+from tests.faults.storm.cluster.checker import SPREAD, check_records
 from tests.faults.storm.cluster.plan import KINDS, LONG, Fault, Round, draw
+from tests.faults.storm.restores import ANSWERS
 
 READERS = ("stream", "log", "group")
 
@@ -77,8 +78,35 @@ def test_a_resumed_reader_must_have_been_told_of_a_loss(before, expected):
     assert faults(*reading("log", [0, 2], before), *reading("log", [], resumes=True), may_lose=True) == expected
 
 
+RESTORE = [*[row("answered", by="", spoke="witness", asked=7)] * ANSWERS, row("restore", backup_began=4.5, copied=4.5)]
+"""A restore from copies that lack the third event."""
+RETURN = [row("answered", by="", spoke="witness", asked=17), *[row("nothing")] * int(SPREAD)]
+
+
+@pytest.mark.parametrize("kind", READERS)
+def test_a_restore_excuses_the_events_since_the_copy_until_a_witness_has_returned(kind):
+    assert not faults(*RESTORE, *reading(kind, [0, 1]), may_lose=True)
+    assert not faults(*RESTORE, *RETURN, *reading(kind, [0, 1], "unknown"), may_lose=True)
+    assert faults(*RESTORE, *reading(kind, [0]), may_lose=True) == {f"{kind}: false complete"}
+    assert faults(*RESTORE, *RETURN, *reading(kind, [0, 1]), may_lose=True) == {f"{kind}: false complete"}
+
+
+def test_positions_from_before_the_witness_do_not_reach_back():
+    got = [one for one in reading("stream", [0, 1]) if one["what"] != "verdict"]
+    saved = row("verdict", reader="one", kind="stream", asked=0, verdict="complete", saved={})
+    resumed = reading("stream", [], resumes=True)
+    assert not faults(*RESTORE, *got, saved, RETURN[0], *resumed, may_lose=True)
+    assert faults(*RESTORE, *got, *RETURN, *RETURN, saved, *resumed, may_lose=True) == {"stream: false complete"}
+
+
+def test_no_receipts_are_complete_after_a_witness():
+    complete = [row("devices return"), row("receipts", topic="fleet", asked=100, complete=True)]
+    assert not faults(*RESTORE, *complete)
+    assert faults(*RESTORE, *RETURN, *complete) == {"receipts: complete after a restore"}
+
+
 def test_receipts_are_complete_only_when_the_devices_are_back():
-    complete = row("receipts", topic="fleet", complete=True)
+    complete = row("receipts", topic="fleet", asked=100, complete=True)
     assert faults(complete) == {"receipts: false complete"}
     assert not faults({**complete, "complete": False}, row("devices return"), complete)
 

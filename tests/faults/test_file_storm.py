@@ -5,7 +5,9 @@ import re
 import pytest
 
 from tests import releases
-from tests.faults.storm.files.parts import last_release, run_parts
+from tests.faults.storm.files.fleet import checker, plan, runner
+from tests.faults.storm.files.parts import run_parts
+from tests.faults.storm.runner import last_release
 
 pytestmark = pytest.mark.system
 
@@ -51,3 +53,13 @@ async def test_the_storm_finds_the_false_receipts_of_the_last_release(tmp_path):
     found = await run_parts(1, 0, tmp_path, ["fleet"], last_release(tmp_path))
     faults = "\n".join(found["fleet"].faults)
     assert [one for one in FAULTS_OF_0_7 if not re.search(one, faults)] == [], faults
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(releases.BUILD_TIMEOUT)
+async def test_the_storm_finds_that_the_last_release_hides_a_restore(tmp_path):
+    """Delete this too then, and `plan.draw_restores` with it."""
+    rows = await runner.storm(plan.draw_restores(1, 1), tmp_path / "fleet", last_release(tmp_path))
+    faults = "\n".join(checker.check_records(rows).faults)
+    for topic in plan.topics("stable"):
+        assert re.search(rf"went back to version \d+ of {topic} after a restore", faults), faults

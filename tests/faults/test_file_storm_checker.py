@@ -6,6 +6,7 @@ from tests.faults.storm.files.checker import check_records
 from tests.faults.storm.files.fleet import checker as fleet_checker
 from tests.faults.storm.files.fleet import plan as fleet_plan
 from tests.faults.storm.files.plan import draw
+from tests.faults.storm.restores import ANSWERS
 
 STORM = {"what": "storm", "receivers": {"lima": {}, "oslo": {"installs": True}}, "uninstallable": ["bad"]}
 
@@ -184,8 +185,24 @@ OTHER_TWIN_FAILED = receipts(FAILED | {"name": "twin-a"}, version=3)
 DAMAGED = {"what": "damaged", "name": "kiosk", "how": "deleted"}
 VISIT = [did(what, "visitor", 1, FILES) for what in ("following", "done", "cancelled")]
 WAITS_FOR_VISITOR = receipts(listed("visitor", "behind"), topic=FILES, version=1)
+ANSWERED = {"what": "answered", "by": "twin-a.1", "spoke": "twin"}
+RESTORED = [
+    *sends(2, FILES),
+    *[ANSWERED] * ANSWERS,
+    down("kiosk"),
+    {"what": "restore", "backup_began": 7.5, "copied": 7.5},
+]
+"""A restore from a copy with version 1. Its witness returns with the next `ANSWERED`."""
+BOOTS = did("up", "kiosk")
+OLD_VALUE, OLD_FILE = did("began", "kiosk", 1), did("began", "kiosk", 1, FILES)
+FOLLOWS = did("following", "kiosk", topic=FILES)
 
 CORRECT_FLEETS = {
+    "an old value before the witness": [*RESTORED, BOOTS, ANSWERED, OLD_VALUE],
+    "an old file when no witness has come": [*RESTORED, BOOTS, FOLLOWS, *wait(45), OLD_FILE],
+    "an accepted restore": [*RESTORED, ANSWERED, BOOTS, FOLLOWS, {"what": "accepting"}, OLD_VALUE, OLD_FILE],
+    "a value that is sent again": [*RESTORED, ANSWERED, BOOTS, did("began", "kiosk", 2)],
+    "receipts around a witness": [*RESTORED, receipts(OFFLINE), ANSWERED, receipts(partial="restored")],
     "a handler that has returned": [did("done", "kiosk", 2), receipts(listed("kiosk"), complete=True)],
     "a loop that reads later": [receipts(listed("kiosk")), did("done", "kiosk", 2) | {"since": 0}],
     "a failed handler": [did("failed", "kiosk", 2), receipts(FAILED), settled({"kiosk": ["kiosk"]}, FAILED)],
@@ -203,6 +220,11 @@ CORRECT_FLEETS = {
     "a planned traceback": [{"what": "log", "process": "kiosk", "text": TRACEBACK + ERROR}],
 }
 WRONG_FLEETS = [
+    ("kiosk went back to version 1 of config", [*RESTORED, ANSWERED, BOOTS, OLD_VALUE]),
+    ("went back to version 1 of config.stable", [*RESTORED, OLD_VALUE]),
+    ("kiosk went back to version 1 of files", [*RESTORED, BOOTS, FOLLOWS, OLD_FILE]),
+    ("went back to version 1 of files.stable", [*RESTORED, BOOTS, FOLLOWS, ANSWERED, *wait(45), OLD_FILE]),
+    ("do not tell of the restore", [*RESTORED, ANSWERED, receipts(OFFLINE, partial="restarted")]),
     ("its program has not finished", [did("began", "kiosk", 2), receipts(listed("kiosk")), did("done", "kiosk", 2)]),
     ("its program has failed", [did("failed", "kiosk", 2), receipts(listed("kiosk"))]),
     ("its live clone twin-b lacks it", [*TWINS, TWIN_HAS_IT]),

@@ -9,6 +9,7 @@ import pytest
 
 from tests.faults.storm.log.checker import REQUIRED, check_records
 from tests.faults.storm.records import Row
+from tests.faults.storm.restores import ANSWERS
 
 ALL = ["orders.*", "jobs.*", "metrics.*"]
 
@@ -36,6 +37,15 @@ class Rows:
 
     def restore(self) -> Self:
         return self.add("restore", backup_began=self._backup)
+
+    def restore_unmarked(self) -> Self:
+        """Add a restore that has a witness, which returns with the next `answer`."""
+        return self.answer(ANSWERS).add("restore", backup_began=self._backup, copied=self._backup)
+
+    def answer(self, times: int = 1) -> Self:
+        for _ in range(times):
+            self.add("answered", by="reader1.1", spoke="witness", asked=next(self._clock))
+        return self
 
     def read(self, events: str, carrier: str = "log", name: str = "r", after: str | None = None, patterns=ALL) -> Self:
         return self.add("subscribe", reader=name, carrier=carrier, patterns=patterns, after=after).got(events, name)
@@ -95,6 +105,13 @@ VALID = {
     "an unacknowledged event is absent": Rows().publish("orders.1", acknowledged=False).read("").verdict("complete"),
     "an unacknowledged event is lost": Rows().publish("metrics.1", acknowledged=False).read("").verdict("lost(1)"),
     "a restore removes an event": at_risk().restore().read("p1 p2").verdict("unknown"),
+    "no witness has returned": at_risk().restore_unmarked().read("p1 p2").verdict("complete").answer(),
+    "a witness has returned": at_risk().restore_unmarked().answer().read("p1 p2").verdict("unknown"),
+    "positions from before the witness": (
+        (at_risk().restore_unmarked().read("p1 p2", "stream").save().answer())
+        .read("", "stream", name="s", after="r")
+        .verdict("complete", name="s")
+    ),
     "a restore repeats an event": at_risk().read("p1 p2 q1").restore().got("q1").verdict("unknown"),
     "a restore repeats an event for a resumed subscription": (
         at_risk().read("p1 p2 q1", "stream").save().restore().read("q1", "stream", name="s", after="r")
@@ -132,6 +149,10 @@ INVALID = [
     ("false complete", orders().read("p1").verdict("complete", calm=False)),
     ("false complete", mixed().read("p2 p3").verdict("complete")),
     ("false complete", at_risk().restore().read("p1 p2").verdict("complete")),
+    ("false complete", at_risk().restore_unmarked().answer().read("p1 p2").verdict("complete")),
+    ("false complete", at_risk().restore_unmarked().read("p1").verdict("complete", calm=False)),
+    ("restore was revealed", at_risk().read("p1 p2 q1").restore_unmarked().answer().verdict("complete")),
+    ("restore was revealed", at_risk().work("p1 p2 q1").restore_unmarked().answer().group_verdict("complete")),
     (
         "false complete",
         orders().read("").save().got("p1").read("p2", name="s", after="r").verdict("complete", name="s"),

@@ -10,6 +10,7 @@ import pytest
 
 from tests.faults.storm.checker import Findings, check_records
 from tests.faults.storm.records import Row, fold
+from tests.faults.storm.restores import ANSWERS
 
 TOPIC, AUTHOR, EPOCH = KEY = ("storm.a", "author", "epoch")
 
@@ -20,7 +21,7 @@ class RowBuilder:
     def __init__(self, ring_events: int = 2) -> None:
         self.rows: list[Row] = []
         self._clock, self.by = count(1.0), "first"
-        self("storm", hubs=1, evicts_topics=False, ring_events=ring_events)
+        self("storm", hubs=1, keeps_history=True, evicts_topics=False, ring_events=ring_events)
 
     def __call__(self, what: str, **fields: Any) -> RowBuilder:
         self.rows.append({"what": what, "at": next(self._clock), "by": self.by, **fields})
@@ -44,8 +45,20 @@ class RowBuilder:
     def got(self, a: int, b: int, name: str = "r", count: int | None = None) -> RowBuilder:
         return self("got", reader=name, runs=[[*KEY, a, b, a if count is None else count]])
 
-    def reported(self, status: str, *lost: tuple[int, int], name: str = "r") -> RowBuilder:
-        return self("status", reader=name, status=status, lost=[[*KEY, a, b] for a, b in lost], merged=0)
+    def reported(self, status: str, *lost: tuple[int, int], name: str = "r", why: str = "") -> RowBuilder:
+        return self("status", reader=name, status=status, lost=[[*KEY, a, b] for a, b in lost], merged=0, why=why)
+
+    def answered(self, times: int = 1) -> RowBuilder:
+        for _ in range(times):
+            self("answered", spoke="witness", asked=next(self._clock))
+        return self
+
+    def restored(self) -> RowBuilder:
+        """Add five events, and a restore from an unmarked copy that has three. Its witness has not returned yet."""
+        self.published(1, 3)
+        copied = next(self._clock)
+        self.published(4, 5).answered(ANSWERS)("killed", process="hub0")
+        return self("restore", backup_began=copied, copied=copied)
 
     def ended(self, status: str, *lost: tuple[int, int], name: str = "r", missing: bool = False) -> RowBuilder:
         verdicts = [
@@ -66,7 +79,19 @@ def restarted(start: str | None = "start") -> RowBuilder:
     return builder("positions", reader="r1", positions={}).got(4, 4, "r1").subscribed("r2", start, after="r1")
 
 
+RESTORED = "the hub lacks part of its history: it was restarted or restored"
 VALID = {
+    "a restore without a witness": RowBuilder().restored().subscribed().got(1, 3).ended("complete"),
+    "a revealed restore": RowBuilder().restored().answered().subscribed().reported("unknown", why=RESTORED),
+    "resumes from positions saved before a witness returned": (
+        RowBuilder()
+        .restored()
+        .subscribed("r1")
+        .got(1, 3, "r1")("positions", reader="r1", positions={})
+        .answered()
+        .subscribed("r2", after="r1")
+        .ended("complete", name="r2")
+    ),
     "all came": RowBuilder().published(1, 5).subscribed().got(1, 5).ended("complete"),
     "the rest is reported lost": RowBuilder().published(1, 5).subscribed().got(3, 5).ended("lost([1,2])", (1, 2)),
     "the rest is still to come": RowBuilder().published(1, 5).subscribed().got(1, 3).ended("pending"),
@@ -112,6 +137,13 @@ VALID = {
 }
 
 INVALID = {
+    "ends complete, and never received: storm.a of author/epoc [4,5]": (
+        RowBuilder().restored().answered().subscribed().got(1, 3).ended("complete")
+    ),
+    "ends complete, and never received: storm.a of author/epoc [3,3]": (
+        RowBuilder().restored().subscribed().got(1, 2).ended("complete")
+    ),
+    "false alarm": RowBuilder()("killed", process="hub0").subscribed().reported("unknown", why=RESTORED),
     "3 was unread when its positions said 4": (
         RowBuilder()
         .published(1, 5)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
+from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
@@ -140,8 +141,8 @@ class SimHub(Process):
             sequence_limits,
         )
         self._config = config
-        self.last_watermark: tuple[str, int] | None = None
-        """The watermark that the hub saved at a clean shutdown."""
+        self.saved_state: HubState
+        """What the data directory has for the next process."""
         self.disk = disk if previous is None else previous.disk
         self.repairs = 0
         """Number of repair requests received."""
@@ -186,10 +187,9 @@ class SimHub(Process):
             admissions=None if previous is None else previous.admission.state,
             factories=factories,
             store=self.disk and self.disk.opened_by(self),
-            saved_state=HubState(port=7, mark=previous.last_watermark, life=previous.router.losses.incarnation)
-            if previous
-            else HubState(),
+            saved_state=previous.saved_state if previous else HubState(),
         )
+        self.saved_state = HubState(port=7, life=router.losses.incarnation)
         self.admission = router.admission
         router.topics._replies.max_listed = 0
         if previous is not None:
@@ -254,7 +254,7 @@ class SimHub(Process):
 
     def stop(self) -> None:
         """Shut down cleanly: save the watermark and close all connections."""
-        self.last_watermark = self.run(self.router.watermarks.checkpoint)
+        self.saved_state = replace(self.saved_state, mark=self.run(self.router.watermarks.checkpoint))
         for conn in list(self.endpoint.connections):
             self.endpoint.close_connection(conn, CloseCode.GOING_AWAY, "stopped")
         self.alive = False

@@ -9,9 +9,12 @@ Repeated starts have no order. The one exception is an event that retention dele
 back or made its publisher resend: the consumer has rightly gone past it.
 
 Completeness: a consumer finishes every event that the disk has stored, unless retention deleted it and it is counted as
-lost. Events that a restore erased are not counted, and so no verdict may be ``complete`` after a restore.
+lost. Events that a restore erased are not counted, and so no verdict may be ``complete`` once a restore is
+revealed (witnesses.py). Before the first restore none may be ``unknown``, however often the hub is killed.
 Only a log reader starts afresh, in a process that resumes from positions that were saved under ``unknown``.
-A log reader does not go back for an event that it has counted as lost, even if a restore brings the event back.
+A reader does not go back for an event that it has counted as lost, even if a restore brings the event back.
+
+Last values: a subscription that starts after a restore is revealed gets none that the restored store had.
 
 Retention: an ``until_acked`` event leaves the disk only after every group has handled it or has a dead letter for it.
 """
@@ -22,6 +25,7 @@ from typing import NamedTuple
 from broker.protocol.codec import decode
 from broker.protocol.topics.patterns import matches
 from broker.protocol.wire import DEAD_LETTER_PREFIX
+from tests.sim.witnesses import Witnesses
 from tests.sim.world import Failure
 
 __all__ = ["Consumer", "LogChecker"]
@@ -42,7 +46,8 @@ class Consumer:
     across_keys: bool = False
     """Whether all events of a publisher must be in order, whatever their keys."""
     known_restores: int = 0
-    """The number of restores for which a log reader's earlier processes reported ``unknown`` at their positions."""
+    """The number of restores for which a log reader's earlier processes reported ``unknown`` at their positions,
+    or that came before a kiosk's start."""
     started: set[int] = field(default_factory=set)
     finished: set[int] = field(default_factory=set)
     newest: dict[tuple[str, str | None], int] = field(default_factory=dict)
@@ -58,14 +63,20 @@ class LogChecker:
     def __init__(self, count, groups, protected):
         self._count, self.groups, self._protected = count, groups, protected
         self.published = []
-        self.restores = 0
+        self.witnesses = Witnesses(count)
         self._stored, self._deleted = set(), set()
         """The events that the disk has ever stored and deleted, without those of a history that a restore undid."""
         self._erased, self._undeleted = set(), set()
         """The events whose storing, and those whose deletion, a restore has undone."""
         self._revived = set()
         """The deleted events that a restore has put back at their old place in the log."""
-        self._backup, self._restores_before, self._newest_stored = None, {}, {}
+        self._restored = {}
+        """The events in the store after each restore, by its number."""
+        self._backup, self._newest_stored = None, {}
+
+    @property
+    def restores(self):
+        return self.witnesses.restores
 
     def on_publish(self, process, topic, key):
         """Record a ``publish`` call, and return the payload for it."""
@@ -76,6 +87,7 @@ class LogChecker:
 
     def on_stored(self, frames):
         for topic, number, _ in map(decode, frames):
+            self.witnesses.on_commit()
             if topic.startswith(DEAD_LETTER_PREFIX):
                 self.groups[topic.removeprefix(DEAD_LETTER_PREFIX)].finished.add(number)
                 self._count("dead letters")
@@ -114,16 +126,18 @@ class LogChecker:
 
     def on_backed_up(self):
         self._backup = set(self._stored), set(self._deleted)
+        self.witnesses.on_copied()
 
-    def on_restored(self):
+    def on_restored(self, *, is_marked):
         stored, deleted = map(set, self._backup)
-        self._count("restores")
+        self._count("restores" if is_marked else "restores from unmarked copies")
         self._count("erased by a restore", len(self._stored - stored))
         self._erased |= self._stored - stored
         self._undeleted |= self._deleted - deleted
         self._revived |= (self._deleted - deleted) & stored
         self._stored, self._deleted = stored, deleted
-        self.restores += 1
+        self.witnesses.on_restored(is_marked=is_marked)
+        self._restored[self.restores] = set(stored)
 
     # -- consumers
 
@@ -147,24 +161,31 @@ class LogChecker:
         else:
             raise Failure(f"order: {consumer.name} starts {self._describe(number)} after {self._describe(newest)}")
 
-    def on_hub_started(self, hub):
-        self._restores_before[hub.name] = self.restores
-
-    def restores_behind(self, spoke):
-        """Return how many restores preceded the hub process to which a spoke is connected; 0 if there is none."""
-        return self._restores_before[spoke.link.connection.hub.name] if spoke.link.up else 0
+    def on_last_value(self, who, number, revealed):
+        """Check an event of a subscription to last values, which began when the restore ``revealed`` was the latest
+        revealed one."""
+        if revealed == self.restores > 0:
+            if number in self._restored[revealed]:
+                raise Failure(f"gone back: {who} gets {self._describe(number)} from before a restore")
+            self._count("new last values after a restore")
 
     def check_verdict(self, consumer, verdict, spoke):
-        restored = self.restores_behind(spoke) > consumer.known_restores
-        if restored and verdict == "complete":
-            raise Failure(f"false verdict: {consumer.name} is complete after a restore")
-        self._count("unknown after a restore", restored and verdict == "unknown")
+        if verdict == "unknown" and not self.restores:
+            raise Failure(f"false alarm: {consumer.name} is unknown without a restore")
+        if not spoke.link.up:
+            return
+        if self.witnesses.known_to(spoke, spoke.link.connection.hub) > consumer.known_restores:
+            if verdict.startswith(("complete", "repaired")):
+                raise Failure(f"false verdict: {consumer.name} is {verdict} after a restore")
+            self._count("unknown after a restore", verdict == "unknown")
+        else:
+            self._count("complete before a witness", self.witnesses.revealed < self.restores and verdict == "complete")
 
     def check_finished(self, consumer, lost, *, exact=False, passed=0):
         """Check, once the run has settled, that a consumer has finished every stored event or counts it in ``lost``.
 
         ``lost`` is None if there is no count to check, as for a log reader that has reported ``unknown``.
-        ``passed`` is the number of deleted events that a log reader has gone past and counted.
+        ``passed`` is the number of deleted events that a reader has gone past and counted.
         """
         due = {number for number in self._stored if consumer.covers(self.published[number].topic)}
         missed = due - consumer.finished

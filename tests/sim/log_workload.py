@@ -1,4 +1,4 @@
-"""The applications of the simulated runs that test the log: publishers, consumer groups, log readers and a replay.
+"""The applications of the simulated runs that test the log: publishers, consumer groups, readers and kiosks.
 
 Publishers send keyed events over dozens of topics, and never flush. Retention trims ``t.logs.*``, protects ``t.jobs.*``
 with ``until_acked``, and leaves the other topics alone. log_checker.py states what must hold.
@@ -49,14 +49,14 @@ class LogWorkload(GroupWorkload):
             for host, patterns in READERS.items()
             if host in run.specs
         }
-        self._replays = []
+        self._replays, self._kiosks = [], []
         self._unpublished = {}
         """By publisher process, the topics and keys of the events that wait for room in its send buffer."""
 
     def hub_started(self, hub):
         super().hub_started(hub)
         self._count("hub starts")
-        self.checker.on_hub_started(hub)
+        self.checker.witnesses.on_hub_started(hub)
 
     def spoke_started(self, spoke):
         self._join_groups(spoke, GROUPS, self._run.world.rng("groups", spoke.name))
@@ -108,14 +108,15 @@ class LogWorkload(GroupWorkload):
     # -- ordinary subscriptions
 
     def replay(self, spoke):
-        """Replay all topics. Order is owed only for events that are stored already, since later ones may come live,
-        and not for those behind a gap in their sequence, which wait until the loss is confirmed
-        (docs/reference/guarantees.md)."""
-        consumer, history = Consumer("the replay", (">",)), self.checker.stored_without_gaps()
+        """Replay all topics. Order is owed only until the next restore, and only for events that are stored already,
+        since later ones may come live. It is not for those behind a gap in their sequence, which wait until the loss is
+        confirmed (docs/reference/guarantees.md)."""
+        consumer, history = Consumer(f"the replay {spoke.name}", (">",)), self.checker.stored_without_gaps()
+        restores = self.checker.restores
 
         def on_read(event):
             consumer.finished.add(event.detail)
-            if event.detail in history:
+            if event.detail in history and restores == self.checker.restores:
                 self.checker.on_started(consumer, event.topic, event.detail)
                 self._count("events replayed")
 
@@ -123,17 +124,27 @@ class LogWorkload(GroupWorkload):
         spoke.subscribe(SubSpec(patterns=consumer.patterns, since="start"))
         self._replays.append((spoke, consumer, spoke.subs[-1]))
 
+    def boot_kiosk(self, spoke):
+        """Subscribe to the last values of the topics that retention leaves alone."""
+        revealed = self.checker.witnesses.revealed
+        self._count("kiosks after a revealed restore", revealed > 0)
+        spoke.on_read = lambda event: self.checker.on_last_value(spoke.name, event.detail, revealed)
+        spoke.subscribe(SubSpec(patterns=("u.*",), since="last"))
+        consumer = Consumer(f"the kiosk {spoke.name}", ("u.*",), known_restores=self.checker.restores)
+        self._kiosks.append((spoke, consumer, spoke.subs[-1]))
+
     # -- checks
 
     def _consumers(self):
-        """Return the process, the record and the verdict of each living group member, log reader and replay."""
+        """Return the process, the record and the verdict of each living group member, log reader, replay and kiosk."""
         members = [(spoke, self.checker.groups[one.group], one) for spoke, one in self._members]
         readers = [(one.spoke, one.consumer, one.subscription) for one in self._readers.values()]
-        everyone = (*members, *readers, *self._replays)
+        everyone = (*members, *readers, *self._replays, *self._kiosks)
         return [(spoke, consumer, one.verdict) for spoke, consumer, one in everyone if spoke.alive]
 
     def check(self):
         super().check()
+        self.checker.witnesses.on_check([spoke for spoke in self._run.spokes.values() if spoke.is_connected])
         for spoke, consumer, verdict in self._consumers():
             self.checker.check_verdict(consumer, verdict, spoke)
 
@@ -154,5 +165,6 @@ class LogWorkload(GroupWorkload):
                     raise Failure(f"false verdict: {name} has lost {row['lost']}, and {spoke.name} says {one.verdict}")
         for reader in self._readers.values():
             reader.check_final()
-        for _, consumer, _ in self._replays:
-            self.checker.check_finished(consumer, None)  # checker.py checks the losses that it reports
+        for spoke, consumer, replay in self._replays:
+            if spoke.alive:  # checker.py checks the losses that it reports
+                self.checker.check_finished(consumer, None, passed=replay.summary.lost)

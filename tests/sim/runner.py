@@ -15,6 +15,7 @@ from typing import Any
 
 from broker.config import ScopeConfig
 from broker.hub.topics.resends import RETURN_TIMEOUT
+from broker.keys import HubState
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.sequence_table import SequenceTableLimits
 from tests.sim.call_checker import CallChecker
@@ -93,6 +94,7 @@ class Run:
         """Each hub's config file, which a reload edits."""
         self.stored_before: dict[str, list[tuple[Key, int]]] = {}
         """For each hub process, the events that its predecessors have stored, in order."""
+        self.copied_states: dict[str, HubState] = {}
         self.joining: set[str] = set()
         self.last_hub: dict[str, str] = {}
         """NodeId of the hub to which each spoke last connected."""
@@ -269,19 +271,24 @@ class Run:
             self.space.send_file(spoke, topic, size)
 
     def do_boot_kiosk(self, who: str) -> None:
-        """Subscribe to the fleet's last values."""
+        """Subscribe to last values."""
         if (spoke := self._running(who)) is not None:
-            self.space.boot_kiosk(spoke)
+            (self.log or self.space).boot_kiosk(spoke)
 
     def do_back_up(self, who: str) -> None:
         if self.log and self.log.has_groups:
             self.hubs[who].disk.back_up()
+            self.copied_states[who] = self.hubs[who].saved_state
 
-    def do_restore(self, who: str, down: float, detection_delay: float) -> None:
-        """Kill a hub, and start it again from the latest backup of its disk, if there is one."""
+    def do_restore(self, who: str, down: float, detection_delay: float, is_marked: bool = True) -> None:
+        """Kill a hub, and start it again from the latest backup of its disk, if there is one. An unmarked one is a copy
+        of the whole data directory."""
         if (disk := self.hubs[who].disk).backup is not None:
             self.do_crash(who, down, detection_delay, False)
-            disk.restore()
+            disk.restore(is_marked=is_marked)
+            if not is_marked:
+                self.hubs[who].saved_state = self.copied_states[who]
+                self.checker.verdicts.copy_restored_at = self.world.now
 
     def do_slow(self, who: str, speed: int, pause: float) -> None:
         if (spoke := self._running(who)) is not None:

@@ -42,6 +42,8 @@ WITH_GROUPS = 2_000_000
 """First seed with consumer groups. These runs have a single hub with a persistent store."""
 WITH_LOG = 3_000_000
 """First seed in which keyed events on many topics meet retention and restores (log_workload.py)."""
+WITH_COPIES = 3_500_000
+"""First of those seeds in which most restores are from unmarked copies, which only a spoke can reveal."""
 WITH_OUTBOXES = 4_000_000
 """First seed in which devices with outboxes meet slow lines, outages and kills (outbox_workload.py)."""
 WITH_FULL_STORES = 5_000_000
@@ -73,6 +75,7 @@ KINDS = (
     WITH_LATE_HUBS,
     WITH_GROUPS,
     WITH_LOG,
+    WITH_COPIES,
     WITH_OUTBOXES,
     WITH_FULL_STORES,
 )
@@ -256,6 +259,8 @@ def _draw_kind(seed: int) -> Scenario:
         return _draw_full_store(seed)
     if seed >= WITH_OUTBOXES:
         return _draw_outboxes(seed)
+    if seed >= WITH_COPIES:
+        return _with_copies(random.Random(f"copies/{seed}"), _draw_log(seed))
     if seed >= WITH_LOG:
         return _draw_log(seed)
     if WITH_LAST_VALUES <= seed < WITH_DISKS:
@@ -771,6 +776,50 @@ def _draw_log(seed: int) -> Scenario:
         ),
         spokes=(*spokes, SpokeSpec(name="s10")),
         actions=tuple(sorted((*bursts, *actions), key=lambda one: one.at)),
+        length=end + 0.5,
+    )
+
+
+def _with_copies(rng: random.Random, one: Scenario) -> Scenario:
+    """Replace the restores of a log scenario by one or two that are mostly from unmarked copies.
+
+    Around each, some spokes reboot and so are no witnesses, the others may be slow to return, and new ones from s11 on
+    replay or start at the last values.
+    """
+    actions = [action for action in one.actions if action.kind not in ("back_up", "restore", "replay")]
+    names, at = [spoke.name for spoke in one.spokes], 1.0
+
+    def publish(at: float) -> None:
+        who = rng.choice(("s5", "s7", "s8", "s9"))
+        actions.append(Action(at, "publish_keyed", who, (rng.choice((2, 6, 20)), rng.choice((3, 8)))))
+        if who != "s5":  # so that nobody can send those events again
+            actions.append(Action(at + 0.4, "depart", who))
+
+    for _ in range(rng.choice((1, 1, 2))):
+        copied = at + rng.uniform(0.2, 4.0)
+        at = copied + rng.choice((rng.uniform(0.1, 3.0), rng.uniform(3.0, 8.0), rng.uniform(3.0, 8.0)))
+        actions += [Action(copied, "back_up", "h1"), Action(at, "restore", "h1", (0.1, 0.1, rng.random() < 0.2))]
+        for time in (copied - 0.2, copied + rng.uniform(0.0, 0.5), *(at + rng.uniform(-1.0, 4.0) for _ in range(2))):
+            publish(time)
+        if rng.random() < 0.3:
+            actions.append(Action(rng.uniform(copied, at), "restart", "h1", (0.1,)))
+        if rng.random() < 0.3:
+            actions.append(Action(at + rng.uniform(0.1, 3.0), "crash", "h1", (0.1, 0.1, False)))
+        for kind in ("replay", "boot_kiosk", "boot_kiosk"):
+            names.append(who := f"s{len(names) + 2}")
+            actions.append(Action(at + rng.uniform(-2.0, 7.0), kind, who))
+        share = rng.choice((0.0, 0.3, 0.3, 0.7, 0.9, 1.0))
+        rebooted = [name for name in names if rng.random() < share]
+        actions += [Action(at - 0.01, "crash", name, (rng.choice((0.1, 2.0)), 0.1, True)) for name in rebooted]
+        if rng.random() < 0.5:
+            late = tuple(name for name in names if name not in rebooted)
+            actions.append(Action(at, "partition", "h1", (rng.uniform(0.5, 4.0), late)))
+        at += rng.uniform(0.0, 6.0)
+    end = max(action.at for action in actions) + 0.5
+    return replace(
+        one,
+        spokes=(*one.spokes, *(SpokeSpec(name=name) for name in names[len(one.spokes) :])),
+        actions=(*sorted(actions, key=lambda action: action.at), Action(end, "replay", "s10")),
         length=end + 0.5,
     )
 

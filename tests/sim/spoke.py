@@ -408,6 +408,14 @@ class SimSpoke(Process):
         return {(topic, outbox.publication.epoch) for topic, outbox in self.publisher._boxes.items()}
 
     @property
+    def is_connected(self) -> bool:
+        """Whether frames can pass between the spoke and a hub now, whatever either of them believes."""
+        connection = self.link.connection
+        if connection is None or not self.link.up or connection.ended or connection.stalled:
+            return False
+        return all(end.alive and not end.frozen for end in (self, connection.hub))
+
+    @property
     def busy(self) -> str | None:
         """Describe the work that the spoke still has in progress, or return None if it is idle."""
         if self.banned:

@@ -128,14 +128,15 @@ class RestorableDisk(Disk):
         return super().read_log(topics, start, end, min(max_bytes, 2_000))
 
     def back_up(self):
-        self.backup = pickle.dumps({name: getattr(self, name) for name in vars(MemoryStore())})
+        self.backup = pickle.dumps({name: getattr(self, name) for name in (*vars(MemoryStore()), "ever")})
         self._log_checker.on_backed_up()
 
-    def restore(self):
-        """Go back to the latest backup, marked as broker/hub/restoring.py marks it. No hub may be running."""
+    def restore(self, *, is_marked):
+        """Go back to the latest backup, perhaps marked as broker/hub/restoring.py marks it. No hub may be running."""
         vars(self).update(pickle.loads(self.backup))
-        self.mark_restored()
-        self._log_checker.on_restored()
+        if is_marked:
+            self.mark_restored()
+        self._log_checker.on_restored(is_marked=is_marked)
 
     def mark_restored(self):
         records = {INCARNATION_RECORD: None, STORE_RECORD: None}

@@ -85,6 +85,9 @@ class VerdictChecker:
         self.keeps_last_values = False
         """Whether there is one hub, whose store never removes a topic's newest event."""
         self.banned_at: dict[str, float] = {}
+        self.copy_restored_at = -inf
+        """When the store was last restored from an unmarked copy. Its hub may issue the same watermarks again, so
+        log_checker.py judges the subscriptions that began earlier."""
 
     def on_hub_started(self, hub: str, incarnation: str) -> None:
         found = self.by_process[hub] = self.histories.setdefault(incarnation, HubHistory())
@@ -160,7 +163,7 @@ class VerdictChecker:
     def check(self, record: SubscriptionRecord, *, end: bool = False) -> None:
         """Check that a complete or repaired subscription has all its due events. ``end`` means that the run has
         settled."""
-        if record.reply is None or not record.sub.handshake.has_start:
+        if record.reply is None or not record.sub.handshake.has_start or self._spans_restore(record):
             return
         history = self.histories[record.reply.incarnation]
         watermarks = record.sub.handshake.watermarks.values()
@@ -173,6 +176,10 @@ class VerdictChecker:
             if seq not in record.arrived.get(key, ()) and self.is_due(record, history, at):
                 raise Failure(f"{record.name}: is {status}, but {key[0]} {seq} of s{int(key[1], 16)} never arrived")
         record.checked_up_to = sent
+
+    def _spans_restore(self, record: SubscriptionRecord) -> bool:
+        is_older = record.reply is not None and record.reply.at <= self.copy_restored_at
+        return is_older or (record.before is not None and self._spans_restore(record.before))
 
 
 def _unsure_start(record: SubscriptionRecord, key: Key) -> int:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.faults.storm.checker import check_records
 from tests.faults.storm.plan import draw
-from tests.faults.storm.runner import storm
+from tests.faults.storm.runner import last_release, storm
 
 
 def main() -> int:
@@ -21,12 +21,14 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--dir", type=Path, help="empty or new folder in which to keep the records")
+    parser.add_argument("--last-release", action="store_true", help="run the hubs and spokes of the last release")
     chosen = parser.parse_args()
     plan = draw(chosen.seed, chosen.seconds)
     with tempfile.TemporaryDirectory() as folder:
         path = chosen.dir or Path(folder)
         path.mkdir(parents=True, exist_ok=True)
-        findings = check_records(asyncio.run(storm(plan, path)))
+        release = last_release(path.resolve()) if chosen.last_release else None
+        findings = check_records(asyncio.run(storm(plan, path, release)))
     sys.stdout.write(f"{findings}\n{'replay with: ' + plan.command if findings.faults else 'no fault'}\n")
     return bool(findings.faults)
 

@@ -4,6 +4,10 @@ An event is *due* to a subscription if it was acknowledged to its publisher, or 
 received. For a subscription to new events only, this starts with the first event published after the hub confirmed the
 subscription. Events published between request and confirmation are optional, and events acknowledged before the request
 must not arrive.
+
+A restore from an unmarked copy (restores.py) excuses a ``complete`` without the events that it may have removed only if
+no witness has returned. Nor are they due to a subscription that resumes from positions which were saved after the
+restore. A hub that has lost nothing must not say that it was restored.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ from itertools import islice
 from typing import Any
 
 from tests.faults.storm.records import Row
+from tests.faults.storm.restores import Restore
 
 __all__ = ["Findings", "check_records"]
 
@@ -25,7 +30,9 @@ NEVER = float("inf")
 REPLICATION_DELAY = 10.0
 """Seconds within which an event acknowledged by one hub reaches the other. Hub freezes are shorter."""
 SHOWN = 4
-COUNTED = ("published", "delivered", "cuts", "freezes", "kills", "hub kills")
+COUNTED = ("published", "delivered", "cuts", "freezes", "kills", "hub kills", "restores", "revealed restores")
+ALARM = "restored"
+"""Part of the reason that a subscription gives if its hub has recorded a loss."""
 
 
 @dataclass
@@ -44,6 +51,12 @@ class Sequence:
 
     def acknowledged_by(self, at: float) -> int:
         return max((seq for seq, when in self.acked if when < at), default=0)
+
+    def commits(self) -> Iterator[tuple[float, float]]:
+        """Yield for each acknowledged burst the time at which it started, and one by which it was stored."""
+        for _, last, since in self.bursts:
+            if last <= self.acknowledged:
+                yield since, next(when for seq, when in self.acked if seq >= last)
 
     def first_after(self, at: float) -> float:
         """Return the first sequence number that was certainly published after the time ``at``."""
@@ -78,6 +91,7 @@ class SubscriptionRecord:
     """The highest saved position of each sequence."""
     unsure: float = 0.0
     """Time up to which events may be missing, because the verdict was ``unknown`` when the positions were saved."""
+    saved_at: float = 0.0
     ended: Row | None = None
 
     @property
@@ -142,6 +156,8 @@ class _Checker:
         self.handlers = {
             "storm": self._on_storm,
             "killed": self._on_killed,
+            "restore": self._on_restore,
+            "answered": self._on_answered,
             "died": self._on_died,
             "fault": self._on_fault,
             "publishing": self._on_publishing,
@@ -165,7 +181,11 @@ class _Checker:
         """For each topic and publisher, how many events a killed process may have published without recording them."""
         self._records: dict[str, SubscriptionRecord] = {}
         self._last_kill = 0.0
-        self._evicts_topics = self._two_hubs = False
+        self._evicts_topics = self._two_hubs = self._keeps_history = False
+        self._restore_row: Row | None = None
+        self._answers: list[Row] = []
+        self._restore = Restore()
+        """Known once all rows are read."""
         self._ring_events = 0
         """Capacity of a hub's ring for each topic, in events."""
         self._topics: Counter[str] = Counter()
@@ -182,6 +202,14 @@ class _Checker:
             row["hubs"] > 1,
             row["ring_events"],
         )
+        self._keeps_history = row["keeps_history"]
+
+    def _on_restore(self, row: Row) -> None:
+        self._restore_row = row
+        self.findings.counts["restores"] += 1
+
+    def _on_answered(self, row: Row) -> None:
+        self._answers.append(row)
 
     def _on_killed(self, row: Row) -> None:
         self._last_kill = row["at"]
@@ -246,11 +274,13 @@ class _Checker:
         record = self._records[row["reader"]]
         if record.status.startswith("lost") and not row["status"].startswith("lost"):
             self._report(record.name, f"said {record.status:.60} and then retracted it: {row['status']}")
+        if self._keeps_history and not self._restore_row and ALARM in row["why"]:
+            self._report(record.name, f"false alarm: {row['why']}")
         record.status, record.lost, record.merged = row["status"], _numbers(row["lost"]), row["merged"]
 
     def _on_positions(self, row: Row) -> None:
         record = self._records[row["reader"]]
-        record.saved = dict(record.newest), record.lost
+        record.saved, record.saved_at = (dict(record.newest), record.lost), row["at"]
         for topic, publishers in row["positions"].items():
             for publisher, (epoch, seq) in publishers.items():
                 key = topic, publisher.partition("/")[0], epoch
@@ -264,6 +294,9 @@ class _Checker:
     # Final checks.
 
     def end(self) -> None:
+        commits = (times for one in self._sequences.values() for times in one.commits())
+        self._restore = Restore.of(self._restore_row, self._answers, commits)
+        self.findings.counts["revealed restores"] += self._restore.revealed < NEVER
         for record in self._records.values():
             found: defaultdict[str, dict[Key, set[int]]] = defaultdict(dict)
             for key in [*record.got, *(key for key in record.lost if key not in record.got)]:
@@ -274,7 +307,8 @@ class _Checker:
                 self._report(record.name, f"{what}: {_describe(where)}")
             if record.ended is not None and record.ended["calm"]:
                 self._check_final_status(record, record.ended)
-        if not self.findings.statuses["complete"] + self.findings.statuses["repaired"]:
+        statuses = self.findings.statuses
+        if not (statuses["complete"] + statuses["repaired"] or (self._restore_row and statuses["unknown"])):
             self._report("nobody", "ended complete or repaired, so the run proves nothing")
 
     def _violations(self, record: SubscriptionRecord, key: Key, one: Sequence) -> Iterator[tuple[str, set[int]]]:
@@ -331,7 +365,15 @@ class _Checker:
         while previous is not None:
             unsure, previous = max(unsure, one.last_before(previous.unsure)), previous.previous
         due = set(range(max(int(first), unsure + 1), last + 1))
+        due -= self._excused_by_restore(record, one)
         return due - got - record.lost.get(key, set()) - record.read_before(key) - record.lost_before(key)
+
+    def _excused_by_restore(self, record: SubscriptionRecord, one: Sequence) -> set[int]:
+        restore = self._restore
+        assert record.ended is not None
+        if restore.is_hidden(record.ended["at"]) or (record.previous and record.previous.saved_at > restore.at):
+            return set(range(one.acknowledged_by(restore.backed_up) + 1, one.last_before(restore.at) + 1))
+        return set()
 
 
 def _numbers(ranges: list[list[Any]]) -> dict[Key, set[int]]:

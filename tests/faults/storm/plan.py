@@ -6,10 +6,10 @@ The same seed gives the same plan, but the outcome depends on the machine's timi
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
-__all__ = ["Fault", "Plan", "Program", "draw"]
+__all__ = ["Fault", "Plan", "Program", "Rollback", "draw"]
 
 TOPICS: Final = [f"storm.{letter}" for letter in "abcdefgh"]
 IDLE_TIMEOUT: Final = 2.0
@@ -41,6 +41,16 @@ class Fault:
 
 
 @dataclass(frozen=True)
+class Rollback:
+    """A restore from an unmarked copy that is made at ``copy_at``, and is ``loses`` seconds old by then."""
+
+    copy_at: float
+    loses: float
+    down: float
+    """Seconds for which no hub runs."""
+
+
+@dataclass(frozen=True)
 class Plan:
     seed: int
     seconds: float
@@ -48,6 +58,7 @@ class Plan:
     """The config of each hub, keyed by the name of the environment variable without ``BROKER_``."""
     programs: list[Program]
     faults: list[Fault]
+    rollback: Rollback | None = None
 
     @property
     def command(self) -> str:
@@ -58,6 +69,11 @@ class Plan:
     def evicts_topics(self) -> bool:
         """Return whether the storm uses more topics than a hub's limit."""
         return bool(self.hubs[0]["topics_max_topics"] < len(TOPICS))
+
+    @property
+    def keeps_history(self) -> bool:
+        """Return whether there is one hub, which has a store and evicts nothing from it."""
+        return len(self.hubs) == 1 and self.hubs[0]["store_engine"] == "sqlite" and not self.evicts_topics
 
     @property
     def ring_events(self) -> int:
@@ -75,7 +91,11 @@ def draw(seed: int, seconds: float) -> Plan:
     ]
     faults = _draw_faults(rng, seconds, [f"hub{n}" for n in range(len(hubs))], [one.name for one in programs])
     hubs = [{**hub, "store_engine": "memory" if seed % 2 else "sqlite"} for hub in hubs]
-    return Plan(seed, seconds, hubs, programs, faults)
+    plan = Plan(seed, seconds, hubs, programs, faults)
+    if not plan.keeps_history or seed % 4 == 0:  # a restore excuses much, so half of these storms have none
+        return plan
+    rollback = Rollback(rng.uniform(0.1, 0.35) * seconds, rng.uniform(0.1, 0.35) * seconds, rng.uniform(0, 3))
+    return replace(plan, rollback=rollback)
 
 
 def _hub(rng: random.Random) -> dict[str, Any]:

@@ -7,10 +7,11 @@ monotonic clock). A *run* is ``[topic, author, epoch, first, last, count]``: con
 * publisher.py writes ``publishing {author, topic, events, bytes}``, ``published {author, since, runs}``,
   ``acknowledged {author}`` and ``unacknowledged {author, error}``.
 * subscriber.py writes ``subscribe {reader, patterns, policy, start, after}``, ``confirmed {reader}``,
-  ``got {reader, runs}``, ``status {reader, status, lost, merged}``, ``positions {reader, positions}`` and
+  ``got {reader, runs}``, ``status {reader, status, lost, merged, why}``, ``positions {reader, positions}`` and
   ``ended {reader, status, calm, verdicts, why, error}``.
-* runner.py writes ``storm {hubs, evicts_topics, ring_events}``, ``fault {fault, process, seconds}``,
+* runner.py writes ``storm {hubs, keeps_history, evicts_topics, ring_events}``, ``fault {fault, process, seconds}``,
   ``killed {process}`` and ``died {process, error}``.
+* restores.py describes ``restore`` and ``answered``.
 """
 
 from __future__ import annotations

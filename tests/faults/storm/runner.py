@@ -8,24 +8,37 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
+from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import orjson
 
+from tests import releases
 from tests.cli.processes import COMMAND, environment
-from tests.faults.storm.plan import Fault, Plan, Program
+from tests.faults.storm.plan import Fault, Plan, Program, Rollback
 from tests.faults.storm.proxy import UdpProxy
 from tests.faults.storm.records import Record, Row, read
+from tests.faults.storm.restores import move, put_back, snapshot
 
-__all__ = ["storm"]
+__all__ = ["last_release", "storm"]
 
 START_TIMEOUT = 40.0
 """Seconds that a process may take to report that it is ready."""
 FINISH_TIMEOUT = 90.0
 """Seconds that a client process may take to finish. A subscriber waits up to 45 s for its final verdict."""
 DIES_WITH_US = ("setpriv", "--pdeathsig", "KILL")
+
+
+def last_release(folder: Path) -> dict[str, str]:
+    """Return the variables with which a process runs this checkout's storm on the last release's package."""
+    variables = releases.environment(releases.LAST)
+    package = folder / "release" / "broker"  # alone, because the release has a storm of its own
+    package.parent.mkdir(parents=True)
+    package.symlink_to(Path(variables["PYTHONPATH"]) / "broker")
+    return variables | {"PYTHONPATH": f"{package.parent}:{releases.ROOT}"}
 
 
 class StormProcess:
@@ -36,12 +49,14 @@ class StormProcess:
         self._record = record
         self.process: asyncio.subprocess.Process | None = None
         self.incarnation = 0
+        self.release: Mapping[str, str] = {}
+        """The variables that select another release of the product, if any."""
 
     async def launch(self, command: list[str], env: Mapping[str, str]) -> None:
         self.incarnation += 1
         with (self.folder / f"{self.name}.errors").open("ab") as errors:
             self.process = await asyncio.create_subprocess_exec(
-                *DIES_WITH_US, *command, stdin=-1, stdout=-1, stderr=errors, env=environment(**env)
+                *DIES_WITH_US, *command, stdin=-1, stdout=-1, stderr=errors, env=environment(**env, **self.release)
             )
 
     async def start(self) -> None:
@@ -86,14 +101,28 @@ class HubProcess(StormProcess):
         super().__init__(name, folder, record)
         self._env = {f"BROKER_{key.upper()}": str(value) for key, value in {"http": "off", **config}.items()}
 
+    @property
+    def data(self) -> Path:
+        return self.folder / self.name
+
     async def start(self) -> None:
-        data = str(self.folder / self.name)
-        await self.launch([*COMMAND, "hub", "--data", data, "--open", "--json"], self._env)
+        if self.incarnation % 2:  # at every other restart, since a hub must not take a move for a restore
+            await asyncio.to_thread(move, self.data)
+        await self.launch([*COMMAND, "hub", "--data", str(self.data), "--open", "--json"], self._env)
         self.ticket = orjson.loads(await self.line(START_TIMEOUT))["ticket"]
+
+    async def snapshot(self) -> dict[str, float]:
+        """Make an unmarked copy of the data directory, and return the fields for `restore`."""
+        return await asyncio.to_thread(snapshot, [self.data], [self.running.pid])
+
+    async def restore(self, copy: Mapping[str, float]) -> None:
+        """Put the copy in the place of the data directory. The hub must be down."""
+        await asyncio.to_thread(put_back, self.data)
+        self._record("restore", **copy)
 
     async def invite(self) -> str:
         """Create an invite with which another hub can join this hub's cluster."""
-        admin = ("--key", str(self.folder / self.name / "admin.key"), "--scopes", "realm", "--json")
+        admin = ("--key", str(self.data / "admin.key"), "--scopes", "realm", "--json")
         process = await asyncio.create_subprocess_exec(
             *DIES_WITH_US, *COMMAND, "invite", self.ticket, *admin, stdout=-1, env=environment()
         )
@@ -198,6 +227,27 @@ async def inject(fault: Fault, process: StormProcess, record: Record) -> None:
         await process.cut(fault.seconds)
 
 
+async def inject_in_turn(fault: Fault, process: StormProcess, record: Record, turn: asyncio.Lock) -> None:
+    """Inject a fault once it is due and the process has no other, which ``turn`` stands for."""
+    await asyncio.sleep(fault.at)
+    async with turn:
+        await inject(replace(fault, at=0), process, record)
+
+
+async def roll_back(plan: Rollback, hub: HubProcess, record: Record, turn: asyncio.Lock) -> None:
+    """Copy a hub's data directory, and later kill the hub and start it from that copy."""
+    await asyncio.sleep(plan.copy_at)
+    async with turn:
+        copy = await hub.snapshot()
+    await asyncio.sleep(plan.loses)
+    async with turn:
+        await hub.kill()
+        record("killed", process=hub.name)
+        await hub.restore(copy)
+        await asyncio.sleep(plan.down)
+        await hub.start()
+
+
 @asynccontextmanager
 async def processes(
     plan: Plan, folder: Path, record: Record
@@ -217,20 +267,26 @@ async def processes(
                 await one.process.wait()
 
 
-async def storm(plan: Plan, folder: Path) -> list[list[Row]]:
+async def storm(plan: Plan, folder: Path, release: Mapping[str, str] | None = None) -> list[list[Row]]:
     """Run a storm in the empty ``folder``, and return the rows that each process recorded there."""
     record = Record(folder / "runner.ndjson")
-    record("storm", hubs=len(plan.hubs), evicts_topics=plan.evicts_topics, ring_events=plan.ring_events)
+    limits = {"evicts_topics": plan.evicts_topics, "ring_events": plan.ring_events}
+    record("storm", hubs=len(plan.hubs), keeps_history=plan.keeps_history, **limits)
     async with processes(plan, folder, record) as (hubs, programs):
+        by_name: dict[str, StormProcess] = {one.name: one for one in (*hubs, *programs)}
+        for process in by_name.values():
+            process.release = release or {}
         await hubs[0].start()
         for other in hubs[1:]:
             other.set_invite(await hubs[0].invite())
             await other.start()
         await asyncio.gather(*(one.start() for one in programs))
-        by_name: dict[str, StormProcess] = {one.name: one for one in (*hubs, *programs)}
+        turns = defaultdict[str, asyncio.Lock](asyncio.Lock)
         async with asyncio.TaskGroup() as group:
             for fault in plan.faults:
-                group.create_task(inject(fault, by_name[fault.target], record))
+                group.create_task(inject_in_turn(fault, by_name[fault.target], record, turns[fault.target]))
+            if plan.rollback:
+                group.create_task(roll_back(plan.rollback, hubs[0], record, turns[hubs[0].name]))
             group.create_task(asyncio.sleep(plan.seconds))
         publishers = [one for one in programs if one.module == "publisher"]
         subscribers = [one for one in programs if one.module == "subscriber"]

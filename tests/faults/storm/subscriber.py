@@ -23,6 +23,7 @@ from broker import Event, Spoke, SpokeOptions, connect
 from broker.errors import BrokerError
 from broker.spoke import Subscription
 from tests.faults.storm.records import Record, Row, fold, read
+from tests.faults.storm.restores import Probe
 
 CONNECT_TIMEOUT = 60.0
 """Seconds allowed for connecting, which include times when the hub is down."""
@@ -156,7 +157,7 @@ class Reader:
         if self._last_status != (current := (events.verdict, lost)):
             self._last_status = current
             merged = sum(one.merged for one in events.verdicts)
-            self._record("status", reader=name, status=current[0], lost=lost, merged=merged)
+            self._record("status", reader=name, status=current[0], lost=lost, merged=merged, why=events.why)
 
     def _record_end(self, events: Subscription, name: str, calm: bool) -> None:
         verdicts = [one.to_json() for one in events.verdicts]
@@ -178,17 +179,20 @@ async def main(file: str, text: str, previous: str = "") -> None:
     arguments, record, finish = orjson.loads(text), Record(path), asyncio.Event()
     known: Mapping[str, tuple[str, Any]] = saved_positions(read(Path(previous))) if previous else {}
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as group:
-        spokes = []
+        spokes, probes = [], []
         for settings, specs in arguments["spokes"]:
             options = SpokeOptions(idle_timeout=2.0, backoff_most=1.0, **settings)
             spokes.append(
                 await stack.enter_async_context(connect(arguments["ticket"], timeout=CONNECT_TIMEOUT, options=options))
             )
+            probes.append(group.create_task(Probe(spokes[-1], record).run()))
             for spec in specs:
                 reader = Reader(spokes[-1], spec, f"{path.stem}/{spec['name']}", record, finish)
                 group.create_task(reader.run(known.get(spec["name"]) if spec["keeps"] else None))
         await asyncio.to_thread(sys.stdin.buffer.readline)
         finish.set()
+        for probe in probes:
+            probe.cancel()
         for number, spoke in enumerate(spokes):
             group.create_task(Reader(spoke, LATE, f"{path.stem}/late{number}", record, finish).once())
 

@@ -22,7 +22,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=60.0, help="time after which no further seed starts")
     parser.add_argument("--seed", type=int, nargs="+", help="run these seeds instead of fresh ones")
-    parser.add_argument("--round", type=int, help="run only this round of each seed, counted from 0")
+    parser.add_argument("--round", type=int, help="run only this round of each seed, counted from 0; 3 is the restore")
     parser.add_argument("--at-once", type=int, default=2 * len(os.sched_getaffinity(0)), help="seeds side by side")
     parser.add_argument("--dir", type=Path, default=Path("build/campaign"), help="where failed seeds are kept")
     chosen = parser.parse_args()

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,20 +33,21 @@ class Result:
         figures = f"{self.findings.counts['acknowledged']} events, {self.seconds:.0f} s"
         lines = [f"seed {plan.seed} ({plan.setup}): {'FAILED' if faults else 'ok'}, {figures}"]
         if faults:
-            lines += [f"round {n}: {one}" for n, one in enumerate(plan.rounds[: self.findings.counts["round"]])]
+            played = [*plan.rounds, plan.rollback][: self.findings.counts["round"]]
+            lines += [f"round {n}: {one}" for n, one in enumerate(played)]
             lines += [f"{what}: {example}" for what, example in faults.items()]
             lines.append(f'see {self.folder}; replay with: make campaign ARGS="--seed {plan.seed}"')
         return "\n    ".join(lines)
 
 
-def run_seed(seed: int, only: int | None, folder: Path) -> Result:
+def run_seed(seed: int, only: int | None, folder: Path, release: Mapping[str, str] | None = None) -> Result:
     """Run a seed, or ``only`` one of its rounds, and leave its ledger and logs in the empty ``folder``."""
     began, ledger = time.monotonic(), folder / "ledger.ndjson"
     ledger.touch()
     command = [sys.executable, "-m", f"{__package__}.runner", str(seed), *[str(only)] * (only is not None)]
     with closing(Namespace(folder)) as namespace:
         try:
-            failed = namespace.start([*OWN_SHARED_MEMORY, *command], log="clients").wait(SEED_TIMEOUT)
+            failed = namespace.start([*OWN_SHARED_MEMORY, *command], log="clients", env=release).wait(SEED_TIMEOUT)
         except subprocess.TimeoutExpired:
             failed = True
     findings = check_records(read(ledger))
@@ -73,6 +75,5 @@ def summary(results: list[Result]) -> str:
     counts = sum((result.findings.counts for result in results), Counter())
     failed = [result.plan.seed for result in results if result.findings.faults]
     checked = f"{counts['acknowledged']} events, {counts['verdict']} verdicts, {counts['receipts']} receipts"
-    return "\n".join(
-        [*lines, f"{len(results)} seeds, {counts['promoted']} failovers, {checked}; failed: {failed or 0}"]
-    )
+    played = f"{len(results)} seeds, {counts['promoted']} failovers, {counts['restore']} restores"
+    return "\n".join([*lines, f"{played}, {checked}; failed: {failed or 0}"])

@@ -8,18 +8,22 @@ A round says what it permits (plan.py), and that holds from then on:
 * ``may_be_unknown``: a verdict may be ``unknown``. A log reader that says so may get events again.
 * ``may_lose``: events may be missing, repeated or out of order, and a verdict may be ``lost``.
 
-Nothing excuses a false ``complete``, or work that does not resume.
+Nothing excuses work that does not resume. Only a restore from unmarked copies excuses a false ``complete``: for the
+events since the copy, until a witness has returned (``storm/restores.py``). From then on no receipts are complete.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from tests.faults.storm.records import Row
+from tests.faults.storm.restores import Restore
 
 Event = tuple[str, int]
+SPREAD = 2.0
+"""Seconds within which the other hubs learn what a witness has shown to one."""
 
 
 @dataclass
@@ -43,7 +47,8 @@ class _Reader:
 
 
 def check_records(rows: Iterable[Row]) -> Findings:
-    checker = _Checker()
+    rows = list(rows)
+    checker = _Checker(_find_restore(rows))
     for row in rows:
         if check := getattr(checker, f"_on_{row['what'].replace(' ', '_')}", None):
             check(row)
@@ -51,13 +56,24 @@ def check_records(rows: Iterable[Row]) -> Findings:
     return checker.findings
 
 
+def _find_restore(rows: list[Row]) -> Restore:
+    def of(what: str) -> list[Row]:
+        return [row for row in rows if row["what"] == what]
+
+    published = {tuple(row["event"]): row["at"] for row in of("publishing")}
+    commits = ((published[tuple(row["event"])], row["at"]) for row in of("acknowledged"))
+    restore = Restore.of(next(iter(of("restore")), None), of("answered"), commits)
+    return replace(restore, revealed=restore.revealed + SPREAD)
+
+
 def _is_complete(verdict: str) -> bool:
     return verdict.startswith(("complete", "repaired"))
 
 
 class _Checker:
-    def __init__(self) -> None:
+    def __init__(self, restore: Restore) -> None:
         self.findings = Findings()
+        self._restore = restore
         self._published: dict[Event, Row] = {}
         self._acknowledged: dict[Event, float] = {}
         self._readers = defaultdict[str, _Reader](_Reader)
@@ -74,6 +90,12 @@ class _Checker:
 
     def _missing(self, reader: _Reader, before: float) -> list[Event]:
         return [event for event, at in self._acknowledged.items() if at < before and event not in reader.got]
+
+    def _at_risk(self) -> set[Event]:
+        """Return the events that the restore may have removed."""
+        restore, published = self._restore, self._published
+        acknowledged = self._acknowledged.items()
+        return {event for event, at in acknowledged if at >= restore.backed_up and published[event]["at"] < restore.at}
 
     def _on_round(self, row: Row) -> None:
         self._may_lose |= row["may_lose"]
@@ -108,9 +130,14 @@ class _Checker:
 
     def _on_verdict(self, row: Row) -> None:
         reader, kind, verdict = self._reader(row), row["kind"], row["verdict"]
+        is_hidden = self._restore.is_hidden(row["asked"] or row["at"], row["at"])
+        if is_hidden and "saved" in row:
+            reader.excused |= self._at_risk()
+        self.findings.counts["verdicts after a witness"] += row["asked"] > self._restore.revealed
         if _is_complete(verdict):
             self.findings.counts[f"{kind} complete"] += bool(row["asked"])
-            if missing := sorted(set(self._missing(reader, row["asked"])) - reader.excused):
+            excused = reader.excused | self._at_risk() if is_hidden else reader.excused
+            if missing := sorted(set(self._missing(reader, row["asked"])) - excused):
                 self._fault(f"{kind}: false complete", row, f"lacks {len(missing)}: {missing}")
         elif verdict != "pending":
             reader.was_told = True
@@ -151,6 +178,8 @@ class _Checker:
     def _on_receipts(self, row: Row) -> None:
         if row["complete"] and not self._devices_are_back:
             self._fault("receipts: false complete", row, row["topic"])
+        elif row["complete"] and row["asked"] > self._restore.revealed:
+            self._fault("receipts: complete after a restore", row, row["topic"])
 
     def _on_stuck(self, row: Row) -> None:
         self._fault("work does not resume", row, f"waited for {row['waiting']}")

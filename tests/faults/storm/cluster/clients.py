@@ -18,6 +18,7 @@ from broker.hub.cluster.secret import ClusterSecret
 from tests.faults.storm.cluster.servers import MAXMEMORY, Cluster, Hub
 from tests.faults.storm.publisher import pause
 from tests.faults.storm.records import Record
+from tests.faults.storm.restores import Probe
 from tests.rig import a_peer
 
 OPTIONS = SpokeOptions(backoff_most=1.0, gossip=False, direct=False)
@@ -46,7 +47,7 @@ class Clients:
     async def connect(self, name: str, hub: Hub | None = None, **more: Any) -> Spoke:
         """Connect to ``hub``, or else to any hub that answers. The spoke learns of the others there."""
         while True:
-            chosen = hub if hub and hub.is_running else self.rng.choice(self.cluster.running_hubs)
+            chosen = hub if hub and hub.is_running else self.rng.choice(self.cluster.running_hubs or self.cluster.hubs)
             with suppress(ConnectError):
                 spoke = await connect(chosen.address, name=name, timeout=4, options=OPTIONS, **more)
                 self._spokes.append(spoke)
@@ -124,6 +125,9 @@ class Reader:
         self._events = await self._spoke.subscribe(ORDERS, since=self._since, **how).__aenter__()
         self._reading = self._clients.spawn(self._read())
 
+    def probe(self) -> Probe:
+        return Probe(self._spoke, self._clients.record)
+
     async def _read(self) -> None:
         async for event in self._events:
             self._record("got", event=event.detail, redelivered=event.redelivered)
@@ -190,11 +194,12 @@ class Fleet:
         await asyncio.gather(*map(self._ask, self._keys))
 
     async def _ask(self, topic: str) -> bool:
+        asked = time.monotonic()
         with suppress(CallError):
             receipts = await self._operator.receipts(topic, self._events[topic])
             listed = {one.name or one.node_id: one.status for one in receipts.subscribers}
             why = {"partial": receipts.partial, "unanswered": receipts.unanswered, "listed": listed}
-            self._clients.record("receipts", topic=topic, complete=receipts.complete, **why)
+            self._clients.record("receipts", topic=topic, asked=asked, complete=receipts.complete, **why)
             return receipts.complete
         return False
 

@@ -2,6 +2,9 @@
 
 There are three machines, each with a hub, a Redis server and a sentinel. A fault names its machine by its role at the
 start of the round: 0 has the primary, and 1 and 2 have the replicas.
+
+If the hubs have data directories and no round may lose events, the seed ends with a restore of all servers from
+unmarked copies.
 """
 
 from __future__ import annotations
@@ -11,7 +14,11 @@ from dataclasses import dataclass
 from enum import Flag, auto
 from typing import NamedTuple
 
+from tests.faults.storm.plan import Rollback
+
 ROUNDS = 3
+RESTORE = ROUNDS
+"""The number by which the restore is selected as if it were a round."""
 LONG = 20.0
 """Seconds that outlast Redis's ``repl-timeout`` here, plus the 10 s for which a hub waits for a missing replica."""
 
@@ -144,6 +151,7 @@ class Plan:
     """Whether the hubs have data directories, and so keep their identities across a restart."""
     has_crowd: bool
     """Whether a topic has had more publishers than a hub remembers. The hubs then have small rings too."""
+    rollback: Rollback | None
 
     def has(self, *kinds: str) -> bool:
         return any(fault.kind in kinds for one in self.rounds for fault in one.faults)
@@ -159,7 +167,10 @@ def draw(seed: int, only: int | None = None) -> Plan:
     # A crowd's events are so many that a full Redis would have retention delete some.
     fills = any(fault.kind.startswith("fill") for one in rounds for fault in one.faults)
     has_data, has_crowd = rng.random() < 0.5, rng.random() < 0.25 and not fills
-    return Plan(seed, setup, tuple(rounds if only is None else [rounds[only]]), has_data, has_crowd)
+    # Without their directories all hubs would have new identities, which no spoke could find.
+    restores = has_data and not rounds[-1].may_lose and only in (None, RESTORE)
+    rollback = Rollback(rng.uniform(0.5, 3), rng.uniform(0, 8), rng.uniform(0, 3)) if restores else None
+    return Plan(seed, setup, tuple(rounds if only is None else rounds[only : only + 1]), has_data, has_crowd, rollback)
 
 
 def _round(rng: random.Random, setup: str) -> Round:

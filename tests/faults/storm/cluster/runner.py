@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from tests.faults.storm.cluster.checker import SPREAD
 from tests.faults.storm.cluster.clients import (
     Backlog,
     Clients,
@@ -27,8 +28,10 @@ from tests.faults.storm.cluster.clients import (
 from tests.faults.storm.cluster.faults import Injection
 from tests.faults.storm.cluster.plan import Plan, Round, draw
 from tests.faults.storm.cluster.servers import Cluster, poll
+from tests.faults.storm.plan import Rollback
 from tests.faults.storm.publisher import pause
 from tests.faults.storm.records import Record
+from tests.faults.storm.restores import ANSWERS
 
 LEDGER = Path("ledger.ndjson")
 START_DEADLINE = 300.0
@@ -63,20 +66,52 @@ class Storm:
                 await Crowd(clients).read()
         async with clients.deadline("complete receipts"):
             await self._fleet.finish(may_have_lost=any(one.may_lose for one in self._plan.rounds))
+        if self._plan.rollback:
+            await self._roll_back(self._plan.rollback)
 
-    async def _round(self, plan: Round) -> None:
+    async def _start_round(self) -> tuple[list[Publisher], str]:
+        """Make the cluster whole, and return a new publisher at each hub and the group coordinator."""
         clients, cluster = self._clients, self._cluster
         async with clients.deadline("the round to start", START_DEADLINE):
             await asyncio.gather(poll(cluster.is_whole), *(hub.start() for hub in cluster.hubs))
             # Those of earlier rounds stay connected, with events that they could send again.
             publishers = [await Publisher.at(clients, hub) for hub in cluster.hubs]
             await asyncio.gather(*(one.burst() for one in publishers))
-            coordinator = await poll(cluster.coordinator)
+            return publishers, await poll(cluster.coordinator)
+
+    async def _round(self, plan: Round) -> None:
+        clients = self._clients
+        publishers, coordinator = await self._start_round()
         load = self._start_load(publishers)
         await asyncio.sleep(1)
         clients.record("round", plan=str(plan), may_lose=plan.may_lose, may_be_unknown=plan.may_be_unknown)
         await self._inject(plan, publishers, coordinator)
         await self._backlog.work_off()
+        await self._end_round(load)
+
+    async def _roll_back(self, plan: Rollback) -> None:
+        """Copy all servers' files under load, and restore them once the readers can witness a later commit."""
+        clients, cluster = self._clients, self._cluster
+        publishers, _ = await self._start_round()
+        probes = [one.probe() for one in self._homes]
+        probing = [clients.spawn(one.run()) for one in probes]
+        load = self._start_load(publishers)
+        await asyncio.sleep(plan.copy_at)
+        clients.record("round", plan=str(plan), may_lose=True, may_be_unknown=True)
+        copy = await cluster.snapshot()
+        async with clients.deadline("a commit that the copy lacks"):
+            await asyncio.gather(*(publish_briefly(clients, hub) for hub in cluster.hubs))
+            await asyncio.gather(asyncio.sleep(plan.loses), *(one.wait(ANSWERS) for one in probes))
+        async with clients.deadline("the restored servers and the witnesses", START_DEADLINE):
+            await cluster.restore(copy, plan.down)
+            await asyncio.gather(poll(cluster.is_whole), *(one.wait(1) for one in probes))
+        for task in probing:
+            task.cancel()
+        await asyncio.sleep(SPREAD)
+        await self._end_round(load)
+
+    async def _end_round(self, load: list[asyncio.Task[None]]) -> None:
+        clients, cluster = self._clients, self._cluster
         async with clients.deadline("acknowledgements after the faults"):
             await asyncio.gather(*(publish_briefly(clients, hub) for hub in cluster.running_hubs))
             self._calm.set()

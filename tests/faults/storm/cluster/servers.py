@@ -22,6 +22,7 @@ from tests.cli.processes import COMMAND
 from tests.faults.storm.cluster.network import FLOATING, Network
 from tests.faults.storm.cluster.plan import Plan
 from tests.faults.storm.records import Record
+from tests.faults.storm.restores import move, put_back, snapshot
 from tests.redis.servers import DURABLE, PROGRAM
 
 PORT = 6379
@@ -49,7 +50,7 @@ class Server:
     def __init__(self, name: str, network: Network, record: Record, *, fake_clock: bool = False) -> None:
         self.name, self._record = name, record
         self._namespace, self.host = network.add(name)
-        self._folder = network.folder / name
+        self.folder = network.folder / name
         self._process: subprocess.Popen[bytes] | None = None
         self._turn = asyncio.Lock()
         self._env: dict[str, str] = {}
@@ -58,7 +59,7 @@ class Server:
             self.set_clock(0)
             self._env = {
                 "LD_PRELOAD": f"{library} libc.so.6",  # with libc's malloc, because libfaketime hangs in jemalloc
-                "FAKETIME_TIMESTAMP_FILE": str(self._folder.with_suffix(".clock")),
+                "FAKETIME_TIMESTAMP_FILE": str(self.folder.with_suffix(".clock")),
                 "FAKETIME_CACHE_DURATION": "1",
                 "FAKETIME_DONT_FAKE_MONOTONIC": "1",
                 "FAKETIME_FORCE_MONOTONIC_FIX": "0",
@@ -68,9 +69,14 @@ class Server:
     def is_running(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
+    @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
+
     def set_clock(self, seconds: int) -> None:
-        (new := self._folder.with_suffix(".new")).write_text(f"{seconds:+}\n")
-        new.replace(self._folder.with_suffix(".clock"))
+        (new := self.folder.with_suffix(".new")).write_text(f"{seconds:+}\n")
+        new.replace(self.folder.with_suffix(".clock"))
 
     def signal(self, number: int) -> None:
         if self._process is not None:
@@ -94,7 +100,7 @@ class Server:
             self._process = None
             self._record("down", process=self.name)
             if wipe:
-                shutil.rmtree(self._folder, ignore_errors=True)
+                shutil.rmtree(self.folder, ignore_errors=True)
 
     def check(self, *expected: int) -> None:
         """Record it if the process has exited by itself."""
@@ -117,9 +123,9 @@ class Redis(Server):
         )
 
     async def _launch(self) -> None:
-        if not (config := self._folder / "redis.conf").exists():
-            self._folder.mkdir()
-            lines = [f"port {PORT}", "protected-mode no", f'dir "{self._folder}"', *self.settings, ""]
+        if not (config := self.folder / "redis.conf").exists():
+            self.folder.mkdir()
+            lines = [f"port {PORT}", "protected-mode no", f'dir "{self.folder}"', *self.settings, ""]
             config.write_text("\n".join(lines))
         command = [PROGRAM, str(config), *["--sentinel"] * self.name.startswith("sentinel")]
         self._process = self._namespace.start(command, log=self.name, env=self._env)
@@ -130,7 +136,7 @@ class Hub(Server):
     node_id = ""
 
     def configure(self, config: dict[str, str], *, has_data: bool) -> None:
-        own = {"name": self.name, "bind": f"{self.host}:4433", **({"data": str(self._folder)} if has_data else {})}
+        own = {"name": self.name, "bind": f"{self.host}:4433", **({"data": str(self.folder)} if has_data else {})}
         self._env |= {f"BROKER_{key.upper()}": value for key, value in (config | own).items()}
 
     @property
@@ -139,7 +145,9 @@ class Hub(Server):
 
     async def _launch(self) -> None:
         """Start the hub until it is ready, as a supervisor would: it gives up while Redis or its replicas are away."""
-        command, output = [*COMMAND, "hub", "--open", "--http", "off", "--json"], self._folder.with_suffix(".out")
+        if self.folder.exists():  # a hub must not take a move for a restore
+            move(self.folder)
+        command, output = [*COMMAND, "hub", "--open", "--http", "off", "--json"], self.folder.with_suffix(".out")
         while True:
             with output.open("wb") as file:
                 self._process = self._namespace.start(command, log=self.name, env=self._env, stdout=file)
@@ -185,6 +193,21 @@ class Cluster:
         for hub in self.hubs:
             hub.configure(config, has_data=self._plan.has_data)
         await asyncio.gather(*(hub.start() for hub in self.hubs))
+
+    async def snapshot(self) -> dict[str, float]:
+        """Make unmarked copies of all servers' folders at one moment, and return the fields for `restore`."""
+        folders, pids = zip(*((one.folder, one.pid) for one in self.servers), strict=True)
+        return await asyncio.to_thread(snapshot, folders, pids)
+
+    async def restore(self, copy: dict[str, float], down: float) -> None:
+        """Kill all servers, and start them from the copies after ``down`` seconds."""
+        await asyncio.gather(*(one.stop(signal.SIGKILL) for one in self.servers))
+        for server in self.servers:
+            put_back(server.folder)
+        self._record("restore", **copy)
+        await asyncio.sleep(down)
+        for servers in (self.stores, self.sentinels, self.hubs):
+            await asyncio.gather(*(one.start() for one in servers))
 
     def store_settings(self, store: Redis, primary: Redis) -> tuple[str, ...]:
         return (

@@ -12,7 +12,8 @@ import tempfile
 from pathlib import Path
 
 from broker.lab.namespace import enter_user_namespace
-from tests.faults.storm.files.parts import PARTS, last_release, run_parts
+from tests.faults.storm.files.parts import PARTS, run_parts
+from tests.faults.storm.runner import last_release
 
 
 def main() -> int:

@@ -24,7 +24,7 @@ class Host(StormProcess):
     def attach(self, wan: Wan, number: int, mbit: float, release: Mapping[str, str]) -> None:
         """Give it its line, and the variables that select another release of the product, if any."""
         self._wan = wan
-        self._release = release
+        self.release = release
         self.number = number
         wan.configure(number, up_mbit=mbit, down_mbit=mbit)
 
@@ -33,7 +33,7 @@ class Host(StormProcess):
         if self.days_ahead:
             clock = [f"{name}={value}" for name, value in faked(f"+{self.days_ahead}d").items()]
             enter += [*OWN_SHARED_MEMORY, "env", *clock]
-        await super().launch([*enter, *command], {**env, **self._release})
+        await super().launch([*enter, *command], env)
 
     async def cut(self, seconds: float) -> None:
         self._wan.configure(self.number, loss=1)

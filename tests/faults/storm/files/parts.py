@@ -7,25 +7,15 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Final
 
-from tests import releases
 from tests.faults.storm.files import checker, plan, runner
 from tests.faults.storm.files.fleet import checker as fleet_checker
 from tests.faults.storm.files.fleet import plan as fleet_plan
 from tests.faults.storm.files.fleet import runner as fleet_runner
 from tests.faults.storm.log.checker import Findings
 
-__all__ = ["PARTS", "last_release", "run_parts"]
+__all__ = ["PARTS", "run_parts"]
 
 PARTS: Final = {"transfers": (plan, runner, checker), "fleet": (fleet_plan, fleet_runner, fleet_checker)}
-
-
-def last_release(folder: Path) -> dict[str, str]:
-    """Return the variables with which a process runs this checkout's storm on the last release's package."""
-    variables = releases.environment(releases.LAST)
-    package = folder / "release" / "broker"  # alone, because the release has a storm of its own
-    package.parent.mkdir(parents=True)
-    package.symlink_to(Path(variables["PYTHONPATH"]) / "broker")
-    return variables | {"PYTHONPATH": f"{package.parent}:{releases.ROOT}"}
 
 
 async def run_parts(

@@ -16,6 +16,10 @@ restore excuses exactly this:
 * A group may start a metric from before the restore after later events of its key that are also from before it: the
   restore can bring back an event that retention had deleted.
 * Loss counts are not checked afterwards.
+* After a restore from an unmarked copy, and until a witness has returned (``storm/restores.py``), a verdict may be
+  ``complete`` without events at risk. So may that of a subscription that resumes from positions saved in that time.
+
+Once the restore is revealed, only a reader that resumes from positions saved after it may be ``complete``.
 """
 
 from __future__ import annotations
@@ -39,7 +43,8 @@ DELETABLE_FOR_READERS = ("jobs", "metrics")
 DELETABLE_FOR_GROUPS = ("metrics",)
 REQUIRED = (
     *("kill hub", "kill publisher", "kill worker", "kill reader", "freeze worker", "freeze reader", "cut publisher"),
-    *("restores", "events removed by the restore", "jobs deleted", "metrics deleted", "overdue jobs finished"),
+    *("restores", "events removed by the restore", "verdicts after the restore was revealed"),
+    *("jobs deleted", "metrics deleted", "overdue jobs finished"),
     *("key successions across topics", "redeliveries", "log resumes", "replay resumes", "log positions"),
     *("events compared between log readers", "events compared with a replay", "complete verdicts"),
     *("log loss counts", "replay loss ranges", "group loss counts"),
@@ -74,7 +79,7 @@ class _Checker:
     def __init__(self, history: History) -> None:
         self._history = history
         self._faults, self._counts = history.faults, Counter[str]()
-        late = [one for one in history.readers.values() if one.is_log and one.asked > history.restored]
+        late = [one for one in history.readers.values() if one.is_log and one.asked > history.restore.at]
         self._in_restored_log = {event for reader in late for _, event in reader.got}
         faults = history.rows["fault"]
         self._hub_kills = [row["at"] for row in faults if (row["fault"], row["process"]) == ("kill", "hub")]
@@ -97,7 +102,7 @@ class _Checker:
         counts["events"], counts["publishers"] = len(events), len(history.published)
         counts["topics"], counts["restores"] = len({event.topic for event in events}), len(history.rows["restore"])
         for event in events:
-            if event.family == "orders" and history.is_at_risk(event) and event.acknowledged < history.restored:
+            if event.family == "orders" and history.is_at_risk(event) and event.acknowledged < history.restore.at:
                 is_back = event in self._in_restored_log
                 counts["events at risk that survived" if is_back else "events removed by the restore"] += 1
 
@@ -112,7 +117,7 @@ class _Checker:
         history, kind = self._history, "log" if reader.is_log else "replay"
         self._counts[f"{kind} resumes"] += bool(reader.previous and reader.got)
         times = Counter(reader.received(math.inf))
-        excusable = (reader.is_log or bool(reader.previous)) and any(at > history.restored for at, _ in reader.got)
+        excusable = (reader.is_log or bool(reader.previous)) and any(at > history.restore.at for at, _ in reader.got)
         repeated = {one for _, one in reader.got if times[one] > 1 + (excusable and history.is_at_risk(one))}
         self._report(reader.name, "delivered twice", repeated)
         self._report(reader.name, "not subscribed to", set(times) - set(history.matching(reader.patterns)))
@@ -129,9 +134,9 @@ class _Checker:
 
     def _store_read_by(self, reader: Reader) -> str:
         """Return whether a subscription has read the ``old`` store, the ``restored`` one, or maybe ``both``."""
-        if reader.asked > self._history.restored:
+        if reader.asked > self._history.restore.at:
             return "restored"
-        return "both" if reader.got and reader.got[-1][0] > self._history.restored else "old"
+        return "both" if reader.got and reader.got[-1][0] > self._history.restore.at else "old"
 
     def _in_log_order(self, reader: Reader) -> list[Event]:
         """Return the received events that must be in log order. For a replay, those stored before it began."""
@@ -159,7 +164,7 @@ class _Checker:
         received = set(reader.received(row["at"]))
         absent = [event for event in self._history.matching(reader.patterns) if event not in received]
         missing = self._check_verdict(reader.name, row, absent, DELETABLE_FOR_READERS, reader.earlier)
-        if not row["calm"] or row["at"] > self._history.restored:
+        if not row["calm"] or row["at"] > self._history.restore.at:
             return
         self._counts.update(f"{event.family} deleted" for event in missing if not reader.previous)
         saves = [one.saves[-1] for one in reader.earlier]
@@ -194,8 +199,10 @@ class _Checker:
     ) -> list[Event]:
         """Check a verdict against the events that its consumer lacks, and return those of them that were stored."""
         history, verdict = self._history, row["verdict"]
-        is_restored = row["at"] > history.restored
+        is_restored = row["at"] > history.restore.at
         missing = [one for one in absent if one.stored < row["asked"]]
+        is_revealed = row["asked"] > history.restore.revealed
+        self._counts["verdicts after the restore was revealed"] += is_revealed
         if _claims_all(row):
             self._counts["complete verdicts"] += 1
             saves = [one.saves[-1] for one in earlier]
@@ -203,8 +210,13 @@ class _Checker:
             unreported = [one for one in missing if one not in reported]
             if any(save.get("why") for save in saves):  # the program was told before it saved its positions
                 unreported = [one for one in unreported if one.family not in deletable and not history.is_at_risk(one)]
+            is_hidden = history.restore.is_hidden
+            if is_hidden(row["asked"], row["at"]) or any(is_hidden(save["at"]) for save in saves):
+                unreported = [one for one in unreported if not history.is_at_risk(one)]
             if len(unreported) > sum(save["lost"] for save in saves if not save["ranges"]):
                 self._report(who, "false complete", unreported)
+            elif is_revealed and not any(save["at"] > history.restore.at for save in saves):
+                self._faults.append(f"{who}: {verdict} although the restore was revealed")
         if not row["calm"]:
             return missing
         is_unknown = verdict == "unknown" or row.get("why")
@@ -266,7 +278,7 @@ class _Checker:
                 continue
             absent = [event for event in events if finished.get(event, math.inf) > row["at"]]
             missing = self._check_verdict(who, row, absent, DELETABLE_FOR_GROUPS)
-            if row["calm"] and row["at"] < history.restored:
+            if row["calm"] and row["at"] < history.restore.at:
                 deletable = [event for event in events if event.family in DELETABLE_FOR_GROUPS]
                 unacked = sum(finished.get(one, math.inf) < row["at"] < acked.get(one, math.inf) for one in deletable)
                 doubtful = unacked + self._held_at_hub_kills(group, deletable, acked)
@@ -281,7 +293,7 @@ class _Checker:
 
     def _check_starts(self, who: str, starts: list[tuple[Row, Event]], finished: dict[Event, float]) -> None:
         """Check that each key's events first start in publish order and one at a time, and that repeats are marked."""
-        restored = self._history.restored
+        restored = self._history.restore.at
         newest: dict[tuple[str, str], Event] = {}
         seen: set[Event] = set()
         unmarked: set[Event] = set()

@@ -8,7 +8,8 @@ An *event* is ``[publisher, number]``. A publisher numbers its events from 1, ac
 * reader.py writes ``subscribe {reader, carrier, patterns, after}``, ``got {reader, event, topic}``,
   ``positions {reader, positions, bytes, queued, lost, ranges, why}`` and ``verdict {reader, asked, verdict, calm}``.
   A calm verdict, given after the faults, also has ``lost``, ``why`` and ``ranges: [[topic, publisher, first, last]]``.
-* runner.py writes ``fault {fault, process}``, ``restore {backup_began}`` and ``died {process, error}``.
+* runner.py writes ``fault {fault, process}`` and ``died {process, error}``.
+* ``storm/restores.py`` describes ``restore`` and ``answered``.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from tests.faults.storm.records import Row
+from tests.faults.storm.restores import Restore
 
 __all__ = ["Event", "History", "Reader"]
 
@@ -89,10 +91,8 @@ class History:
             stored = math.inf
             for event in reversed(events):
                 stored = event.stored = min(stored, event.stored, event.acknowledged)
-        restore = next(iter(self.rows["restore"]), {})
-        self.backed_up: float = restore.get("backup_began", math.inf)
-        self.restored: float = restore.get("at", math.inf)
-        """The time between the end of the old hub and the start of the restored one."""
+        commits = ((one.published, one.stored) for events in self.published.values() for one in events)
+        self.restore = Restore.of(next(iter(self.rows["restore"]), None), self.rows["answered"], commits)
 
     def _read_publishers(self) -> None:
         seqs: Counter[tuple[str, str]] = Counter()
@@ -134,4 +134,4 @@ class History:
 
     def is_at_risk(self, event: Event) -> bool:
         """Return whether the restore may have removed an event: the old hub may have had it, but the backup not."""
-        return event.stored >= self.backed_up and event.published < self.restored
+        return event.stored >= self.restore.backed_up and event.published < self.restore.at

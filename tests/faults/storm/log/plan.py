@@ -1,7 +1,8 @@
 """Generates the plan of a log storm from its seed: one hub with a data directory, its clients and the faults.
 
-The storm has two rounds of faults, and the store is restored from a backup in the second. After each round the
-publishers pause and every consumer reports its verdict, so that the first round's loss counts can be checked exactly.
+The storm has two rounds of faults, and the store is restored in the second: for even seeds from a backup, and for odd
+ones from an unmarked copy. After each round the publishers pause and every consumer reports its verdict, so that the
+first round's loss counts can be checked exactly.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import random
 from dataclasses import dataclass
 from typing import Any, Final
 
-from tests.faults.storm.plan import IDLE_TIMEOUT, Fault, FaultKind, Program
+from tests.faults.storm.plan import IDLE_TIMEOUT, Fault, FaultKind, Program, Rollback
 
 __all__ = ["JOB_AGE", "Plan", "draw"]
 
@@ -42,6 +43,9 @@ class Plan:
     """The faults before the backup and after it, with times from the start of their round."""
     worker_kills: list[Fault]
     """Faults that follow the first round, once every worker has rejoined its groups."""
+    rollback: Rollback
+    is_marked: bool
+    """Whether the restore is from a backup that ``broker store --copy`` has made."""
 
     @property
     def command(self) -> str:
@@ -88,7 +92,8 @@ def draw(seed: int, seconds: float) -> Plan:
     if seconds < SHORT_STORM:
         first, second = ([fault for fault in faults if not _stalls_groups(fault)] for faults in (first, second))
     kills = [Fault(rng.uniform(0, 0.3), "kill", one.name, 0.2) for one in rng.sample(workers, 2)]
-    return Plan(seed, seconds, hub, publishers, cron, workers, readers, (first, second), kills)
+    rollback = Rollback(rng.uniform(0, seconds / 8), rng.uniform(0, seconds / 4), rng.uniform(0, seconds / 30))
+    return Plan(seed, seconds, hub, publishers, cron, workers, readers, (first, second), kills, rollback, not seed % 2)
 
 
 def _stalls_groups(fault: Fault) -> bool:

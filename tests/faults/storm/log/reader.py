@@ -2,6 +2,7 @@
 
 They start at the oldest event, or at the positions that an earlier run of the process saved in its records. The command
 ``settle`` records their verdicts, and ``settle and replay`` then also reads the whole history with new subscriptions.
+``witness`` waits until the hub has answered as often as makes a witness (restores.py).
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from broker import connect
 from broker.spoke import Subscription
 from tests.faults.storm.client import OPTIONS, TIMEOUT, commands, run_client
 from tests.faults.storm.records import Record, Row, read
+from tests.faults.storm.restores import ANSWERS, Probe
 
 SAVE_INTERVAL = {"log": 0.05, "stream": 0.5}
 """Minimum seconds between two saves of a subscription's positions, by carrier."""
@@ -29,9 +31,10 @@ SAVE_INTERVAL = {"log": 0.05, "stream": 0.5}
 class Reader:
     """Records the events, positions and verdicts of one subscription."""
 
-    def __init__(self, events: Subscription, name: str, carrier: str, record: Record) -> None:
+    def __init__(self, events: Subscription, name: str, carrier: str, record: Record, probe: Probe) -> None:
         self._events, self._name, self._carrier, self._record = events, name, carrier, record
         self._rng = random.Random(name)
+        self.probe = probe
         self.has_saved = asyncio.Event()
 
     async def read(self) -> None:
@@ -78,8 +81,8 @@ async def reading(
         since = saved["positions"] if saved else "start"
         events = spoke.subscribe(*spec["patterns"], since=since, carrier=spec["carrier"])
         async with events, asyncio.TaskGroup() as group:
-            reader = Reader(events, name, spec["carrier"], record)
-            tasks = [group.create_task(reader.read()), group.create_task(reader.watch())]
+            reader = Reader(events, name, spec["carrier"], record, Probe(spoke, record))
+            tasks = list(map(group.create_task, (reader.read(), reader.watch(), reader.probe.run())))
             yield reader
             for task in tasks:
                 task.cancel()
@@ -108,6 +111,9 @@ async def main(file: Path, arguments: dict[str, Any]) -> None:
         if not saved:
             await asyncio.gather(*(reader.has_saved.wait() for reader in readers))
         async for command in commands():
+            if command == "witness":
+                await readers[-1].probe.wait(ANSWERS)
+                continue
             await asyncio.gather(*(reader.settle(calm=True) for reader in readers))
             if command == "settle and replay":
                 await asyncio.gather(*map(read_history, specs))

@@ -9,15 +9,14 @@ import asyncio
 import signal
 import time
 from collections import defaultdict
-from collections.abc import Iterable
-from dataclasses import replace
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from tests.cli.processes import broker
 from tests.faults.storm.log.plan import JOB_AGE, Plan
 from tests.faults.storm.plan import Fault, Program
 from tests.faults.storm.records import Record, Row, read
-from tests.faults.storm.runner import Client, HubProcess, StormProcess, files, inject
+from tests.faults.storm.runner import Client, HubProcess, StormProcess, files, inject_in_turn
 
 __all__ = ["storm"]
 
@@ -28,7 +27,7 @@ STALL = JOB_AGE + 1.5
 class Storm:
     """The processes of one run, and its steps."""
 
-    def __init__(self, plan: Plan, folder: Path) -> None:
+    def __init__(self, plan: Plan, folder: Path, release: Mapping[str, str]) -> None:
         self._plan, self._backup = plan, folder / "backup.db"
         self._record = record = Record(folder / "runner.ndjson")
         self._hub = hub = HubProcess("hub", folder, record, plan.hub)
@@ -40,6 +39,8 @@ class Storm:
         (self._cron,) = clients([plan.cron])
         self._clients = [*self._publishers, *self._workers, *self._readers, self._cron]
         self._processes: dict[str, StormProcess] = {one.name: one for one in (*self._clients, hub)}
+        for process in self._processes.values():
+            process.release = release
         self._locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         """By process, held while a fault lasts, so that no process suffers two at once."""
 
@@ -71,34 +72,45 @@ class Storm:
 
     async def _inject(self, faults: list[Fault], seconds: float) -> None:
         """Apply faults and undo them, and take at least ``seconds``."""
-
-        async def inject_one(fault: Fault) -> None:
-            await asyncio.sleep(fault.at)
-            async with self._locks[fault.target]:
-                await inject(replace(fault, at=0), self._processes[fault.target], self._record)
-
         async with asyncio.TaskGroup() as group:
             group.create_task(asyncio.sleep(seconds))
             for fault in faults:
-                group.create_task(inject_one(fault))
+                process, lock = self._processes[fault.target], self._locks[fault.target]
+                group.create_task(inject_in_turn(fault, process, self._record, lock))
 
     async def _back_up_and_restore(self) -> None:
         """Copy the store under load, let a publisher come and go, and put the copy in the store's place."""
-        data = self._hub.folder / self._hub.name
-        await asyncio.sleep(self._plan.seconds / 20)
+        plan, hub = self._plan.rollback, self._hub
+        await asyncio.sleep(plan.copy_at)
         async with self._locks["hub"]:
-            began = time.monotonic()
-            copied = await asyncio.to_thread(broker, "store", data, "--copy", self._backup)
-            assert copied.returncode == 0, copied.stderr
-        await asyncio.gather(self._cron.run_once(), asyncio.sleep(self._plan.seconds / 10))
+            copy = await (self._back_up() if self._plan.is_marked else hub.snapshot())
+        await asyncio.gather(self._outdate_copy(), asyncio.sleep(plan.loses))
         async with self._locks["hub"]:
-            await self._hub.kill()
-            self._record("restore", backup_began=began)
-            for file in data.glob("topics.db*"):
-                file.unlink()
-            self._backup.rename(data / "topics.db")
-            await self._hub.start()
+            await hub.kill()
+            if self._plan.is_marked:
+                self._record("restore", **copy)
+                for file in hub.data.glob("topics.db*"):
+                    file.unlink()
+                self._backup.rename(hub.data / "topics.db")
+            else:
+                await hub.restore(copy)
+            await asyncio.sleep(plan.down)
+            await hub.start()
         await self._cron.run_once()
+
+    async def _back_up(self) -> dict[str, float]:
+        began = time.monotonic()
+        copied = await asyncio.to_thread(broker, "store", self._hub.data, "--copy", self._backup, **self._hub.release)
+        assert copied.returncode == 0, copied.stderr
+        return {"backup_began": began}
+
+    async def _outdate_copy(self) -> None:
+        """Store events that nobody can send again, and see that an unmarked copy has a witness."""
+        await self._cron.run_once()
+        if not self._plan.is_marked:
+            witness = self._readers[-1]
+            async with self._locks[witness.name]:
+                await witness.command("witness")
 
     async def _settle(self) -> None:
         """Pause the publishers, and have every consumer record its verdict."""
@@ -116,9 +128,9 @@ class Storm:
         await asyncio.gather(*(one.process.wait() for one in self._processes.values() if one.process is not None))
 
 
-async def storm(plan: Plan, folder: Path) -> list[Row]:
+async def storm(plan: Plan, folder: Path, release: Mapping[str, str] | None = None) -> list[Row]:
     """Run a log storm in the empty ``folder``, and return the rows that its processes recorded there."""
-    run = Storm(plan, folder)
+    run = Storm(plan, folder, release or {})
     try:
         await run.run()
     finally:

@@ -8,6 +8,9 @@
   failure of its key. Only administrators see the error.
 * When the faults pause, the receipts become what the runner expects from the programs that run (see `unmet`).
 * An installer runs only for a file that was the newest within `CONFIRMED` seconds.
+* After a restore from an unmarked copy (``storm/restores.py``), and until the loss is accepted, no program goes back to
+  a version that the copy has. One that has started before a witness has returned may get its last value, and may
+  install its file once the hub has run for `HOLDS` seconds. When a witness has returned, all receipts are partial.
 * A deleted or changed file is fetched again, and not installed again.
 * No process exits, or logs a traceback other than that of a planned failure.
 
@@ -15,8 +18,8 @@ The rows (records.py) are:
 
 * from device.py, with ``{name, topic}``: ``following``, ``cancelled``, and ``began``, ``done`` and ``failed`` with
   ``{version}``. A ``done`` has ``since`` if no handler or installer held the receipt back after that time.
-* from office.py: ``sending`` and ``sent {topic, version}``, ``settled {topic, expected,
-  answer}``, and ``receipts {topic, version, asked, is_admin, complete, partial, listed}``.
+* from office.py: ``sending`` and ``sent {topic, version}``, ``accepting``, ``settled {topic,
+  expected, answer}``, and ``receipts {topic, version, asked, is_admin, complete, partial, listed}``.
 * from runner.py: ``fleet {is_long}``, ``down {name, fault}``, ``up {name}``, ``broken {name}``, ``jump {weeks}``,
   ``damaged {name, how}``, ``repaired`` or ``not repaired {name, how}``, ``overtaking``, ``log {process, text}``,
   and for the command ``following``, ``began``, ``done`` and ``not fetched {name, topic, error}``.
@@ -35,11 +38,14 @@ from tests.faults.storm.files.checker import ALARMING, CONFIRMED, SHOWN_CHARACTE
 from tests.faults.storm.files.fleet.plan import PLANNED_ERROR, PROGRAMS
 from tests.faults.storm.log.checker import Findings
 from tests.faults.storm.records import Row
+from tests.faults.storm.restores import Restore
 
 __all__ = ["LEAVES", "check_records", "unmet"]
 
 STAYS: Final = 10.0
 LEAVES: Final = 25.0
+HOLDS: Final = 40.0
+"""A little less than the 45 s for which a hub holds files back after its start, in case a witness returns."""
 REQUIRED: Final = (
     *("complete receipts of files", "complete receipts of events", "complete receipts after a jump"),
     *("receipts while a handler ran", "receipts of a failed handler", "receipts of a failed installer"),
@@ -53,6 +59,7 @@ REQUIRED: Final = (
 REQUIRED_IF_LONG: Final = (
     *("deleted files repaired", "changed files repaired", "kill hub"),
     *("waits for a broken updater", "waits for a device that was switched off after a cancel"),
+    *("receipts after a witness", "boots after a witness"),
 )
 PLANNED_TRACEBACK: Final = re.compile(rf"Traceback \(most recent call last\):\n(?: .*\n)+RuntimeError: {PLANNED_ERROR}")
 
@@ -136,6 +143,8 @@ class _Checker:
         for row in self._of("began", "done", "failed"):
             self._work[_key(row["name"]), row["topic"]].append(row)
         self._memberships = self._find_memberships()
+        commits = [(self._send_began[row["topic"], row["version"]], row["at"]) for row in self._of("sent")]
+        self._restores = [Restore.of(row, self._of("answered"), commits) for row in self._of("restore")]
 
     def run(self) -> Findings:
         for answer in self._of("receipts"):
@@ -146,6 +155,8 @@ class _Checker:
                 self._check_awaited(answer, receipt)
         self._check_settled()
         self._check_installs()
+        for restore in self._restores:
+            self._check_restore(restore)
         self._check_repairs()
         self._check_processes()
         self._count_faults()
@@ -291,12 +302,29 @@ class _Checker:
                     self._counts["failed clones that were off"] += 1
 
     def _check_installs(self) -> None:
-        sent = self._of("sent")
         for row in self._of("began"):
             if _is_file(row) and "since" not in row:
+                undone = [one for one in self._restores if one.at < row["at"]]
+                sent = [one for one in self._of("sent") if not any(it.backed_up < one["at"] < it.at for it in undone)]
                 later = [one["at"] for one in sent if one["topic"] == row["topic"] and one["version"] > row["version"]]
                 if row["at"] > min(later, default=math.inf) + CONFIRMED:
                     self._fault(row, f"{row['name']} ran its installer for {_subject(row)}, which was replaced")
+
+    def _check_restore(self, restore: Restore) -> None:
+        accepted = min((row["at"] for row in self._of("accepting") if row["at"] > restore.at), default=math.inf)
+        boots = [row for row in self._of("up") if row["name"] != "hub" and restore.at < row["at"] < accepted]
+        early = {row["name"] for row in boots if restore.is_hidden(row["at"])}
+        self._counts["boots after a witness"] += len(boots) - len(early)
+        for row in self._of("began"):
+            if restore.at < row["at"] < accepted and self._send_began[row["topic"], row["version"]] < restore.backed_up:
+                is_overdue = restore.at + HOLDS < row["at"] < restore.revealed + CONFIRMED
+                if row["name"] not in early or (_is_file(row) and not is_overdue):
+                    self._fault(row, f"{row['name']} went back to {_subject(row)} after a restore")
+        for answer in self._of("receipts"):
+            if restore.revealed < answer["asked"] and answer["at"] < accepted:
+                self._counts["receipts after a witness"] += 1
+                if answer["partial"] in (None, "restarted"):
+                    self._fault(answer, f"the receipts of {answer['topic']} do not tell of the restore")
 
     def _check_repairs(self) -> None:
         for row in self._of("not repaired"):

@@ -1,7 +1,7 @@
 """A device of a storm's fleet, which records what its handler and its installer really do.
 
 At the command ``move CHANNEL`` it stops following its channel, and follows that one if there is one. At ``visit
-CHANNEL`` it fetches one file.
+CHANNEL`` it fetches one file. At ``probe N`` it waits for so many answers of the hub (``storm/restores.py``).
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from tests.faults.storm.client import TIMEOUT, commands, run_client
 from tests.faults.storm.files.fleet.plan import PLANNED_ERROR, topics
 from tests.faults.storm.files.fleet.versions import read_version
 from tests.faults.storm.records import Record
+from tests.faults.storm.restores import Probe
 
 SLOW_SECONDS = 2.5
 """Longer than a report and a poll of the receipts take, so that a premature receipt is seen."""
@@ -41,12 +42,17 @@ class Device:
             await self._spoke.wait_connected(TIMEOUT)
             self._follow(channel, group)
             async for command in commands():
-                action, _, channel = command.partition(" ")
+                action, _, argument = command.partition(" ")
                 if action == "visit":
-                    await self._visit(topics(channel)[0])
+                    await self._visit(topics(argument)[0])
+                elif action == "probe":
+                    probe = Probe(self._spoke, self._record)
+                    probing = group.create_task(probe.run())
+                    await probe.wait(int(argument))
+                    probing.cancel()
                 else:
                     await self._cancel()
-                    self._follow(channel, group)
+                    self._follow(argument, group)
             for task in self._tasks.values():
                 task.cancel()
 

@@ -1,6 +1,6 @@
-"""The process that sends a fleet's versions and keeps asking for their receipts. It suffers no fault.
+"""The process that sends a fleet's versions and keeps asking for their receipts. It is never killed.
 
-A command is a JSON list of ``send`` or ``settle``, and that method's arguments. The sender is an administrator, and
+A command is a JSON list of the name of a method of `Office`, and its arguments. The sender is an administrator, and
 names the send in its questions. A guest asks for each topic's newest one.
 """
 
@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import orjson
 
 from broker import Published, Spoke, SpokeOptions, connect, keys
+from broker.admin import Admin
 from broker.errors import BrokerError
 from broker.receipts import Receipts
 from tests.faults.storm.client import TIMEOUT, commands, run_client
@@ -41,8 +43,8 @@ class Sent:
 
 
 class Office:
-    def __init__(self, admin: Spoke, guest: Spoke, file: Path) -> None:
-        self._admin, self._guest = admin, guest
+    def __init__(self, admin: Spoke, guest: Spoke, file: Path, connect_admin: Callable[[], Awaitable[Spoke]]) -> None:
+        self._admin, self._guest, self._connect_admin = admin, guest, connect_admin
         self._outgoing = file.with_name("outgoing.bin")
         self._record = Record(file)
         self._sent: list[Sent] = []
@@ -58,6 +60,18 @@ class Office:
         self._record("sending", topic=events, version=number)
         event = await self._admin.publish(events, version, confirm=True, timeout=TIMEOUT)
         self._note(Sent(events, number, event, event))
+
+    async def replace_sender(self) -> None:
+        """Go on with a new spoke, which cannot send the earlier versions again."""
+        await self._admin.close()
+        self._admin = await self._connect_admin()
+
+    async def accept_loss(self) -> None:
+        self._record("accepting")
+        await Admin(self._admin).accept_loss()
+
+    async def close(self) -> None:
+        await self._admin.close()
 
     def _note(self, sent: Sent) -> None:
         self._record("sent", topic=sent.topic, version=sent.version)
@@ -98,8 +112,9 @@ class Office:
         asked = time.monotonic()
         with suppress(BrokerError):
             receipts = await self._guest.receipts(topic)
+            newest = receipts.newest and (topic, receipts.newest.epoch, receipts.newest.first)
             for sent in self._sent:
-                if receipts.newest and (sent.topic, sent.first.seq) == (topic, receipts.newest.first):
+                if (sent.topic, sent.first.epoch, sent.first.seq) == newest:
                     self._answer(sent, receipts, asked=asked, is_admin=False)
 
     def _answer(self, sent: Sent, receipts: Receipts, **more: Any) -> Row:
@@ -113,17 +128,15 @@ class Office:
 async def main(file: Path, arguments: dict[str, Any]) -> None:
     ticket, options = arguments["ticket"], SpokeOptions(bind=arguments["bind"], backoff_most=0.5)
     secret = keys.load(Path(arguments["key"]))
-    async with (
-        connect(ticket, name="office", secret=secret, timeout=TIMEOUT, options=options) as admin,
-        connect(ticket, name="guest", timeout=TIMEOUT, options=options) as guest,
-        asyncio.TaskGroup() as group,
-    ):
-        office = Office(admin, guest, file)
+    connect_admin = partial(connect, ticket, name="office", secret=secret, timeout=TIMEOUT, options=options)
+    async with connect(ticket, name="guest", timeout=TIMEOUT, options=options) as guest, asyncio.TaskGroup() as group:
+        office = Office(await connect_admin(), guest, file, connect_admin)
         polling = group.create_task(office.poll())
         async for command in commands():
             method, *rest = orjson.loads(command)
             await getattr(office, method)(*rest)
         polling.cancel()
+        await office.close()
 
 
 if __name__ == "__main__":

@@ -10,7 +10,9 @@ import random
 from dataclasses import dataclass
 from typing import Any, Final
 
-__all__ = ["CHANNELS", "PLANNED_ERROR", "PROGRAMS", "Plan", "Step", "draw", "topics"]
+from tests.faults.storm.restores import ANSWERS
+
+__all__ = ["CHANNELS", "PLANNED_ERROR", "PROGRAMS", "WITH_HANDLER", "Plan", "Step", "draw", "draw_restores", "topics"]
 
 CHANNELS: Final = ("stable", "beta")
 PROGRAMS: Final[dict[str, dict[str, Any]]] = {
@@ -29,6 +31,8 @@ SLOW_DOWNLOAD: Final = 800_000
 """The size of a file for which the kiosk needs 16 s."""
 SEVERAL_EVENTS: Final = 120_000
 """The size of a file that is more than its topic's last value."""
+REVERTS: Final = 5.0
+"""Seconds in which a device would go back to a restored version."""
 
 Step = tuple[Any, ...]
 """The name of a method of `runner.Fleet`, and its arguments."""
@@ -55,6 +59,7 @@ def draw(seed: int, random_rounds: int) -> Plan:
     if random_rounds:
         steps += [("up", twin), SETTLE]
         slow = [planner.damage, planner.broken_updater, planner.crash, planner.short_leave, planner.silent_clone]
+        slow += [planner.restore, planner.restore]
         quick = [planner.failure, planner.failing_clone, planner.interruption, planner.overtaken_download]
         episodes = slow + planner.rng.choices([*quick, *quick, planner.move, planner.weeks_off], k=random_rounds)
         planner.rng.shuffle(episodes)
@@ -62,9 +67,18 @@ def draw(seed: int, random_rounds: int) -> Plan:
     return Plan(seed, steps, is_long=bool(random_rounds))
 
 
+def draw_restores(seed: int, count: int) -> Plan:
+    """Plan nothing but restores, which leaves the other rules unexercised."""
+    planner = _Planner(random.Random(seed))
+    return Plan(seed, [*BEGIN, *(step for _ in range(count) for step in planner.restore())], is_long=False)
+
+
 def _send(channel: str = "stable", **behaviour: Any) -> Step:
     """Plan a version. ``fails`` and ``slow`` name the programs whose handler and installer fail or take their time."""
     return ("send", channel, behaviour)
+
+
+BEGIN: Final = (_send(), _send("beta"), ("fetch", "beta"), SETTLE)
 
 
 class _Planner:
@@ -75,9 +89,8 @@ class _Planner:
 
     def certain_steps(self, twin: str) -> list[Step]:
         """Plan what every storm has, which leaves a twin off. The failures fill the time that a leave takes."""
-        begin = [_send(), _send("beta"), ("fetch", "beta"), SETTLE]
         failures = [_send(fails=["kiosk", twin], slow=["kiosk", twin]), SETTLE, ("down", twin, "stop"), SETTLE]
-        return [*begin, *self.move(*failures, *self.overtaken_download()), *self.weeks_off()]
+        return [*BEGIN, *self.move(*failures, *self.overtaken_download()), *self.weeks_off()]
 
     def failure(self) -> list[Step]:
         return [_send(fails=["kiosk"], slow=["kiosk"]), SETTLE]
@@ -118,6 +131,21 @@ class _Planner:
     def crash(self) -> list[Step]:
         off = [("down", "kiosk", "kill"), ("await_save",), _send(slow=TWINS), ("pause", self.rng.uniform(0, 3))]
         return [*off, ("down", "hub", "kill"), ("up", "hub"), SETTLE, ("up", "kiosk"), SETTLE]
+
+    def restore(self) -> list[Step]:
+        """Plan a restore from an unmarked copy with a withdrawn version. Two devices reboot meanwhile, and so are no
+        witnesses: one may return before the first witness, and the other returns after it."""
+        rng = self.rng
+        early, late = rng.sample(WITH_HANDLER, 2)
+        bad = _send(slow=rng.sample(WITH_HANDLER, 1))
+        copy = [bad, ("pause", rng.uniform(0, 3)), ("copy",), SETTLE]
+        restart = [("down", "hub", "stop"), ("up", "hub")] * (rng.random() < 0.3)
+        withdrawal = [*restart, _send(), SETTLE, ("replace_sender",), ("witness", ANSWERS)]
+        off = [("down", name, rng.choice(("kill", "stop"))) for name in (early, late)]
+        back = [("restore", early, rng.choice((0, 2, 5))), ("witness", 1), ("up", late), ("pause", REVERTS)]
+        by_send = [_send(), ("await_version", late), ("accept_loss",)]
+        by_acceptance = [("accept_loss",), ("pause", rng.uniform(0, 3)), _send()]
+        return [*copy, *withdrawal, *off, *back, *rng.choice((by_send, by_acceptance)), SETTLE]
 
     def short_leave(self) -> list[Step]:
         """Plan a device that stops following and is switched off soon after, so that it remains a member."""

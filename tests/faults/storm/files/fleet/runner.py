@@ -17,7 +17,7 @@ from broker.lab.wan import HUB, MAX_SPOKE_HOSTS, UNBOUND, Wan, address, spoke_ho
 from tests.cli.processes import COMMAND
 from tests.faults.storm.client import TIMEOUT
 from tests.faults.storm.files.fleet.checker import LEAVES
-from tests.faults.storm.files.fleet.plan import PROGRAMS, Plan, topics
+from tests.faults.storm.files.fleet.plan import PROGRAMS, WITH_HANDLER, Plan, topics
 from tests.faults.storm.files.fleet.versions import read_version
 from tests.faults.storm.files.hosts import ClientHost, Host, HubHost, until
 from tests.faults.storm.files.paths import Paths
@@ -68,6 +68,7 @@ class Fleet:
         self._leaving = set[tuple[str, str]]()
         """The keys and topics for which nothing is expected yet."""
         self._patience = SETTLE_SECONDS
+        self._copy: dict[str, float] = {}
 
     def _make_client(self, name: str, module: str, arguments: dict[str, Any]) -> ClientHost:
         number = next(self._free_hosts)
@@ -108,6 +109,9 @@ class Fleet:
             return [name for name in live if name in version.get("fails", ())] or "received"
         return "listed"
 
+    async def _tell_office(self, *command: Any) -> None:
+        await self._office.command(orjson.dumps(command).decode())
+
     # The steps.
 
     async def settle(self) -> None:
@@ -117,13 +121,13 @@ class Fleet:
             for channel, version in self._versions.items()
             for topic in topics(channel)
         }
-        await self._office.command(orjson.dumps(["settle", expected, self._patience]).decode())
+        await self._tell_office("settle", expected, self._patience)
         self._patience = SETTLE_SECONDS
 
     async def send(self, channel: str, behaviour: dict[str, Any]) -> None:
         self._sends += 1
         self._versions[channel] = {"number": self._sends, **behaviour}
-        await self._office.command(orjson.dumps(["send", channel, self._versions[channel]]).decode())
+        await self._tell_office("send", channel, self._versions[channel])
 
     async def fetch(self, channel: str) -> None:
         """Run ``broker receive`` once, as cron does."""
@@ -218,6 +222,42 @@ class Fleet:
         self._record("jump", weeks=weeks)
         await self.up("hub")
         await asyncio.sleep(RETENTION_SECONDS)
+
+    async def copy(self) -> None:
+        self._copy = await self._hub.snapshot()
+
+    async def replace_sender(self) -> None:
+        await self._tell_office("replace_sender")
+
+    async def witness(self, answers: int) -> None:
+        """Have the hub answer each running device that has a handler, and so follows the stable channel."""
+        running = [self._devices[name] for name in WITH_HANDLER if name not in self._down]
+        await asyncio.gather(*(one.command(f"probe {answers}") for one in running))
+
+    async def restore(self, first: str, lead: float) -> None:
+        """Start the hub from the copy. The device ``first`` boots ``lead`` seconds before any other spoke returns."""
+        others = [self._office, *(one for name, one in self._devices.items() if name not in self._down)]
+        for host in others:
+            host.signal(signal.SIGSTOP)
+        await self.down("hub", "kill")
+        await self._hub.restore(self._copy)
+        await self.up("hub")
+        await self.up(first)
+        await asyncio.sleep(lead)
+        for host in others:
+            host.signal(signal.SIGCONT)
+
+    async def await_version(self, name: str) -> None:
+        """Wait until a device has the newest file of the stable channel."""
+        path, version = self._paths.by_name[name], self._versions["stable"]
+        try:
+            async with asyncio.timeout(SETTLE_SECONDS):
+                await until(lambda: read_version(path) == version)
+        except TimeoutError:
+            self._record("not fetched", name=name, topic=topics("stable")[0], error="it still waits after a new send")
+
+    async def accept_loss(self) -> None:
+        await self._tell_office("accept_loss")
 
     async def damage(self, kinds: dict[str, str]) -> None:
         await asyncio.gather(*(self._damage(name, how) for name, how in kinds.items()))
