@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
-from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
@@ -189,7 +188,7 @@ class SimHub(Process):
             store=self.disk and self.disk.opened_by(self),
             saved_state=previous.saved_state if previous else HubState(),
         )
-        self.saved_state = HubState(port=7, life=router.losses.incarnation)
+        self.saved_state = HubState(port=7, life=router.losses.life)
         self.admission = router.admission
         router.topics._replies.max_listed = 0
         if previous is not None:
@@ -254,7 +253,8 @@ class SimHub(Process):
 
     def stop(self) -> None:
         """Shut down cleanly: save the watermark and close all connections."""
-        self.saved_state = replace(self.saved_state, mark=self.run(self.router.watermarks.checkpoint))
+        mark = self.run(self.router.watermarks.checkpoint)
+        self.saved_state = HubState(port=7, mark=mark, life=self.router.losses.life)
         for conn in list(self.endpoint.connections):
             self.endpoint.close_connection(conn, CloseCode.GOING_AWAY, "stopped")
         self.alive = False
@@ -379,6 +379,7 @@ class RecordedWatermarks(Watermarks):
     def advance(self) -> int:
         number = super().advance()
         if (history := self._checker.verdicts.by_process.get(self._hub.name)) is not None:  # None while restoring
+            self._checker.verdicts.histories.setdefault(self._losses.incarnation, history)  # if it has seen a restore
             history.on_watermark(number, waiting=any(state.pending for state in self._registry.by_name.values()))
         return number
 

@@ -58,10 +58,11 @@ class Consumer:
 
 
 class LogChecker:
-    """Raises `Failure` on a violation. ``protected`` is the pattern of the ``until_acked`` topics, or None."""
+    """Raises `Failure` on a violation. ``protected`` is the pattern of the ``until_acked`` topics, or None.
+    ``involved`` returns the spokes that have published an event or subscribe to it."""
 
-    def __init__(self, count, groups, protected):
-        self._count, self.groups, self._protected = count, groups, protected
+    def __init__(self, count, groups, protected, involved):
+        self._count, self.groups, self._protected, self._involved = count, groups, protected, involved
         self.published = []
         self.witnesses = Witnesses(count)
         self._stored, self._deleted = set(), set()
@@ -87,7 +88,6 @@ class LogChecker:
 
     def on_stored(self, frames):
         for topic, number, _ in map(decode, frames):
-            self.witnesses.on_commit()
             if topic.startswith(DEAD_LETTER_PREFIX):
                 self.groups[topic.removeprefix(DEAD_LETTER_PREFIX)].finished.add(number)
                 self._count("dead letters")
@@ -95,6 +95,7 @@ class LogChecker:
             if number in self._stored:
                 raise Failure(f"{self._describe(number)} is stored twice")
             self._stored.add(number)
+            self.witnesses.on_commit(self._involved(self.published[number]))
             self._count("resent after a restore", number in self._erased)
             process = self.published[number].process
             newest = self._newest_stored[process] = max(number, self._newest_stored.get(process, 0))

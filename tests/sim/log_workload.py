@@ -38,7 +38,7 @@ class LogWorkload(GroupWorkload):
             name: Consumer(name, patterns, across_keys=in_order and not protects)
             for name, (patterns, in_order) in GROUPS.items()
         }
-        self.checker = LogChecker(self._count, groups, PROTECTED if protects else None)
+        self.checker = LogChecker(self._count, groups, PROTECTED if protects else None, self._involved)
         self._readers = {
             host: LogReader(
                 self.checker,
@@ -142,9 +142,17 @@ class LogWorkload(GroupWorkload):
         everyone = (*members, *readers, *self._replays, *self._kiosks)
         return [(spoke, consumer, one.verdict) for spoke, consumer, one in everyone if spoke.alive]
 
+    def _involved(self, event):
+        """Yield the spokes that have published an event, or that the hub knows to subscribe to it."""
+        for spoke in self._run.spokes.values():
+            records = map(spoke.record_of, spoke.subs)
+            if spoke.name == event.process or any(one.replied_on and one.covers(event.topic) for one in records):
+                yield spoke
+
     def check(self):
         super().check()
-        self.checker.witnesses.on_check([spoke for spoke in self._run.spokes.values() if spoke.is_connected])
+        connections = {spoke: spoke.link.connection for spoke in self._run.spokes.values()}
+        self.checker.witnesses.on_check(connections, [spoke for spoke in connections if spoke.is_connected])
         for spoke, consumer, verdict in self._consumers():
             self.checker.check_verdict(consumer, verdict, spoke)
 

@@ -127,6 +127,7 @@ class SpokeSpec:
     pause: float = 0.01
     scopes: tuple[str, ...] = ()
     gossips: bool = False
+    keeps_stamps: bool = False
     is_basic: bool = False
     """Whether it announces only ``topic.begin``, as a client in another language may. It then cannot gossip."""
     route: Route | None = None
@@ -781,7 +782,7 @@ def _draw_log(seed: int) -> Scenario:
 
 
 def _with_copies(rng: random.Random, one: Scenario) -> Scenario:
-    """Replace the restores of a log scenario by one or two that are mostly from unmarked copies.
+    """Replace the restores of a log scenario by up to two that are mostly from unmarked copies.
 
     Around each, some spokes reboot and so are no witnesses, the others may be slow to return, and new ones from s11 on
     replay or start at the last values.
@@ -795,7 +796,7 @@ def _with_copies(rng: random.Random, one: Scenario) -> Scenario:
         if who != "s5":  # so that nobody can send those events again
             actions.append(Action(at + 0.4, "depart", who))
 
-    for _ in range(rng.choice((1, 1, 2))):
+    for _ in range(rng.choice((0, 1, 1, 1, 1, 2, 2))):
         copied = at + rng.uniform(0.2, 4.0)
         at = copied + rng.choice((rng.uniform(0.1, 3.0), rng.uniform(3.0, 8.0), rng.uniform(3.0, 8.0)))
         actions += [Action(copied, "back_up", "h1"), Action(at, "restore", "h1", (0.1, 0.1, rng.random() < 0.2))]
@@ -815,10 +816,11 @@ def _with_copies(rng: random.Random, one: Scenario) -> Scenario:
             late = tuple(name for name in names if name not in rebooted)
             actions.append(Action(at, "partition", "h1", (rng.uniform(0.5, 4.0), late)))
         at += rng.uniform(0.0, 6.0)
+    spokes = [*one.spokes, *(SpokeSpec(name=name) for name in names[len(one.spokes) :])]
     end = max(action.at for action in actions) + 0.5
     return replace(
         one,
-        spokes=(*one.spokes, *(SpokeSpec(name=name) for name in names[len(one.spokes) :])),
+        spokes=tuple(replace(spoke, keeps_stamps=True) for spoke in spokes),
         actions=(*sorted(actions, key=lambda action: action.at), Action(end, "replay", "s10")),
         length=end + 0.5,
     )

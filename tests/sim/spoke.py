@@ -35,6 +35,7 @@ from broker.spoke.component import ConnectedHub, Control, HubRefusal, add_contro
 from broker.spoke.gossip.repairs import RepairResponder
 from broker.spoke.gossip.swarms import SpokeSwarms
 from broker.spoke.link.hubs import KnownHubs
+from broker.spoke.link.stamps import StampKeeper
 from broker.spoke.options import SpokeOptions
 from broker.spoke.runtime import GOSSIP_CAPABILITIES
 from broker.spoke.topics.manager import SubscriptionManager
@@ -73,6 +74,11 @@ class SimLink:
         self.connection: SimConnection | None = None
         self.up = False
         self.references = EventReferences(real.event_hash)
+
+    @property
+    def hub_node_id(self) -> str:
+        assert self.connection is not None
+        return str(self.connection.hub.node_id)
 
     def control(self, type: str, detail: Any) -> None:
         if self.connection is not None:
@@ -163,6 +169,7 @@ class SimSpoke(Process):
         self.repairs = RepairResponder(link, self.swarms, self.publisher, open_batch=open_batch)
         self._components = (self.subscriptions, self.publisher, self.swarms, self.repairs)
         self._writers = (self.publisher,)
+        self.stamps = StampKeeper(link) if self.spec.keeps_stamps else None
         self.calls = SimCaller(self, self.node_id, call_checker, self.link.send, control)
         self.callee = SimCallee(self, call_checker, self.calls, self.link.send, control)
         self.endpoint.swarm_handler = self.swarms
@@ -170,8 +177,9 @@ class SimSpoke(Process):
         self._receivers: dict[str, Callable[[Any], None]] = {
             "hub.register": self._on_registered,
             "hub.error": self._on_refusal,
-            "hub.realm": lambda detail: self.hubs.on_cluster_update(detail["hubs"], self._hub_id()),
+            "hub.realm": lambda detail: self.hubs.on_cluster_update(detail["hubs"], link.hub_node_id),
             **merge_controls(self._components),
+            **(self.stamps.controls if self.stamps else {}),
             **{type: self._bind_type(self.calls.receive, type) for type in RESPONSE_TYPES},
             **{type: self._bind_type(self.callee.receive, type) for type in REQUEST_TYPES},
         }
@@ -326,7 +334,10 @@ class SimSpoke(Process):
             capabilities=(*capabilities, *self.spec.capabilities),
             gossip=GossipAddress(addrs=tuple(self.endpoint.addrs())) if gossips else None,
         )
-        self.link.control("hub.register", to_detail(registration))
+        detail = to_detail(registration)
+        if self.stamps:
+            self.stamps.extend_registration(detail)
+        self.link.control("hub.register", detail)
 
     def on_frames(self, connection: SimConnection, frames: list[bytes]) -> None:
         if connection is self.link.connection:
@@ -380,13 +391,9 @@ class SimSpoke(Process):
         if not self.link.up:
             self.link.up = True
             registration = parse(detail, from_hub=True)
-            hub = ConnectedHub(self._hub_id(), registration, self.link.max_frame_bytes)
+            hub = ConnectedHub(self.link.hub_node_id, registration, self.link.max_frame_bytes)
             for component in self._components:
                 component.on_hub_connected(hub)
-
-    def _hub_id(self) -> str:
-        assert self.link.connection is not None
-        return str(self.link.connection.hub.node_id)
 
     def _on_disconnected(self) -> None:
         for component in reversed(self._components):

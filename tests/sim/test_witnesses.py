@@ -5,18 +5,20 @@ import pytest
 from tests.sim.witnesses import HEARS_AFTER, WITNESSES_AFTER, Witnesses
 
 
-def connect(witnesses, checks, *spokes):
+def connect(witnesses, checks, *spokes, connection=1):
     for _ in range(checks):
-        witnesses.on_check(spokes)
+        witnesses.on_check({spoke: (spoke, connection) for spoke in spokes}, spokes)
 
 
-def restore(witnesses, *, checks=WITNESSES_AFTER, commits=True, is_marked=False):
-    """Restore a copy after the spoke "old" was connected for some checks, and start the hub "hub"."""
+def restore(witnesses, *, checks=WITNESSES_AFTER, involved=("old",), reconnects=False, is_marked=False):
+    """Restore a copy after the spoke "old" was connected for some checks, and start the hub "hub". ``involved``
+    are the spokes of the commit that the copy lacks, if there is one."""
     witnesses.on_copied()
     connect(witnesses, WITNESSES_AFTER, "old")
-    if commits:
-        witnesses.on_commit()
+    if involved is not None:
+        witnesses.on_commit(involved)
     connect(witnesses, checks, "old")
+    connect(witnesses, checks * reconnects, "old", connection=2)
     witnesses.on_restored(is_marked=is_marked)
     witnesses.on_hub_started("hub")
 
@@ -26,8 +28,9 @@ def witnesses():
     return Witnesses(lambda _what: None)
 
 
-def test_a_witness_knows_first_and_then_every_spoke(witnesses):
-    restore(witnesses)
+@pytest.mark.parametrize("how", [{}, {"involved": (), "reconnects": True}], ids=str)
+def test_a_witness_knows_first_and_then_every_spoke(witnesses, how):
+    restore(witnesses, **how)
     connect(witnesses, 99, "new")
     connect(witnesses, 1, "new", "old")
     assert (witnesses.known_to("old", "hub"), witnesses.known_to("new", "hub")) == (1, 0)
@@ -37,7 +40,9 @@ def test_a_witness_knows_first_and_then_every_spoke(witnesses):
     assert witnesses.known_to("newer", "next hub") == 1
 
 
-@pytest.mark.parametrize("how", [{"commits": False}, {"checks": WITNESSES_AFTER - 1}], ids=str)
+@pytest.mark.parametrize(
+    "how", [{"involved": None, "reconnects": True}, {"involved": ()}, {"checks": WITNESSES_AFTER - 1}], ids=str
+)
 def test_a_spoke_that_may_have_seen_no_lost_commit_is_no_witness(witnesses, how):
     restore(witnesses, **how)
     connect(witnesses, 99, "old")
@@ -45,8 +50,8 @@ def test_a_spoke_that_may_have_seen_no_lost_commit_is_no_witness(witnesses, how)
 
 
 def test_a_marked_restore_is_known_at_once_and_a_later_copy_has_the_mark(witnesses):
-    restore(witnesses, commits=False, is_marked=True)
+    restore(witnesses, involved=None, is_marked=True)
     assert witnesses.known_to("new", "hub") == 1
-    restore(witnesses, commits=False)
+    restore(witnesses, involved=None)
     connect(witnesses, 99, "new")
     assert witnesses.known_to("new", "hub") == 1

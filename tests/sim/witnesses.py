@@ -1,7 +1,8 @@
 """Decides from when a simulated hub and its spokes must know that the store was restored.
 
 A marked restore is known at once. One from an unmarked copy is *revealed* when a witness has returned: a spoke process
-that was connected for two seconds after a commit that the copy lacks. Only connections are observed, never the hub.
+that was connected for two seconds after a commit that the copy lacks, and has published or subscribed to one of those
+events, or has connected anew since. The hub's own word does not count.
 """
 
 from collections import Counter
@@ -22,34 +23,48 @@ class Witnesses:
         self.restores = self.revealed = 0
         """The latest restore, and the latest one of which the store must know."""
         self._revealed_in_copy, self._is_outdated = 0, False
-        self._witnesses = set()
+        self._involved, self._witnesses = set(), set()
+        self._old_connections = set()
+        """Those that may have begun before the first commit that the copy lacks."""
+        self._has_checked = False
+        """Whether there was a check since that commit."""
         self._since_commit, self._since_restore, self._since_revealed = Counter(), Counter(), Counter()
         """For each spoke, the checks at which it was connected."""
         self._revealed_at_start = {}
 
     def on_copied(self):
-        self._revealed_in_copy, self._is_outdated = self.revealed, False
+        self._revealed_in_copy = self.revealed
+        self._forget_commits()
+
+    def _forget_commits(self):
+        self._is_outdated = self._has_checked = False
+        self._involved.clear()
         self._since_commit.clear()
 
-    def on_commit(self):
+    def on_commit(self, involved):
+        """Note that an event was stored, with its publisher and its ordinary subscribers."""
         self._is_outdated = True
+        self._involved.update(involved)
 
     def on_restored(self, *, is_marked):
         self.restores += 1
         self.revealed = self.restores if is_marked else self._revealed_in_copy
         self._witnesses = {spoke for spoke, checks in self._since_commit.items() if checks >= WITNESSES_AFTER}
-        self._is_outdated = False
-        for checks in (self._since_commit, self._since_restore, self._since_revealed):
-            checks.clear()
+        self._forget_commits()
+        self._since_restore.clear()
+        self._since_revealed.clear()
 
     def on_hub_started(self, hub):
         self._revealed_at_start[hub] = self.revealed
 
-    def on_check(self, connected):
-        """Note the spokes that have a working connection to a running hub."""
+    def on_check(self, connections, connected):
+        """Note each spoke's connection, and the spokes whose connection works."""
         self._since_restore.update(connected)
-        if self._is_outdated:
-            self._since_commit.update(connected)
+        if self._has_checked:
+            self._involved.update(spoke for spoke in connected if connections[spoke] not in self._old_connections)
+        else:
+            self._old_connections, self._has_checked = set(connections.values()), self._is_outdated
+        self._since_commit.update(self._involved.intersection(connected))
         if self.revealed == self.restores:
             self._since_revealed.update(connected)
         elif any(self._since_restore[spoke] >= HEARS_AFTER for spoke in self._witnesses):

@@ -2,7 +2,8 @@
 
 Such a copy has the bytes of a store that was never lost, so only a *witness* can reveal it: a spoke that was connected
 for two seconds after a commit that the copy lacks, and has kept running until the restored hub answers it. The hub's
-own word does not count. A `Probe` shows that a spoke and its hub were both running and connected.
+own word does not count. A `Probe` shows that a spoke and its hub were both running and connected. Only a spoke with an
+ordinary subscription to the storm's topics runs one, since others learn of a commit up to a minute later.
 
 A runner writes ``restore {backup_began, copied}`` while no hub runs. Without ``copied``, the time at which the copy was
 finished, the store is marked as restored. A probe writes ``answered {spoke, asked}``.

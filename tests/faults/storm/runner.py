@@ -9,7 +9,7 @@ import asyncio
 import signal
 import sys
 from collections import defaultdict
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -96,6 +96,7 @@ class StormProcess:
 
 class HubProcess(StormProcess):
     ticket = ""
+    command: Sequence[str] = COMMAND
 
     def __init__(self, name: str, folder: Path, record: Record, config: Mapping[str, object]) -> None:
         super().__init__(name, folder, record)
@@ -108,7 +109,7 @@ class HubProcess(StormProcess):
     async def start(self) -> None:
         if self.incarnation % 2:  # at every other restart, since a hub must not take a move for a restore
             await asyncio.to_thread(move, self.data)
-        await self.launch([*COMMAND, "hub", "--data", str(self.data), "--open", "--json"], self._env)
+        await self.launch([*self.command, "hub", "--data", str(self.data), "--open", "--json"], self._env)
         self.ticket = orjson.loads(await self.line(START_TIMEOUT))["ticket"]
 
     async def snapshot(self) -> dict[str, float]:

@@ -185,7 +185,8 @@ async def main(file: str, text: str, previous: str = "") -> None:
             spokes.append(
                 await stack.enter_async_context(connect(arguments["ticket"], timeout=CONNECT_TIMEOUT, options=options))
             )
-            probes.append(group.create_task(Probe(spokes[-1], record).run()))
+            if any(spec["patterns"] in ([">"], ["storm.*"]) and spec["carrier"] != "gossip" for spec in specs):
+                probes.append(group.create_task(Probe(spokes[-1], record).run()))
             for spec in specs:
                 reader = Reader(spokes[-1], spec, f"{path.stem}/{spec['name']}", record, finish)
                 group.create_task(reader.run(known.get(spec["name"]) if spec["keeps"] else None))

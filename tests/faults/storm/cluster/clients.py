@@ -112,16 +112,16 @@ class Reader:
     """Reads all orders. Its ``kind`` is ``stream``, ``log`` or ``group``."""
 
     def __init__(self, clients: Clients, kind: str) -> None:
-        self._clients, self._kind, self.name = clients, kind, clients.name(kind)
+        self._clients, self.kind, self.name = clients, kind, clients.name(kind)
         self._since: Any = "start"
 
     def _record(self, what: str, **fields: Any) -> None:
-        self._clients.record(what, reader=self.name, kind=self._kind, **fields)
+        self._clients.record(what, reader=self.name, kind=self.kind, **fields)
 
     async def open(self, hub: Hub | None = None) -> None:
         self._spoke = await self._clients.connect(self.name, hub)
         self._record("subscribe", resumes=self._since != "start")
-        how = {"group": "workers"} if self._kind == "group" else {"carrier": self._kind}
+        how = {"group": "workers"} if self.kind == "group" else {"carrier": self.kind}
         self._events = await self._spoke.subscribe(ORDERS, since=self._since, **how).__aenter__()
         self._reading = self._clients.spawn(self._read())
 
@@ -134,7 +134,7 @@ class Reader:
 
     async def close(self) -> None:
         self._reading.cancel()
-        if self._kind != "group":
+        if self.kind != "group":
             self._since = self._events.positions()
             self._record("verdict", asked=0, verdict=self._events.verdict, why=self._events.why, saved=self._since)
         await self._spoke.close()
@@ -147,7 +147,7 @@ class Reader:
     async def ask(self, seconds: float = 1.0) -> str:
         """Record the verdict, after the events that it covers."""
         asked, verdict = time.monotonic(), await self._events.settle(seconds)
-        while self._kind != "group" and self._events.queued:  # noqa: ASYNC110 - nothing signals an empty queue
+        while self.kind != "group" and self._events.queued:  # noqa: ASYNC110 - nothing signals an empty queue
             await asyncio.sleep(0.01)
         hub = (self._spoke.hub_node_id or "")[:10]
         self._record("verdict", asked=asked, verdict=verdict, why=self._events.why, hub=hub)

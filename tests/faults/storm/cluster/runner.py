@@ -93,7 +93,7 @@ class Storm:
         """Copy all servers' files under load, and restore them once the readers can witness a later commit."""
         clients, cluster = self._clients, self._cluster
         publishers, _ = await self._start_round()
-        probes = [one.probe() for one in self._homes]
+        probes = [one.probe() for one in self._homes if one.kind == "stream"]
         probing = [clients.spawn(one.run()) for one in probes]
         load = self._start_load(publishers)
         await asyncio.sleep(plan.copy_at)

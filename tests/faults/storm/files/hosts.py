@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable, Mapping
 
 from broker.lab.wan import Wan
@@ -42,7 +43,9 @@ class Host(StormProcess):
 
 
 class HubHost(Host, HubProcess):
-    pass
+    def hurry(self) -> None:
+        """Have installers wait only briefly after each start, which is safe unless the store is restored."""
+        self.command = (sys.executable, "-m", "tests.faults.storm.files.hasty_hub")
 
 
 class ClientHost(Host, Client):

@@ -90,6 +90,8 @@ class Plan:
     rounds: list[Round]
     uninstallable: list[str]
     """The hashes of the files for which the installer fails."""
+    is_long: bool
+    """Whether it waits for the product's slow timers."""
 
 
 def draw(seed: int, random_rounds: int) -> Plan:
@@ -103,7 +105,7 @@ def draw(seed: int, random_rounds: int) -> Plan:
             rounds.append(planner.random_round())
     rounds[-1] = replace(rounds[-1], settles=True, window="opens")
     edits = [send.sha256 for one in rounds for send in one.sends if send.change == "edit"]
-    return Plan(seed, RECEIVERS, rounds, uninstallable=edits[::4])
+    return Plan(seed, RECEIVERS, rounds, uninstallable=edits[::4], is_long=bool(random_rounds))
 
 
 class _Planner:

@@ -91,7 +91,7 @@ class History:
             stored = math.inf
             for event in reversed(events):
                 stored = event.stored = min(stored, event.stored, event.acknowledged)
-        commits = ((one.published, one.stored) for events in self.published.values() for one in events)
+        commits = ((one.published, one.stored) for one in self.matching(["orders.*"]))  # which all readers get
         self.restore = Restore.of(next(iter(self.rows["restore"]), None), self.rows["answered"], commits)
 
     def _read_publishers(self) -> None:

@@ -82,7 +82,9 @@ async def reading(
         events = spoke.subscribe(*spec["patterns"], since=since, carrier=spec["carrier"])
         async with events, asyncio.TaskGroup() as group:
             reader = Reader(events, name, spec["carrier"], record, Probe(spoke, record))
-            tasks = list(map(group.create_task, (reader.read(), reader.watch(), reader.probe.run())))
+            tasks = [group.create_task(reader.read()), group.create_task(reader.watch())]
+            if spec["carrier"] == "stream":
+                tasks.append(group.create_task(reader.probe.run()))
             yield reader
             for task in tasks:
                 task.cancel()

@@ -70,7 +70,7 @@ def draw(seed: int, random_rounds: int) -> Plan:
 def draw_restores(seed: int, count: int) -> Plan:
     """Plan nothing but restores, which leaves the other rules unexercised."""
     planner = _Planner(random.Random(seed))
-    return Plan(seed, [*BEGIN, *(step for _ in range(count) for step in planner.restore())], is_long=False)
+    return Plan(seed, [*BEGIN, *(step for _ in range(count) for step in planner.restore())], is_long=True)
 
 
 def _send(channel: str = "stable", **behaviour: Any) -> Step:

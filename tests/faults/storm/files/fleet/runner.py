@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import signal
 import time
 from collections.abc import Mapping
@@ -29,6 +30,8 @@ __all__ = ["storm"]
 
 MBIT = 30
 SETTLE_SECONDS = 25.0
+START_SECONDS = 45.0
+"""The time after a hub's start for which installers may wait, and after a kill the receipts are partial."""
 REPAIR_SECONDS = 80.0
 """About a minute to notice a damaged file, and the time to fetch it."""
 REINSTALL_SECONDS = 3.0
@@ -50,6 +53,8 @@ class Fleet:
         self._free_hosts = iter(spoke_hosts(MAX_SPOKE_HOSTS))
         self._hub = HubHost("hub", self._folder, self._record, {"bind": f"{address(HUB)}:4433"})
         self._hub.attach(wan, HUB, MBIT, release)
+        if not plan.is_long:
+            self._hub.hurry()
         self._cron = Host("cron", self._folder, self._record)
         self._cron.attach(wan, UNBOUND, MBIT, release)
         self._arguments = {name: dict(one) for name, one in PROGRAMS.items() if not one.get("is_command")}
@@ -67,7 +72,7 @@ class Fleet:
         self._members = {(one["key"], topic) for name, one in PROGRAMS.items() for topic in self._followed_by(name)}
         self._leaving = set[tuple[str, str]]()
         """The keys and topics for which nothing is expected yet."""
-        self._patience = SETTLE_SECONDS
+        self._hub_started = -math.inf
         self._copy: dict[str, float] = {}
 
     def _make_client(self, name: str, module: str, arguments: dict[str, Any]) -> ClientHost:
@@ -109,6 +114,11 @@ class Fleet:
             return [name for name in live if name in version.get("fails", ())] or "received"
         return "listed"
 
+    @property
+    def _patience(self) -> float:
+        """The seconds within which the fleet must have caught up."""
+        return SETTLE_SECONDS + max(0.0, self._hub_started + START_SECONDS - time.monotonic())
+
     async def _tell_office(self, *command: Any) -> None:
         await self._office.command(orjson.dumps(command).decode())
 
@@ -122,7 +132,6 @@ class Fleet:
             for topic in topics(channel)
         }
         await self._tell_office("settle", expected, self._patience)
-        self._patience = SETTLE_SECONDS
 
     async def send(self, channel: str, behaviour: dict[str, Any]) -> None:
         self._sends += 1
@@ -137,7 +146,7 @@ class Fleet:
         self._fetched[topic] = self._versions[channel]["number"]
         self._record("following", name="cron", topic=topic)
         since = time.monotonic()
-        flags = ["--key", str(key), "--spoke-name", "cron", "--timeout", str(SETTLE_SECONDS)]
+        flags = ["--key", str(key), "--spoke-name", "cron", "--timeout", str(self._patience)]
         await self._cron.launch([*COMMAND, "receive", self._hub.ticket, topic, str(path), *flags], {})
         await self._cron.running.communicate()
         if self._cron.running.returncode or not (version := read_version(path)):
@@ -204,8 +213,8 @@ class Fleet:
             self._wan.configure(host.number, loss=0)
         else:
             await host.start()
-        if (name, fault) == ("hub", "kill"):
-            self._patience = TIMEOUT  # the receipts are partial for 45 s
+        if name == "hub":
+            self._hub_started = time.monotonic()
         self._record("up", name=name)
 
     async def up_broken(self, name: str) -> None:
