@@ -11,6 +11,7 @@ from tests.sim.log_checker import Consumer, LogChecker
 from tests.sim.log_reader import LogReader
 from tests.sim.scenario import SubSpec
 from tests.sim.spoke import RETRY_DELAY, run_now
+from tests.sim.witnesses import WATCH_INTERVAL
 from tests.sim.world import Failure
 
 __all__ = ["LogWorkload"]
@@ -52,6 +53,7 @@ class LogWorkload(GroupWorkload):
         self._replays, self._kiosks = [], []
         self._unpublished = {}
         """By publisher process, the topics and keys of the events that wait for room in its send buffer."""
+        self._watch_connections()
 
     def hub_started(self, hub):
         super().hub_started(hub)
@@ -149,10 +151,13 @@ class LogWorkload(GroupWorkload):
             if spoke.name == event.process or any(one.replied_on and one.covers(event.topic) for one in records):
                 yield spoke
 
-    def check(self):
-        super().check()
+    def _watch_connections(self):
+        self._run.world.after(WATCH_INTERVAL, self._watch_connections)
         connections = {spoke: spoke.link.connection for spoke in self._run.spokes.values()}
         self.checker.witnesses.on_check(connections, [spoke for spoke in connections if spoke.is_connected])
+
+    def check(self):
+        super().check()
         for spoke, consumer, verdict in self._consumers():
             self.checker.check_verdict(consumer, verdict, spoke)
 

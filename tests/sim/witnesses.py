@@ -7,10 +7,12 @@ events, or has connected anew since. The hub's own word does not count.
 
 from collections import Counter
 
-__all__ = ["Witnesses"]
+__all__ = ["WATCH_INTERVAL", "Witnesses"]
 
+WATCH_INTERVAL = 0.5
+"""Seconds between two checks of the connections."""
 WITNESSES_AFTER = 5
-"""The checks, half a second apart, at which a spoke must have been connected after the commit."""
+"""The checks at which a spoke must have been connected after the commit."""
 HEARS_AFTER = 3
 """The checks after which the hub has what a connected spoke has sent, or the spoke what the hub has sent."""
 
