@@ -224,7 +224,7 @@ WRONG_FLEETS = [
     ("went back to version 1 of config.stable", [*RESTORED, OLD_VALUE]),
     ("kiosk went back to version 1 of files", [*RESTORED, BOOTS, FOLLOWS, OLD_FILE]),
     ("went back to version 1 of files.stable", [*RESTORED, BOOTS, FOLLOWS, ANSWERED, *wait(45), OLD_FILE]),
-    ("do not tell of the restore", [*RESTORED, ANSWERED, receipts(OFFLINE, partial="restarted")]),
+    ("not partial after a restore", [*RESTORED, ANSWERED, receipts(OFFLINE)]),
     ("its program has not finished", [did("began", "kiosk", 2), receipts(listed("kiosk")), did("done", "kiosk", 2)]),
     ("its program has failed", [did("failed", "kiosk", 2), receipts(listed("kiosk"))]),
     ("its live clone twin-b lacks it", [*TWINS, TWIN_HAS_IT]),

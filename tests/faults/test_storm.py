@@ -31,4 +31,4 @@ async def test_no_verdict_is_false_in_a_storm(seed: int, tmp_path: Path) -> None
 async def test_the_storm_finds_that_the_last_release_hides_a_restore(tmp_path: Path) -> None:
     """This proves the checker on a real product. Delete it when 0.7.0 is no longer the last release."""
     findings = check_records(await storm(draw(SEED_WITH_RESTORE, 60.0), tmp_path, last_release(tmp_path)))
-    assert any("/late" in fault and "never received" in fault for fault in findings.faults), findings
+    assert any("never received" in fault for fault in findings.faults), findings

@@ -45,6 +45,8 @@ class Consumer:
     patterns: tuple[str, ...]
     across_keys: bool = False
     """Whether all events of a publisher must be in order, whatever their keys."""
+    is_replay: bool = False
+    """Whether it knows events by their sequence numbers, and so ignores a lost one that its publisher sends again."""
     known_restores: int = 0
     """The number of restores for which a log reader's earlier processes reported ``unknown`` at their positions,
     or that came before a kiosk's start."""
@@ -191,7 +193,7 @@ class LogChecker:
         due = {number for number in self._stored if consumer.covers(self.published[number].topic)}
         missed = due - consumer.finished
         there = missed - self._deleted
-        if len(revived := there & self._revived) <= passed:
+        if len(revived := there & (self._undeleted if consumer.is_replay else self._revived)) <= passed:
             there -= revived
             self._count("lost and then restored", len(revived))
         if there:

@@ -113,8 +113,8 @@ class LogWorkload(GroupWorkload):
         """Replay all topics. Order is owed only until the next restore, and only for events that are stored already,
         since later ones may come live. It is not for those behind a gap in their sequence, which wait until the loss is
         confirmed (docs/reference/guarantees.md)."""
-        consumer, history = Consumer(f"the replay {spoke.name}", (">",)), self.checker.stored_without_gaps()
-        restores = self.checker.restores
+        consumer = Consumer(f"the replay {spoke.name}", (">",), is_replay=True)
+        history, restores = self.checker.stored_without_gaps(), self.checker.restores
 
         def on_read(event):
             consumer.finished.add(event.detail)

@@ -798,7 +798,7 @@ def _with_copies(rng: random.Random, one: Scenario) -> Scenario:
 
     for _ in range(rng.choice((0, 1, 1, 1, 1, 2, 2))):
         copied = at + rng.uniform(0.2, 4.0)
-        at = copied + rng.choice((rng.uniform(0.1, 3.0), rng.uniform(3.0, 8.0), rng.uniform(3.0, 8.0)))
+        at = copied + rng.choice((rng.uniform(0.1, 3.0), rng.uniform(3.5, 8.0), rng.uniform(3.5, 8.0)))
         actions += [Action(copied, "back_up", "h1"), Action(at, "restore", "h1", (0.1, 0.1, rng.random() < 0.2))]
         for time in (copied - 0.2, copied + rng.uniform(0.0, 0.5), *(at + rng.uniform(-1.0, 4.0) for _ in range(2))):
             publish(time)
@@ -806,10 +806,12 @@ def _with_copies(rng: random.Random, one: Scenario) -> Scenario:
             actions.append(Action(rng.uniform(copied, at), "restart", "h1", (0.1,)))
         if rng.random() < 0.3:
             actions.append(Action(at + rng.uniform(0.1, 3.0), "crash", "h1", (0.1, 0.1, False)))
-        for kind in ("replay", "boot_kiosk", "boot_kiosk"):
+        starts = [(copied + rng.uniform(-1.0, 0.5), rng.choice(("replay", "replay", "boot_kiosk")))]
+        starts += [(at + rng.uniform(-2.0, 8.0), kind) for kind in ("replay", "boot_kiosk", "boot_kiosk")]
+        for time, kind in starts:
             names.append(who := f"s{len(names) + 2}")
-            actions.append(Action(at + rng.uniform(-2.0, 7.0), kind, who))
-        share = rng.choice((0.0, 0.3, 0.3, 0.7, 0.9, 1.0))
+            actions.append(Action(max(time, 0.5), kind, who))
+        share = rng.choice((0.0, 0.0, 0.3, 0.3, 0.7, 1.0))
         rebooted = [name for name in names if rng.random() < share]
         actions += [Action(at - 0.01, "crash", name, (rng.choice((0.1, 2.0)), 0.1, True)) for name in rebooted]
         if rng.random() < 0.5:

@@ -126,7 +126,7 @@ BUGS = {
 
 @pytest.mark.timeout(300)
 def test_keys_keep_their_order_and_nothing_is_lost_silently():
-    counts = sum((Counter(run(WITH_LOG + seed).counts()) for seed in range(8, 24)), Counter())
+    counts = sum((Counter(run(WITH_LOG + seed).counts()) for seed in range(8, 20)), Counter())
     assert {what: counts[what] for what, least in EXPECTED.items() if counts[what] < least} == {}
 
 

@@ -323,8 +323,8 @@ class _Checker:
         for answer in self._of("receipts"):
             if restore.revealed < answer["asked"] and answer["at"] < accepted:
                 self._counts["receipts after a witness"] += 1
-                if answer["partial"] in (None, "restarted"):
-                    self._fault(answer, f"the receipts of {answer['topic']} do not tell of the restore")
+                if not answer["partial"]:
+                    self._fault(answer, f"the receipts of {answer['topic']} are not partial after a restore")
 
     def _check_repairs(self) -> None:
         for row in self._of("not repaired"):

@@ -138,7 +138,7 @@ class _Planner:
         rng = self.rng
         early, late = rng.sample(WITH_HANDLER, 2)
         bad = _send(slow=rng.sample(WITH_HANDLER, 1))
-        copy = [bad, ("pause", rng.uniform(0, 3)), ("copy",), SETTLE]
+        copy = [("await_save",), bad, ("pause", rng.uniform(0, 3)), ("copy",), SETTLE]
         restart = [("down", "hub", "stop"), ("up", "hub")] * (rng.random() < 0.3)
         withdrawal = [*restart, _send(), SETTLE, ("replace_sender",), ("witness", ANSWERS)]
         off = [("down", name, rng.choice(("kill", "stop"))) for name in (early, late)]
