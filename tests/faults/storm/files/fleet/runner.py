@@ -108,7 +108,7 @@ class Fleet:
         if (key, topic) not in self._members:
             return "absent"
         if key == "cron":
-            return "received" if self._fetched[topic] == version["number"] else "listed"
+            return "received" if self._fetched.get(topic) == version["number"] else "listed"
         names = [name for name, one in PROGRAMS.items() if one["key"] == key and topic in self._followed_by(name)]
         if live := [name for name in names if name not in self._down]:
             return [name for name in live if name in version.get("fails", ())] or "received"
@@ -250,6 +250,7 @@ class Fleet:
             host.signal(signal.SIGSTOP)
         await self.down("hub", "kill")
         await self._hub.restore(self._copy)
+        self._fetched.clear()  # a restored hub trusts no receipt of a device that is off
         await self.up("hub")
         await self.up(first)
         await asyncio.sleep(lead)
