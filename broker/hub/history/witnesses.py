@@ -158,7 +158,7 @@ class Witnesses(Component, StoreListener):
 
     def _choose(self, peers: Iterator[int]) -> Collection[int]:
         self._rounds += 1
-        return dict.fromkeys(islice(peers, SPOKES_PER_ROUND))
+        return list(dict.fromkeys(peers))[:SPOKES_PER_ROUND]  # a spoke may read several of the topics
 
     def _give(self, peers: Collection[int]) -> None:
         frame = StampMessage(self._losses.stamp().seal(self._key)).frame()
