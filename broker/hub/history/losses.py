@@ -535,7 +535,7 @@ class Losses(StoreListener):
             return False
         return topic.stored == topic.next and topic.last_offset < self.restore.end and topic.has_last(self._store.now())
 
-    # Last values. Those of the hub's own topics, such as presence, do not count.
+    # Last values. For the hub's own topics, such as presence, `since_watermark` reports the deletion of a whole topic.
 
     def lacks_values(self, patterns: Sequence[str], topics: Iterable[StoredTopic]) -> bool:
         """Return whether the store's limits have deleted a last value. ``topics`` are those that match the patterns."""
@@ -554,7 +554,7 @@ class Losses(StoreListener):
 
     def _emptied(self, topics: Iterable[StoredTopic]) -> Iterator[StoredTopic]:
         now = self._store.now()
-        return (one for one in topics if one.has_lost_last(now) and not one.name.startswith(HUB_TOPIC_PREFIXES))
+        return (one for one in topics if one.has_lost_last(now))
 
     def _deleted_with_value(self, patterns: Sequence[str]) -> Iterator[str]:
         """Yield the matching topics that were deleted with a last value, and have had no event or waiver since."""

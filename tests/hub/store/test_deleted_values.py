@@ -137,3 +137,13 @@ async def test_a_hub_that_joins_later_reports_the_deleted_value_as_lost(tmp_path
             await until(lambda: "t.lost" in topics and topics["t.lost"].is_replaced)
             async with spoke.subscribe("t.lost", since="last") as events:
                 assert await events.settle(TIMEOUT) == "lost([1, 1])"
+
+
+async def test_a_presence_event_that_is_deleted_for_space_counts_too(small_hub):
+    async with small_hub() as (hub, admin), connect(hub.ticket, name="k" * 100, presence=True) as device:
+        topic = f"hub.presence.{device.node_id}"
+        await until(lambda: retained(hub, topic))
+        for number in range(4_000):  # each is smaller than the presence event
+            await admin.publish(f"t.{number}", "x" * 100)
+        await until(lambda: not retained(hub, topic))
+        assert await doubted(admin, "hub.presence.*") == ["hub.presence.*"]

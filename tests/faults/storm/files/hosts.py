@@ -6,6 +6,7 @@ import asyncio
 import sys
 from collections.abc import Callable, Mapping
 
+from broker.hub.files import WITNESS_WAIT
 from broker.lab.wan import Wan
 from tests.faults.rig import faked
 from tests.faults.storm.cluster.campaign import OWN_SHARED_MEMORY
@@ -43,9 +44,11 @@ class Host(StormProcess):
 
 
 class HubHost(Host, HubProcess):
-    def hurry(self) -> None:
-        """Have installers wait only briefly after each start, which is safe unless the store is restored."""
-        self.command = (sys.executable, "-m", "tests.faults.storm.files.hasty_hub")
+    def hurry(self, *, is_long: bool) -> None:
+        """Shorten the current release's waits after a start. A long storm's restores need that of installers."""
+        if not self.release:
+            wait = WITNESS_WAIT if is_long else 1
+            self.command = (sys.executable, "-m", "tests.faults.storm.files.hasty_hub", str(wait))
 
 
 class ClientHost(Host, Client):

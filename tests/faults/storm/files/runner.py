@@ -68,8 +68,7 @@ class Storm:
         }
         hub = HubHost("hub", self._folder, self._record, config)
         hub.attach(self._wan, HUB, HUB_MBIT, self._release)
-        if not self._plan.is_long:
-            hub.hurry()
+        hub.hurry(is_long=self._plan.is_long)
         return hub
 
     def _make_client(self, name: str, module: str, own: dict[str, Any]) -> ClientHost:

@@ -53,8 +53,7 @@ class Fleet:
         self._free_hosts = iter(spoke_hosts(MAX_SPOKE_HOSTS))
         self._hub = HubHost("hub", self._folder, self._record, {"bind": f"{address(HUB)}:4433"})
         self._hub.attach(wan, HUB, MBIT, release)
-        if not plan.is_long:
-            self._hub.hurry()
+        self._hub.hurry(is_long=plan.is_long)
         self._cron = Host("cron", self._folder, self._record)
         self._cron.attach(wan, UNBOUND, MBIT, release)
         self._arguments = {name: dict(one) for name, one in PROGRAMS.items() if not one.get("is_command")}
