@@ -339,8 +339,8 @@ class GroupMember:
         self.parked.remove(job.order)
         if failure is not None:
             self.fail(job, failure)
-        elif self._end_job(job, job.id):
-            self.request_report()
+        else:
+            self._end_job(job, job.id)
 
     def fail(self, job: Job, reason: str, after: float | None = None, kind: type[Failure] = Failure) -> None:
         """Record that a job's event has failed, so that the hub retries it ``after`` seconds later or by the group's

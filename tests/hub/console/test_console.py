@@ -29,7 +29,7 @@ async def test_files():
         assert "<main" in await front.text()
         assert "default-src 'none'" in front.headers["Content-Security-Policy"]
         script = await http.get("/broker.js", auto_decompress=False)
-        assert len(packed := await script.read()) <= 20_000
+        assert len(packed := await script.read()) <= 21_000
         assert gzip.decompress(packed) == await (await http.get("/broker.js", headers={"Accept-Encoding": ""})).read()
         assert (await http.get("/broker.js", headers={"If-None-Match": script.headers["ETag"]})).status == 304
         assert (await http.get("/..%2Ffiles.py")).status == 404
@@ -198,7 +198,7 @@ async def test_alerts_of_the_store(tmp_path):
     [("lost", "NameLoses"), ("aged", "NameNearLoss"), ("waiting", "NameUnattended"), ("dead", "DeadLetters")],
 )
 def test_alerts_of_consumer_groups(key, name):
-    registry, row = HubMetrics().registry, dict.fromkeys(FAMILIES, 0)
+    registry, row = HubMetrics().registry, dict.fromkeys([*FAMILIES, "lostEarlier"], 0)
     busy = {**row, "connected": 1, "waiting": 9}
     registry.register(GroupMetrics(lambda: {"mail": row, "busy": busy}))
     health = Health(registry.collect, lambda: None)

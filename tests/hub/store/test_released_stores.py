@@ -151,5 +151,7 @@ async def test_a_return_to_the_file_that_the_release_marked_is_a_restore(fixture
     await copy_data(fixture, data := tmp_path / "data", "sqlite")
     save_keys(data)
     assert "has been moved" in (await asyncio.to_thread(cli, "store", data)).stderr
+    for name in ("realm.key", "realm.json"):  # as the guide says
+        (data / name).unlink(missing_ok=True)
     async with a_hub(data=data, topics=NO_AGE_LIMIT) as hub, connect(hub.ticket, timeout=TIMEOUT) as spoke:
         await assert_yields_exactly(spoke.subscribe(">", since="start"), expected["events"], ("unknown",))

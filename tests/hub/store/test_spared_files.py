@@ -101,7 +101,7 @@ async def test_groups_lose_a_spared_file_as_it_becomes_too_old(days_pass, monkey
             days_pass(4)
             await retention_has_run(hub)
             await until(lambda expected=expected: backlog(hub, "old")[:2] == expected)
-        assert (await work(hub, "new"), backlog(hub, "new"), retained(hub, "t")) == ([], (0, 0, 0), 6)
+        assert (await work(hub, "new"), backlog(hub, "new"), retained(hub, "t")) == ([], (0, 6, 0), 6)
 
 
 async def test_spared_topics_cost_retention_nothing(tmp_path, days_pass, monkeypatch):
