@@ -179,12 +179,17 @@ class FileSearch:
         return round(max(left, 0.0), 3) if _is_newest_before(transfers, self._head_at_start) else 0.0
 
     def _list_restored(self, names: list[str], found: list[str], answer: Future[Row]) -> None:
-        """Answer with the topics whose newest file is from before an unaccepted loss."""
+        """Answer with the topics whose newest file is from before an unaccepted loss, and with the other subscribed
+        ones whose last value is withheld."""
         if not names:
-            answer.set_result({"topics": sorted(found)[:TOPICS_PER_READ]})
+            states = self._topics.values() if self._losses.is_withholding else ()
+            subscribed = (one for one in states if one.fan_out_set.members() or one.gossip_subscribers or one.lagging)
+            values = {one.topic for one in subscribed if one.stored and self._losses.withholds(one.stored)}
+            lists = {"topics": found, "values": values.difference(found)}
+            answer.set_result({key: sorted(topics)[:TOPICS_PER_READ] for key, topics in lists.items()})
             return
-        states = filter(None, map(self._topics.get, names[:TOPICS_PER_READ]))
-        searches = [(one.topic, *self._prepare(one)) for one in states if one.stored and _may_have_files(one)]
+        some = filter(None, map(self._topics.get, names[:TOPICS_PER_READ]))
+        searches = [(one.topic, *self._prepare(one)) for one in some if one.stored and _may_have_files(one)]
 
         def search(store: StoreReader) -> list[str]:
             return [

@@ -90,12 +90,13 @@ class Missed(BrokerError):
 
 
 def redact_url(url: str) -> str:
-    """Return a Redis URL without its credentials and options.
+    """Return a Redis URL without its credentials and options, except for the number of the database.
 
     Raises UsageError for an invalid URL, without quoting it, because any part of it may be the password.
     """
     parts = _parse_url(url)
-    return parts["scheme"] + parts["place"]
+    database = re.search(r"[?&](db=[0-9]+)(?:&|$)", parts["options"] or "")
+    return parts["scheme"] + parts["place"] + (f"?{database[1]}" if database else "")
 
 
 def _parse_url(url: str) -> re.Match[str]:

@@ -16,7 +16,7 @@ from broker.redis import Server, redact_url
         ("redis://cache", "redis://cache"),
         (" rediss://me:sesame@cache:6380/2\r\n", "rediss://cache:6380/2"),
         ("redis://:se@same@[::1]:1/", "redis://[::1]:1/"),
-        ("unix:///run/r.sock?password=sesame&db=1", "unix:///run/r.sock"),
+        ("unix:///run/r.sock?password=sesame&db=1", "unix:///run/r.sock?db=1"),
         ("redis+sentinel://:sesame@a,b:1/main/3?sentinel_password=sesame", "redis+sentinel://a,b:1/main/3"),
     ],
 )

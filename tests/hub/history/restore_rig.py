@@ -160,6 +160,7 @@ class RestoreContract:
                 await away.enter_async_context(kept_offline(site.hub, app, "kiosk"))
             await site.publish("config.a", "a3")
             await site.accept()
+            assert is_offline or "to make them agree: config.b\n" in caplog.text
             await away.aclose()
             await until(lambda: sorted(got) == ["a3", "b1"])
             async with site.connect() as spoke:
