@@ -117,6 +117,18 @@ def _claim_node_ids_in_this_process() -> Generator[None]:
         yield
 
 
+@pytest.fixture
+def hubs_on_separate_machines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a hub start while its predecessor with the same key still runs, as it can on another machine."""
+    monkeypatch.setattr("broker.hub.hub.claim_node_id", lambda _node_id: claim_node_id(os.urandom(16).hex()))
+
+
+@pytest.fixture
+def no_wait_for_witnesses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let installers run with older files as soon as a hub has started."""
+    monkeypatch.setattr("broker.hub.files.WITNESS_WAIT", 0)
+
+
 FIXED_LOOPBACK_PORT = re.compile(r"(127\.[\d.]+|\[::1\]):(\d{1,3}|3340|4433)")
 """An address with a reserved port, or the usual port of a relay or a hub. Another program may be listening there."""
 

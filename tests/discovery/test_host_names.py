@@ -233,6 +233,7 @@ async def test_a_hub_that_keeps_dialling_a_wrong_address_keeps_its_socket_and_st
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("hubs_on_separate_machines")
 async def test_a_rewritten_file_brings_a_spoke_its_first_relay(key, tmp_path):
     lab, file = RelayRig(tmp_path), tmp_path / "ticket"
     gossip = {"topics": {"carrier": "gossip"}, "key": key}
@@ -252,6 +253,7 @@ async def test_a_rewritten_file_brings_a_spoke_its_first_relay(key, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("hubs_on_separate_machines")
 async def test_a_rewritten_file_brings_a_spoke_to_another_address_family(key, tmp_path):
     file = tmp_path / "ticket"
     async with (

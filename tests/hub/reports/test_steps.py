@@ -267,6 +267,7 @@ async def test_in_a_cluster_a_file_is_unavailable_if_the_last_hub_of_the_device_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("remedy", ["send", "accept"])
+@pytest.mark.usefixtures("no_wait_for_witnesses")
 async def test_after_a_restore_a_device_that_keeps_its_file_has_not_failed(tmp_path, monkeypatch, remedy):
     monkeypatch.setattr(receiving, "RESTORED_INTERVAL", 0.05)
     async with (
@@ -277,7 +278,7 @@ async def test_after_a_restore_a_device_that_keeps_its_file_has_not_failed(tmp_p
         kept = await reaches(rig.sender, "kept")
         assert kept.status == "behind"
         assert "restore" in kept.error
-        await until(lambda: steps(rig.hub) == {"installed": 1, "kept": 1})
+        await until(lambda: steps(rig.hub) == {"kept": 2})
         if remedy == "send":
             await rig.send(content(1))
         else:

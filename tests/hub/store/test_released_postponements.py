@@ -59,10 +59,8 @@ async def test_receipts_have_the_reason_and_the_version_that_still_runs(admin, e
 
 
 @pytest.mark.parametrize(("name", "other"), [("known", "new"), ("new", "known")])
-async def test_a_device_installs_the_postponed_file_without_a_download(
-    hub, admin, fixture, tmp_path, name, other, monkeypatch
-):
-    monkeypatch.setattr("broker.hub.files.WITNESS_WAIT", 0)
+@pytest.mark.usefixtures("no_wait_for_witnesses")
+async def test_a_device_installs_the_postponed_file_without_a_download(hub, admin, fixture, tmp_path, name, other):
     path, installed = shutil.copytree(fixture / "devices", tmp_path / "devices") / name, []
 
     async def install(file):

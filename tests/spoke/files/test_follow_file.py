@@ -222,14 +222,13 @@ async def test_a_slow_device_skips_to_the_newest_file_and_installs_no_other(tmp_
 
 
 @pytest.mark.slow
-async def test_after_a_restore_only_a_device_without_a_file_gets_the_backups(tmp_path, monkeypatch, caplog):
+async def test_after_a_restore_a_device_gets_the_backups_file_once_the_loss_is_accepted(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(receiving, "RESTORED_INTERVAL", 0.05)
     data = await restored(tmp_path)
     async with a_rig(tmp_path, data=data) as rig:
         kept = await rig.receive()
         assert (kept.size, kept.author, kept.changed, rig.path.read_bytes()) == (len(OLD), "", False, OLD)
         assert "keeps its file: the hub's store was restored" in caplog.text
-        assert (await rig.other.receive_file(TOPIC, tmp_path / "new")).changed
         waiting = await rig.start_receiving(until_changed=True)
         await reaches(rig.sender, "kept", "device")
         async with connect(rig.hub.ticket, secret=keys.load(data / "admin.key")) as admin:

@@ -97,6 +97,7 @@ async def test_a_limited_device_holds_up_no_sender_neighbour_or_other_topic(tmp_
         await asyncio.wait([waiting])
 
 
+@pytest.mark.usefixtures("no_wait_for_witnesses")
 async def test_a_follower_reconnects_and_fetches_the_next_file_during_the_install(tmp_path):
     installer = Installer()
     async with restarted(tmp_path) as rig:

@@ -281,6 +281,7 @@ async def test_a_hub_that_may_lack_the_rollback_releases_nothing(tmp_path, monke
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_wait_for_witnesses")
 async def test_the_step_outlasts_a_restart_and_a_restored_file_waits_for_the_operator(tmp_path, monkeypatch):
     monkeypatch.setattr(receiving, "RESTORED_INTERVAL", 0.05)
     data = tmp_path / "data"

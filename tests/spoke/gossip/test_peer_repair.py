@@ -12,6 +12,7 @@ import pytest
 from broker import Spoke, connect
 from broker.protocol.codec import encode
 from broker.protocol.topics.sequence import Repair
+from broker.spoke.ending import SHORT_TIMEOUT
 from broker.spoke.gossip import peer_repair as members_module
 from broker.spoke.gossip.peer_repair import membership_proof
 from tests.rig import TIMEOUT, a_hub, until
@@ -51,7 +52,9 @@ async def without_a_hub(count: int) -> AsyncIterator[tuple[list[Spoke], list[Rea
     async with AsyncExitStack() as stack:
         async with a_hub(topics={"carrier": "gossip"}) as hub:
             spokes = [
-                await stack.enter_async_context(connect(hub.ticket, name=f"s{n}", options=SLOW, timeout=TIMEOUT))
+                await stack.enter_async_context(
+                    connect(hub.ticket, name=f"s{n}", options=SLOW, timeout=TIMEOUT, leave_timeout=SHORT_TIMEOUT)
+                )
                 for n in range(count)
             ]
             readers = [await stack.enter_async_context(reading(one)) for one in spokes[1:]]
@@ -90,7 +93,7 @@ async def test_a_neighbour_fills_it_when_the_publisher_has_left() -> None:
             await publish(author, range(100, 400))
             await other.expect(range(400))
             await until(lambda: known(reader) == 400)
-            await author.close()
+            await author.close(SHORT_TIMEOUT)
         await reader.expect(range(400))
         (verdict,) = reader.events.verdicts
         assert (verdict.missing, verdict.lost) == ((), ())

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from broker import Spoke, connect
+from broker.spoke.ending import SHORT_TIMEOUT
 from tests.faults.hub_process import hub_process
 from tests.rig import FAST, TIMEOUT, until
 from tests.spoke.gossip.rig import TOPIC, Reader, publish, publisher_of, reading, set_publish_limits
@@ -52,7 +53,9 @@ async def swarm(tmp_path: Path, count: int) -> AsyncIterator[tuple[Killable, lis
             yield (
                 hub,
                 [
-                    await stack.enter_async_context(connect(hub.ticket, name=f"s{n}", options=FAST, timeout=TIMEOUT))
+                    await stack.enter_async_context(
+                        connect(hub.ticket, name=f"s{n}", options=FAST, timeout=TIMEOUT, leave_timeout=SHORT_TIMEOUT)
+                    )
                     for n in range(count)
                 ],
             )
@@ -87,7 +90,7 @@ async def test_the_swarm_goes_on_without_the_hub_whose_history_is_filled_from_it
         for reader in readers:
             await reader.expect(range(1_200))
             assert reader.events.verdict == "pending", "nobody can say whether that is all while the hub is away"
-        await author.close()
+        await author.close(SHORT_TIMEOUT)
         await hub.start()
         await back(subscribers)
         for reader in readers:
@@ -118,7 +121,7 @@ async def test_events_published_just_before_closing_reach_the_swarm(tmp_path: Pa
         await hub.kill()
         await until(lambda: not any(one.connected for one in (author, *subscribers)), NOTICE)
         await publish(author, range(100, 2_000))
-        await author.close()
+        await author.close(SHORT_TIMEOUT)
         for reader in readers:
             await reader.expect(range(2_000))
 

@@ -63,6 +63,7 @@ async def test_a_spoke_follows_its_hub_to_a_relay_that_its_ticket_lacks(lab):
 
 
 @pytest.mark.parametrize("fixed_port", [False, True])
+@pytest.mark.usefixtures("hubs_on_separate_machines")
 async def test_a_relay_that_the_hub_announces_leads_to_it_after_a_move_and_after_a_restart(
     lab, key, tmp_path, fixed_port
 ):
