@@ -46,8 +46,7 @@ async def test_only_connected_publishers_are_listed(tmp_path):
         assert saved.keys() == {"", "t.0"}
         await publish(publisher, ["t.0", "t.1"], "new")
         async with spoke.subscribe("t.*", since=saved) as events:
-            assert details(await take(events, 2)) == ["new", "new"]  # a settle during the replay would list them all
-            assert await unread(events) == []
+            assert await unread(events) == ["new", "new"]
             assert len(events.verdicts) == 2
 
 
